@@ -121,7 +121,7 @@ def fuzz(session: nox.Session) -> None:
 @nox.session
 def mutants(session: nox.Session) -> None:
     """Small changes to each file of `core` and `runtime` that tests in one process should notice (`--mutants 5`: five
-    in each; `--mutate palm/core/links.py`: only there; `--mutant-seed 7`: others)."""
+    in each; `--mutate palm/core/peers/links.py`: only there; `--mutant-seed 7`: others)."""
     prepare(session)
     quick = ("tests/core", "tests/runtime", "tests/wire", "tests/sim", "tests/scenarios/test_sweep.py")
     in_the_simulator = map(str, Path("tests/conformance").glob("test_*_sim.py"))

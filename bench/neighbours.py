@@ -17,8 +17,8 @@ from palm import Client
 from palm.core.limits import MAX_FRAME_BYTES
 from palm.core.message import Batch, Header, Hello, Instance, JobId, Peer
 from palm.core.route import parse_route
+from palm.net.etcd.registry import EtcdRegistry
 from palm.net.etcd.settings import EtcdSettings
-from palm.net.registry import EtcdRegistry
 from palm.wire.codec import Codec
 from palm.wire.control import encode_control
 from palm.wire.record import decode_instance, instances_prefix

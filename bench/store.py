@@ -13,8 +13,8 @@ from bench.figures import Figure
 from bench.processes import ask
 from palm.core.store.key_value import StoreCopy
 from palm.core.store.replica import Copy, Image
-from palm.core.store_items import StoreItem
-from palm.core.store_rows import Held, Mark, Position, Row
+from palm.core.store_data.items import StoreItem
+from palm.core.store_data.rows import Held, Mark, Position, Row
 from palm.net.storage import LmdbStorage
 from palm.wire.store import DiskReader, disk_changes, read_answer, write_answer
 

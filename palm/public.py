@@ -22,7 +22,7 @@ from palm.errors import StoreUnavailable as StoreUnavailable
 from palm.errors import WaitTimeout as WaitTimeout
 from palm.errors import WatchGap as WatchGap
 from palm.observe.ledger import Ledger as Ledger
-from palm.runtime.options import function as function
+from palm.runtime.user_code.options import function as function
 from palm.server.servers import ButterflyServer as ButterflyServer
 from palm.server.servers import ReduceServer as ReduceServer
 from palm.server.servers import RegisteredServer as RegisteredServer

@@ -21,7 +21,7 @@ import pytest
 import palm
 from palm.cli.parser import CommandParser
 from palm.cli.run_server_arguments import default_name
-from palm.cli.verbs import VERBS
+from palm.cli.subcommands import VERBS
 from palm.process.palm_command import environment
 from palm.scenario.run.simulation import run
 from palm.scenario.scenario import parse, schema

@@ -10,7 +10,7 @@ from typing import Any
 
 from palm.cli.output import say, tell
 from palm.cli.output_files import whole_file
-from palm.cli.verbs import VERBS
+from palm.cli.subcommands import VERBS
 from palm.errors import PalmError
 
 ABOUT = VERBS["calibrate"]

@@ -20,7 +20,7 @@ from palm.cli.cluster import (
 )
 from palm.cli.options import seconds
 from palm.cli.output import put
-from palm.cli.verbs import VERBS
+from palm.cli.subcommands import VERBS
 from palm.errors import PalmError
 
 ABOUT = VERBS["call"]

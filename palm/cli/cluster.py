@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING
 from palm.cli.options import add_log_options, add_registry_options, endpoints, password, seconds
 from palm.cli.output import say as say
 from palm.client.json_results import as_json as as_json
-from palm.core.printable import several_lines
 from palm.core.route import Route, parse_route
+from palm.core.text.printable import several_lines
 from palm.errors import HandlerFailed, PalmError
 
 if TYPE_CHECKING:

@@ -11,7 +11,7 @@ from types import FrameType
 from typing import TYPE_CHECKING, Any
 
 from palm.cli.output import say
-from palm.cli.verbs import VERBS
+from palm.cli.subcommands import VERBS
 from palm.errors import PalmError
 
 if TYPE_CHECKING:

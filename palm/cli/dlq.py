@@ -13,7 +13,7 @@ from palm.cli.cluster import add_client_options, add_wait_option, as_json, open_
 from palm.cli.options import name, seconds
 from palm.cli.output import displayed, put, tell
 from palm.cli.ps import age
-from palm.cli.verbs import VERBS
+from palm.cli.subcommands import VERBS
 from palm.client.client import Client
 from palm.client.dead_letters import DeadLetterStore, Kept, default_folder, plain
 from palm.core.route import parse_route

@@ -8,9 +8,9 @@ from typing import Any
 
 from palm.cli.cluster import add_client_options, open_client, say, say_error
 from palm.cli.options import name, seconds
-from palm.cli.verbs import VERBS
+from palm.cli.subcommands import VERBS
 from palm.errors import PalmError
-from palm.runtime.draining import Departure
+from palm.runtime.client.draining import Departure
 
 ABOUT = VERBS["drain"]
 

@@ -19,8 +19,8 @@ from palm.cli.options import (
     password,
     port,
 )
-from palm.cli.verbs import VERBS
-from palm.core.printable import one_line
+from palm.cli.subcommands import VERBS
+from palm.core.text.printable import one_line
 from palm.errors import PalmError
 from palm.process.stopping import stop_signal_handler, stop_signals
 from palm.process.terminal import announce, print_in_background, print_json, say, settle

@@ -6,7 +6,7 @@ import argparse
 from typing import Any
 
 from palm.cli.options import name, seconds
-from palm.cli.verbs import VERBS
+from palm.cli.subcommands import VERBS
 
 ABOUT = VERBS["health"]
 

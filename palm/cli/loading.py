@@ -10,16 +10,16 @@ from types import ModuleType
 from typing import Any, Callable
 
 from palm.cli.run_server_arguments import Announced, announced, default_name
-from palm.core.commands import command_in, starter_of
 from palm.core.kinds import kind_of
+from palm.core.text.commands import command_in, starter_of
 from palm.errors import BadRequest, did_you_mean
-from palm.net.other_languages import begun
+from palm.net.children.external import begun
 from palm.process.blame import user_error
 from palm.process.palm_command import environment
 from palm.process.parent import PARENT
 from palm.process.program import Program
-from palm.runtime.functions import HOOKS
-from palm.runtime.script import taken_by
+from palm.runtime.user_code.functions import HOOKS
+from palm.runtime.user_code.script import taken_by
 from palm.server.other_languages import server_class
 from palm.server.servers import RegisteredServer
 

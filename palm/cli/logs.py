@@ -5,7 +5,7 @@ from __future__ import annotations
 import argparse
 import logging
 
-from palm.core.printable import several_lines
+from palm.core.text.printable import several_lines
 
 
 def set_up_logging(args: argparse.Namespace) -> None:

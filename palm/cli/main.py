@@ -10,7 +10,7 @@ from io import TextIOWrapper
 from typing import Sequence
 
 from palm.cli.parser import CommandParser
-from palm.cli.verbs import VERBS, VERDICTS
+from palm.cli.subcommands import VERBS, VERDICTS
 from palm.process.parent import end_with_parent
 
 

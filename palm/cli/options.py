@@ -5,7 +5,7 @@ from __future__ import annotations
 import argparse
 import os
 
-from palm.core.names import is_name
+from palm.core.text.names import is_name
 
 
 def add_registry_options(parser: argparse.ArgumentParser) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 
-from palm.core.printable import one_line, printable, several_lines
+from palm.core.text.printable import one_line, printable, several_lines
 
 
 def say(verb: str, text: object) -> None:

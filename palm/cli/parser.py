@@ -6,7 +6,7 @@ import argparse
 import re
 from typing import Any, NoReturn
 
-from palm.core.printable import one_line
+from palm.core.text.printable import one_line
 from palm.errors import did_you_mean
 
 _OPTION = re.compile(r"--.*|-(h|[di]+|e.*)?", re.DOTALL)

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 from palm.cli.output import say
 from palm.cli.output_files import whole_file
 from palm.cli.simulate import jobs_option, seeds_option
-from palm.cli.verbs import VERBS
+from palm.cli.subcommands import VERBS
 from palm.errors import PalmError, ScenarioError, did_you_mean
 from palm.observe.machine import cores
 

@@ -9,9 +9,9 @@ import time
 from typing import TYPE_CHECKING, Any
 
 from palm.cli.cluster import add_client_options, open_client, say, say_error
-from palm.cli.verbs import VERBS
+from palm.cli.subcommands import VERBS
 from palm.core.kinds import kind_named
-from palm.core.printable import one_line
+from palm.core.text.printable import one_line
 from palm.errors import PalmError
 
 if TYPE_CHECKING:

@@ -9,8 +9,8 @@ from logging import ERROR
 from typing import Any
 
 from palm.cli.options import add_json_logs_option, port
-from palm.cli.verbs import VERBS
-from palm.core.address import is_loopback
+from palm.cli.subcommands import VERBS
+from palm.core.peers.address import is_loopback
 from palm.process.terminal import announce, print_in_background, print_json, say, settle
 
 ABOUT = VERBS["registry"]

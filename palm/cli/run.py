@@ -22,9 +22,9 @@ from palm.cli.options import (
     workers,
 )
 from palm.cli.run_server_arguments import Announced, left_out
-from palm.cli.verbs import VERBS
+from palm.cli.subcommands import VERBS
 from palm.core.kinds import kind_of, processes
-from palm.core.printable import one_line
+from palm.core.text.printable import one_line
 from palm.errors import BadRequest, PalmError
 from palm.observe.machine import shared_by
 from palm.process.dev_registry import DevRegistry

@@ -7,7 +7,7 @@ import json
 from typing import Any
 
 from palm.cli.output import say, tell
-from palm.cli.verbs import VERBS
+from palm.cli.subcommands import VERBS
 from palm.errors import ScenarioError
 
 ABOUT = VERBS["scenario"]

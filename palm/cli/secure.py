@@ -13,10 +13,10 @@ from typing import Any
 
 from palm.cli.cluster import add_client_options, open_client, say, say_error
 from palm.cli.options import endpoints, name, password, seconds
-from palm.cli.verbs import VERBS
+from palm.cli.subcommands import VERBS
 from palm.errors import PalmError
-from palm.runtime.roles import commands, roles
-from palm.runtime.securing import Security, open_again, secure, security
+from palm.runtime.security.roles import commands, roles
+from palm.runtime.security.secure_mode import Security, open_again, secure, security
 
 ABOUT = VERBS["secure"]
 

@@ -9,7 +9,7 @@ from typing import IO, TYPE_CHECKING, Any, Sequence
 
 from palm.cli.output import say
 from palm.cli.output_files import check_apart
-from palm.cli.verbs import VERBS
+from palm.cli.subcommands import VERBS
 from palm.errors import HarnessError, PalmError, ScenarioError
 from palm.observe.machine import cores
 

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from palm.cli.output import tell
-from palm.core.printable import several_lines
+from palm.core.text.printable import several_lines
 
 if TYPE_CHECKING:
     from palm.lab.shrink import Finding

@@ -11,7 +11,7 @@ from typing import Any
 from palm.cli.cluster import add_client_options, add_wait_option, as_json, open_client, say, say_error
 from palm.cli.options import name, seconds
 from palm.cli.output import put, shown
-from palm.cli.verbs import VERBS
+from palm.cli.subcommands import VERBS
 from palm.client.store import Change, Store, StoreSession
 from palm.errors import PalmError
 

@@ -11,12 +11,12 @@ from typing import TYPE_CHECKING, Any, Iterator, Sequence
 from palm.cli.cluster import open_client, say_error
 from palm.cli.options import add_log_options, add_registry_options
 from palm.cli.ps import PIPE_WIDTH, age, leaderless
-from palm.cli.verbs import VERBS
-from palm.core.printable import one_line
+from palm.cli.subcommands import VERBS
+from palm.core.text.printable import one_line
 from palm.errors import PalmError
-from palm.runtime.activity import Activity, FunctionRate, last_errors
-from palm.runtime.running_jobs import RunningJob
-from palm.runtime.survey import Standing
+from palm.runtime.client.activity import Activity, FunctionRate, last_errors
+from palm.runtime.client.running_jobs import RunningJob
+from palm.runtime.client.survey import Standing
 
 if TYPE_CHECKING:
     from rich.console import Group

@@ -6,7 +6,7 @@ import sys
 from typing import Any, Sequence
 
 from palm.cli.output import tell
-from palm.core.printable import several_lines
+from palm.core.text.printable import several_lines
 from palm.scenario.checks.checkers import CheckResult, Verdict
 from palm.scenario.run.simulation import Result
 

@@ -7,10 +7,10 @@ import json
 from typing import Any
 
 from palm.cli.cluster import add_client_options, open_client, say, say_error
-from palm.cli.verbs import VERBS
-from palm.core.printable import one_line
+from palm.cli.subcommands import VERBS
+from palm.core.text.printable import one_line
 from palm.errors import PalmError
-from palm.runtime.running_jobs import RunningJob
+from palm.runtime.client.running_jobs import RunningJob
 
 ABOUT = VERBS["why"]
 

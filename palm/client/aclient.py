@@ -1,4 +1,4 @@
-"""`AsyncClient`: the twin of `palm.client.client.Client` for coroutines. What both decide is `palm.client.session`;
+"""`AsyncClient`: the twin of `palm.client.client.Client` for coroutines. What both decide is `palm.client.client_core`;
 here is how it waits: on futures of the running loop, which other threads reach by `call_soon_threadsafe`. It starts no
 thread itself.
 """
@@ -10,21 +10,21 @@ from types import TracebackType
 from typing import Any, AsyncIterable, Callable, Iterable, Literal, Self, TypeVar, Unpack, overload
 
 from palm.client.aresults import AsyncJob, AsyncResults, Bell, feed_maker, perform, running_loop
+from palm.client.client_core import CLOSED_S, Open, Steps
 from palm.client.connection import ClientConnection
 from palm.client.jobs import Result
 from palm.client.notebook import Cluster
 from palm.client.options import CallOptions, Errors, JobOptions, MapOptions
 from palm.client.result_wait import ResultWait
-from palm.client.session import CLOSED_S, Open, Steps
 from palm.client.store import AsyncStore, Operations
 from palm.client.unattended import finish
 from palm.core.message import Instance
 from palm.core.route import RouteText
 from palm.errors import PalmError
 from palm.observe.ledger import Ledger
-from palm.runtime.draining import Departure
-from palm.runtime.engine import ClientEngine
-from palm.runtime.running_jobs import RunningJob
+from palm.runtime.client.draining import Departure
+from palm.runtime.client.engine import ClientEngine
+from palm.runtime.client.running_jobs import RunningJob
 
 Value = TypeVar("Value")
 
@@ -322,7 +322,7 @@ class AsyncClient(ClientConnection):
         return AsyncStore(Operations(self._session, server, "", timeout), self.perform)
 
     async def perform(self, steps: Callable[[Open], Steps[Value]]) -> Value:
-        """Await what steps (`palm.client.session`) wait for."""
+        """Await what steps (`palm.client.client_core`) wait for."""
         return await perform(steps)
 
     # -- who lives ----------------------------------------------------------------------------------------------------

@@ -11,12 +11,12 @@ from functools import partial
 from threading import get_ident
 from typing import TYPE_CHECKING, Any, AsyncIterable, AsyncIterator, Callable, Iterable, Self, TypeVar
 
+from palm.client.client_core import Open, Steps
 from palm.client.jobs import FeedMaker, Job, Result
 from palm.client.result_wait import ResultWait
-from palm.client.session import Open, Steps
 from palm.errors import ClientClosed
 from palm.observe.ledger import Ledger
-from palm.runtime.portal import ClientWorld, Offer
+from palm.runtime.client.world import ClientWorld, Offer
 
 if TYPE_CHECKING:
     from palm.client.progress import Bar

@@ -18,7 +18,7 @@ from palm.core.limits import MAX_IN_FLIGHT
 from palm.core.message import Status, results_bytes
 from palm.core.route import Route, RouteText
 from palm.errors import MessageFailed, PalmError
-from palm.runtime.engine import ClientEngine
+from palm.runtime.client.engine import ClientEngine
 
 WINDOW = 1 << 24
 """The window of the job does not limit calls: each caller waits for its own."""

@@ -1,5 +1,5 @@
 """What users call: `Client`. Its twin for coroutines is `palm.client.aclient`; what both decide is
-`palm.client.session`.
+`palm.client.client_core`.
 
 A client opens a world (a thread with an event loop, or the simulator), and jobs stream through it.
 """
@@ -9,22 +9,22 @@ from __future__ import annotations
 from types import TracebackType
 from typing import Any, Awaitable, Callable, Iterable, Literal, Self, TypeVar, Unpack, overload
 
+from palm.client.client_core import Open, Steps
 from palm.client.connection import ClientConnection
 from palm.client.jobs import Job, Result
 from palm.client.notebook import Cluster
 from palm.client.options import CallOptions, Errors, JobOptions, MapOptions
 from palm.client.result_wait import ResultWait
 from palm.client.results import Results, perform
-from palm.client.session import Open, Steps
 from palm.client.store import Operations, Store
 from palm.client.unattended import finish
 from palm.core.message import Instance
 from palm.core.route import RouteText
 from palm.errors import PalmError
 from palm.observe.ledger import Ledger
-from palm.runtime.draining import Departure
-from palm.runtime.engine import ClientEngine
-from palm.runtime.running_jobs import RunningJob
+from palm.runtime.client.draining import Departure
+from palm.runtime.client.engine import ClientEngine
+from palm.runtime.client.running_jobs import RunningJob
 
 Value = TypeVar("Value")
 
@@ -371,11 +371,11 @@ class Client(ClientConnection):
 
     def operate(self, work: Callable[[ClientEngine], Awaitable[Value]]) -> Value:
         """Run `work` on the client's thread and return its result. For the commands of PALM itself, as in
-        `palm.runtime.securing`."""
+        `palm.runtime.security.secure_mode`."""
         engine = self.connect()
         return self.perform(lambda open: self._session.run(open, lambda: work(engine)))
 
     def perform(self, steps: Callable[[Open], Steps[Value]]) -> Value:
-        """Run the steps (`palm.client.session`), and block the caller's thread while they wait."""
+        """Run the steps (`palm.client.client_core`), and block the caller's thread while they wait."""
         gate = self._session.world.gate()
         return perform(steps(gate.open), gate)

@@ -6,14 +6,14 @@ import os
 from typing import Self, Sequence
 from weakref import finalize
 
+from palm.client.client_core import Session, check_seconds
 from palm.client.dead_letters import DeadLetterStore, default_folder
 from palm.client.notebook import row_of, table
-from palm.client.session import Session, check_seconds
 from palm.client.unattended import finish_at_exit
 from palm.core.client.window import WINDOW
 from palm.core.limits import MAX_PAYLOAD_BYTES, WINDOW_BYTES
-from palm.core.names import check_name
-from palm.runtime.portal import ClientWorld
+from palm.core.text.names import check_name
+from palm.runtime.client.world import ClientWorld
 
 REGISTRY_S = 5.0
 """The time-out of a request to the registry, over all endpoints, unless the caller's `timeout` is shorter."""
@@ -111,8 +111,8 @@ def open_world(
     is the file of a recording; None: that of PALM_RECORD, if it is set. `on_callers_loop`: see `NetWorld`."""
     import logging
 
+    from palm.net.client_world import NetWorld
     from palm.net.etcd.settings import EtcdSettings
-    from palm.net.world import NetWorld
 
     record = os.environ.get("PALM_RECORD", "") if record is None else record
     settings = EtcdSettings(

@@ -35,8 +35,8 @@ from palm.core.message import Early, Status, results_bytes
 from palm.core.route import Route, RouteText
 from palm.errors import ClientClosed, PalmError
 from palm.observe.ledger import Ledger
-from palm.runtime.engine import ClientEngine
-from palm.runtime.portal import ClientWorld, Feed, Offer
+from palm.runtime.client.engine import ClientEngine
+from palm.runtime.client.world import ClientWorld, Feed, Offer
 
 if TYPE_CHECKING:
     from typing_extensions import TypeVar as TypeVarWithDefault

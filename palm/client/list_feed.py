@@ -6,7 +6,7 @@ from bisect import bisect_left
 from itertools import accumulate, islice
 from typing import Callable, Iterator
 
-from palm.runtime.portal import Offer
+from palm.runtime.client.world import Offer
 
 
 class ListFeed:

@@ -6,8 +6,8 @@ from collections.abc import Mapping, Sequence
 from html import escape
 from typing import TYPE_CHECKING, Any
 
-from palm.core.printable import one_line
-from palm.runtime.survey import Standing
+from palm.core.text.printable import one_line
+from palm.runtime.client.survey import Standing
 
 if TYPE_CHECKING:
     from palm.client.jobs import Job

@@ -5,12 +5,12 @@ from __future__ import annotations
 
 from typing import Any
 
+from palm.client.client_core import HINT_S, LOOK_S, Open, Session, Steps, check_seconds
 from palm.client.jobs import Job, closed
 from palm.client.result_buffer import Outcome
-from palm.client.session import HINT_S, LOOK_S, Open, Session, Steps, check_seconds
 from palm.errors import PalmError, WaitTimeout
 from palm.observe.ledger import Ledger
-from palm.runtime.engine import ClientEngine
+from palm.runtime.client.engine import ClientEngine
 
 READY_S = 30.0
 """How long a job waits for its servers to appear, by default."""

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Iterator, Self, TypeVar
 
+from palm.client.client_core import Steps
 from palm.client.jobs import Job, Result
 from palm.client.result_wait import ResultWait
-from palm.client.session import Steps
 from palm.ports.host import Gate
 
 if TYPE_CHECKING:

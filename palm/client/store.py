@@ -1,16 +1,16 @@
 """The clients of a server's key-value store: `Store`, and `AsyncStore` for coroutines.
 
 An operation is a message to the server's leader, with identity, retries and deadline like any other. What both classes
-share is in `Operations`, as steps (see `palm.client.session`).
+share is in `Operations`, as steps (see `palm.client.client_core`).
 """
 
 from __future__ import annotations
 
 from typing import Any, AsyncIterator, Awaitable, Callable, Generic, Iterator, Literal, NamedTuple, Self, TypeVar
 
-from palm.client.session import CALL_S, Open, Session, Steps, check_seconds
-from palm.core.names import check_name
-from palm.core.store_protocol import FUNCTION, WRITES, Code, Op, Reply, Request, WriteResult, objection
+from palm.client.client_core import CALL_S, Open, Session, Steps, check_seconds
+from palm.core.store_data.protocol import FUNCTION, WRITES, Code, Op, Reply, Request, WriteResult, objection
+from palm.core.text.names import check_name
 from palm.errors import PalmError, StoreRefused, StoreUnavailable, WaitTimeout, WatchGap
 from palm.wire.store import read_reply, write_request
 

@@ -13,10 +13,10 @@ from typing import Any, AsyncIterable
 from weakref import WeakSet
 
 from palm.client.aresults import loop_is_over
+from palm.client.client_core import HINT_S, Open, Session, Steps
 from palm.client.jobs import Job
 from palm.client.result_wait import ResultWait
 from palm.client.results import perform
-from palm.client.session import HINT_S, Open, Session, Steps
 from palm.client.unattended_log import log_reason
 from palm.errors import PalmError
 

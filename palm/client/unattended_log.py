@@ -7,8 +7,8 @@ from typing import Sequence
 
 from palm.client.outcomes import error_of
 from palm.core.message import Payload, Status
-from palm.core.printable import one_line
 from palm.core.route import Route
+from palm.core.text.printable import one_line
 from palm.errors import PalmError
 from palm.observe.ledger import Ledger
 

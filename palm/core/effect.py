@@ -1,4 +1,4 @@
-"""What a node asks its driver to do. Effects are values; `palm.runtime.drive` performs them."""
+"""What a node asks its driver to do. Effects are values; `palm.runtime.driver` performs them."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import Iterable, Sequence
 from msgspec import Struct
 
 from palm.core.message import Address, Batch, Control, Early, JobId, Payload, Peer, Pong, Role
-from palm.core.store_rows import Row, StoreRecord
+from palm.core.store_data.rows import Row, StoreRecord
 from palm.errors import PalmError
 
 

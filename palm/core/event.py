@@ -8,7 +8,7 @@ from msgspec import Struct
 
 from palm.core.message import Batch, Control, Early, Instance, Payload, Peer
 from palm.core.route import Route
-from palm.core.store_rows import StoreRecord
+from palm.core.store_data.rows import StoreRecord
 
 
 class BatchReceived(Struct):

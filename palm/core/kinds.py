@@ -10,9 +10,9 @@ from collections.abc import Callable, Mapping
 from dataclasses import KW_ONLY, dataclass
 from typing import Any, Literal, NamedTuple
 
-from palm.core.joins import JOINS, Join
+from palm.core.delivery.joins import JOINS, Join
 from palm.core.limits import MAX_PAYLOAD_BYTES, MOST_PAYLOAD_BYTES
-from palm.core.names import check_name
+from palm.core.text.names import check_name
 from palm.errors import BadRequest
 
 Partial = Literal["fail", "skip", "show"]

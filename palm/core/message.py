@@ -10,10 +10,10 @@ from dataclasses import dataclass, field, replace
 from enum import IntEnum
 from typing import Literal, NamedTuple, NewType, Sequence, TypeVar, overload
 
-from palm.core.address import without_key
-from palm.core.names import BUILT_IN
+from palm.core.delivery.parts import Part
+from palm.core.peers.address import without_key
 from palm.core.route import NOWHERE, Route, Stage
-from palm.core.share import Part
+from palm.core.text.names import BUILT_IN
 
 Peer = NewType("Peer", str)
 """The id of one life of one process: 16 to 64 characters of `[A-Za-z0-9_-]`. Its ASCII bytes are the ZeroMQ routing
@@ -21,7 +21,7 @@ id."""
 
 Address = str
 """`tcp://host:port` on the real network; `sim://host:port` in the simulator. One that encrypts names its key before the
-host (`palm.core.address`)."""
+host (`palm.core.peers.address`)."""
 
 Frame = tuple[bytes] | tuple[bytes, bytes]
 """What a transport carries: an envelope, or an envelope and one large payload, which is not copied."""
@@ -98,7 +98,7 @@ class Header:
     at_most_once: bool = False
     trace: bytes = b""
     parts: bool = False
-    """Whether all items are parts of messages (`palm.core.share.Part`). Otherwise none is."""
+    """Whether all items are parts of messages (`palm.core.delivery.parts.Part`). Otherwise none is."""
     leg: int = Leg.NONE
     term: int = 0
     """The term of the leader that handed it out; 0 where `leg` is NONE."""
@@ -174,7 +174,7 @@ class Split(NamedTuple):
     """The results that one execution made of one message, each with the stage that it goes to."""
 
     fork: int
-    """The number of the execution: `palm.core.share.fork_of`."""
+    """The number of the execution: `palm.core.delivery.parts.fork_of`."""
     results: tuple[tuple[int, bytes], ...]
 
 

@@ -11,7 +11,7 @@ from functools import lru_cache
 from operator import add
 from typing import Collection, Iterable, Mapping, NamedTuple, Sequence
 
-from palm.core.names import check_name, is_name
+from palm.core.text.names import check_name, is_name
 from palm.errors import BadRequest
 
 LONGEST = 256

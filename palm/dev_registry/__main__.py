@@ -9,7 +9,7 @@ import signal
 import sys
 
 from palm.dev_registry.registry import serve
-from palm.net.parent_death import end_with
+from palm.net.system.parent_death import end_with
 
 
 def say_ready(port: int) -> None:

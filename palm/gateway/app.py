@@ -12,10 +12,11 @@ from aiohttp import web
 
 from palm.client.dead_letters import DeadLetterStore, default_folder
 from palm.core.limits import MAX_PAYLOAD_BYTES
-from palm.gateway import asked, job
+from palm.gateway import job
+from palm.gateway import request_params as asked
+from palm.gateway.dead_letters import Letters
 from palm.gateway.guard import guarded
-from palm.gateway.hour import Hour
-from palm.gateway.letters import Letters
+from palm.gateway.history import Hour
 from palm.gateway.live import Live
 from palm.gateway.metrics import CONTENT_TYPE, exposition
 from palm.gateway.openapi import openapi

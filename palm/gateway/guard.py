@@ -12,8 +12,8 @@ from urllib.parse import urlsplit
 from aiohttp import web
 from aiohttp.typedefs import Handler, Middleware
 
-from palm.core.address import is_loopback
-from palm.core.lines import in_utf8
+from palm.core.peers.address import is_loopback
+from palm.core.text.lines import in_utf8
 from palm.errors import BadRequest
 from palm.gateway.problems import refusal
 

@@ -18,9 +18,9 @@ from palm.client.aresults import AsyncResults
 from palm.client.json_results import as_json
 from palm.client.payloads import Values
 from palm.core.limits import MAX_PAYLOAD_BYTES
-from palm.core.lines import lines
+from palm.core.text.lines import lines
 from palm.errors import MessageFailed, PalmError
-from palm.gateway import asked
+from palm.gateway import request_params as asked
 from palm.gateway.elements import elements
 from palm.gateway.problems import details, log
 

@@ -11,10 +11,10 @@ from aiohttp import web
 
 from palm.client.dead_letters import DeadLetterStore, Kept
 from palm.errors import PalmError
-from palm.gateway import letters
+from palm.gateway import dead_letters as letters
 from palm.gateway.watch import ClusterWatch
-from palm.runtime.activity import Activity, last_errors
-from palm.runtime.survey import Standing
+from palm.runtime.client.activity import Activity, last_errors
+from palm.runtime.client.survey import Standing
 
 PAUSE_S = 1.0
 LETTERS_SHOWN = 50

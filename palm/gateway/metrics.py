@@ -6,8 +6,8 @@ from collections import Counter
 from typing import Iterable, Iterator, Mapping
 
 from palm.core.message import FunctionCounts
-from palm.runtime.activity import Function
-from palm.runtime.survey import Standing
+from palm.runtime.client.activity import Function
+from palm.runtime.client.survey import Standing
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from importlib.metadata import version
 from typing import Any, Iterable
 
-from palm.gateway.asked import TIMEOUT
+from palm.gateway.request_params import TIMEOUT
 
 _BYTES: dict[str, Any] = {"application/octet-stream": {}}
 _PROBLEM = {"description": "What went wrong (RFC 9457)", "content": {"application/problem+json": {"schema": {

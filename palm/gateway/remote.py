@@ -21,7 +21,7 @@ from palm.core.effect import Deliver
 from palm.core.message import Status
 from palm.core.route import Route
 from palm.errors import BadRequest, FateUnknown, MessageFailed, PalmError
-from palm.runtime.portal import Offer
+from palm.runtime.client.world import Offer
 from palm.wire.gateway import Begin, Several, demand, outcomes
 
 AT_ONCE = 2_048
@@ -82,7 +82,7 @@ class RemoteClient(AsyncClient):
 
 
 class Feed(NamedTuple):
-    """A `palm.runtime.portal.Feed`."""
+    """A `palm.runtime.client.world.Feed`."""
 
     demand: Callable[[int, int], None]
     stop: Callable[[], None] = lambda: None

@@ -20,7 +20,7 @@ from palm.gateway.guard import holds
 from palm.gateway.job import Numbered
 from palm.gateway.problems import log, status_of
 from palm.gateway.remote import RemoteClient
-from palm.net.forks import no_grpc_in_children
+from palm.net.system.forks import no_grpc_in_children
 from palm.wire import gateway as wire
 
 Context = grpc.aio.ServicerContext[Any, Any]

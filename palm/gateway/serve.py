@@ -9,7 +9,7 @@ from typing import Callable
 
 from aiohttp import web
 
-from palm.core.address import is_loopback
+from palm.core.peers.address import is_loopback
 from palm.errors import BadRequest
 from palm.gateway.app import Gateway
 from palm.gateway.guard import token_in

@@ -8,10 +8,10 @@ from concurrent.futures import ThreadPoolExecutor
 
 from palm.client.aclient import AsyncClient
 from palm.errors import PalmError
-from palm.gateway.hour import Hour, log
-from palm.runtime.activity import Activity
-from palm.runtime.running_jobs import RunningJob
-from palm.runtime.survey import Standing
+from palm.gateway.history import Hour, log
+from palm.runtime.client.activity import Activity
+from palm.runtime.client.running_jobs import RunningJob
+from palm.runtime.client.survey import Standing
 
 PAUSE_S = 10.0
 """Pause between surveys that nobody has asked for."""

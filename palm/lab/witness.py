@@ -20,7 +20,7 @@ from types import FrameType
 from typing import IO, Any
 
 from palm.errors import HarnessError, PalmError
-from palm.runtime.functions import Function
+from palm.runtime.user_code.functions import Function
 from palm.scenario.scenario import load
 from palm.sim.user_code.blame import is_users
 

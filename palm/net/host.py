@@ -12,9 +12,9 @@ from random import Random
 from secrets import randbits
 from typing import Any, Callable, Coroutine
 
-from palm.net.executor import ThreadExecutor
-from palm.net.main_thread import MainThread
 from palm.net.recording import RecordedExecutor, RecordedTransport, Tape
+from palm.net.threads.executor import ThreadExecutor
+from palm.net.threads.main_thread import MainThread
 from palm.ports.host import Executor, Gate, Task, Timer
 from palm.ports.registry import Registry
 from palm.ports.transport import Transport

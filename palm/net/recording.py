@@ -22,7 +22,7 @@ from palm.observe.machine import cores, life
 from palm.observe.record import VERSION, Carried, Delivered, Handled, RecordLine, Sourced, Used, line_of
 from palm.ports.host import Executor
 from palm.ports.transport import Address, Arrival, Arrived, LinkState, Peer, Sink, Transport, TransportCounters
-from palm.runtime.drive import Instrument
+from palm.runtime.driver import Instrument
 
 WRITE_S = 0.05
 USED_EVERY = 4
@@ -264,8 +264,8 @@ class RecordedExecutor:
 
 
 class RecordedSteps:
-    """A `palm.runtime.drive.Instrument` that counts messages, and records which of them a client takes from sources and
-    gives to callers."""
+    """A `palm.runtime.driver.Instrument` that counts messages, and records which of them a client takes from sources
+    and gives to callers."""
 
     def __init__(self, tape: Tape) -> None:
         self._tape = tape

@@ -13,7 +13,7 @@ from typing import Iterable, Iterator, Mapping, NamedTuple, Sequence
 
 import msgspec
 
-from palm.core.lines import lines
+from palm.core.text.lines import lines
 from palm.errors import BadRecord, BadRequest
 from palm.observe.rows import Rows
 

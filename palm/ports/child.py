@@ -1,8 +1,8 @@
 """The child port: a process that belongs to a server instance and runs some of its functions.
 
-The process has a server object of its own, and does one thing at a time. `palm.net.children` implements the port with
-real processes, `palm.sim.user_code.children` with simulated ones. All calls, in both directions, are made on the host's
-thread.
+The process has a server object of its own, and does one thing at a time. `palm.net.children.process` implements the
+port with real processes, `palm.sim.user_code.children` with simulated ones. All calls, in both directions, are made on
+the host's thread.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """The registry port: what PALM asks of etcd, in etcd's own terms.
 
-Two adapters implement it, `palm.net.registry` (a real etcd) and `palm.sim.registry.client` (the simulated one); the
-suite in `tests.conformance.ports.registry` is the executable half of this specification. The port knows nothing of
+Two adapters implement it, `palm.net.etcd.registry` (a real etcd) and `palm.sim.registry.client` (the simulated one);
+the suite in `tests.conformance.ports.registry` is the executable half of this specification. The port knows nothing of
 servers or jobs. All calls are deadlined by the adapter (`timeout_s` of its settings) and raise only
 `palm.errors.RegistryError`s.
 """

@@ -1,6 +1,6 @@
 """The transport port: whole frames between peers, with ZeroMQ's observable rules and no memory.
 
-Two adapters implement it, `palm.net.transport` (ROUTER and DEALER sockets) and `palm.sim.transport` (a simulated
+Two adapters implement it, `palm.net.zmq.transport` (ROUTER and DEALER sockets) and `palm.sim.transport` (a simulated
 network that carries the same bytes); `tests.conformance.ports.transport` is the executable half of this text.
 
 A *peer* is one life of one process: a random id, new at each start. A node that serves binds; a node that wants to talk

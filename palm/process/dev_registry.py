@@ -16,13 +16,13 @@ import subprocess
 import sys
 from typing import TYPE_CHECKING, Self
 
+from palm.net.children.fork_server import importable
 from palm.net.etcd.settings import EtcdSettings
-from palm.net.fork_server import importable
 from palm.process.endpoints import DEFAULT_ENDPOINT, answers, split, until_dropped
 from palm.process.terminal import say
 
 if TYPE_CHECKING:
-    from palm.net.registry import MemberStatus
+    from palm.net.etcd.registry import MemberStatus
 
 LOOK_S = 0.2
 
@@ -120,7 +120,7 @@ def _has_port(child: subprocess.Popen[bytes]) -> bool:
 async def _who_serves() -> MemberStatus | None:
     """The status of the registry on that port, once it answers. On a busy machine that may take a while. None if nobody
     has the port."""
-    from palm.net.registry import EtcdRegistry
+    from palm.net.etcd.registry import EtcdRegistry
 
     registry = EtcdRegistry(EtcdSettings(endpoints=(DEFAULT_ENDPOINT,), timeout_s=1.0))
     try:

@@ -11,7 +11,7 @@ import socket
 from contextlib import suppress
 from typing import TYPE_CHECKING, Callable, NamedTuple
 
-from palm.net.own_folder import folder_for_sockets
+from palm.net.system.temp_folder import folder_for_sockets
 
 if TYPE_CHECKING:
     import asyncio

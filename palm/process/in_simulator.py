@@ -12,12 +12,12 @@ from typing import Any
 from palm.client.store import StoreSession, Version, changes_in
 from palm.core.limits import MAX_PAYLOAD_BYTES
 from palm.errors import BadRequest, PalmError
-from palm.net.one_call import Died, OneCall
+from palm.net.children.blocking_worker import Died, OneCall
 from palm.ports.child import ChildMessages
 from palm.process.palm_command import environment
-from palm.runtime.envelope import CURRENT, Work, all_current
-from palm.runtime.outcomes import ForeignError, RetriableForeignError
-from palm.runtime.process_context import inside_of
+from palm.runtime.user_code.envelope import CURRENT, Work, all_current
+from palm.runtime.user_code.outcomes import ForeignError, RetriableForeignError
+from palm.runtime.user_code.process_context import inside_of
 from palm.server.other_languages import server_class
 from palm.server.servers import RegisteredServer
 from palm.sim.host import Host

@@ -11,7 +11,7 @@ import os
 import socket
 from contextlib import ExitStack
 
-from palm.net.own_folder import own_folder
+from palm.net.system.temp_folder import own_folder
 
 READY = "READY=1"
 STOPPING = "STOPPING=1"

@@ -13,7 +13,7 @@ import subprocess
 import sys
 from typing import IO
 
-from palm.net.fork_server import importable
+from palm.net.children.fork_server import importable
 from palm.process.parent import PARENT
 
 STOP_S = 10.0

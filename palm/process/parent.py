@@ -14,6 +14,8 @@ def end_with_parent() -> None:
     not between fork and exec: a fork that runs Python code would also run gRPC's, which does not survive it."""
     parent = os.environ.pop(PARENT, "")  # not meant for children of its own
     if parent:
-        from palm.net.parent_death import end_with  # most commands have no such parent, and start sooner without it
+        from palm.net.system.parent_death import (
+            end_with,  # most commands have no such parent, and start sooner without it
+        )
 
         end_with(int(parent), signal.SIGTERM)

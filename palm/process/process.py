@@ -19,21 +19,22 @@ from functools import partial
 from types import FrameType
 from typing import Callable
 
-from palm.core.address import is_loopback, without_key
 from palm.core.kinds import traits_of
-from palm.core.names import check_name
+from palm.core.peers.address import is_loopback, without_key
+from palm.core.text.names import check_name
 from palm.errors import BadRequest, NameTaken, PalmError, StorageError
-from palm.net import forks, green_threads
-from palm.net.allocator import keep_large_blocks
-from palm.net.child_life import ChildLife, ChildPipes
-from palm.net.children import ChildProcess
+from palm.net.children.child_main import ChildLife, ChildPipes
+from palm.net.children.external import Foreign
+from palm.net.children.process import ChildProcess
+from palm.net.children.python import Python
+from palm.net.client_world import NetWorld
 from palm.net.etcd.settings import EtcdSettings
 from palm.net.host import NetHost
-from palm.net.main_thread import MainThread, Signals
-from palm.net.other_languages import Foreign
-from palm.net.python_children import Python
 from palm.net.recording import RecordedSteps, Tape
-from palm.net.world import NetWorld
+from palm.net.system import forks
+from palm.net.system.allocator import keep_large_blocks
+from palm.net.threads import green_threads
+from palm.net.threads.main_thread import MainThread, Signals
 from palm.observe.machine import shared_by
 from palm.ports.child import Child, Duty, Parent
 from palm.ports.storage import Storage
@@ -48,12 +49,12 @@ from palm.process.parent import PARENT
 from palm.process.program import Program, ignoring_user_folder
 from palm.process.stopping import SIGNALS, stop_signal_handler, stop_signals
 from palm.process.terminal import identify, print_in_background, say, settle
-from palm.runtime.functions import functions_of, hooks_of, listed_by_default
-from palm.runtime.guarding import Guarding
-from palm.runtime.hooks import lifecycle_of
-from palm.runtime.options import options_of
-from palm.runtime.process_context import ProcessContext, at_hand, bind
-from palm.runtime.serving import Serving, ServingSettings
+from palm.runtime.security.secure_listener import Guarding
+from palm.runtime.server_instance import Serving, ServingSettings
+from palm.runtime.user_code.functions import functions_of, hooks_of, listed_by_default
+from palm.runtime.user_code.hooks import lifecycle_of
+from palm.runtime.user_code.options import options_of
+from palm.runtime.user_code.process_context import ProcessContext, at_hand, bind
 from palm.server.answers import answered
 
 SWITCH_INTERVAL_S = 1e-4
@@ -154,9 +155,9 @@ async def _serve_until_told(
     server: object, options: ServerOptions, main: MainThread, stop: asyncio.Future[None], dev_registry: DevRegistry
 ) -> int:
     with ignoring_user_folder():
-        from palm.net.keys import KeyPair
-        from palm.net.registry import EtcdRegistry
-        from palm.net.transport import TransportSettings, ZmqTransport
+        from palm.net.etcd.registry import EtcdRegistry
+        from palm.net.zmq.keys import KeyPair
+        from palm.net.zmq.transport import TransportSettings, ZmqTransport
 
     if options.db:
         try:

@@ -15,11 +15,11 @@ from importlib.machinery import SourceFileLoader
 from types import CodeType, ModuleType
 from typing import TYPE_CHECKING, Iterator
 
-from palm.core.source import readable
-from palm.runtime.packages import enter_package
+from palm.core.text.source import readable
+from palm.runtime.user_code.packages import enter_package
 
 if TYPE_CHECKING:
-    from palm.net.other_languages import Begun
+    from palm.net.children.external import Begun
 
 _IMPORTED_LATE = ("encodings.idna", "shutil")
 """Modules that the standard library itself imports late."""

@@ -15,8 +15,8 @@ import sys
 from dataclasses import dataclass
 from typing import Callable
 
-from palm.net import green_threads
-from palm.net.children import cause
+from palm.net.children.process import cause
+from palm.net.threads import green_threads
 from palm.process import notify
 from palm.process.dev_registry import DevRegistry
 from palm.process.endpoints import DEFAULT_ENDPOINT

@@ -13,7 +13,7 @@ import threading
 from queue import SimpleQueue
 from typing import Any, Final
 
-from palm.core.printable import several_lines
+from palm.core.text.printable import several_lines
 from palm.process.json_lines import JsonLines
 
 MOST: Final = 10_000

@@ -7,11 +7,11 @@ import asyncio
 from typing import Any, Callable, Coroutine
 
 from palm.core.message import Peer
+from palm.net.etcd.registry import EtcdRegistry
 from palm.net.etcd.settings import EtcdSettings
-from palm.net.main_thread import MainThread
 from palm.net.recording import Both, RecordedSteps, Tape
-from palm.net.registry import EtcdRegistry
-from palm.net.transport import TransportSettings, ZmqTransport
+from palm.net.threads.main_thread import MainThread
+from palm.net.zmq.transport import TransportSettings, ZmqTransport
 from palm.ports.registry import ChangeKind, WatchEvent
 from palm.real.channel import Channel
 from palm.real.clock import RealClock
@@ -21,8 +21,8 @@ from palm.real.host import RealHost
 from palm.real.orders import Orders
 from palm.real.outbox import FLUSH_S, Outbox, registration_of
 from palm.real.shim import ShimRegistry, ShimTransport
-from palm.runtime.directory import Directory
-from palm.runtime.drive import Instrument
+from palm.runtime.driver import Instrument
+from palm.runtime.registry.directory import Directory
 from palm.scenario.scenario import Scenario
 from palm.sim.history import EntryKind
 

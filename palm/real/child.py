@@ -12,16 +12,16 @@ from typing import Callable, NamedTuple
 
 from palm.core.message import Header
 from palm.errors import ScenarioError
-from palm.net.child_life import ChildLife, ChildPipes
-from palm.net.children import ChildProcess
+from palm.net.children.child_main import ChildLife, ChildPipes
+from palm.net.children.process import ChildProcess
+from palm.net.children.python import Python
+from palm.net.client_world import NetWorld
 from palm.net.etcd.settings import EtcdSettings
-from palm.net.python_children import Python
-from palm.net.world import NetWorld
 from palm.ports.child import Duty, Parent
 from palm.real.host import Service
 from palm.real.points import Points
-from palm.runtime.packages import enter_package
-from palm.runtime.process_context import ProcessContext, at_hand, bind
+from palm.runtime.user_code.packages import enter_package
+from palm.runtime.user_code.process_context import ProcessContext, at_hand, bind
 from palm.scenario.actions.processes import Point
 from palm.sim.draws import Distribution, DrawKey
 from palm.sim.history import Entry, EntryKind

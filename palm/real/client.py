@@ -10,8 +10,8 @@ from palm.errors import RegistryError
 from palm.real.agent import Agent
 from palm.real.orders import ClientAt, clients_at
 from palm.real.outbox import row_of, written
-from palm.runtime.engine import ClientEngine
-from palm.runtime.membership import Membership
+from palm.runtime.client.engine import ClientEngine
+from palm.runtime.security.membership import Membership
 from palm.scenario.checks.judge import looked_at
 from palm.scenario.jobs import JobBlock
 from palm.scenario.run.job_load import JobLoad

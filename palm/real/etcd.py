@@ -19,8 +19,8 @@ from typing import Callable, Protocol, Sequence
 
 from palm.errors import HarnessError
 from palm.net.etcd.calls import Calls
+from palm.net.etcd.registry import EtcdRegistry
 from palm.net.etcd.settings import EtcdSettings
-from palm.net.registry import EtcdRegistry
 from palm.wire import etcd as wire
 
 START_S = 30.0

@@ -10,13 +10,13 @@ from typing import Any, Callable, Collection, Coroutine, Mapping
 
 from palm.core.message import Peer
 from palm.errors import HarnessError
+from palm.net.etcd.registry import EtcdRegistry
 from palm.net.host import NetHost
-from palm.net.keys import KeyPair
-from palm.net.registry import EtcdRegistry
-from palm.net.transport import ZmqTransport
+from palm.net.zmq.keys import KeyPair
+from palm.net.zmq.transport import ZmqTransport
 from palm.real.etcd import RealEtcd
 from palm.real.tokens import Tokens
-from palm.runtime.engine import ClientEngine
+from palm.runtime.client.engine import ClientEngine
 from palm.scenario.administration import Work, administer
 from palm.scenario.names import SameAs, Target, TheRegistry
 from palm.scenario.primitives import Done, Undo

@@ -9,7 +9,7 @@ from __future__ import annotations
 import zmq
 from zmq.utils import z85
 
-from palm.net.keys import KeyPair, peer_of
+from palm.net.zmq.keys import KeyPair, peer_of
 
 
 class GivenKeys(KeyPair):

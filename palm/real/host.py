@@ -12,10 +12,10 @@ from functools import partial
 from itertools import count
 from typing import Any, Awaitable, Callable, Mapping, Sequence
 
-from palm.net.executor import ThreadExecutor
 from palm.net.host import NetHost
-from palm.net.main_thread import MainThread
 from palm.net.recording import RecordedExecutor, Tape
+from palm.net.threads.executor import ThreadExecutor
+from palm.net.threads.main_thread import MainThread
 from palm.ports.host import Executor, Timer
 from palm.ports.registry import Registry
 from palm.ports.transport import GuardedTransport

@@ -12,7 +12,7 @@ from typing import Any, Callable
 
 from palm.core.message import Peer
 from palm.errors import HarnessError
-from palm.net.fork_server import ForkServer
+from palm.net.children.fork_server import ForkServer
 from palm.real.channel import Channel
 from palm.real.disk import fill
 from palm.real.orders import Orders

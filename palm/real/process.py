@@ -16,10 +16,10 @@ import socket
 import sys
 
 from palm.errors import PalmError
-from palm.net import forks
-from palm.net.fork_server import forked
-from palm.net.main_thread import MainThread
-from palm.net.parent_death import end_with
+from palm.net.children.fork_server import forked
+from palm.net.system import forks
+from palm.net.system.parent_death import end_with
+from palm.net.threads.main_thread import MainThread
 from palm.real.agent import Agent
 from palm.real.channel import Channel
 from palm.real.client import ClientProcess

@@ -15,11 +15,11 @@ from logging import LogRecord
 from typing import Any, NamedTuple
 
 from palm.core.message import Header
-from palm.net.children import ChildProcess
-from palm.net.other_languages import Begun, Foreign, begun
+from palm.net.children.external import Begun, Foreign, begun
+from palm.net.children.process import ChildProcess
 from palm.ports.child import Child, ChildMessages, Duty, Parent
 from palm.real.host import Service
-from palm.runtime.process_context import ProcessContext
+from palm.runtime.user_code.process_context import ProcessContext
 from palm.server.answers import answered
 from palm.server.other_languages import server_class
 

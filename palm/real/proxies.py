@@ -11,7 +11,7 @@ import asyncio
 from dataclasses import replace
 from typing import Iterable
 
-from palm.core.address import with_key, without_key
+from palm.core.peers.address import with_key, without_key
 from palm.net.etcd.settings import EtcdSettings
 from palm.ports.transport import Address, Peer
 from palm.real.proxy import Proxy

@@ -7,8 +7,8 @@ from functools import partial
 from typing import Mapping
 
 from palm.core.message import Peer
+from palm.net.etcd.registry import EtcdRegistry
 from palm.net.etcd.settings import EtcdSettings
-from palm.net.registry import EtcdRegistry
 from palm.ports.registry import ChangeKind, Revision, WatchEvent
 from palm.real.clock import RealClock
 from palm.real.life import Life

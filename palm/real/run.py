@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Callable, Sequence
 
 from palm.errors import ScenarioError
-from palm.net.parent_death import kernel_can
+from palm.net.system.parent_death import kernel_can
 from palm.observe.ledger import Ledger
 from palm.real.capabilities import impossible, notes
 from palm.real.etcd import RealEtcd, local_etcd

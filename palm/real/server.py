@@ -11,7 +11,7 @@ from typing import Any
 from palm.core.kinds import traits_of
 from palm.core.message import Peer
 from palm.errors import NameTaken, RegistryError, StartFailed
-from palm.net.world import NetWorld
+from palm.net.client_world import NetWorld
 from palm.ports.child import StartChild
 from palm.real.agent import Agent
 from palm.real.child import Settings, class_of, start_child
@@ -20,13 +20,13 @@ from palm.real.host import Service
 from palm.real.outbox import read, written
 from palm.real.points import Points
 from palm.real.program import Program
-from palm.runtime.envelope import CURRENT
-from palm.runtime.functions import functions_of, hooks_of, listed_by_default
-from palm.runtime.guarding import Guarding
-from palm.runtime.hooks import lifecycle_of
-from palm.runtime.portal import ClientWorld
-from palm.runtime.process_context import ProcessContext, bind
-from palm.runtime.serving import Serving, ServingSettings
+from palm.runtime.client.world import ClientWorld
+from palm.runtime.security.secure_listener import Guarding
+from palm.runtime.server_instance import Serving, ServingSettings
+from palm.runtime.user_code.envelope import CURRENT
+from palm.runtime.user_code.functions import functions_of, hooks_of, listed_by_default
+from palm.runtime.user_code.hooks import lifecycle_of
+from palm.runtime.user_code.process_context import ProcessContext, bind
 from palm.scenario.actions.processes import Point
 from palm.sim.draws import DrawKey
 from palm.sim.history import EntryKind

@@ -17,7 +17,7 @@ from typing import Any, Callable, Collection, Sequence
 
 from palm.core.message import Peer
 from palm.errors import HarnessError
-from palm.net.fork_server import ForkServer
+from palm.net.children.fork_server import ForkServer
 from palm.real.capabilities import needs
 from palm.real.channel import Channel
 from palm.real.clock import RealClock

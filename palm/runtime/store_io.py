@@ -7,12 +7,12 @@ from typing import Callable
 from palm.core.effect import Effect, Enlist, LookUp, Persist, Remark
 from palm.core.event import Enlisted, Event, Persisted, StoreFound
 from palm.core.store.key_value import StoreCopy
-from palm.core.store_rows import StoreRecord
+from palm.core.store_data.rows import StoreRecord
 from palm.errors import BadFrame, RegistryError, StorageError
 from palm.ports.host import Host, Task
 from palm.ports.registry import Compare, Put, Revision, age_ms
 from palm.ports.storage import Storage
-from palm.runtime.election import Election
+from palm.runtime.registry.election import Election
 from palm.wire.store import DiskReader, decode_store, disk_changes, encode_store
 
 PAUSE = 200_000_000

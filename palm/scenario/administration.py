@@ -6,8 +6,8 @@ from collections.abc import Awaitable, Callable, Collection
 
 from palm.core.message import Peer
 from palm.errors import BadRequest, RegistryError
-from palm.runtime.engine import ClientEngine
-from palm.runtime.securing import open_again, secure, security
+from palm.runtime.client.engine import ClientEngine
+from palm.runtime.security.secure_mode import open_again, secure, security
 from palm.wire.record import cluster_prefix
 from palm.wire.secure_record import standing_of
 

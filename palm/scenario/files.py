@@ -7,8 +7,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Iterator, Mapping
 
-from palm.core.lines import lines
-from palm.core.source import readable
+from palm.core.text.lines import lines
+from palm.core.text.source import readable
 from palm.errors import BadRequest, did_you_mean
 from palm.scenario.yaml_strict import Node, Text
 

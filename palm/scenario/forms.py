@@ -25,7 +25,7 @@ from typing import (
     get_type_hints,
 )
 
-from palm.core.names import is_name
+from palm.core.text.names import is_name
 from palm.errors import did_you_mean
 from palm.scenario import units
 from palm.scenario.yaml_strict import Node, Text, YamlList, YamlMapping

@@ -9,7 +9,7 @@ import re
 from dataclasses import dataclass
 from typing import Mapping
 
-from palm.core.names import is_name
+from palm.core.text.names import is_name
 from palm.sim.network import Ends
 
 LOCAL = Ends("local", "local", True)

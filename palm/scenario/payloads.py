@@ -12,8 +12,8 @@ from palm.scenario.sources import Run
 from palm.sim.draws import DrawKey
 from palm.sim.user_code import sandbox
 from palm.sim.user_code.blame import said_by
+from palm.sim.user_code.import_time import Still
 from palm.sim.user_code.server_files import load_function
-from palm.sim.user_code.still import Still
 
 if TYPE_CHECKING:
     from palm.scenario.jobs import Messages

@@ -6,8 +6,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Mapping
 
-from palm.core.commands import command_in, starter_of
 from palm.core.kinds import KINDS
+from palm.core.text.commands import command_in, starter_of
 from palm.errors import BadRequest, did_you_mean
 from palm.scenario.files import Source, find_at, read_source
 from palm.scenario.forms import Form

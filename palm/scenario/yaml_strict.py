@@ -12,7 +12,7 @@ from typing import Iterator, Mapping, NoReturn
 
 import yaml
 
-from palm.core.lines import decoded
+from palm.core.text.lines import decoded
 from palm.errors import ScenarioError, did_you_mean
 
 BYTES_MAX = 1 << 20

@@ -9,7 +9,7 @@ import logging
 
 from palm.client.store import AsyncStore, AsyncStoreSession, Operations, Version, changes_in
 from palm.errors import BadRequest, DeadlineExpired, PalmError
-from palm.runtime.process_context import ProcessContext
+from palm.runtime.user_code.process_context import ProcessContext
 from palm.server.nested import Nested
 from palm.wire.worker import Found, FunctionRequest, RequestKind, answer, refusal
 

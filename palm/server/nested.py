@@ -7,14 +7,14 @@ from typing import Any, Callable
 
 from palm.client.aclient import AsyncClient
 from palm.client.client import Client
-from palm.client.session import Open, Session, Steps
+from palm.client.client_core import Open, Session, Steps
 from palm.client.store import AsyncStore, Operations, Store
 from palm.core.client.window import WINDOW
 from palm.core.limits import MAX_PAYLOAD_BYTES, WINDOW_BYTES
 from palm.core.route import RouteText, parse_route
 from palm.errors import BadRequest, DeadlineExpired
-from palm.runtime.envelope import CURRENT, Work
-from palm.runtime.process_context import ProcessContext, inside_of
+from palm.runtime.user_code.envelope import CURRENT, Work
+from palm.runtime.user_code.process_context import ProcessContext, inside_of
 
 
 class Nested:

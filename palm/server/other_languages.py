@@ -6,7 +6,7 @@ from typing import Any
 
 from palm.core.kinds import KINDS
 from palm.errors import BadRequest
-from palm.runtime.options import function
+from palm.runtime.user_code.options import function
 from palm.server import servers
 from palm.server.servers import RegisteredServer
 from palm.wire.worker import Function, Offers

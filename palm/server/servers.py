@@ -11,11 +11,11 @@ import os
 from typing import Any, Awaitable, Literal, Mapping, MutableMapping, Sequence, TypeVar, overload
 
 from palm.client.store import AsyncStore, AsyncStoreSession, Store, StoreSession
-from palm.core.names import check_name
 from palm.core.route import RouteText
-from palm.runtime.envelope import CURRENT, Envelope, all_current, current
-from palm.runtime.process_context import inside_of
-from palm.runtime.script import taker
+from palm.core.text.names import check_name
+from palm.runtime.user_code.envelope import CURRENT, Envelope, all_current, current
+from palm.runtime.user_code.process_context import inside_of
+from palm.runtime.user_code.script import taker
 from palm.server import nested
 
 Value = TypeVar("Value")

@@ -15,16 +15,16 @@ from palm.core.message import Peer
 from palm.errors import NameTaken, PalmError, RegistryError, StartFailed
 from palm.fake_etcd.watch import PROGRESS_INTERVAL
 from palm.ports.child import Duty, Parent
-from palm.runtime.child_process import ChildServer
-from palm.runtime.engine import ClientEngine
-from palm.runtime.functions import Function, functions_of, hooks_of, listed_by_default
-from palm.runtime.guarding import Guarding
-from palm.runtime.hooks import lifecycle_of
-from palm.runtime.membership import Membership
-from palm.runtime.portal import ClientWorld
-from palm.runtime.process_context import ProcessContext, at_hand, bind
-from palm.runtime.registration import LEASE_TTL_S, RENEW
-from palm.runtime.serving import Serving, ServingSettings
+from palm.runtime.children.server import ChildServer
+from palm.runtime.client.engine import ClientEngine
+from palm.runtime.client.world import ClientWorld
+from palm.runtime.registry.registration import LEASE_TTL_S, RENEW
+from palm.runtime.security.membership import Membership
+from palm.runtime.security.secure_listener import Guarding
+from palm.runtime.server_instance import Serving, ServingSettings
+from palm.runtime.user_code.functions import Function, functions_of, hooks_of, listed_by_default
+from palm.runtime.user_code.hooks import lifecycle_of
+from palm.runtime.user_code.process_context import ProcessContext, at_hand, bind
 from palm.sim.draws import ZERO, Distribution, DrawKey
 from palm.sim.history import EntryKind
 from palm.sim.host import Host
@@ -39,7 +39,7 @@ from palm.sim.user_code import sandbox
 from palm.sim.user_code.blame import said_by
 from palm.sim.user_code.children import SimChild
 from palm.sim.user_code.executor import UserSurroundings
-from palm.sim.user_code.still import Still
+from palm.sim.user_code.import_time import Still
 from palm.sim.user_code.surroundings import Surroundings
 from palm.sim.world import World
 from palm.wire.record import instances_prefix

@@ -16,7 +16,7 @@ from functools import partial
 from operator import itemgetter
 from typing import TYPE_CHECKING, Literal
 
-from palm.core.address import without_key
+from palm.core.peers.address import without_key
 from palm.ports.host import Timer
 from palm.ports.transport import Address, Frame, Peer
 from palm.sim.draws import DrawKey

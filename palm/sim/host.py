@@ -26,8 +26,8 @@ from palm.sim.transport import SimTransport, TransportSettings
 from palm.sim.user_code import sandbox
 from palm.sim.user_code.eventloop import SimEventLoop, event_loop
 from palm.sim.user_code.executor import SimExecutor, UserSurroundings
+from palm.sim.user_code.import_time import EPOCH_NS
 from palm.sim.user_code.stacks import GreenletExit, Stacks
-from palm.sim.user_code.still import EPOCH_NS
 
 _MILLION = 1_000_000
 

@@ -7,11 +7,11 @@ from collections import deque
 from typing import Container, Iterable
 
 from palm.core.message import JobId
-from palm.core.server.memories import Memories
+from palm.core.server.dedup_tables import Memories
 from palm.core.store.replica import Copy
 from palm.core.store.requests import Requests
-from palm.runtime.engine import ClientEngine
-from palm.runtime.serving import Serving
+from palm.runtime.client.engine import ClientEngine
+from palm.runtime.server_instance import Serving
 
 MEANT = {(Memories, "over"), (Copy, "store"), (Requests, "_refused")}
 """Attributes that may mention jobs which have ended, as their size is limited."""

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from palm.core.address import with_key
+from palm.core.peers.address import with_key
 from palm.ports.transport import Address, MayJoin, Peer
 from palm.sim.connections import Fabric
 

@@ -1,8 +1,8 @@
 """The simulated world of a client: to wait runs the simulation, and the source of a job is user code of the client's
 process.
 
-This is the counterpart of `palm.net.world`. Simulated time stands still while the caller computes. A source can let it
-pass.
+This is the counterpart of `palm.net.client_world`. Simulated time stands still while the caller computes. A source can
+let it pass.
 """
 
 from __future__ import annotations
@@ -12,8 +12,8 @@ from typing import Callable, ContextManager, Iterable, Iterator
 
 from palm.errors import PalmError
 from palm.ports.host import Executor, Gate
-from palm.runtime.engine import ClientEngine
-from palm.runtime.portal import Feed, Offer
+from palm.runtime.client.engine import ClientEngine
+from palm.runtime.client.world import Feed, Offer
 from palm.sim.cluster import Cluster
 from palm.sim.host import Host
 from palm.sim.recorder import ClientInstrument

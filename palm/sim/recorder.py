@@ -8,7 +8,7 @@ from palm.core.effect import Absorbed, Deliver, Effect, Invoke, Send, Settled, S
 from palm.core.event import BatchReceived, Event, Finished, Offered
 from palm.core.message import Batch, Failure, Header, JobId, Leg, Status
 from palm.core.store.replica import FUNCTION as COPY
-from palm.core.store_protocol import FUNCTION as STORE
+from palm.core.store_data.protocol import FUNCTION as STORE
 from palm.sim.history import Entry, EntryKind
 from palm.sim.kernel import Clock
 from palm.wire.failure import decode_failure
@@ -63,7 +63,7 @@ class Recorder:
 
 
 class ServerInstrument:
-    """`palm.runtime.drive.Instrument` of one life of one server instance."""
+    """`palm.runtime.driver.Instrument` of one life of one server instance."""
 
     def __init__(self, recorder: Recorder, server: str, instance: str, life: str) -> None:
         self._recorder = recorder
@@ -175,7 +175,7 @@ def _passed_on(effects: list[Effect]) -> bool:
 
 
 class ClientInstrument:
-    """`palm.runtime.drive.Instrument` of one life of a client; deliveries are noted by whoever takes the results."""
+    """`palm.runtime.driver.Instrument` of one life of a client; deliveries are noted by whoever takes the results."""
 
     def __init__(self, recorder: Recorder) -> None:
         self.numbers: dict[int, str] = {}

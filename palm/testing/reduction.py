@@ -10,9 +10,9 @@ import math
 from typing import TYPE_CHECKING, Any, Callable, Sequence
 
 from palm.core.kinds import kind_of, traits_of
-from palm.runtime.fold import Reducing
-from palm.runtime.functions import functions_of, listed_by_default
-from palm.runtime.type_hints import TAKE, coded_pair
+from palm.runtime.user_code.fold import Reducing
+from palm.runtime.user_code.functions import functions_of, listed_by_default
+from palm.runtime.user_code.type_hints import TAKE, coded_pair
 from palm.wire.numpy_payloads import holds_array
 from palm.wire.payloads import encode_value
 

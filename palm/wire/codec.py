@@ -14,7 +14,7 @@ from typing import Collection, Iterable, Iterator, Sequence, TypeVar
 
 from google.protobuf.message import DecodeError
 
-from palm.core.folding import MAX_SPAN, Span
+from palm.core.delivery.parts import MAX_PARTS, FanOut, Part, path_of
 from palm.core.message import (
     Batch,
     Control,
@@ -29,9 +29,9 @@ from palm.core.message import (
     Status,
     TaskKind,
 )
-from palm.core.names import is_name
+from palm.core.reduction.folding import MAX_SPAN, Span
 from palm.core.route import LONGEST as LONGEST_ROUTE
-from palm.core.share import MAX_PARTS, FanOut, Part, path_of
+from palm.core.text.names import is_name
 from palm.errors import BadFrame
 from palm.wire.consecutive import as_range, packed_field
 from palm.wire.control import decode_control

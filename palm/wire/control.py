@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from palm.core.delivery.parts import MAX_PARTS
 from palm.core.message import (
     Cancel,
     Early,
@@ -22,8 +23,7 @@ from palm.core.message import (
     WhoHas,
 )
 from palm.core.message import Control as ControlWord
-from palm.core.names import is_name
-from palm.core.share import MAX_PARTS
+from palm.core.text.names import is_name
 from palm.errors import BadFrame
 from palm.wire import palm_pb2 as pb
 from palm.wire.frame import Body, pack

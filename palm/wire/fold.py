@@ -11,7 +11,7 @@ from typing import Sequence
 
 from google.protobuf.message import DecodeError
 
-from palm.core.folding import MAX_KEYS, FoldEntry, Table
+from palm.core.reduction.folding import MAX_KEYS, FoldEntry, Table
 from palm.errors import BadFrame
 from palm.wire.palm_pb2 import Fold
 

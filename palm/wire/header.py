@@ -5,9 +5,9 @@ from __future__ import annotations
 import re
 
 from palm.core.message import Header, JobId, Leg, PayloadForm, Peer, TaskKind
-from palm.core.names import is_name
 from palm.core.route import LONGEST as LONGEST_ROUTE
 from palm.core.route import Branching, Route, build_route, parse_stage
+from palm.core.text.names import is_name
 from palm.errors import BadFrame, BadRequest
 from palm.wire.palm_pb2 import Message
 

@@ -11,9 +11,9 @@ import re
 from dataclasses import replace
 from typing import Any, get_args
 
-from palm.core.address import is_key, with_key, without_key
 from palm.core.message import Instance, Peer, Role
-from palm.core.names import is_name
+from palm.core.peers.address import is_key, with_key, without_key
+from palm.core.text.names import is_name
 from palm.wire.header import is_peer
 
 MAX_RECORD_BYTES = 4 * 1024

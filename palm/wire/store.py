@@ -10,12 +10,23 @@ from typing import Any, Iterable, Iterator, TypeVar
 
 from google.protobuf.message import DecodeError, Message
 
-from palm.core.grown import Grown, blocks_of, grown_bytes
 from palm.core.message import JobId, Peer
 from palm.core.store.replica import Answer, Append, Fetch, Image, State, TermRequest, Word
-from palm.core.store_items import StoreItem
-from palm.core.store_protocol import Code, Op, Reply, Request, WriteResult
-from palm.core.store_rows import Caller, Dropped, Held, LogEntry, Mark, Position, Row, Said, StoreMember, StoreRecord
+from palm.core.store_data.append_buffer import Grown, blocks_of, grown_bytes
+from palm.core.store_data.items import StoreItem
+from palm.core.store_data.protocol import Code, Op, Reply, Request, WriteResult
+from palm.core.store_data.rows import (
+    Caller,
+    Dropped,
+    Held,
+    LogEntry,
+    Mark,
+    Position,
+    Row,
+    Said,
+    StoreMember,
+    StoreRecord,
+)
 from palm.errors import BadFrame
 from palm.wire import store_pb2 as pb
 from palm.wire.header import is_peer

@@ -10,8 +10,8 @@ from typing import Any, NamedTuple, Protocol
 
 from google.protobuf.message import DecodeError
 
+from palm.core.delivery.parts import path_of
 from palm.core.message import Header, Joined, PartFailed, Payload, Peer
-from palm.core.share import path_of
 from palm.errors import BadFrame, PalmError
 from palm.wire import worker_pb2 as pb
 from palm.wire.consecutive import packed_field, varint

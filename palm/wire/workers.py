@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from google.protobuf.message import DecodeError
 
+from palm.core.delivery.parts import MAX_PARTS
 from palm.core.message import Header, Joined, PartFailed, Split, TaskKind
-from palm.core.share import MAX_PARTS
 from palm.errors import BadFrame
 from palm.wire.palm_pb2 import Failure as FailureMessage
 from palm.wire.palm_pb2 import Joined as JoinedMessage

@@ -17,11 +17,11 @@ from playwright.sync_api import Browser, Page, expect
 
 from palm.client.dead_letters import DeadLetter, DeadLetterStore
 from palm.core.message import FunctionCounts, Instance, Peer, Pong
-from palm.gateway.hour import Minute
+from palm.gateway.history import Minute
 from palm.gateway.live import snapshot
-from palm.runtime.activity import Activity
-from palm.runtime.running_jobs import RunningJob
-from palm.runtime.survey import Standing
+from palm.runtime.client.activity import Activity
+from palm.runtime.client.running_jobs import RunningJob
+from palm.runtime.client.survey import Standing
 from palm.wire.client_record import JobRecord
 from tests.gateway.conftest import Served, gateway
 from tests.support.cluster import cluster

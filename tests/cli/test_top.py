@@ -11,8 +11,8 @@ import subprocess
 from palm.cli.top import JOBS_SHOWN, TROUBLES_SHOWN, screen
 from palm.core.message import Instance, Peer
 from palm.process.palm_command import command, environment
-from palm.runtime.running_jobs import RunningJob
-from palm.runtime.survey import Standing
+from palm.runtime.client.running_jobs import RunningJob
+from palm.runtime.client.survey import Standing
 from palm.wire.client_record import JobRecord
 from tests.support.cluster import Cluster
 

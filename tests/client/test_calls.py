@@ -13,7 +13,7 @@ import pytest
 
 from palm import Client, JobCancelled, PalmError, WaitTimeout
 from palm.errors import ClientClosed
-from palm.runtime.registration import LEASE_TTL_S
+from palm.runtime.registry.registration import LEASE_TTL_S
 from tests.support.cluster import Cluster, cluster
 
 CALL_S = 20.0
@@ -75,7 +75,7 @@ def test_a_call_that_takes_too_long_does_not_disturb_the_next(client: Client) ->
 
 def test_a_caller_that_wakes_late_hears_of_its_own_time_out(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     """On a busy machine the message's end may come first; the caller set no deadline, and hears of none."""
-    monkeypatch.setattr("palm.client.session.SLACK", 0.5)
+    monkeypatch.setattr("palm.client.client_core.SLACK", 0.5)
     with pytest.raises(WaitTimeout, match="no answer from letters.doze within 0.2 s"):
         client.call("letters.doze", b"20", timeout=0.2)
 

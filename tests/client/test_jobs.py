@@ -259,8 +259,8 @@ def test_a_long_wait_for_a_server_says_early_what_it_waits_for(
     client: Client, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Servers may come late, so a wrong name is waited for; one line tells the reader meanwhile, whoever waits."""
-    monkeypatch.setattr("palm.client.session.HINT_S", 0.2)
-    monkeypatch.setattr("palm.client.session.HINT_AGAIN_S", 2.0)
+    monkeypatch.setattr("palm.client.client_core.HINT_S", 0.2)
+    monkeypatch.setattr("palm.client.client_core.HINT_AGAIN_S", 2.0)
     monkeypatch.setattr("palm.client.result_wait.HINT_S", 0.2)
     for wait in (
         lambda: client.call("leters.echo", b"x", timeout=2.5),

@@ -5,7 +5,7 @@ from __future__ import annotations
 from palm import Client
 from palm.client.notebook import Cluster
 from palm.core.message import Instance, Peer
-from palm.runtime.survey import Standing
+from palm.runtime.client.survey import Standing
 from tests.support.cluster import cluster, wait_until
 
 EVIL = "<img src=x onerror=alert(1)>\u202e"

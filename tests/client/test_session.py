@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from palm.client.session import Session
+from palm.client.client_core import Session
 from palm.errors import RegistryUnavailable
-from palm.runtime.portal import ClientWorld
+from palm.runtime.client.world import ClientWorld
 
 
 class NoThreads:

@@ -10,8 +10,8 @@ from dataclasses import dataclass
 
 import pytest
 
+from palm.net.etcd.registry import EtcdRegistry
 from palm.net.etcd.settings import EtcdSettings
-from palm.net.registry import EtcdRegistry
 from palm.ports.registry import Registry, Revision
 from tests.conformance.ports.registry import CHECKS, Check
 from tests.support.chaos import ACTIONS, Action, play, script

@@ -128,7 +128,7 @@ def test_a_message_whose_child_stands_still_is_given_to_another(served: Cluster)
 STANDS_STILL = """
 import os, signal
 import palm
-from palm.runtime import children
+from palm.runtime.children import pool as children
 
 children.START = 500_000_000
 

@@ -7,8 +7,8 @@ import time
 import pytest
 
 from palm.dev_registry.registry import EmbeddedRegistry
+from palm.net.etcd.registry import EtcdRegistry
 from palm.net.etcd.settings import EtcdSettings
-from palm.net.registry import EtcdRegistry
 from palm.ports.registry import age_ms
 from palm.runtime.store_io import YOUNG_MS
 from palm.sim.world import World

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 import pytest
 
-from palm.net.registry import EtcdRegistry
+from palm.net.etcd.registry import EtcdRegistry
 from palm.ports.registry import Revision
 from tests.conformance.ports.registry import CHECKS, Check
 from tests.support.aio import in_loop

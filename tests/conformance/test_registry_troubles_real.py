@@ -10,7 +10,7 @@ import pytest
 
 from palm.errors import RegistryError
 from palm.lab.planted import planted
-from palm.net.registry import EtcdRegistry
+from palm.net.etcd.registry import EtcdRegistry
 from palm.ports.registry import Registry, Revision
 from palm.wire import etcd as wire
 from tests.conformance.ports.registry_members import (

@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from palm.errors import Indefinite, RegistryUnavailable
-from palm.net.registry import EtcdRegistry
+from palm.net.etcd.registry import EtcdRegistry
 from palm.ports.registry import Put, WatchEvent
 from palm.real.clock import RealClock
 from palm.real.proxies import Proxies

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from palm import Client
-from palm.client.session import Open, Steps
-from palm.core.store_rows import StoreMember
+from palm.client.client_core import Open, Steps
+from palm.core.store_data.rows import StoreMember
 from palm.wire.store import decode_store, store_key
 from tests.conformance.stores import CHECKS, Check
 from tests.support import keeping

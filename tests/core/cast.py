@@ -7,12 +7,12 @@ from math import prod
 from typing import Sequence
 
 from palm.core.client.node import ClientNode
+from palm.core.delivery.parts import path_of
 from palm.core.effect import Demand, Invoke
 from palm.core.event import BatchReceived, Heard, InstanceDown, InstanceUp, Listed, Offered, Opened
 from palm.core.message import Batch, Header, Hello, Instance, JobId, Payload, Peer, Ping, Pong, Welcome
 from palm.core.route import parse_route
 from palm.core.server.node import ServerNode
-from palm.core.share import path_of
 from palm.observe.ledger import Ledger
 from palm.testing.harness import NS, Harness, finished
 

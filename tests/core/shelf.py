@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 from palm.core.effect import Effect, Enlist
-from palm.core.links import BEAT
 from palm.core.message import Header, Instance, JobId
+from palm.core.peers.links import BEAT
 from palm.core.route import parse_route
 from palm.core.store.key_value import StoreCopy
 from palm.core.store.primary import Primary
 from palm.core.store.replica import Copy, State
 from palm.core.store.requests import Asked
-from palm.core.store_protocol import Op, Request
-from palm.core.store_rows import LogEntry, Position, StoreMember, StoreRecord
+from palm.core.store_data.protocol import Op, Request
+from palm.core.store_data.rows import LogEntry, Position, StoreMember, StoreRecord
 from tests.core.cast import BEGIN, instance_of, peer_of
 from tests.core.store_world import SERVER
 

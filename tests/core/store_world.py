@@ -6,6 +6,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import NamedTuple
 
+from palm.core.delivery.joins import Join
 from palm.core.effect import Effect, Enlist, Follow, HangUp, LookUp, Persist, Remark, Send, Stand, Tell
 from palm.core.event import (
     BatchReceived,
@@ -19,14 +20,13 @@ from palm.core.event import (
     Persisted,
     StoreFound,
 )
-from palm.core.joins import Join
 from palm.core.message import Batch, Frame, Instance, Peer
+from palm.core.peers.terms import MARGIN
 from palm.core.server.node import ServerNode
 from palm.core.store.key_value import StoreCopy
 from palm.core.store.node import StoreNode
 from palm.core.store.replica import Copy
-from palm.core.store_rows import StoreRecord
-from palm.core.terms import MARGIN
+from palm.core.store_data.rows import StoreRecord
 from palm.testing.harness import NS, Harness
 from palm.wire import store as words
 from palm.wire.codec import Codec

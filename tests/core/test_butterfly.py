@@ -6,6 +6,7 @@ from dataclasses import replace
 
 import pytest
 
+from palm.core.delivery.parts import FanOut, Part
 from palm.core.effect import Dial, Drained, HangUp, Invoke, Send, Stand, StepAside, Tell
 from palm.core.event import (
     BatchReceived,
@@ -43,9 +44,8 @@ from palm.core.message import (
 from palm.core.parallel.butterfly import BESIDE
 from palm.core.parallel.credit import Credit
 from palm.core.parallel.worker import LeaderLink
+from palm.core.peers.terms import Doubt
 from palm.core.route import parse_route
-from palm.core.share import FanOut, Part
-from palm.core.terms import Doubt
 from palm.testing.harness import NS, finished
 from tests.core.butterfly_instance import LEADER, ME, PLAIN, WORKER, Instanced
 from tests.core.cast import CLIENT, FIRST, JOB, OTHER_CLIENT, batch_of, instance_of, latest_ping, peer_of, upper

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from palm.core.delivery.parts import FanOut, Part
 from palm.core.effect import Invoke, Send
 from palm.core.event import BatchReceived, Deposed, Finished, Heard, InstanceDown
 from palm.core.kinds import Policy
@@ -14,7 +15,6 @@ from palm.core.message import (
     Status,
     TaskKind,
 )
-from palm.core.share import FanOut, Part
 from palm.testing.harness import NS
 from tests.core.butterfly_instance import LEADER, PLAIN, WORKER, Instanced
 from tests.core.cast import CLIENT, JOB, batch_of

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from palm.core.callers import FORGET_SILENT_CALLER, RETURN, Callers
 from palm.core.effect import Abandon
 from palm.core.message import Hello, Refused
-from palm.core.presence import LOOK, Presence
+from palm.core.peers.callers import FORGET_SILENT_CALLER, RETURN, Callers
+from palm.core.peers.presence import LOOK, Presence
 from tests.core.cast import BEGIN, CLIENT, JOB, OTHER_CLIENT, peer_of
 
 ME = peer_of("one")

@@ -11,8 +11,8 @@ from palm.core.client.window import LEAST
 from palm.core.effect import Deliver, Demand, Dial, Ended, Follow, Ready, Send, Tell
 from palm.core.event import Cancelled, Heard, InstanceDown, InstanceUp, Listed, SourceEnded, Taken
 from palm.core.limits import MAX_IN_FLIGHT
-from palm.core.links import Links
 from palm.core.message import Over, Ping, Pong, Refused, Status, Welcome
+from palm.core.peers.links import Links
 from palm.errors import NoSuchFunction
 from palm.observe.ledger import Ledger
 from palm.testing.harness import Item

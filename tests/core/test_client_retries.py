@@ -7,11 +7,11 @@ from dataclasses import replace
 import pytest
 
 from palm.core.client.resending import MAX_ATTEMPTS
+from palm.core.delivery.lost_messages import MAX_DEATHS
+from palm.core.delivery.quarantine import FEW
 from palm.core.effect import Send
 from palm.core.event import Bounced, Cancelled, Heard, InstanceUp, Listed
-from palm.core.lost_messages import MAX_DEATHS
 from palm.core.message import Buried, Death, Failure, Has, LostMessages, Pong, Refused, Status, Welcome, WhoHas
-from palm.core.quarantine import FEW
 from palm.observe.ledger import Ledger
 from palm.testing.harness import Item
 from tests.core.cast import BEGIN, JOB, Client, batch_of, instance_of, latest_ping, peer_of

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from palm.core.allowance import STEP, Allowance
 from palm.core.client.node import SPAN
 from palm.core.client.window import LEAST, WINDOW, Unset
+from palm.core.delivery.congestion_window import STEP, Allowance
 from palm.core.effect import Demand, Send
 from palm.core.event import Heard, Offered, Opened, SourceEnded, Taken
 from palm.core.limits import MAX_IN_FLIGHT

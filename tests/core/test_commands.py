@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from palm.core.commands import command_in, starter_of
+from palm.core.text.commands import command_in, starter_of
 from palm.errors import BadRequest
 
 

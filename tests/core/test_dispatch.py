@@ -9,14 +9,14 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
-from palm.core.lost_messages import MAX_DEATHS
+from palm.core.delivery.lost_messages import MAX_DEATHS
+from palm.core.delivery.parts import Part
+from palm.core.delivery.quarantine import FEW
 from palm.core.message import Death, Header, JobId, Peer, TaskKind
 from palm.core.parallel.credit import FIRST, MOST, Credit
 from palm.core.parallel.dispatch import ALONE, CALM, LONGEST, Assigned, Dispatch
-from palm.core.quarantine import FEW
+from palm.core.peers.terms import Leadership
 from palm.core.route import parse_route
-from palm.core.share import Part
-from palm.core.terms import Leadership
 from tests.core.cast import FIRST as ROUTE
 from tests.core.cast import JOB, batch_of
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from palm.core.allowance import Allowance
 from palm.core.client.flights import Flight, OpenMessages
-from palm.core.links import Link
+from palm.core.delivery.congestion_window import Allowance
+from palm.core.peers.links import Link
 from tests.core.cast import instance_of
 from tests.support.examples import drawn
 

@@ -8,12 +8,22 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from palm.core.fold_rounds import FAN, FoldRuns, Lists
-from palm.core.folding import Blame, FoldEntry, Folding, Span, Whole, asked_again, fold_tables, outward, spelled_out
-from palm.core.memory import Memory
+from palm.core.delivery.dedup import Memory
+from palm.core.delivery.parts import divide
 from palm.core.message import Batch, Header, JobId, Payload, PayloadForm, Peer, Status
+from palm.core.reduction.fold_rounds import FAN, FoldRuns, Lists
+from palm.core.reduction.folding import (
+    Blame,
+    FoldEntry,
+    Folding,
+    Span,
+    Whole,
+    asked_again,
+    fold_tables,
+    outward,
+    spelled_out,
+)
 from palm.core.route import parse_route
-from palm.core.share import divide
 from palm.wire.fold import decode_parts, decode_tables, encode_parts, encode_table
 
 HEADER = Header(JobId(Peer("client-000000000"), 7, 1), parse_route(["one.f", "two.g"]), 1)
@@ -61,7 +71,7 @@ def test_a_table_that_does_not_grow_takes_any_number_of_messages(monkeypatch: py
     assert spans(made) == [(0, 9)]
     for limit, keys in (("MAX_SPAN", b"aaaaaaaaa"), ("MAX_KEYS", b"abcdefghi")):
         with monkeypatch.context() as patch:
-            patch.setattr(f"palm.core.folding.{limit}", 4)
+            patch.setattr(f"palm.core.reduction.folding.{limit}", 4)
             made = folding()
             for sequence in range(9):
                 made.add(sequence, [keys[sequence : sequence + 1]])
@@ -203,7 +213,7 @@ def test_rounds_join_no_more_than_fits_into_a_table() -> None:
 def test_rounds_join_as_much_as_a_limit_allows(limit: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Three messages of 117 bytes and one key, and not a fourth."""
     if limit != "bytes":
-        monkeypatch.setattr(f"palm.core.fold_rounds.{limit}", 3)
+        monkeypatch.setattr(f"palm.core.reduction.fold_rounds.{limit}", 3)
     messages = [(sequence, {b"%d" % sequence: bytes(100)}) for sequence in range(7)]
     rounds = FoldRuns(messages, every=0, limit_bytes=351 if limit == "bytes" else 1 << 20)
     assert rounds.rows() == []

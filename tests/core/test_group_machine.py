@@ -15,12 +15,12 @@ from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import precondition, rule
 
+from palm.core.delivery.lost_messages import MAX_DEATHS
 from palm.core.effect import Effect, Send, Stand
 from palm.core.event import Deposed, Elected, InstanceDown, InstanceUp, InTouch, Listed
-from palm.core.lost_messages import MAX_DEATHS
 from palm.core.message import Instance, Leg, Peer
 from palm.core.parallel.butterfly import ButterflyNode
-from palm.core.terms import MARGIN
+from palm.core.peers.terms import MARGIN
 from palm.testing.harness import NS
 from tests.core.test_system_machine import SERVERS, System
 from tests.support.examples import drawn

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import pytest
 
-from palm.core.grown import BLOCK_BYTES, Grown
 from palm.core.message import JobId
 from palm.core.store.change_log import HISTORY_BYTES, ROW_BYTES
 from palm.core.store.key_value import StoreCopy
 from palm.core.store.replica import Append
 from palm.core.store.snapshot import SnapshotDifference
-from palm.core.store_items import StoreItem
-from palm.core.store_protocol import Op, Request
-from palm.core.store_rows import Held, LogEntry, Position
+from palm.core.store_data.append_buffer import BLOCK_BYTES, Grown
+from palm.core.store_data.items import StoreItem
+from palm.core.store_data.protocol import Op, Request
+from palm.core.store_data.rows import Held, LogEntry, Position
 from palm.wire.store import disk_changes, write_word
 from tests.core.cast import peer_of
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from palm.core.client.jobs import RETRY_AFTER, Flight, JobState, Waiting
 from palm.core.client.window import Window
-from palm.core.links import Link
+from palm.core.peers.links import Link
 from tests.core.cast import CLIENT, FIRST, JOB, instance_of
 
 S = 1_000_000_000

@@ -6,12 +6,12 @@ from dataclasses import replace
 
 import pytest
 
-from palm.core.joins import JoinInOrder, Zip, meeting_place, objection, unfit
-from palm.core.links import Link
-from palm.core.memory import Memory
+from palm.core.delivery.dedup import Memory
+from palm.core.delivery.joins import JoinInOrder, Zip, meeting_place, objection, unfit
+from palm.core.delivery.parts import FanOut, Part, divide
 from palm.core.message import Header
+from palm.core.peers.links import Link
 from palm.core.route import Branching, parse_route
-from palm.core.share import FanOut, Part, divide
 from tests.core.cast import BOTH, JOB, batch_of, instance_of
 
 FORK = parse_route(["one.sort", {"even": ["two.f", "two.g"], "odd": ["three.f"]}, "four.f"])

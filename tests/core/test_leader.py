@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 
 from palm.core.effect import Invoke, Send
-from palm.core.links import BEAT, SUSPECT
 from palm.core.message import Death, Header, Peer, Pull, Status
 from palm.core.parallel.leader import COMPANY, GONE, LONELY, REPEAT_AFTER, Lead
-from palm.core.terms import AWAKE, Doubt
+from palm.core.peers.links import BEAT, SUSPECT
+from palm.core.peers.terms import AWAKE, Doubt
 from tests.core.cast import BEGIN, FIRST, JOB, batch_of, peer_of
 
 ME, WORKER, OTHER = peer_of("one"), peer_of("one", 1), peer_of("one", 2)

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from palm.core.lines import decoded, lines
+from palm.core.text.lines import decoded, lines
 from palm.errors import BadRequest
 
 TEXT = "Grüße\n\n2\n扼诚\n"

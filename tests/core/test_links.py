@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import replace
 
 from palm.core.effect import Dial, HangUp, Tell
-from palm.core.links import AHEAD_BYTES, BEAT, LATE, ROUTES, SOON, SUSPECT, Links
 from palm.core.message import PROTOCOL_VERSION, Hello, Ping, Pong, Refused, Welcome
+from palm.core.peers.links import AHEAD_BYTES, BEAT, LATE, ROUTES, SOON, SUSPECT, Links
 from palm.core.route import parse_route
 from tests.core.cast import instance_of, peer_of
 

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import pytest
 
+from palm.core.delivery.parts import Part, divide
 from palm.core.effect import Effect, Invoke, Send
 from palm.core.event import BatchReceived, Event, Finished, Heard, Tick
 from palm.core.message import Header, Pong, Split, Status, TaskKind
 from palm.core.parallel.dispatch import Dispatch
 from palm.core.route import parse_route
 from palm.core.server.spread import AT_ONCE, targets_of
-from palm.core.share import Part, divide
 from palm.testing.harness import NS
 from tests.core.cast import BOTH, CLIENT, FIRST, JOB, Server, batch_of, latest_ping
 from tests.core.test_dispatch import A

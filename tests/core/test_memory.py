@@ -5,9 +5,9 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from palm.core.memory import Answer, Memory
+from palm.core.delivery.dedup import Answer, Memory
+from palm.core.delivery.parts import divide
 from palm.core.message import Failure, Status
-from palm.core.share import divide
 from tests.core.cast import HEADER, peer_of
 
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from palm.core.delivery.parts import Part, divide
 from palm.core.message import Failure, Payload, Status, column, picked, results_bytes
-from palm.core.share import Part, divide
 from tests.core.cast import HEADER, batch_of
 
 

@@ -6,10 +6,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from palm.core.address import is_key, is_loopback, with_key, without_key
-from palm.core.names import LONGEST, check_name, is_name
+from palm.core.peers.address import is_key, is_loopback, with_key, without_key
 from palm.core.route import LONGEST as LONGEST_ROUTE
 from palm.core.route import Stage, parse_route, parse_stage
+from palm.core.text.names import LONGEST, check_name, is_name
 from palm.errors import BadName, BadRequest
 
 NAMES = st.text("abcXYZ019_-", min_size=1, max_size=LONGEST)

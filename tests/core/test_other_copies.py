@@ -8,8 +8,8 @@ from palm.core.message import JobId
 from palm.core.store.key_value import StoreCopy
 from palm.core.store.other_copies import AGAIN, LOST, OtherCopies
 from palm.core.store.replica import IMAGE_BYTES, Append, Copy, Image, State, TermRequest, batch_of
-from palm.core.store_protocol import Op, Request
-from palm.core.store_rows import LogEntry, Position
+from palm.core.store_data.protocol import Op, Request
+from palm.core.store_data.rows import LogEntry, Position
 from tests.core.cast import BEGIN, instance_of
 
 SHELF = instance_of("shelf", 1)

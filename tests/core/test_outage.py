@@ -6,7 +6,7 @@ import pytest
 
 from palm.core.event import BatchReceived, Deposed, Elected, Heard, InTouch
 from palm.core.message import Leg, Pull, Status
-from palm.core.terms import AWAKE, Outage
+from palm.core.peers.terms import AWAKE, Outage
 from palm.testing.harness import NS
 from tests.core.butterfly_instance import LEADER, PLAIN, WORKER, Instanced
 from tests.core.cast import batch_of

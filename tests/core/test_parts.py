@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from palm.core.delivery.joins import meeting_place
+from palm.core.delivery.parts import divide, path_of
 from palm.core.effect import Abandon, Dial, Drained, Follow, Invoke, Send
 from palm.core.event import BatchReceived, DrainAsked, Finished, Heard, InstanceDown, InstanceUp, Listed, Taken
-from palm.core.joins import meeting_place
-from palm.core.links import Link
 from palm.core.message import Batch, GiveBack, Header, Instance, Over, Payload, Ping, Split, Status
+from palm.core.peers.links import Link
 from palm.core.route import parse_route
 from palm.core.server.node import ServerNode
-from palm.core.share import divide, path_of
 from palm.testing.harness import NS, Harness, finished
 from tests.core.cast import BEGIN, BOTH, CLIENT, FIRST, JOB, Client, Server, batch_of, instance_of, peer_of, upper
 

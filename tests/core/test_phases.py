@@ -11,8 +11,8 @@ from palm.core.client.node import ClientNode
 from palm.core.client.resending import BUSY_PAUSE
 from palm.core.effect import Absorbed, Deliver, Demand, Ended, Send, Settled
 from palm.core.event import BatchReceived, Cancelled, Heard, InstanceUp, Listed, Opened, SourceEnded, Taken
-from palm.core.folding import FoldEntry, Span
 from palm.core.message import Batch, Failure, Payload, Status, Welcome
+from palm.core.reduction.folding import FoldEntry, Span
 from palm.core.route import parse_route
 from palm.testing.harness import NS, Harness, Item
 from palm.wire.fold import decode_tables, encode_table
@@ -231,7 +231,7 @@ def test_results_that_wait_for_the_next_stage_count_against_the_window() -> None
 
 def test_too_many_partial_results_count_against_the_window(monkeypatch: pytest.MonkeyPatch) -> None:
     """The client holds each of them."""
-    monkeypatch.setattr("palm.core.client.chain.MOST_HELD", 0)
+    monkeypatch.setattr("palm.core.client.reduction_pipeline.MOST_HELD", 0)
     client = Reducing(window=4)
     for first in (0, 2):
         client.fold(first, b"x", count=1)

@@ -6,14 +6,14 @@ from dataclasses import replace
 
 from palm.core.effect import Enlist, LookUp
 from palm.core.event import Elected, Enlisted, InstanceDown, InstanceUp, Listed, StoreFound, Tick
-from palm.core.links import BEAT
 from palm.core.message import Refused
+from palm.core.peers.links import BEAT
 from palm.core.store.key_value import StoreCopy
 from palm.core.store.other_copies import LOST
 from palm.core.store.recovery import GRACE, RETURN
 from palm.core.store.replica import Fetch, State
 from palm.core.store.requests import HOLD
-from palm.core.store_rows import Position, StoreRecord
+from palm.core.store_data.rows import Position, StoreRecord
 from palm.testing.harness import NS
 from tests.core.cast import BEGIN, instance_of
 from tests.core.shelf import FAR, LAST, ME, NEAR, TERM, Shelf, counting, in_service, member

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from palm.core.printable import one_line, printable, several_lines
+from palm.core.text.printable import one_line, printable, several_lines
 
 NASTY = "full\r\nretry \x1b[2J\x1b]0;title\x07\x9b2J\u202eabc\udcff\x7f"
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from palm.core.quarantine import FEW, Quarantine
+from palm.core.delivery.quarantine import FEW, Quarantine
 
 
 def let_go(trials: Quarantine[int], living: set[int]) -> list[int]:

@@ -10,8 +10,8 @@ from palm.core.store.key_value import StoreCopy
 from palm.core.store.other_copies import AGAIN, LOST
 from palm.core.store.recovery import GRACE
 from palm.core.store.replica import Fetch, Image, State
-from palm.core.store_protocol import Op, Request
-from palm.core.store_rows import LogEntry, Position, StoreRecord
+from palm.core.store_data.protocol import Op, Request
+from palm.core.store_data.rows import LogEntry, Position, StoreRecord
 from tests.core.shelf import CALLER, EPOCH, FAR, LAST, ME, NEAR, TERM, Shelf, counting, member
 
 

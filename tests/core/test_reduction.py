@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from palm.core.client import reduction as module
 from palm.core.client.reduction import FAN, MOST_IN_ROUND, Group, Reduction, Round
-from palm.core.folding import Span
+from palm.core.reduction.folding import Span
 
 
 def absorbed(reduction: Reduction, *spans: tuple[int, int]) -> None:

@@ -16,8 +16,8 @@ from hypothesis.stateful import initialize, invariant, precondition, rule, run_s
 from palm.core.client.node import ClientNode
 from palm.core.effect import Invoke
 from palm.core.event import Finished, InstanceUp, Opened, SourceEnded, Taken
-from palm.core.folding import Folding, Span, fold_tables
 from palm.core.message import Frame, Payload, PayloadForm, Peer, Status
+from palm.core.reduction.folding import Folding, Span, fold_tables
 from palm.core.server.node import ServerNode
 from palm.lab.planted import planted
 from palm.observe.ledger import Ledger

@@ -7,7 +7,7 @@ from typing import Sequence
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from palm.core.memory import Memory
+from palm.core.delivery.dedup import Memory
 from palm.core.message import Status
 from tests.core.cast import HEADER, peer_of
 from tests.support.examples import drawn

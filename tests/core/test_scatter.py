@@ -9,11 +9,11 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import Bundle, RuleBasedStateMachine, invariant, multiple, rule
 
+from palm.core.delivery.parts import FanOut, Part, Path, path_of
 from palm.core.effect import Invoke
 from palm.core.kinds import Partial, Policy
 from palm.core.message import Batch, Death, Failure, Header, PartFailed, Payload, Split, Status, TaskKind
 from palm.core.parallel.scatter import GATHER_BYTES, SPARE, Scatter, Todo, Turn
-from palm.core.share import FanOut, Part, Path, path_of
 from tests.core.cast import CLIENT, FIRST, JOB, batch_of, share_of
 
 HEADER = Header(JOB, FIRST, 0)

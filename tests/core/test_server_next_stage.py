@@ -19,7 +19,7 @@ from palm.core.message import (
 )
 from palm.core.route import parse_route
 from palm.core.server import pending_sends
-from palm.core.server.onward import MOST_EXPECTED
+from palm.core.server.forwarder import MOST_EXPECTED
 from palm.core.server.pending_sends import PendingSends
 from palm.testing.harness import NS, Item
 from tests.core.cast import BOTH, CLIENT, JOB, OTHER_CLIENT, Server, batch_of, instance_of, peer_of, talk

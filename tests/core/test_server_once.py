@@ -11,7 +11,7 @@ from palm.core.message import (
     Over,
     Status,
 )
-from palm.core.server import memories
+from palm.core.server import dedup_tables as memories
 from palm.testing.harness import Item
 from tests.core.cast import BOTH, CLIENT, FIRST, JOB, Server
 

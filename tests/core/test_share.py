@@ -9,7 +9,7 @@ from typing import Any
 from hypothesis import given
 from hypothesis import strategies as st
 
-from palm.core.share import FanOut, Gathering, Part, divide, fork_of, item_at, path_of
+from palm.core.delivery.parts import FanOut, Gathering, Part, divide, fork_of, item_at, path_of
 from tests.core.cast import share_of
 
 # A tree of fan-outs: a leaf, or two to four trees below it.

@@ -11,9 +11,9 @@ import pytest
 from palm.core.store.key_value import MAX_STORE_BYTES, StoreCopy
 from palm.core.store.replica import FREED_BLOCKS, Copy, Image
 from palm.core.store.snapshot import PIECE_ROWS, Snapshot, SnapshotDifference
-from palm.core.store_items import BLOCK_BYTES, StoreItem
-from palm.core.store_protocol import Op, Request
-from palm.core.store_rows import Caller, Held, LogEntry, Mark, Position, Row, Said
+from palm.core.store_data.items import BLOCK_BYTES, StoreItem
+from palm.core.store_data.protocol import Op, Request
+from palm.core.store_data.rows import Caller, Held, LogEntry, Mark, Position, Row, Said
 from tests.core.test_store import CALLERS, written
 
 
@@ -96,7 +96,7 @@ class Key(str):
 
 def test_keys_that_are_gone_are_freed_in_steps(monkeypatch: pytest.MonkeyPatch) -> None:
     """Dropped, or in a copy whose place another took: each event frees a few blocks, and nothing is left over."""
-    monkeypatch.setattr("palm.core.store_items.BLOCK_KEYS", 2)
+    monkeypatch.setattr("palm.core.store_data.items.BLOCK_KEYS", 2)
     for end in ("dropped", "replaced", "dropped on a disk", "fetched anew"):
         Key.freed = 0
         store = StoreCopy.of([Mark(7, Position(7, 0)), *(Held(Key(f"{n:03}"), StoreItem(b"", 1)) for n in range(300))])

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from palm.core.source import readable
+from palm.core.text.source import readable
 
 
 @pytest.mark.parametrize(

@@ -32,9 +32,9 @@ from palm.core.store.node import StoreNode
 from palm.core.store.primary import Primary
 from palm.core.store.replica import Answer, Copy, Fetch, State, TermRequest
 from palm.core.store.requests import Asked, Requests
-from palm.core.store_items import StoreItem, StoreItems
-from palm.core.store_protocol import Code, Op, Reply, Request, WriteResult, objection
-from palm.core.store_rows import Held, LogEntry, Mark, Position, StoreMember, StoreRecord
+from palm.core.store_data.items import StoreItem, StoreItems
+from palm.core.store_data.protocol import Code, Op, Reply, Request, WriteResult, objection
+from palm.core.store_data.rows import Held, LogEntry, Mark, Position, StoreMember, StoreRecord
 from palm.testing.harness import NS, Harness
 from palm.wire import store as words
 from palm.wire.codec import Codec
@@ -50,8 +50,8 @@ CALLERS = [JobId(Peer(peer_of("client", n)), 5, 1) for n in range(2)]
 def small_blocks() -> Iterator[None]:
     """Values of a few bytes grow as long ones do, and a few keys are kept as many are."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("palm.core.grown.BLOCK_BYTES", 4)
-        patch.setattr("palm.core.store_items.BLOCK_KEYS", 2)
+        patch.setattr("palm.core.store_data.append_buffer.BLOCK_BYTES", 4)
+        patch.setattr("palm.core.store_data.items.BLOCK_KEYS", 2)
         yield
 
 
@@ -484,7 +484,7 @@ def test_a_write_waits_for_a_silent_copy_for_some_seconds_and_no_longer(happens:
 
 def test_deleted_keys_leave_nothing_and_a_key_is_there_once(monkeypatch: pytest.MonkeyPatch) -> None:
     """Whatever was in blocks of its own, and however keys come."""
-    monkeypatch.setattr("palm.core.store_items.BLOCK_KEYS", 2)
+    monkeypatch.setattr("palm.core.store_data.items.BLOCK_KEYS", 2)
     items, keys = StoreItems(), [f"{number}" for number in range(9)]
     for value in (StoreItem(b"x", 1), None):
         for key in keys:

@@ -6,7 +6,7 @@ from random import Random
 
 import pytest
 
-from palm.core.store_items import StoreItem, StoreItems
+from palm.core.store_data.items import StoreItem, StoreItems
 
 
 def item(value: bytes) -> StoreItem:
@@ -19,8 +19,8 @@ def sizes(items: StoreItems) -> list[int]:
 
 @pytest.fixture(autouse=True)
 def small_blocks(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("palm.core.store_items.BLOCK_KEYS", 4)
-    monkeypatch.setattr("palm.core.store_items.BLOCK_BYTES", 24)
+    monkeypatch.setattr("palm.core.store_data.items.BLOCK_KEYS", 4)
+    monkeypatch.setattr("palm.core.store_data.items.BLOCK_BYTES", 24)
 
 
 def test_keys_are_those_that_a_dictionary_has() -> None:

@@ -20,7 +20,7 @@ from palm.core.event import Enlisted, InstanceDown
 from palm.core.message import Batch, Header, JobId, Peer
 from palm.core.route import parse_route
 from palm.core.store import primary as primary
-from palm.core.store_protocol import Code, Op, Reply, Request
+from palm.core.store_data.protocol import Code, Op, Reply, Request
 from palm.lab.planted import planted
 from palm.testing.harness import NS
 from palm.wire import store as words
@@ -44,7 +44,7 @@ SOME = st.integers(0, 2)
 def small_blocks() -> Iterator[None]:
     """Values of a few bytes grow as long ones do."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("palm.core.grown.BLOCK_BYTES", 20)
+        patch.setattr("palm.core.store_data.append_buffer.BLOCK_BYTES", 20)
         yield
 
 

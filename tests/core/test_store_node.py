@@ -25,8 +25,8 @@ from palm.core.message import Batch, Failure, Header, Hello, JobId, Peer, Ping, 
 from palm.core.route import parse_route
 from palm.core.store.key_value import StoreCopy
 from palm.core.store.replica import Image, State, TermRequest
-from palm.core.store_protocol import Code, Op, Request
-from palm.core.store_rows import Position, StoreRecord
+from palm.core.store_data.protocol import Code, Op, Request
+from palm.core.store_data.rows import Position, StoreRecord
 from palm.testing.harness import NS, finished
 from palm.wire import store as words
 from tests.core.cast import BEGIN, batch_of, instance_of, peer_of

@@ -7,8 +7,8 @@ import pytest
 from palm.core.message import Status
 from palm.core.store import key_value, requests
 from palm.core.store.requests import HOLD
-from palm.core.store_protocol import Code, Op, Request
-from palm.core.store_rows import Position
+from palm.core.store_data.protocol import Code, Op, Request
+from palm.core.store_data.rows import Position
 from tests.core.shelf import EPOCH, ME, NEAR, Shelf, counting, in_service, member
 
 GET, SET = Request(Op.GET, "a"), Request(Op.SET, "a", b"x")

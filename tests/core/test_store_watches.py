@@ -10,8 +10,8 @@ from palm.core.store import change_log
 from palm.core.store.key_value import StoreCopy
 from palm.core.store.replica import Copy
 from palm.core.store.requests import HOLD, Asked, Requests
-from palm.core.store_protocol import Code, Op, Request
-from palm.core.store_rows import LogEntry, Position
+from palm.core.store_data.protocol import Code, Op, Request
+from palm.core.store_data.rows import LogEntry, Position
 from tests.core.cast import BEGIN, peer_of
 
 CALLER = Header(JobId(Peer(peer_of("client")), 5, 1), parse_route("shelf._store"), 0)

@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
 from palm.core.client.node import ClientNode
+from palm.core.delivery.lost_messages import MAX_DEATHS
 from palm.core.effect import Abandon, Deliver, Demand, Dial, Effect, Ended, Follow, HangUp, Invoke, Send, Tell
 from palm.core.event import (
     BatchReceived,
@@ -25,7 +26,6 @@ from palm.core.event import (
     SourceEnded,
     Taken,
 )
-from palm.core.lost_messages import MAX_DEATHS
 from palm.core.message import Frame, Instance, Payload, Peer, Status
 from palm.core.parallel.butterfly import ButterflyNode
 from palm.core.route import parse_route

@@ -9,13 +9,13 @@ from typing import Callable
 
 import pytest
 
+from palm.core.delivery.parts import divide
 from palm.core.effect import Invoke, Send
 from palm.core.event import Bounced, Cancelled, Finished, Heard, LinkClosed, Offered, SourceEnded, Taken
 from palm.core.kinds import Policy
 from palm.core.message import Header, JobId, Leg, Over, Ping, Split, Status
 from palm.core.node import Node
 from palm.core.route import parse_route
-from palm.core.share import divide
 from palm.testing.harness import finished
 from tests.core.butterfly_instance import WORKER, Instanced
 from tests.core.cast import BOTH, CLIENT, JOB, Client, Server, peer_of, upper
@@ -47,7 +47,7 @@ def grows(node: Node, step: Callable[[int], object]) -> int:
 
 @pytest.fixture(autouse=True)
 def few_jobs_are_remembered(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("palm.core.server.memories.OVER_REMEMBERED", 3)
+    monkeypatch.setattr("palm.core.server.dedup_tables.OVER_REMEMBERED", 3)
 
 
 @pytest.mark.parametrize("once", [False, True])

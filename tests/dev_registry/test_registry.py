@@ -19,7 +19,7 @@ import psutil
 import pytest
 
 from palm.dev_registry.registry import EmbeddedRegistry
-from palm.net.registry import EtcdRegistry, EtcdSettings
+from palm.net.etcd.registry import EtcdRegistry, EtcdSettings
 from palm.wire import etcd as wire
 from tests.support.aio import in_loop
 from tests.support.etcd import FLAVOURS, Flavour, binary, call, free_ports, wheel_program

@@ -10,8 +10,8 @@ import atheris
 from tests.fuzz.readers import read
 
 WATCHED = {
-    "wire": ("palm.wire", "palm.core.server", "palm.core.callers"),
-    "handshake": ("palm.wire.control", "palm.wire.codec", "palm.core.callers"),
+    "wire": ("palm.wire", "palm.core.server", "palm.core.peers.callers"),
+    "handshake": ("palm.wire.control", "palm.wire.codec", "palm.core.peers.callers"),
     "scenarios": ("palm.scenario",),
     "recordings": ("palm.observe",),
     "registry": ("palm.dev_registry", "palm.fake_etcd"),

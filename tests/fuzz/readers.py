@@ -8,9 +8,9 @@ from typing import Any
 
 from google.protobuf.message import DecodeError
 
-from palm.core.address import is_key, without_key
 from palm.core.event import BatchReceived, Heard
 from palm.core.message import Hello
+from palm.core.peers.address import is_key, without_key
 from palm.core.server.node import ServerNode
 from palm.dev_registry import wire as convert
 from palm.dev_registry.calls import CALLS

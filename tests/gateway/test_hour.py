@@ -14,7 +14,7 @@ import pytest
 
 from palm import AsyncClient
 from palm.core.message import FunctionCounts
-from palm.gateway.hour import MINUTES, Hour
+from palm.gateway.history import MINUTES, Hour
 from palm.gateway.watch import ClusterWatch
 from tests.gateway.conftest import Served, gateway
 from tests.support.aio import in_loop

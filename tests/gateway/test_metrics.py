@@ -11,8 +11,8 @@ import pytest
 
 from palm.core.message import FunctionCounts, Instance, Peer, Pong
 from palm.gateway.metrics import exposition
-from palm.runtime.activity import ActivityTotals
-from palm.runtime.survey import Standing
+from palm.runtime.client.activity import ActivityTotals
+from palm.runtime.client.survey import Standing
 from tests.gateway.conftest import Served
 
 BOARD = Path(__file__).parents[2] / "deploy/grafana.json"

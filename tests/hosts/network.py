@@ -15,7 +15,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import IO
 
-from palm.net.fork_server import Forked
+from palm.net.children.fork_server import Forked
 from tests.support.cluster import Place, palm, start_palm
 
 PREFIX = "palm-hosts"

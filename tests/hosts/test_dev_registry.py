@@ -8,7 +8,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from palm.net.fork_server import Forked
+from palm.net.children.fork_server import Forked
 from tests.hosts.network import Host, network
 from tests.support.cluster import LETTERS, START_S, wait_until
 

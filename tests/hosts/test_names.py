@@ -12,7 +12,7 @@ from tests.support.cluster import START_S
 MOVE = """
 import asyncio, socket, subprocess, sys, time
 from palm.errors import RegistryError
-from palm.net.registry import EtcdRegistry, EtcdSettings
+from palm.net.etcd.registry import EtcdRegistry, EtcdSettings
 from tests.support.etcd import wheel_program
 
 hosts, data = sys.argv[1:]

@@ -22,9 +22,9 @@ import pytest
 from palm import Client, DeadLettered, FateUnknown, HandlerFailed
 from palm.core.message import Header, JobId, Peer
 from palm.core.route import Stage
-from palm.net.children import LanguageAdapter, Process
-from palm.net.other_languages import START_S, Foreign, begun
-from palm.net.python_children import Python
+from palm.net.children.external import START_S, Foreign, begun
+from palm.net.children.process import LanguageAdapter, Process
+from palm.net.children.python import Python
 from palm.ports.child import ChildMessages, Duty
 from palm.wire import worker
 from tests.support.cluster import Cluster, Running, cluster, palm, wait_gone, wait_until
@@ -292,7 +292,7 @@ def test_a_process_that_is_slow_to_begin_is_given_its_time() -> None:
 PYTHON = """
 import sys
 from palm import RegisteredServer
-from palm.net.child_life import ChildLife, ChildPipes
+from palm.net.children.child_main import ChildLife, ChildPipes
 
 class Odd(RegisteredServer):
     def echo(self, message):

@@ -12,7 +12,7 @@ import pytest
 from palm import DeadLettered, HandlerFailed
 from palm.core.kinds import traits_of
 from palm.errors import BadRequest
-from palm.net.one_call import OneCall
+from palm.net.children.blocking_worker import OneCall
 from palm.process.in_simulator import simulated
 from palm.process.palm_command import environment
 from palm.real.run import run_real

@@ -11,10 +11,10 @@ import pytest
 import zmq
 from zmq.utils.monitor import parse_monitor_message
 
-from palm.net import backpressure, tcp
-from palm.net.backpressure import WAITING_BYTES, Backpressure
-from palm.net.newcomers import Newcomers
-from palm.net.zmq_reader import FrameReader
+from palm.net.zmq import backpressure, tcp
+from palm.net.zmq.backpressure import WAITING_BYTES, Backpressure
+from palm.net.zmq.reader import FrameReader
+from palm.net.zmq.receive_throttle import Newcomers
 from palm.ports.transport import Arrival, Arrived, TransportCounters
 from palm.wire.frame import MOST_ENVELOPE_BYTES, Body, pack
 

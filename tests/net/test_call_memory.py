@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from palm.errors import BadFrame
-from palm.net.call_memory import ALLOWED, BEGUN, OUTCOMES, WRITTEN, CallMemory
+from palm.net.children.shared_memory import ALLOWED, BEGUN, OUTCOMES, WRITTEN, CallMemory
 
 
 class Process:

@@ -17,9 +17,10 @@ import pytest
 from palm.core.message import Header, JobId, Peer
 from palm.core.route import Stage
 from palm.errors import BadRequest
-from palm.net import children, other_languages
-from palm.net.children import ChildProcess, Process
-from palm.net.other_languages import SOCKET, Foreign, begun, start_process
+from palm.net.children import external as other_languages
+from palm.net.children import process as children
+from palm.net.children.external import SOCKET, Foreign, begun, start_process
+from palm.net.children.process import ChildProcess, Process
 from palm.ports.child import ChildMessages, Duty
 from palm.wire import worker
 

@@ -11,10 +11,10 @@ import pytest
 
 from palm import AsyncClient, Client
 from palm.core.message import Peer
+from palm.net.etcd.registry import EtcdRegistry
 from palm.net.etcd.settings import EtcdSettings
-from palm.net.registry import EtcdRegistry
-from palm.net.zmq_options import TransportSettings
-from palm.runtime.engine import ClientEngine
+from palm.net.zmq.options import TransportSettings
+from palm.runtime.client.engine import ClientEngine
 from palm.wire.record import decode_instance, encode_instance, instance_key, instances_prefix
 from tests.net.test_server_under_fire import Running, running_server
 
@@ -37,7 +37,7 @@ def test_a_new_client_does_not_wait_for_an_address_that_is_silent(monkeypatch: p
     patient = partial(TransportSettings, connect_timeout_s=3600.0)
     with running_server() as running, socket.create_server(("127.0.0.1", 0)) as silent:
         asyncio.run(_add_record(running, f"tcp://127.0.0.1:{silent.getsockname()[1]}"))
-        monkeypatch.setattr("palm.net.transport.TransportSettings", patient)
+        monkeypatch.setattr("palm.net.zmq.transport.TransportSettings", patient)
         with Client(running.etcd, timeout=20) as client:
             job = client.job([b"here"], ["target.echo"], at_most_once=True)
             assert list(client.submit(job, timeout=20)) == [b"here"]
@@ -53,7 +53,7 @@ def test_a_client_that_closes_does_not_wait_for_an_address_that_is_silent(monkey
     patient = partial(TransportSettings, connect_timeout_s=3600.0)
     with running_server() as running, socket.create_server(("127.0.0.1", 0)) as silent:
         asyncio.run(_add_record(running, f"tcp://127.0.0.1:{silent.getsockname()[1]}"))
-        monkeypatch.setattr("palm.net.transport.TransportSettings", patient)
+        monkeypatch.setattr("palm.net.zmq.transport.TransportSettings", patient)
         monkeypatch.setattr(ClientEngine.aclose, "__defaults__", (3600.0,))
         monkeypatch.setattr("palm.client.aclient.CLOSED_S", 3600.0)
         assert asyncio.run(call(running.etcd)) == b"here"

@@ -11,12 +11,12 @@ from subprocess import PIPE, STDOUT
 
 import zmq
 
-from palm.net.peer import new_peer
-from palm.net.transport import ZmqTransport
+from palm.net.zmq.peer_id import new_peer
+from palm.net.zmq.transport import ZmqTransport
 
 RUNS_OUT = """
 import asyncio, logging, resource, socket, sys
-from palm.net.transport import ZmqTransport
+from palm.net.zmq.transport import ZmqTransport
 from palm.ports.transport import Peer
 
 logging.basicConfig(stream=sys.stdout, format="%(message)s")
@@ -65,7 +65,7 @@ pause never does."""
 FULL = f"""
 import asyncio, logging, os, resource, sys
 {RESTS}
-from palm.net.transport import ZmqTransport
+from palm.net.zmq.transport import ZmqTransport
 from palm.ports.transport import Peer
 
 logging.basicConfig(stream=sys.stdout, format="%(message)s")
@@ -96,7 +96,7 @@ asyncio.run(main())
 USED_UP = f"""
 import asyncio, logging, os, resource, sys
 {RESTS}
-from palm.net.transport import ZmqTransport
+from palm.net.zmq.transport import ZmqTransport
 from palm.ports.transport import Peer
 
 logging.basicConfig(stream=sys.stdout, format="%(message)s")

@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 from palm.errors import AuthRefused
-from palm.net.registry import EtcdRegistry, EtcdSettings
+from palm.net.etcd.registry import EtcdRegistry, EtcdSettings
 from palm.ports.registry import Revision
 from tests.support.aio import in_loop
 from tests.support.etcd import FLAVOURS, Cluster, etcd, etcd_with_auth, make_certificates
@@ -176,7 +176,7 @@ async def test_certificates_are_read_as_windows_saves_them(secure: Cluster, tmp_
 _WRONG_CA = """
 import asyncio, sys, time
 from palm.errors import AuthRefused
-from palm.net.registry import EtcdRegistry, EtcdSettings
+from palm.net.etcd.registry import EtcdRegistry, EtcdSettings
 from palm.ports.registry import Revision
 
 async def main():
@@ -268,7 +268,7 @@ async def test_a_key_that_does_not_belong_to_its_certificate_is_named(secure: Cl
 @pytest.mark.parametrize(("given", "seen"), [({}, "NONE"), ({"GRPC_VERBOSITY": "ERROR"}, "ERROR")])
 def test_rule_15_grpc_is_silent_unless_the_user_wants_it(given: dict[str, str], seen: str) -> None:
     """The variable is set before grpc is imported, and never over the user's own."""
-    code = "import palm.net.registry, os; print(os.environ['GRPC_VERBOSITY'])"
+    code = "import palm.net.etcd.registry, os; print(os.environ['GRPC_VERBOSITY'])"
     environment = {"PYTHONPATH": ".", "PATH": "", **given}
     ran = subprocess.run([sys.executable, "-c", code], env=environment, capture_output=True, text=True, timeout=100)
     assert (ran.stdout.strip(), ran.stderr) == (seen, "")

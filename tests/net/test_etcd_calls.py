@@ -19,7 +19,7 @@ from palm.errors import (
     RegistryTimeout,
     RegistryUnavailable,
 )
-from palm.net.registry import EtcdRegistry, EtcdSettings
+from palm.net.etcd.registry import EtcdRegistry, EtcdSettings
 from palm.ports.registry import Put, Revision
 from tests.support.aio import in_loop, until
 from tests.support.etcd import FLAVOURS, Cluster, etcd, free_ports

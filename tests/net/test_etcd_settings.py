@@ -7,8 +7,8 @@ import pytest
 
 from palm.errors import AuthRefused, BadRequest, Compacted, LeaseLost, RegistryRefused, RegistryUnavailable
 from palm.net.etcd.answers import Fate, judge
+from palm.net.etcd.registry import EtcdRegistry
 from palm.net.etcd.settings import EtcdSettings
-from palm.net.registry import EtcdRegistry
 
 
 @pytest.mark.parametrize(

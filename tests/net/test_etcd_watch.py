@@ -15,7 +15,7 @@ import grpc.aio
 import pytest
 
 from palm.errors import Compacted, RegistryUnavailable
-from palm.net.registry import EtcdRegistry, EtcdSettings
+from palm.net.etcd.registry import EtcdRegistry, EtcdSettings
 from palm.ports.registry import Put, Revision, Watch, WatchEvent
 from palm.wire import etcd as wire
 from tests.support.aio import in_loop

@@ -10,7 +10,7 @@ from typing import Any, Callable
 
 import pytest
 
-from palm.net.executor import ThreadExecutor
+from palm.net.threads.executor import ThreadExecutor
 
 
 def _interrupted(item: object) -> object:
@@ -79,12 +79,12 @@ def test_quick_work_runs_on_the_loop_in_turns(monkeypatch: pytest.MonkeyPatch) -
     between."""
     clock_ns = count(step=100_000)
     # What others take of a virtual machine's processor counts as this thread's time.
-    monkeypatch.setattr("palm.net.executor.thread_time_ns", lambda: 0)
+    monkeypatch.setattr("palm.net.threads.executor.thread_time_ns", lambda: 0)
 
     async def main() -> tuple[list[int], int]:
         executor = ThreadExecutor(asyncio.get_running_loop(), "letters")
         await _seen_to_be_quick(executor)
-        monkeypatch.setattr("palm.net.executor.perf_counter_ns", lambda: next(clock_ns))
+        monkeypatch.setattr("palm.net.threads.executor.perf_counter_ns", lambda: next(clock_ns))
         return await _threads_of(executor, abs, 5_000)
 
     threads, turns = asyncio.run(main())
@@ -103,8 +103,8 @@ def test_a_batch_stays_whole_where_the_processor_is_taken_away_before_it(monkeyp
     async def main() -> list[int]:
         executor, pieces = ThreadExecutor(asyncio.get_running_loop(), "letters"), []
         await _seen_to_be_quick(executor)
-        monkeypatch.setattr("palm.net.executor.perf_counter_ns", lambda: clock_ns)
-        monkeypatch.setattr("palm.net.executor.thread_time_ns", taken_away)
+        monkeypatch.setattr("palm.net.threads.executor.perf_counter_ns", lambda: clock_ns)
+        monkeypatch.setattr("palm.net.threads.executor.thread_time_ns", taken_away)
         executor.execute("f", abs, range(512), lambda outcomes: pieces.append(len(outcomes)))
         return pieces
 

@@ -11,12 +11,12 @@ from collections.abc import Iterator
 import psutil
 import pytest
 
-from palm.net.fork_server import Forked, ForkServer, importable
+from palm.net.children.fork_server import Forked, ForkServer, importable
 from tests.support.cluster import wait_gone
 
 DOES_AS_TOLD = """
 import os, sys, time
-from palm.net.fork_server import forked
+from palm.net.children.fork_server import forked
 told, says = forked(int(sys.argv[1]))
 word = os.read(told, 9)
 os.write(says, word)

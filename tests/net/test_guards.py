@@ -8,8 +8,8 @@ import pickle
 
 import pytest
 
-from palm.net.keys import KeyPair, peer_of
-from palm.net.transport import ZmqTransport
+from palm.net.zmq.keys import KeyPair, peer_of
+from palm.net.zmq.transport import ZmqTransport
 from palm.ports.transport import Peer
 from tests.conformance.ports.transport import Inbox, Member
 from tests.conformance.ports.transport_world import PATIENCE_S, arrived, linked

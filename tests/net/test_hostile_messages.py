@@ -10,7 +10,7 @@ import zmq
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from palm.net import zmq_reader
+from palm.net.zmq import reader as zmq_reader
 from palm.ports.transport import Arrived, Frame, Peer
 from tests.support.examples import drawn
 from tests.support.zmq_world import Siege, new_peer

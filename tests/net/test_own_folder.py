@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from palm.net.own_folder import PREFIX, own_folder
+from palm.net.system.temp_folder import PREFIX, own_folder
 
 
 def test_only_what_a_killed_process_has_left_is_removed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -12,7 +12,7 @@ from palm.process.palm_command import environment
 
 CHILD = """
 import os, signal
-from palm.net.parent_death import end_with
+from palm.net.system.parent_death import end_with
 end_with(os.getppid(), signal.SIGTERM)
 print("tethered", flush=True)
 signal.pause()

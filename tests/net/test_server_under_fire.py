@@ -18,12 +18,12 @@ from palm import Client
 from palm.core.message import Batch, Header, Hello, JobId, Peer
 from palm.core.route import parse_route
 from palm.dev_registry.registry import EmbeddedRegistry
+from palm.net.etcd.registry import EtcdRegistry
 from palm.net.etcd.settings import EtcdSettings
 from palm.net.host import NetHost
-from palm.net.peer import new_peer
-from palm.net.registry import EtcdRegistry
-from palm.net.transport import ZmqTransport
-from palm.runtime.serving import Serving
+from palm.net.zmq.peer_id import new_peer
+from palm.net.zmq.transport import ZmqTransport
+from palm.runtime.server_instance import Serving
 from palm.wire.codec import Codec
 from palm.wire.control import encode_control
 from palm.wire.frame import Body, pack

@@ -17,8 +17,8 @@ import grpc.aio
 import pytest
 
 from palm.errors import ClientClosed
-from palm.net import shared_loop
-from palm.net.shared_loop import SharedLoop, Turn
+from palm.net.threads import shared_loop
+from palm.net.threads.shared_loop import SharedLoop, Turn
 
 LONG_S = 20.0
 """Nothing here takes as long, unless somebody was forgotten."""

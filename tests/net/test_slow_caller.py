@@ -10,14 +10,14 @@ import pytest
 
 from palm import Client
 from palm.dev_registry.registry import EmbeddedRegistry
-from palm.net import zmq_unsent
+from palm.net.etcd.registry import EtcdRegistry
 from palm.net.etcd.settings import EtcdSettings
 from palm.net.host import NetHost
-from palm.net.peer import new_peer
-from palm.net.registry import EtcdRegistry
-from palm.net.transport import TransportSettings, ZmqTransport
+from palm.net.zmq import unsent as zmq_unsent
+from palm.net.zmq.peer_id import new_peer
+from palm.net.zmq.transport import TransportSettings, ZmqTransport
 from palm.real.proxy import Proxy
-from palm.runtime.serving import Serving
+from palm.runtime.server_instance import Serving
 
 COUNT = 30
 RESULT = bytes(1_000_000)

@@ -13,7 +13,7 @@ from typing import Awaitable, Callable
 import zmq
 
 from palm.core.limits import QUEUED_BYTES, STANDING_BYTES
-from palm.net.transport import TransportSettings, ZmqTransport
+from palm.net.zmq.transport import TransportSettings, ZmqTransport
 from palm.ports.transport import Peer
 from tests.conformance.ports.transport import Inbox, echo_with, linked
 from tests.conformance.ports.transport_world import PATIENCE_S
@@ -136,7 +136,7 @@ def test_a_peer_that_reads_nothing_costs_far_less_than_one_that_is_slow() -> Non
 
 FROZEN_SERVER = """
 import asyncio
-from palm.net.transport import ZmqTransport
+from palm.net.zmq.transport import ZmqTransport
 from palm.ports.transport import Arrived, Peer
 
 async def serve():

@@ -8,9 +8,9 @@ from typing import Awaitable, Callable
 
 import zmq
 
-from palm.net.zmq_channel import ZmqChannel
-from palm.net.zmq_reader import FrameReader
-from palm.net.zmq_unsent import Unsent
+from palm.net.zmq.channel import ZmqChannel
+from palm.net.zmq.reader import FrameReader
+from palm.net.zmq.unsent import Unsent
 from palm.ports.transport import Arrived, TransportCounters
 from palm.wire.codec import MAX_TABLE_BYTES
 from tests.conformance.ports.transport import Inbox

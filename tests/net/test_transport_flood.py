@@ -7,7 +7,7 @@ import sys
 
 DEAF = """
 import asyncio, time, zmq
-from palm.net.transport import TransportSettings, ZmqTransport
+from palm.net.zmq.transport import TransportSettings, ZmqTransport
 from palm.ports.transport import Peer
 
 async def main():

@@ -11,7 +11,7 @@ import psutil
 import pytest
 
 from palm.errors import BadRequest
-from palm.net.transport import TransportSettings, ZmqTransport
+from palm.net.zmq.transport import TransportSettings, ZmqTransport
 from palm.ports.transport import Frame, Peer
 from tests.conformance.ports.transport import Inbox, echo_with, linked
 from tests.conformance.ports.transport_world import PATIENCE_S

@@ -16,7 +16,7 @@ from tests.support.cluster import cluster
 SERVER = """
 import os, time
 from palm import {kind}
-from palm.net.registry import EtcdRegistry
+from palm.net.etcd.registry import EtcdRegistry
 
 grant = EtcdRegistry.grant
 EtcdRegistry.grant = lambda registry, ttl_s: grant(registry, 600)

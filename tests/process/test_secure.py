@@ -16,11 +16,11 @@ from zmq.utils import z85
 
 from palm import Client
 from palm.client.client import Client as PlainClient
-from palm.core.address import without_key
+from palm.core.peers.address import without_key
 from palm.errors import AuthRefused, BadRequest, MessageFailed, PalmError, WaitTimeout
-from palm.net.keys import KeyPair
-from palm.net.transport import ZmqTransport
-from palm.runtime.securing import security
+from palm.net.zmq.keys import KeyPair
+from palm.net.zmq.transport import ZmqTransport
+from palm.runtime.security.secure_mode import security
 from palm.wire.secure_record import MemberRecord
 from tests.conformance.ports.transport import Inbox
 from tests.support.cluster import Cluster, Running, cluster, wait_until
@@ -31,7 +31,7 @@ PASSWORD = "one-for-all"
 GUARDED = """\
 import gc
 import palm
-from palm.net.keys import KeyPair
+from palm.net.zmq.keys import KeyPair
 
 class Ledger(palm.RegisteredServer):
     @palm.function(callers=["billing"])

@@ -12,7 +12,7 @@ import psutil
 import pytest
 
 from palm import Client
-from palm.net.own_folder import own_folder
+from palm.net.system.temp_folder import own_folder
 from palm.process.health import Checked
 from palm.process.stopping import SIGNALS, stop_signals
 from tests.support.cluster import Cluster, Running, cluster, palm, wait_until

@@ -12,7 +12,7 @@ import pytest
 
 import palm
 from palm.cli.parser import CommandParser
-from palm.cli.verbs import VERBS
+from palm.cli.subcommands import VERBS
 
 LINES = Path(__file__).with_name("interface.txt").read_text().splitlines()
 NAMES = [line for line in LINES if not line.startswith("$")]

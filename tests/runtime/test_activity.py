@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from palm.core.message import FunctionCounts, Instance, Peer, Pong
-from palm.runtime.activity import PACE_S, Activity, ActivityTotals, FunctionRate, last_errors, quantile_ms
-from palm.runtime.survey import Standing
+from palm.runtime.client.activity import PACE_S, Activity, ActivityTotals, FunctionRate, last_errors, quantile_ms
+from palm.runtime.client.survey import Standing
 
 
 def stands(name: str, *counts: FunctionCounts, answers: bool = True, pong: Pong = Pong(1)) -> Standing:

@@ -16,8 +16,8 @@ from palm.core.route import parse_route
 from palm.errors import BadRequest
 from palm.observe.log_ring import LogRing
 from palm.ports.child import ChildMessages, Duty, Parent
-from palm.runtime.invoke import CHILDREN, Invoker
-from palm.runtime.running import Raised
+from palm.runtime.user_code.invoke import CHILDREN, Invoker
+from palm.runtime.user_code.runner import Raised
 from palm.sim.kernel import NANOSECONDS
 from palm.sim.world import World
 

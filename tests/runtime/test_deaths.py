@@ -9,8 +9,8 @@ from msgspec import structs
 
 from palm.core.event import Event, InstanceDown, InstanceUp, Listed
 from palm.core.message import Instance
-from palm.runtime.deaths import DOUBT, Deaths
-from palm.runtime.drive import Driver
+from palm.runtime.driver import Driver
+from palm.runtime.registry.dead_instances import DOUBT, Deaths
 from palm.sim.world import World
 from palm.wire.record import instance_key, leader_key
 from tests.runtime.test_driver import Told

@@ -13,7 +13,7 @@ from palm.core.message import Batch, Control, Failure, Frame, Header, JobId, Ove
 from palm.core.route import parse_route
 from palm.lab.planted import planted
 from palm.ports.transport import Arrival, Arrived
-from palm.runtime.drive import TURN_BYTES, Driver
+from palm.runtime.driver import TURN_BYTES, Driver
 from palm.sim.draws import Fixed
 from palm.sim.host import Host
 from palm.sim.kernel import NANOSECONDS

@@ -7,8 +7,8 @@ from typing import Any
 from palm.core.effect import Deliver
 from palm.core.route import parse_route
 from palm.errors import PalmError
-from palm.runtime.engine import ClientEngine
-from palm.runtime.membership import Membership
+from palm.runtime.client.engine import ClientEngine
+from palm.runtime.security.membership import Membership
 from palm.sim.registry.client import RegistrySettings
 from palm.sim.registry.server import PASSWORD, USER
 from palm.wire.record import instance_key

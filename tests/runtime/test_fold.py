@@ -12,15 +12,15 @@ import palm
 from palm import ReduceServer
 from palm.core.effect import Invoke
 from palm.core.event import Finished
-from palm.core.folding import FoldEntry
 from palm.core.kinds import traits_of
 from palm.core.message import Batch, Failure, Header, JobId, Payload, PayloadForm, Peer, Status
+from palm.core.reduction.folding import FoldEntry
 from palm.core.route import parse_route
 from palm.ports.child import ChildMessages, Duty, Parent
-from palm.runtime.child_process import ChildServer
-from palm.runtime.fold import Reducing
-from palm.runtime.functions import functions_of, hooks_of
-from palm.runtime.invoke import Invoker
+from palm.runtime.children.server import ChildServer
+from palm.runtime.user_code.fold import Reducing
+from palm.runtime.user_code.functions import functions_of, hooks_of
+from palm.runtime.user_code.invoke import Invoker
 from palm.sim.kernel import NANOSECONDS
 from palm.sim.world import World
 from palm.wire.failure import decode_failure, encode_failure
@@ -236,7 +236,7 @@ def test_tables_become_one_in_which_only_bad_keys_have_failed(kind: Callable[[],
 @both
 def test_a_table_has_no_more_than_the_limits(kind: Callable[[], ReduceServer], monkeypatch: pytest.MonkeyPatch) -> None:
     """Neither of messages nor of tables, and it may have as much."""
-    monkeypatch.setattr("palm.runtime.fold.MAX_KEYS", 2)
+    monkeypatch.setattr("palm.runtime.user_code.fold.MAX_KEYS", 2)
     scene, most = Scene(kind), Joins.max_payload_bytes
     fits = b"a" * (most + 150 - len(encode_table([FoldEntry(b"a", b"a" * 150, 1)])))
     assert isinstance(scene.ends({1: fits})[1], dict)

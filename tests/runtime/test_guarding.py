@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from palm.core.address import without_key
+from palm.core.peers.address import without_key
 from palm.ports.transport import Address
-from palm.runtime.guarding import Guarding
+from palm.runtime.security.secure_listener import Guarding
 from palm.sim.world import World
 from palm.wire.record import cluster_prefix
 from palm.wire.secure_record import State, encode_state, secure_key

@@ -11,9 +11,9 @@ from palm import ReduceServer, ScatterGatherServer
 from palm.core.kinds import Policy, traits_of
 from palm.errors import BadRequest
 from palm.observe.log_ring import LogRing
-from palm.runtime.functions import functions_of, hooks_of, listed_by_default
-from palm.runtime.hooks import Lifecycle, lifecycle_of, run_hook
-from palm.runtime.process_context import CLOSE_NS, ProcessContext, at_hand
+from palm.runtime.user_code.functions import functions_of, hooks_of, listed_by_default
+from palm.runtime.user_code.hooks import Lifecycle, lifecycle_of, run_hook
+from palm.runtime.user_code.process_context import CLOSE_NS, ProcessContext, at_hand
 from palm.sim.user_code import sandbox
 from palm.sim.world import World
 

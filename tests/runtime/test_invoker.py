@@ -17,9 +17,9 @@ from palm.core.event import Finished
 from palm.core.message import Batch, Failure, Header, JobId, Payload, Peer, Status, TaskKind
 from palm.core.route import parse_route
 from palm.observe.log_ring import LogRing
-from palm.runtime.envelope import current
-from palm.runtime.fold import Reducing
-from palm.runtime.invoke import Invoker
+from palm.runtime.user_code.envelope import current
+from palm.runtime.user_code.fold import Reducing
+from palm.runtime.user_code.invoke import Invoker
 from palm.sim.draws import Fixed
 from palm.sim.kernel import NANOSECONDS
 from palm.sim.user_code import sandbox
@@ -150,7 +150,7 @@ def test_results_come_in_the_order_of_the_messages(function: Callable[[bytes], A
 
 def test_thousands_of_coroutines_start_a_few_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
     """The host does other things in between; each runs once, and all beside each other."""
-    monkeypatch.setattr("palm.runtime.function_queue.AT_ONCE", 2)
+    monkeypatch.setattr("palm.runtime.user_code.function_queue.AT_ONCE", 2)
 
     @palm.function(timeout=5)
     async def slow(payload: bytes) -> bytes:

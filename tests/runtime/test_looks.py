@@ -9,7 +9,7 @@ import pytest
 import palm
 from palm import ButterflyServer, ReduceServer, RegisteredServer
 from palm.errors import BadRequest, JobCancelled, NoSuchServer
-from palm.runtime.running_jobs import JobNotes
+from palm.runtime.client.running_jobs import JobNotes
 from palm.testing import simulate
 from palm.wire.client_record import ClientRecord, decode_client
 

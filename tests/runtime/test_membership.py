@@ -5,7 +5,7 @@ from __future__ import annotations
 from palm.core.event import Event, InstanceDown, InstanceUp
 from palm.core.message import Instance, Peer
 from palm.fake_etcd.values import PutRequest
-from palm.runtime.membership import Membership
+from palm.runtime.security.membership import Membership
 from palm.sim.world import World
 from palm.wire.record import cluster_prefix
 from palm.wire.secure_record import MemberRecord, State, encode_state, secure_key

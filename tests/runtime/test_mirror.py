@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from palm.fake_etcd import values as v
-from palm.runtime.mirror import COMPARE, Mirror
+from palm.runtime.registry.mirror import COMPARE, Mirror
 from palm.sim.world import World
 
 S = 1_000_000_000

@@ -9,7 +9,7 @@ import pytest
 from palm.core.event import InTouch
 from palm.errors import AuthRefused
 from palm.ports.registry import LeaseId
-from palm.runtime.missing_leader import PATIENCE, MissingLeader
+from palm.runtime.registry.missing_leader import PATIENCE, MissingLeader
 from palm.sim.registry.client import SimRegistry
 from palm.sim.world import World
 from tests.runtime.test_terms import KEY, Candidate, Scene

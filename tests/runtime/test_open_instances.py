@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from palm.core.event import Event, InstanceDown, InstanceUp, Listed
 from palm.core.message import Instance, Peer
-from palm.runtime.open_instances import OpenInstances
+from palm.runtime.security.open_instances import OpenInstances
 
 
 def test_instances_without_a_key_are_hidden_while_the_cluster_is_secure() -> None:

@@ -10,8 +10,8 @@ import pytest
 import palm
 from palm import RegisteredServer, SinkServer, SourceServer
 from palm.errors import BadRequest
-from palm.runtime.functions import functions_of
-from palm.runtime.options import NONE, Options, options_of
+from palm.runtime.user_code.functions import functions_of
+from palm.runtime.user_code.options import NONE, Options, options_of
 
 
 def test_the_decorator_leaves_the_function_alone() -> None:

@@ -10,8 +10,8 @@ from palm.core.effect import Invoke
 from palm.core.message import Header, Split, Status, TaskKind
 from palm.core.route import parse_route
 from palm.ports.child import Duty
-from palm.runtime.outcomes import ForeignError, Outcomes
-from palm.runtime.results import RefusedResult
+from palm.runtime.user_code.outcomes import ForeignError, Outcomes
+from palm.runtime.user_code.results import RefusedResult
 from tests.core.cast import JOB, batch_of, peer_of
 
 TWO = Split(1, ((1, b"a"), (1, b"b")))

@@ -6,11 +6,11 @@ import pytest
 
 from palm.core.message import Split, Status
 from palm.core.route import branches_after, parse_route
-from palm.runtime.results import Outlets, RefusedResult
+from palm.runtime.user_code.results import Outlets, RefusedResult
 
 
 def test_a_message_has_no_more_results_than_the_next_stage_can_count(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("palm.runtime.results.MAX_PARTS", 2)
+    monkeypatch.setattr("palm.runtime.user_code.results.MAX_PARTS", 2)
     outlets = Outlets([1], (), limit=10, fork=9, most_bytes=20, are_plain=True)
     assert isinstance(outlets.collect(iter([b"a", b"b"])), Split)
     with pytest.raises(RefusedResult, match="more than 2 results for one message"):

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from palm.core.message import Failure
-from palm.runtime.options import Options
-from palm.runtime.retries import MAX_BACKOFF, Retries
+from palm.runtime.user_code.options import Options
+from palm.runtime.user_code.retries import MAX_BACKOFF, Retries
 from palm.sim.world import World
 
 S = 1_000_000_000

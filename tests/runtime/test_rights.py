@@ -9,8 +9,8 @@ from palm.core.effect import Invoke
 from palm.core.event import Event, Finished, InstanceDown, InstanceUp
 from palm.core.message import Cancel, Control, Failure, Header, Instance, JobId, Leave, Peer, Ping, Status
 from palm.core.route import parse_route
-from palm.runtime.membership import Membership
-from palm.runtime.rights import Rights, refusal
+from palm.runtime.security.membership import Membership
+from palm.runtime.security.rights import Rights, refusal
 from palm.sim.world import World
 from palm.wire.secure_record import MemberRecord, State, encode_state, secure_key
 from tests.core.cast import batch_of

@@ -10,8 +10,8 @@ import pytest
 from palm.core.event import Event, InstanceDown, InstanceUp, Listed
 from palm.core.message import Instance, Peer
 from palm.ports.registry import Listing
-from palm.runtime.directory import Directory
-from palm.runtime.registration import RENEW, RETURN_JITTER, Registration
+from palm.runtime.registry.directory import Directory
+from palm.runtime.registry.registration import RENEW, RETURN_JITTER, Registration
 from palm.sim.draws import Fixed
 from palm.sim.kernel import NANOSECONDS
 from palm.sim.network import Ends, Link

@@ -16,11 +16,11 @@ from palm.core.kinds import traits_of
 from palm.core.message import Instance, Peer
 from palm.errors import MessageFailed, StartFailed
 from palm.fake_etcd.values import PutRequest, RangeRequest
-from palm.runtime.functions import functions_of, hooks_of, listed_by_default
-from palm.runtime.guarding import Guarding
-from palm.runtime.hooks import lifecycle_of
-from palm.runtime.process_context import ProcessContext
-from palm.runtime.serving import STOP, Serving, ServingSettings
+from palm.runtime.security.secure_listener import Guarding
+from palm.runtime.server_instance import STOP, Serving, ServingSettings
+from palm.runtime.user_code.functions import functions_of, hooks_of, listed_by_default
+from palm.runtime.user_code.hooks import lifecycle_of
+from palm.runtime.user_code.process_context import ProcessContext
 from palm.sim.draws import Fixed
 from palm.sim.kernel import NANOSECONDS
 from palm.sim.network import Ends, Link
@@ -183,7 +183,7 @@ def test_on_stop_runs_last_and_holds_nobody_up(takes_s: int, warns: list[str]) -
 
 
 class Shared:
-    """A `palm.runtime.process_context.SharedResources`."""
+    """A `palm.runtime.user_code.process_context.SharedResources`."""
 
     def __init__(self, inside: ProcessContext) -> None:
         self.is_stopped = False

@@ -9,7 +9,7 @@ from typing import Any, Callable
 import pytest
 
 from palm import RegisteredServer
-from palm.runtime.short_functions import is_short
+from palm.runtime.user_code.short_functions import is_short
 
 
 def _timed(function: Callable[..., Any]) -> Callable[..., Any]:

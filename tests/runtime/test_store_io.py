@@ -6,8 +6,8 @@ from palm.core.effect import Drained, Enlist, LookUp, Persist, Remark
 from palm.core.event import Enlisted, Event, Persisted, StoreFound
 from palm.core.store.key_value import StoreCopy
 from palm.core.store.replica import Copy
-from palm.core.store_protocol import Op, Request
-from palm.core.store_rows import LogEntry, Position, StoreMember, StoreRecord
+from palm.core.store_data.protocol import Op, Request
+from palm.core.store_data.rows import LogEntry, Position, StoreMember, StoreRecord
 from palm.ports.registry import Compare, Delete
 from palm.ports.storage import PIECE_BYTES
 from palm.runtime.store_io import PAUSE, StoreIO

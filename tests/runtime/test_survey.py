@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from palm.core.message import Pong
-from palm.runtime.survey import BUSY_US, Standing
+from palm.runtime.client.survey import BUSY_US, Standing
 from tests.runtime.test_view_and_record import ONE
 
 QUIET = Pong(2, 0, 7, 1, 0, uptime_us=60_000_000)

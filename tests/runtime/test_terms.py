@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 
 from palm.core.event import Deposed, Elected, Event, InTouch
-from palm.core.terms import MARGIN
+from palm.core.peers.terms import MARGIN
 from palm.ports.registry import Compare, Delete, Put
-from palm.runtime.election import Count, Election
-from palm.runtime.registration import Registration
+from palm.runtime.registry.election import Count, Election
+from palm.runtime.registry.registration import Registration
 from palm.sim.kernel import NANOSECONDS
 from palm.sim.world import World
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from palm.core.event import Event, InstanceDown, InstanceUp
 from palm.core.message import Instance
-from palm.runtime.engine import ClientEngine
-from palm.runtime.unreachable_servers import UnreachableServers
+from palm.runtime.client.engine import ClientEngine
+from palm.runtime.registry.unreachable_servers import UnreachableServers
 from palm.sim.world import World
 from palm.wire.record import encode_instance, instance_key
 

@@ -14,10 +14,10 @@ from palm.errors import NameTaken
 from palm.fake_etcd import values as v
 from palm.fake_etcd.member import Etcd
 from palm.lab.planted import planted
-from palm.runtime.directory import Directory
-from palm.runtime.engine import ClientEngine
-from palm.runtime.membership import Membership
-from palm.runtime.registration import Registration
+from palm.runtime.client.engine import ClientEngine
+from palm.runtime.registry.directory import Directory
+from palm.runtime.registry.registration import Registration
+from palm.runtime.security.membership import Membership
 from palm.sim.kernel import NANOSECONDS
 from palm.sim.world import World
 from palm.wire.record import encode_instance, instance_key, instances_prefix, kind_key

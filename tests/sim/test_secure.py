@@ -10,9 +10,9 @@ import pytest
 import palm
 from palm import RegisteredServer
 from palm.errors import AuthRefused, BadRequest, MessageFailed, PalmError
-from palm.runtime.engine import ClientEngine
-from palm.runtime.running_jobs import JobNotes
-from palm.runtime.securing import open_again, secure, security
+from palm.runtime.client.engine import ClientEngine
+from palm.runtime.client.running_jobs import JobNotes
+from palm.runtime.security.secure_mode import open_again, secure, security
 from palm.sim.registry.client import RegistrySettings
 from palm.sim.registry.server import PASSWORD, USER
 from palm.testing.simulate import Simulation

@@ -20,7 +20,7 @@ from typing import IO, Literal
 
 import psutil
 
-from palm.net.fork_server import Forked, ForkServer
+from palm.net.children.fork_server import Forked, ForkServer
 from palm.process.palm_command import command, environment
 from tests.support.etcd import FLAVOURS, Flavour, etcd
 

@@ -8,9 +8,9 @@ import socket
 import time
 from typing import Callable
 
-from palm.core.address import with_key
-from palm.net.keys import KeyPair
-from palm.net.transport import TransportSettings, ZmqTransport
+from palm.core.peers.address import with_key
+from palm.net.zmq.keys import KeyPair
+from palm.net.zmq.transport import TransportSettings, ZmqTransport
 from palm.ports.transport import Address, Arrival, Arrived, Frame, Peer
 from palm.wire.fragments import joining
 from tests.conformance.ports.transport import Inbox, Member

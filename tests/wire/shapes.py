@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from hypothesis import strategies as st
 
-from palm.core.folding import MAX_SPAN, FoldEntry, Span
 from palm.core.message import (
     Batch,
     Cancel,
@@ -34,6 +33,7 @@ from palm.core.message import (
     Welcome,
     WhoHas,
 )
+from palm.core.reduction.folding import MAX_SPAN, FoldEntry, Span
 from palm.core.route import Stage
 from palm.wire.codec import LONGEST_TIME_US
 from palm.wire.fold import encode_table

@@ -9,8 +9,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from palm.core.folding import Span
 from palm.core.message import Batch, Cancel, Control, Death, Failure, Frame, Header, JobId, Payload, Peer, Status
+from palm.core.reduction.folding import Span
 from palm.core.route import LONGEST, Stage, parse_route
 from palm.testing.harness import Item, items
 from palm.wire import palm_pb2

@@ -6,6 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from palm.core.delivery.parts import FanOut, Part
 from palm.core.message import (
     Batch,
     Failure,
@@ -22,7 +23,6 @@ from palm.core.message import (
     TaskKind,
 )
 from palm.core.route import Stage
-from palm.core.share import FanOut, Part
 from palm.errors import BadFrame
 from palm.wire import palm_pb2 as pb
 from palm.wire.codec import Codec

@@ -15,7 +15,7 @@ from palm.core.message import (
     Ping,
     Status,
 )
-from palm.core.names import is_name
+from palm.core.text.names import is_name
 from palm.errors import BadFrame
 from palm.wire import palm_pb2 as pb
 from palm.wire.codec import LONGEST_TIME_US, MAX_ITEMS_TAKEN, Codec

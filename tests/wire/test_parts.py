@@ -6,9 +6,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from palm.core.delivery.parts import FanOut, Part, Path
 from palm.core.message import Batch, Header, JobId, Peer, Status
 from palm.core.route import Stage, parse_route
-from palm.core.share import FanOut, Part, Path
 from palm.errors import BadFrame
 from palm.wire import palm_pb2 as pb
 from palm.wire.codec import Codec

@@ -11,9 +11,9 @@ from hypothesis import strategies as st
 
 from palm.core.message import JobId, Peer
 from palm.core.store.replica import Append, Fetch, Image, State, TermRequest
-from palm.core.store_items import StoreItem
-from palm.core.store_protocol import Code, Op, Reply, Request, WriteResult
-from palm.core.store_rows import Caller, Held, LogEntry, Mark, Position, Said, StoreMember, StoreRecord
+from palm.core.store_data.items import StoreItem
+from palm.core.store_data.protocol import Code, Op, Reply, Request, WriteResult
+from palm.core.store_data.rows import Caller, Held, LogEntry, Mark, Position, Said, StoreMember, StoreRecord
 from palm.errors import BadFrame
 from palm.process.palm_command import environment
 from palm.wire import store as words
@@ -90,8 +90,8 @@ def test_long_keys_of_the_store_have_keys_of_their_own_on_disk() -> None:
 
 WRITE_MUCH = """
 from pathlib import Path
-from palm.core.store_items import StoreItem
-from palm.core.store_rows import Held
+from palm.core.store_data.items import StoreItem
+from palm.core.store_data.rows import Held
 from palm.wire.store import disk_changes
 
 def peak_kib():

@@ -3,12 +3,12 @@ and whether branches begin at a server that splits and meet at one that joins.""
 
 from __future__ import annotations
 
-from palm.core.joins import unfit
+from palm.core.delivery.joins import unfit
 from palm.core.kinds import KINDS
-from palm.core.links import Links
-from palm.core.names import BUILT_IN
+from palm.core.peers.links import Links
 from palm.core.route import Branching, Route
-from palm.core.store_protocol import FUNCTION as STORE
+from palm.core.store_data.protocol import FUNCTION as STORE
+from palm.core.text.names import BUILT_IN
 from palm.errors import BadRequest, NoSuchFunction, PalmError, did_you_mean
 
 

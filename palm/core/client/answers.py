@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Sequence
 
 from palm.core.client.jobs import JobState, PartEnd
+from palm.core.delivery.parts import Part
 from palm.core.message import Batch, Payload, Status
-from palm.core.share import Part
 
 NOT_TAKEN = (Status.BUSY, Status.AWAY)
 """Statuses of messages that an instance refused. They have not ended."""

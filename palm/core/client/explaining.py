@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Callable
 
 from palm.core.client.jobs import JobState
-from palm.core.links import Links
 from palm.core.message import Peer
+from palm.core.peers.links import Links
 
 MOST_TOLD = 3
 """Instances of each server that an error describes, those in trouble first."""

@@ -1,7 +1,7 @@
 """Where the messages of a job are that have not ended, and their payloads.
 
 A *flight* has messages that were sent to one peer at one moment. Those that came from the source together and fly
-together are one run (`palm.core.runs`); one that is treated alone gets an entry of its own.
+together are one run (`palm.core.delivery.sequence_ranges`); one that is treated alone gets an entry of its own.
 """
 
 from __future__ import annotations
@@ -10,10 +10,10 @@ from collections import Counter
 from itertools import chain
 from typing import Iterator, Mapping, Sequence
 
-from palm.core.allowance import Allowance
-from palm.core.links import Link
+from palm.core.delivery.congestion_window import Allowance
+from palm.core.delivery.sequence_ranges import Run, Runs
 from palm.core.message import Payload
-from palm.core.runs import Run, Runs
+from palm.core.peers.links import Link
 
 MANY = 4
 """So many messages are worth a run."""

@@ -15,11 +15,11 @@ from typing import Iterable, Sequence
 from palm.core.client.flights import Flight, OpenMessages
 from palm.core.client.phases import Phase
 from palm.core.client.window import Window
-from palm.core.links import Link
+from palm.core.delivery.parts import Gathering, Part
+from palm.core.delivery.quarantine import Quarantine
 from palm.core.message import Death, Header, JobId, Payload, Peer, Status
-from palm.core.quarantine import Quarantine
+from palm.core.peers.links import Link
 from palm.core.route import Route
-from palm.core.share import Gathering, Part
 
 RETRY_AFTER = 5_000_000_000
 RETRY_LEVELS = 3

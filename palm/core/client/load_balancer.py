@@ -2,8 +2,8 @@
 messages.
 
 A message that an instance had when it died may have killed it. Each instance has at most a few such suspects at a time,
-or one that two instances died with: see `palm.core.quarantine`. This file does not know why a message waits, nor what
-becomes of it.
+or one that two instances died with: see `palm.core.delivery.quarantine`. This file does not know why a message waits,
+nor what becomes of it.
 """
 
 from __future__ import annotations
@@ -11,14 +11,14 @@ from __future__ import annotations
 from typing import Callable, Sequence
 
 from palm.core.client.jobs import JobState, Waiting
+from palm.core.delivery.joins import meeting_place
+from palm.core.delivery.quarantine import FEW
 from palm.core.effect import Effect, Send
-from palm.core.joins import meeting_place
 from palm.core.kinds import kind_named
-from palm.core.links import AHEAD_BYTES, Link, Links
 from palm.core.message import Batch, Peer, Status
-from palm.core.quarantine import FEW
+from palm.core.peers.links import AHEAD_BYTES, Link, Links
 from palm.core.route import Route, Stage
-from palm.core.store_protocol import FUNCTION as STORE
+from palm.core.store_data.protocol import FUNCTION as STORE
 
 
 class LoadBalancer:

@@ -10,13 +10,13 @@ from functools import partial
 from typing import Callable, Collection, Sequence
 
 from palm.core.client.answers import NOT_TAKEN, gathered, new_outcomes, of_this_attempt
-from palm.core.client.chain import Chain, Unfold
 from palm.core.client.delivery import deliver
 from palm.core.client.explaining import explain, missing
 from palm.core.client.jobs import JobState
 from palm.core.client.load_balancer import LoadBalancer
 from palm.core.client.opening import Opening
 from palm.core.client.rebalancing import rebalance
+from palm.core.client.reduction_pipeline import Chain, Unfold
 from palm.core.client.resending import Resending
 from palm.core.client.window import Window
 from palm.core.effect import DeliverEarly, Demand, Effect, Ended, Tell
@@ -35,7 +35,6 @@ from palm.core.event import (
     Taken,
     Tick,
 )
-from palm.core.links import Link, Links
 from palm.core.message import (
     Batch,
     Buried,
@@ -51,7 +50,8 @@ from palm.core.message import (
     Pong,
     Status,
 )
-from palm.core.store_protocol import FUNCTION as STORE
+from palm.core.peers.links import Link, Links
+from palm.core.store_data.protocol import FUNCTION as STORE
 
 SPAN = 32
 """A job runs at most this many windows ahead of its oldest open message. This bounds what servers remember of the

@@ -5,10 +5,10 @@ from __future__ import annotations
 from typing import Callable
 
 from palm.core.client.admission import objection
-from palm.core.client.chain import Chain
 from palm.core.client.jobs import JobState
+from palm.core.client.reduction_pipeline import Chain
 from palm.core.effect import Effect, Ended, Follow, Ready
-from palm.core.links import Links
+from palm.core.peers.links import Links
 
 
 class Opening:

@@ -14,8 +14,8 @@ from operator import attrgetter
 from typing import Iterator, NamedTuple
 
 from palm.core.client.reduction import Group, Partial, Reduction
-from palm.core.folding import FoldEntry
 from palm.core.message import Status
+from palm.core.reduction.folding import FoldEntry
 
 DELIVERED = (Status.OK, Status.EMPTY, Status.MANY)
 

@@ -12,8 +12,8 @@ from typing import Iterable
 from palm.core.client.jobs import JobState
 from palm.core.effect import Effect, Tell
 from palm.core.kinds import kind_named
-from palm.core.links import Link, Links
 from palm.core.message import GiveBack
+from palm.core.peers.links import Link, Links
 from palm.core.route import Stage
 
 

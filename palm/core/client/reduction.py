@@ -11,9 +11,9 @@ from __future__ import annotations
 
 from typing import Iterator, NamedTuple
 
-from palm.core.folding import Span
 from palm.core.limits import MAX_PAYLOAD_BYTES
 from palm.core.message import Failure, Payload, Status
+from palm.core.reduction.folding import Span
 
 FAN = 16
 """How many tables of one level are folded in one round. Levels are those of a merge tree (O'Neil et al. 1996): large

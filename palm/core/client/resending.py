@@ -19,11 +19,11 @@ from palm.core.client.answers import NOT_TAKEN
 from palm.core.client.flights import Flight
 from palm.core.client.jobs import RETRY_LEVELS, JobState, Waiting
 from palm.core.client.load_balancer import LoadBalancer
+from palm.core.delivery.lost_messages import AT_ONCE, is_poison
 from palm.core.effect import Effect, Tell
-from palm.core.links import Link, Links
-from palm.core.lost_messages import AT_ONCE, is_poison
 from palm.core.message import Failure, LostMessages, Payload, Peer, Status, WhoHas
-from palm.core.store_protocol import FUNCTION as STORE
+from palm.core.peers.links import Link, Links
+from palm.core.store_data.protocol import FUNCTION as STORE
 
 MAX_ATTEMPTS = 12
 """A message is dead-lettered after this many sendings without an answer, if all instances were idle meanwhile."""

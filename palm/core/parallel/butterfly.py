@@ -3,7 +3,7 @@
 One `ServerNode` is at the heart of it in all roles, with one memory: as the leader's it takes what clients send, as a
 worker's what the leader hands over. So a worker that is elected answers what it has run before from memory. What is
 added here is who runs a message (`palm.core.parallel.leader`), for whom (`palm.core.parallel.worker`), and whether this
-instance may act at all (`palm.core.terms`).
+instance may act at all (`palm.core.peers.terms`).
 """
 
 from __future__ import annotations
@@ -26,18 +26,18 @@ from palm.core.event import (
     Tick,
     Unable,
 )
-from palm.core.folding import Pack, asked_again, spelled_out
 from palm.core.kinds import Policy
 from palm.core.limits import MAX_IN_FLIGHT
-from palm.core.links import BEAT
 from palm.core.message import Batch, Cancel, Has, Instance, JobId, Leg, Peer, Pong, Pull, Status
-from palm.core.names import BUILT_IN
 from palm.core.parallel.credit import Credit
 from palm.core.parallel.leader import Lead
 from palm.core.parallel.scatter import Scatter
 from palm.core.parallel.worker import MS, LeaderLink
+from palm.core.peers.links import BEAT
+from palm.core.peers.terms import AWAKE, Doubt, Leadership, Outage
+from palm.core.reduction.folding import Pack, asked_again, spelled_out
 from palm.core.server.node import Counters, ServerNode
-from palm.core.terms import AWAKE, Doubt, Leadership, Outage
+from palm.core.text.names import BUILT_IN
 
 BESIDE = 256
 """How many messages an instance asks for at least when its functions are coroutines, which run at the same time."""
@@ -86,7 +86,7 @@ class ButterflyNode:
         self._server_follows_own = False
         """The server node asked to hear of instances of this server, too: it is the next stage of a route."""
         # Of what it runs as a leader: each number once in its life, whatever the term. What two executions make of a
-        # message is told apart by it (`palm.core.share.fork_of`), and so is what still runs from before.
+        # message is told apart by it (`palm.core.delivery.parts.fork_of`), and so is what still runs from before.
         self._next_ticket = -1
         self._running = 0
         """_running >= 0: messages in user code here, whichever leader sent them."""

@@ -7,20 +7,20 @@ it first asked for, and one more for each answer (slow start, as in TCP; Jacobso
 in halves, so that all workers end at about the same time (guided self-scheduling; Polychronopoulos and Kuck, 1987).
 
 A message that a worker had when it died is a suspect. Messages with one death are sent a few at a time, as in
-`palm.core.quarantine`; a message with two deaths begins alone. So a message that kills workers is found at its third
-death, and no other message then has more than two. But a suspect may run for minutes, or wait for another message, so
-its worker gets no others for a moment only. This file knows no links and no terms.
+`palm.core.delivery.quarantine`; a message with two deaths begins alone. So a message that kills workers is found at its
+third death, and no other message then has more than two. But a suspect may run for minutes, or wait for another
+message, so its worker gets no others for a moment only. This file knows no links and no terms.
 """
 
 from __future__ import annotations
 
 from typing import Collection, Iterable, NamedTuple, Sequence
 
-from palm.core.lost_messages import MAX_DEATHS, is_poison
+from palm.core.delivery.lost_messages import MAX_DEATHS, is_poison
+from palm.core.delivery.quarantine import FEW
 from palm.core.message import Batch, Death, Header, JobId, Peer, TaskKind
+from palm.core.parallel.work_queue import GOES_ON, Backlog, Kind, Piece
 from palm.core.parallel.worker_state import Worker
-from palm.core.pieces import GOES_ON, Backlog, Kind, Piece
-from palm.core.quarantine import FEW
 
 CALM = 500_000_000
 """A message that kills its worker mostly does so within this time (ns). Until then, other messages do not begin beside

@@ -11,11 +11,11 @@ from typing import Collection, NamedTuple, Sequence
 
 from palm.core.effect import Effect, Invoke, Send
 from palm.core.event import Finished
-from palm.core.links import BEAT, SUSPECT
 from palm.core.message import Batch, Failure, Has, Header, JobId, Leg, Payload, Peer, Pull, Role, Status
 from palm.core.parallel.dispatch import AdmissionEnded, Assigned, Dispatch, LostPieces
 from palm.core.parallel.scatter import Scatter, Turn
 from palm.core.parallel.worker_state import Worker
+from palm.core.peers.links import BEAT, SUSPECT
 
 REPEAT_AFTER = 2_000_000_000
 """When a client sends a message again, it is sent to its worker again if the worker has had it for this long (ns)."""

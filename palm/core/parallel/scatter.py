@@ -12,6 +12,7 @@ from collections import deque
 from dataclasses import replace
 from typing import Collection, Iterable, NamedTuple, Sequence
 
+from palm.core.delivery.parts import FanOut, Part, item_at, path_of
 from palm.core.effect import Invoke
 from palm.core.event import Finished
 from palm.core.kinds import Policy
@@ -19,7 +20,6 @@ from palm.core.limits import MAX_PAYLOAD_BYTES
 from palm.core.message import Batch, Death, Failure, Header, JobId, Joined, PartFailed, Payload, Split, Status, TaskKind
 from palm.core.parallel.dispatch import AdmissionEnded
 from palm.core.server.spread import AT_ONCE
-from palm.core.share import FanOut, Part, item_at, path_of
 
 GATHER_BYTES = MAX_PAYLOAD_BYTES
 """The limit for the results of all parts of one message, which travel to `gather` as one payload."""

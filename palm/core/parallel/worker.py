@@ -7,9 +7,9 @@ has other work, and never longer than `GATHER`. `ServerNode` handles the message
 from __future__ import annotations
 
 from palm.core.effect import Effect, Send, Tell
-from palm.core.links import BEAT, Links
 from palm.core.message import Batch, Control, Instance, Peer, Ping, Pong, Pull
 from palm.core.parallel.credit import Credit
+from palm.core.peers.links import BEAT, Links
 
 MS = 1_000_000
 

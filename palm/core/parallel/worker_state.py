@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from palm.core.pieces import Kind, Piece
+from palm.core.parallel.work_queue import Kind, Piece
 
 
 @dataclass(slots=True)

@@ -3,13 +3,13 @@ takes over. Also holds the parts that come to a reducer."""
 
 from __future__ import annotations
 
+from palm.core.delivery.dedup import Memory
+from palm.core.delivery.joins import Join, JoinInOrder, Zip, joiner
 from palm.core.effect import Follow
 from palm.core.event import InstanceDown, InstanceUp, Listed
-from palm.core.folding import Pack, Whole
-from palm.core.joins import Join, JoinInOrder, Zip, joiner
-from palm.core.memory import Memory
 from palm.core.message import Batch, Header, JobId
-from palm.core.server.memories import Memories, Row, row_of
+from palm.core.reduction.folding import Pack, Whole
+from palm.core.server.dedup_tables import Memories, Row, row_of
 from palm.core.server.siblings import Siblings
 
 

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from typing import Iterable
 
-from palm.core.callers import Callers
+from palm.core.delivery.lost_messages import report_lost
 from palm.core.effect import Effect
 from palm.core.event import InstanceDown, InstanceUp
-from palm.core.lost_messages import report_lost
 from palm.core.message import JobId, Peer
-from palm.core.server.memories import Memories
-from palm.core.server.onward import Onward
+from palm.core.peers.callers import Callers
+from palm.core.server.dedup_tables import Memories
+from palm.core.server.forwarder import Onward
 from palm.core.server.results import ResultSender
 
 

@@ -10,7 +10,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Container, Iterable, Mapping, Sequence
 
-from palm.core.callers import Callers
+from palm.core.delivery.dedup import Memory
+from palm.core.delivery.joins import Join, objection
 from palm.core.effect import Abandon, ActivityReport, Drained, Effect, Invoke, Retire, Send, Tell
 from palm.core.event import (
     BatchReceived,
@@ -30,11 +31,7 @@ from palm.core.event import (
     Unable,
     Yielded,
 )
-from palm.core.folding import Pack
-from palm.core.joins import Join, objection
 from palm.core.limits import MAX_IN_FLIGHT
-from palm.core.links import Links
-from palm.core.memory import Memory
 from palm.core.message import (
     Batch,
     Cancel,
@@ -57,16 +54,19 @@ from palm.core.message import (
     WhoHas,
     picked,
 )
-from palm.core.names import BUILT_IN
-from palm.core.presence import Presence
+from palm.core.peers.callers import Callers
+from palm.core.peers.links import Links
+from palm.core.peers.presence import Presence
+from palm.core.reduction.folding import Pack
 from palm.core.route import stages_before
+from palm.core.server.dedup_tables import Memories, row_of
+from palm.core.server.forwarder import Onward
+from palm.core.server.in_flight import Running, Ticket
 from palm.core.server.joining import Joining
 from palm.core.server.losses import Losses
-from palm.core.server.memories import Memories, row_of
-from palm.core.server.onward import Onward
 from palm.core.server.results import ResultSender, latest_leg
-from palm.core.server.running import Running, Ticket
 from palm.core.server.siblings import Siblings
+from palm.core.text.names import BUILT_IN
 
 
 @dataclass(slots=True)

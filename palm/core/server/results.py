@@ -8,12 +8,12 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Callable, Iterator, Sequence
 
+from palm.core.delivery.dedup import Memory
 from palm.core.effect import Effect
-from palm.core.folding import outward
-from palm.core.memory import Memory
 from palm.core.message import Batch, Death, Header, JobId, Leg, Payload, Peer, Status, picked
+from palm.core.reduction.folding import outward
 from palm.core.route import stage_after
-from palm.core.server.onward import Onward
+from palm.core.server.forwarder import Onward
 from palm.core.server.spread import Columns, spread
 
 LOOK = 50_000_000

@@ -6,11 +6,11 @@ the old one would wait for ever for others that now go to the new one.
 
 from __future__ import annotations
 
+from palm.core.delivery.joins import meeting_place
 from palm.core.effect import Follow
 from palm.core.event import InstanceDown, InstanceUp, Listed
-from palm.core.joins import meeting_place
-from palm.core.links import Link
 from palm.core.message import Header, Peer
+from palm.core.peers.links import Link
 
 
 class Siblings:

@@ -7,9 +7,9 @@ from __future__ import annotations
 
 from typing import Iterator, Sequence
 
+from palm.core.delivery.parts import divide
 from palm.core.message import Header, Payload, Split, Status
 from palm.core.route import branches_after, stage_after
-from palm.core.share import divide
 
 AT_ONCE = 2_048
 """How many results are sent at a time. A message may have 65,536, and others must not wait for all of them."""

@@ -6,9 +6,9 @@ from collections import deque
 from itertools import islice
 from typing import Iterator, NamedTuple
 
-from palm.core.grown import grown_bytes
-from palm.core.store_protocol import WriteResult
-from palm.core.store_rows import Dropped, Held, LogEntry, Position, Row
+from palm.core.store_data.append_buffer import grown_bytes
+from palm.core.store_data.protocol import WriteResult
+from palm.core.store_data.rows import Dropped, Held, LogEntry, Position, Row
 
 PAGE_BYTES = 4 * 1024 * 1024
 """The most bytes of values in one answer to a watch."""

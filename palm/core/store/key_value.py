@@ -10,12 +10,12 @@ from __future__ import annotations
 from itertools import islice
 from typing import Iterable, Iterator, Literal
 
-from palm.core.grown import append, grown_bytes
 from palm.core.message import JobId
 from palm.core.store.change_log import ChangeLog
-from palm.core.store_items import StoreItem, StoreItems
-from palm.core.store_protocol import MAX_VALUE_BYTES, Code, Op, Reply, Request, WriteResult
-from palm.core.store_rows import Caller, Dropped, Held, LogEntry, Mark, Position, Row, Said
+from palm.core.store_data.append_buffer import append, grown_bytes
+from palm.core.store_data.items import StoreItem, StoreItems
+from palm.core.store_data.protocol import MAX_VALUE_BYTES, Code, Op, Reply, Request, WriteResult
+from palm.core.store_data.rows import Caller, Dropped, Held, LogEntry, Mark, Position, Row, Said
 
 MAX_STORE_BYTES = 1 << 30
 """The most bytes of keys and values. Every copy holds them in memory."""

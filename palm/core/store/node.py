@@ -28,15 +28,15 @@ from palm.core.event import (
 )
 from palm.core.message import Batch, Failure, Header, Hello, Instance, JobId, Payload, Peer, Status
 from palm.core.node import Node
+from palm.core.peers.terms import Doubt, Leadership
 from palm.core.route import Stage
 from palm.core.store.primary import Primary
 from palm.core.store.replica import FUNCTION as COPY
 from palm.core.store.replica import Answer, Append, Copy, Fetch, Image, TermRequest, Word
 from palm.core.store.requests import Asked, Response
-from palm.core.store_protocol import FUNCTION as STORE
-from palm.core.store_protocol import Reply, Request
-from palm.core.store_rows import StoreRecord
-from palm.core.terms import Doubt, Leadership
+from palm.core.store_data.protocol import FUNCTION as STORE
+from palm.core.store_data.protocol import Reply, Request
+from palm.core.store_data.rows import StoreRecord
 from palm.errors import BadFrame
 
 _ABOUT_LINKS = frozenset({Follow, Dial, HangUp})

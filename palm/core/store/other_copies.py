@@ -10,8 +10,8 @@ from dataclasses import dataclass
 from typing import Mapping, NamedTuple, Sequence
 
 from palm.core.effect import Effect
-from palm.core.links import Link, Links
 from palm.core.message import Instance, Peer
+from palm.core.peers.links import Link, Links
 from palm.core.store.replica import Answer, Append, Copy, Fetch, Image, State, TermRequest, Word, batch_of
 from palm.core.store.snapshot import Snapshot
 

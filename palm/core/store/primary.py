@@ -4,7 +4,7 @@ A write is answered once every copy that counts has it. A silent copy is first s
 transaction that only the leader of this term can make. So the next leader finds every answered write in any copy on the
 record, and an earlier leader can answer nothing (PacificA; Lin et al., 2008; Kafka: in-sync replicas). Reads are
 answered from this copy, after the writes that came before them. The owner decides whether the leader may still answer
-at all (`palm.core.terms.Leadership`). Links are dialed once the store is used.
+at all (`palm.core.peers.terms.Leadership`). Links are dialed once the store is used.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from palm.core.store.other_copies import LOST, OtherCopies
 from palm.core.store.recovery import GRACE, RETURN, Recovery
 from palm.core.store.replica import Answer, Copy
 from palm.core.store.requests import HOLD, Asked, Requests
-from palm.core.store_rows import StoreMember, StoreRecord
+from palm.core.store_data.rows import StoreMember, StoreRecord
 
 COPIES = 3
 """How many instances hold the store, if there are as many."""

@@ -13,7 +13,7 @@ from palm.core.message import Instance, Peer
 from palm.core.store.key_value import StoreCopy
 from palm.core.store.other_copies import AGAIN, OtherCopies
 from palm.core.store.replica import Copy, Image
-from palm.core.store_rows import Position, StoreMember, StoreRecord
+from palm.core.store_data.rows import Position, StoreMember, StoreRecord
 
 GRACE = 10_000_000_000
 """How long all copies must be gone from the registry before a store in memory begins anew (ns)."""

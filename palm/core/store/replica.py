@@ -13,9 +13,9 @@ from typing import Iterable, NamedTuple, Sequence
 from palm.core.effect import Persist
 from palm.core.store.key_value import StoreCopy
 from palm.core.store.snapshot import Snapshot, SnapshotDifference
-from palm.core.store_items import Block
-from palm.core.store_protocol import Reply
-from palm.core.store_rows import Dropped, LogEntry, Position, Row
+from palm.core.store_data.items import Block
+from palm.core.store_data.protocol import Reply
+from palm.core.store_data.rows import Dropped, LogEntry, Position, Row
 
 FUNCTION = "_copy"
 """The name under which the instances of a server send one another commands for their copies."""

@@ -11,8 +11,8 @@ from typing import NamedTuple
 
 from palm.core.message import Header, JobId, Status
 from palm.core.store.replica import Copy
-from palm.core.store_protocol import WRITES, Code, Op, Reply, Request, objection
-from palm.core.store_rows import LogEntry, Position
+from palm.core.store_data.protocol import WRITES, Code, Op, Reply, Request, objection
+from palm.core.store_data.rows import LogEntry, Position
 
 HOLD = 2_000_000_000
 """A request that cannot be served, and a watch without changes, is answered after this time (ns)."""

@@ -9,10 +9,10 @@ from __future__ import annotations
 
 from typing import Iterator
 
-from palm.core.grown import grown_bytes
 from palm.core.store.key_value import StoreCopy
-from palm.core.store_items import BLOCK_KEYS, Block
-from palm.core.store_rows import Caller, Held, Mark, Row, Said
+from palm.core.store_data.append_buffer import grown_bytes
+from palm.core.store_data.items import BLOCK_KEYS, Block
+from palm.core.store_data.rows import Caller, Held, Mark, Row, Said
 
 PIECE_ROWS = BLOCK_KEYS
 

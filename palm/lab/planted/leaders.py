@@ -9,14 +9,14 @@ BUGS = (
     # -- leaders -------------------------------------------------------------------------------------------------------
     Planted(
         "stale-term-accepted",
-        "core.terms:Leadership.holds",
+        "core.peers.terms:Leadership.holds",
         first("self.until = max(self.until, now + 1_000_000_000); return self.term > 0"),
         "a leader goes on with its term, although that is over and a later one has begun",
         {"butterfly/clocks": "one-holder", "butterfly/leader-frozen": "one-holder"},
     ),
     Planted(
         "lease-kept-after-expiry",
-        "runtime.election:Election._renewed",
+        "runtime.registry.election:Election._renewed",
         instead("valid_until", "1 << 62"),
         "a leader acts on although its lease has run out: two of them lead",
         {
@@ -29,7 +29,7 @@ BUGS = (
     ),
     Planted(
         "no-work-without-a-registry",
-        "core.terms:Outage.holds",
+        "core.peers.terms:Outage.holds",
         first("return False"),
         "a leader stops handing out work when the registry is away for longer than a lease",
         {
@@ -48,7 +48,7 @@ BUGS = (
     ),
     Planted(
         "leader-not-watched",
-        "runtime.election:Election._until_gone",
+        "runtime.registry.election:Election._until_gone",
         first("await self._host.sleep(10**12)"),
         "nobody notices that the leader is gone",
         {
@@ -59,14 +59,14 @@ BUGS = (
     ),
     Planted(
         "late-watch-believed",
-        "runtime.election:Election._look_often",
+        "runtime.registry.election:Election._look_often",
         without("aclose"),
         "nobody notices that the leader is gone while the watch of its key is late",
         {"registry/late-watch": "custom"},
     ),
     Planted(
         "lost-answer-lost-office",
-        "runtime.election:Election._try",
+        "runtime.registry.election:Election._try",
         instead("lease", "NO_LEASE"),
         "a leader whose election was answered to nobody does not know that it leads",
         {"registry/unsure": "exactly-once"},
@@ -136,7 +136,7 @@ BUGS = (
     ),
     Planted(
         "terms-begin-again",
-        "runtime.election:Election._has_lost_data",
+        "runtime.registry.election:Election._has_lost_data",
         first("return False"),
         "a registry that has lost its data elects a leader whose term is an old one",
         {
@@ -147,7 +147,7 @@ BUGS = (
     ),
     Planted(
         "no-room-for-the-old-leader",
-        "runtime.election:Election._unheard",
+        "runtime.registry.election:Election._unheard",
         without("_stands_at"),
         "after an outage another instance leads beside the one that led all the time",
     ),

@@ -105,14 +105,14 @@ BUGS = (
     ),
     Planted(
         "given-back-and-run",
-        "runtime.invoke:_Call.skips",
+        "runtime.user_code.invoke:_Call.skips",
         never("abandoned"),
         "an instance runs what it has given back, and so does another one",
         {"registered/behind-a-long-one": "at-most-once"},
     ),
     Planted(
         "finds-the-next-server-late",
-        "core.server.onward:Onward.expect",
+        "core.server.forwarder:Onward.expect",
         first("return []"),
         "an instance looks for the next server when it has something for it, and the registry may be away then",
         {"real/no-registry": "goodput"},
@@ -164,7 +164,7 @@ BUGS = (
     ),
     Planted(
         "no-dedup-at-the-server",
-        "core.memory:Memory.take",
+        "core.delivery.dedup:Memory.take",
         never("floor", "_rows_with"),
         "a message that comes twice is run twice",
         {"network/doubled-and-reordered": "at-most-once"},
@@ -214,7 +214,7 @@ BUGS = (
     ),
     Planted(
         "window-ends-at-the-answer",
-        "core.client.chain:Chain.outstanding",
+        "core.client.reduction_pipeline:Chain.outstanding",
         instead("untaken", "0"),
         "results that a slow caller has not taken do not count: memory grows with the job",
         {"pressure/slow-sink": "bounded"},
@@ -250,14 +250,14 @@ BUGS = (
     ),
     Planted(
         "slow-to-read-is-gone",
-        "core.server.onward:Onward.bounced",
+        "core.server.forwarder:Onward.bounced",
         never("reason"),
         "a caller that reads slowly is taken for one that has left: what it sends meanwhile is dropped, and sent again",
         {"network/slow-caller": "never redelivered job large"},
     ),
     Planted(
         "frames-not-gathered",
-        "runtime.drive:Driver._send",
+        "runtime.driver:Driver._send",
         instead("MAX_ITEMS", "1"),
         "each batch is a frame of its own",
     ),

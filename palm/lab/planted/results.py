@@ -9,7 +9,7 @@ BUGS = (
     # -- messages that kill --------------------------------------------------------------------------------------------
     Planted(
         "poison-for-ever",
-        "core.lost_messages:is_poison",
+        "core.delivery.lost_messages:is_poison",
         first("return False"),
         "a message that kills its worker is given to the next one, for ever",
         {
@@ -29,33 +29,33 @@ BUGS = (
     # -- many results for one message, sinks and reductions ------------------------------------------------------------
     Planted(
         "shares-rounded",
-        "core.share:Gathering.add",
+        "core.delivery.parts:Gathering.add",
         instead("parts", "{} - 1"),
         "a message counts as complete while a part of it is missing",
         {"flow/fan-out": "results"},
     ),
     Planted(
         "executions-mixed",
-        "core.share:Gathering.add",
+        "core.delivery.parts:Gathering.add",
         instead("fork", "0"),
         "parts that two executions made of one message are joined",
     ),
     Planted(
         "filtered-without-a-word",
-        "runtime.outcomes:Outcomes.judged",
+        "runtime.user_code.outcomes:Outcomes.judged",
         first("if outcome is Status.EMPTY: return Status.CANCELLED"),
         "nobody is told that nothing comes of a message",
         {"flow/filter": "exactly-once"},
     ),
     Planted(
         "nothing-is-no-result",
-        "runtime.results:Outlets.collect",
+        "runtime.user_code.results:Outlets.collect",
         instead("EMPTY", "Status.CANCELLED"),
         "nobody is told that a function gave nothing",
     ),
     Planted(
         "torn-results",
-        "runtime.results:Outlets.collect",
+        "runtime.user_code.results:Outlets.collect",
         first(
             "def until_it_raises(results):\n"
             "    try:\n"
@@ -77,21 +77,21 @@ BUGS = (
     ),
     Planted(
         "early-results-at-the-end",
-        "core.server.onward:Onward.tell_early",
+        "core.server.forwarder:Onward.tell_early",
         first("return []"),
         "the results of a message come together, when its function has ended",
         {"calls/stream": "exactly-once"},
     ),
     Planted(
         "sink-meets-anywhere",
-        "core.server.onward:Onward._to_sink",
+        "core.server.forwarder:Onward._to_sink",
         instead("meeting_place", "max(links.values(), key=lambda link: link.heard_at, default=None)"),
         "parts that belong together go to different instances of a sink, each of which waits for the rest",
         {"flow/zip": "exactly-once"},
     ),
     Planted(
         "order-lost-in-quarantine",
-        "core.quarantine:Quarantine.add",
+        "core.delivery.quarantine:Quarantine.add",
         instead("heappush", "self._waiting.insert(0, sequence)"),
         "messages that an instance died with are tried in any order",
         {"flow/ordered-sink-dies": "exactly-once"},
@@ -119,7 +119,7 @@ BUGS = (
     ),
     Planted(
         "overlapping-partials",
-        "core.client.chain:Chain._take_table",
+        "core.client.reduction_pipeline:Chain._take_table",
         never("count"),
         "a partial result is taken although some of its messages are in another one",
         {"reduce/ran-twice": "results"},
@@ -134,20 +134,20 @@ BUGS = (
     # -- ends ----------------------------------------------------------------------------------------------------------
     Planted(
         "drained-at-once",
-        "runtime.serving:Serving.drain",
+        "runtime.server_instance:Serving.drain",
         first("self.driver.post(DrainAsked()); return True"),
         "a server that is told to go drops what it has taken",
         {"restart/rolling": "never redelivered job text"},
     ),
     Planted(
         "expired-and-run",
-        "runtime.outcomes:Outcomes.has_passed",
+        "runtime.user_code.outcomes:Outcomes.has_passed",
         first("return False"),
         "user code runs messages whose deadline has passed",
     ),
     Planted(
         "works-for-who-is-away",
-        "core.presence:Presence.leave",
+        "core.peers.presence:Presence.leave",
         instead("departed", "[]"),
         "a server works on for a client that is away, and others wait",
         {"ends/client-away": "latency"},
@@ -166,7 +166,7 @@ BUGS = (
     ),
     Planted(
         "no-second-try",
-        "runtime.retries:Retries.later",
+        "runtime.user_code.retries:Retries.later",
         without("call_at"),
         "a function that may be tried again is not",
         {"functions/retries": "exactly-once"},

@@ -13,7 +13,7 @@ from itertools import takewhile
 from pathlib import Path
 from typing import Any, Sequence
 
-from palm.core.printable import one_line
+from palm.core.text.printable import one_line
 from palm.lab.shrink.candidates import Target
 from palm.scenario.document import Tree, quoted, read, said, write
 from palm.scenario.files import find

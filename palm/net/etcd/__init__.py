@@ -1,5 +1,5 @@
-"""The pieces of the etcd adapter; `palm.net.registry.EtcdRegistry` puts them together. The only importers of grpc as a
-client: this file runs before any of them."""
+"""The pieces of the etcd adapter; `palm.net.etcd.registry.EtcdRegistry` puts them together. The only importers of grpc
+as a client: this file runs before any of them."""
 
 import os
 

@@ -16,10 +16,10 @@ from typing import Any
 import grpc
 import grpc.aio
 
-from palm.core.lines import in_utf8
+from palm.core.text.lines import in_utf8
 from palm.errors import BadRequest, RegistryRefused, RegistryUnavailable
 from palm.net.etcd.settings import EtcdSettings
-from palm.net.forks import no_grpc_in_children
+from palm.net.system.forks import no_grpc_in_children
 
 CONNECT_S = 2.0  # a channel that fails, and has had so long to connect, is made anew
 

@@ -7,7 +7,7 @@ from functools import partial
 from typing import Callable
 
 from palm.core.message import Peer
-from palm.runtime.engine import ClientEngine
+from palm.runtime.client.engine import ClientEngine
 from palm.scenario.administration import Work, administer
 from palm.scenario.names import SameAs, Target, TheRegistry, members_meant
 from palm.scenario.primitives import Done, Undo

@@ -11,7 +11,7 @@ from palm.core.limits import WINDOW_BYTES
 from palm.core.message import JobId, Payload, Status, results_bytes
 from palm.errors import HarnessError, PalmError
 from palm.observe.ledger import Ledger
-from palm.runtime.engine import ClientEngine
+from palm.runtime.client.engine import ClientEngine
 from palm.scenario.jobs import JobBlock
 from palm.scenario.payloads import payloads
 from palm.sim.draws import ZERO, DrawKey

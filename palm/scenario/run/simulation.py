@@ -15,8 +15,8 @@ from typing import TYPE_CHECKING, Callable, Mapping
 from palm.errors import BadRequest, HarnessError, ScenarioError, StartFailed
 from palm.observe.ledger import Ledger
 from palm.observe.log_ring import unprinted
-from palm.runtime.engine import ClientEngine
-from palm.runtime.functions import Function
+from palm.runtime.client.engine import ClientEngine
+from palm.runtime.user_code.functions import Function
 from palm.scenario.checks.checkers import CheckResult, Verdict
 from palm.scenario.checks.judge import judge, judged_until, looked_at, overall
 from palm.scenario.expectations import Converged

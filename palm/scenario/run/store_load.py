@@ -9,9 +9,9 @@ from palm.core.effect import Deliver
 from palm.core.limits import WINDOW_BYTES
 from palm.core.message import Status
 from palm.core.route import Stage
-from palm.core.store_protocol import FUNCTION, Code, Op, Request
+from palm.core.store_data.protocol import FUNCTION, Code, Op, Request
 from palm.errors import HarnessError, PalmError
-from palm.runtime.engine import ClientEngine
+from palm.runtime.client.engine import ClientEngine
 from palm.scenario.stores import StoreUse
 from palm.sim.draws import DrawKey
 from palm.sim.kernel import Clock

@@ -22,7 +22,7 @@ from palm.sim.network import Ends, Network, Rule
 from palm.sim.registry.members import PLACE as PLACE
 from palm.sim.registry.members import Members
 from palm.sim.registry.session import RegistryAnswer, RegistryRequest, RegistrySession
-from palm.sim.user_code.still import EPOCH_NS
+from palm.sim.user_code.import_time import EPOCH_NS
 
 PATIENCE_NS = 1_000_000_000
 """What a new leader gives each lease beside its whole ttl: etcd's election timeout."""

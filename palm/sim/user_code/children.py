@@ -13,9 +13,9 @@ from typing import Any
 from palm.core.message import Status
 from palm.errors import StartFailed
 from palm.ports.child import ChildMessages, Parent
-from palm.runtime.child_process import ChildServer
-from palm.runtime.hooks import Hook, lifecycle_of, run_hook
-from palm.runtime.running import RunningMessage
+from palm.runtime.children.server import ChildServer
+from palm.runtime.user_code.hooks import Hook, lifecycle_of, run_hook
+from palm.runtime.user_code.runner import RunningMessage
 from palm.sim.host import Host
 
 START = 300_000_000

@@ -13,11 +13,11 @@ from types import ModuleType
 from typing import Any, Callable, Iterator
 
 from palm.errors import HarnessError, ScenarioError
-from palm.runtime.packages import name_in_package
-from palm.runtime.script import taken_by
+from palm.runtime.user_code.packages import name_in_package
+from palm.runtime.user_code.script import taken_by
 from palm.sim.user_code import sandbox
 from palm.sim.user_code.blame import is_users, said_by
-from palm.sim.user_code.still import Still
+from palm.sim.user_code.import_time import Still
 from palm.wire.schemas import side_by_side
 
 importlib.import_module("palm.public")

@@ -1,0 +1,509 @@
+"""What `Client` and `AsyncClient` share: connecting, calling and waiting, written once as steps.
+
+A step is a generator that decides and does not wait itself. It yields how long to wait (seconds; None: without limit),
+and is told whether `open` was called meanwhile. What it returns or raises is the caller's. `palm.client.client` blocks
+a thread for the wait, `palm.client.aclient` awaits a future. Any thread may call `open`; the step then looks for itself
+what has happened.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from math import inf
+from typing import Any, AsyncIterable, Awaitable, Callable, Generator, Iterable, TypeVar
+from weakref import WeakKeyDictionary
+
+from palm.client.calls import CallJob
+from palm.client.dead_letters import DeadLetterStore
+from palm.client.jobs import FeedMaker, Job, closed
+from palm.client.notebook import Cluster
+from palm.client.options import Errors
+from palm.client.payloads import Values, encoded_payload
+from palm.core.client.window import WINDOW
+from palm.core.limits import MOST_PAYLOAD_BYTES
+from palm.core.message import Instance
+from palm.core.route import Route, RouteText, parse_route
+from palm.core.text.names import check_name
+from palm.errors import (
+    BadRequest,
+    DeadlineExpired,
+    NoSuchServer,
+    PalmError,
+    WaitTimeout,
+    did_you_mean,
+)
+from palm.runtime.client.draining import Departure, drain
+from palm.runtime.client.engine import ClientEngine
+from palm.runtime.client.running_jobs import RunningJob, running_jobs
+from palm.runtime.client.survey import survey
+from palm.runtime.client.world import ClientWorld
+
+CALL_S = 60.0
+
+SLACK = 1.05
+"""The deadline of a call's message is this much longer than its caller waits, as the caller's own error says more."""
+
+MOST_WINDOW = 1_000_000
+MOST_WINDOW_BYTES = 1 << 40
+
+STANDING_CALLS = 64
+"""How many permanent jobs for calls are kept while nobody calls."""
+
+CLOSED_S = 10.0
+"""A host's thread that does not answer for this long is gone."""
+
+HINT_S = 5.0
+"""After this time, a wait for missing servers says so: a name may be wrong."""
+HINT_AGAIN_S = 10.0
+"""Other waits for the same servers do not say so within this time."""
+
+NAMES_S = 2.0
+"""How long an error or a warning about missing servers waits for the names of those that exist: its caller has waited
+for as long as it wanted to, or gets no result meanwhile."""
+
+LOOK_S = 1.0
+"""How often a wait checks whether its job stalls, or the client was closed."""
+
+Value = TypeVar("Value")
+Kind = TypeVar("Kind", bound=Job[Any])
+Open = Callable[[], None]
+Steps = Generator["float | None", bool, Value]
+Told = Callable[["ClientEngine | None", "PalmError | None"], None]
+"""Gets the engine, or the error if there is none."""
+
+
+def check_seconds(name: str, value: float | None) -> float | None:
+    """Returns `value` if it is a time above 0, or None. Otherwise `BadRequest` names the argument."""
+    try:
+        is_time = value is None or 0 < value < 1e9
+    except TypeError:  # a text, as from an environment variable, or a timedelta
+        is_time = False
+    if not is_time:
+        raise BadRequest(f"{name} is {value!r:.80}; a number of seconds above 0 is needed, or None")
+    return value
+
+
+def check_whole(name: str, value: int, most: int) -> int:
+    """Returns `value` if it is a whole number from 1 to `most`. Otherwise `BadRequest` names the argument."""
+    if not isinstance(value, int) or isinstance(value, bool) or not 1 <= value <= most:
+        raise BadRequest(f"{name} is {value!r:.80}; a whole number from 1 to {most} is needed")
+    return value
+
+
+def check_trace(trace: bytes) -> bytes:
+    """Returns `trace` if it is a trace id or empty. Otherwise raises `BadRequest`."""
+    if not isinstance(trace, bytes) or len(trace) not in (0, 16):
+        raise BadRequest(f"trace is {trace!r:.80}; 16 bytes are needed, or none")
+    return trace
+
+
+class Session:
+    """One client's connection, jobs and calls. Safe to use from several threads."""
+
+    def __init__(
+        self,
+        world: ClientWorld,
+        *,
+        timeout: float | None,
+        ready_timeout: float | None,
+        window: int,
+        window_bytes: int,
+        max_payload_bytes: int,
+        letters: DeadLetterStore | None = None,
+    ) -> None:
+        """`letters` stores dead letters; None: they are not stored."""
+        self.world = world
+        self.timeout = check_seconds("timeout", timeout)
+        self.ready_timeout = check_seconds("ready_timeout", ready_timeout)
+        check_whole("window", window, MOST_WINDOW)
+        self._window = WINDOW if window == WINDOW else window
+        self._window_bytes = check_whole("window_bytes", window_bytes, MOST_WINDOW_BYTES)
+        self._max_payload_bytes = check_whole("max_payload_bytes", max_payload_bytes, MOST_PAYLOAD_BYTES)
+        self._letters = letters
+        self._lock = threading.RLock()  # a client that is thrown away closes it in the middle of anything
+        self._engine: ClientEngine | None = None
+        self._connecting: list[Told] = []
+        self._jobs: dict[int, Job[Any]] = {}
+        self._calls: dict[tuple[Route, bytes], CallJob] = {}
+        self._hinted: dict[tuple[str, ...], float] = {}
+        """Servers that were said to be missing, and when. Thousands of jobs may wait for the same one."""
+        self._latest: Job[Any] | None = None
+        self._latest_of: WeakKeyDictionary[object, Job[Any]] = WeakKeyDictionary()
+        self.is_closed = False
+
+    def connect(self, open: Open, timeout: float | None = None) -> Steps[ClientEngine]:
+        """The engine, which the first use starts. Raises RegistryUnavailable or AuthRefused, and WaitTimeout after
+        `timeout` seconds; the next use tries again."""
+        if self._engine is not None and not self.is_closed:
+            return self._engine
+        told: list[tuple[ClientEngine | None, PalmError | None]] = []
+
+        def tell(engine: ClientEngine | None, error: PalmError | None) -> None:
+            told.append((engine, error))
+            open()
+
+        self.when_connected(tell)
+        left_s = check_seconds("timeout", timeout) or inf
+        while not told:
+            wait_s = min(LOOK_S, left_s)
+            if not (yield wait_s):
+                left_s -= wait_s
+            if told:
+                break
+            if self.is_closed:
+                raise closed()
+            if left_s <= 0:  # else the registry adapter's own deadline ends this
+                raise WaitTimeout(
+                    f"no answer from the registry within {timeout:g} s (is etcd running where PALM_ETCD says?)"
+                )
+        engine, error = told[0]
+        if engine is None:
+            raise error or closed()
+        return engine
+
+    def when_connected(self, tell: Told) -> None:
+        """Call `tell` when the client is connected, or could not connect. May be called on the host's thread."""
+        with self._lock:
+            if self.is_closed:
+                raise closed()
+            engine = self._engine
+            first = engine is None and not self._connecting
+            if engine is None:
+                self._connecting.append(tell)
+        if engine is not None:
+            tell(engine, None)
+        elif first:
+            try:
+                self.world.begin(self._started)
+            except BaseException:  # a Ctrl-C, too: the next use would wait for this one for ever
+                self._started(None, None)
+                raise
+
+    @property
+    def is_connected(self) -> bool:
+        return self._engine is not None and not self.is_closed
+
+    @property
+    def has_jobs(self) -> bool:
+        """Whether jobs run: a blocked call must not stop the world then."""
+        return bool(self._jobs)
+
+    def _started(self, engine: ClientEngine | None, error: PalmError | None) -> None:
+        with self._lock:
+            self._engine = engine
+            waiting, self._connecting = self._connecting, []
+        for tell in waiting:
+            tell(engine, error)
+
+    def reset_after_fork(self) -> None:
+        """This process is a fork. Connection, jobs and calls belong to the parent, so begin without them."""
+        self._lock = threading.RLock()
+        self._engine, self._connecting, self._calls = None, [], {}
+        for job in self.jobs:
+            job.belong_to_parent()
+        self._jobs = {}
+
+    def close(self) -> bool:
+        """Stop all sources, and report what was taken. Returns True at the first call: that caller ends the world."""
+        with self._lock:
+            if self.is_closed:
+                return False
+            self.is_closed = True
+        for job in list(self._jobs.values()):
+            job.settle()
+            job.stop_source()
+        return True
+
+    # -- jobs ---------------------------------------------------------------------------------------------------------
+
+    @property
+    def jobs(self) -> list[Job[Any]]:
+        """The submitted jobs that are not over."""
+        return list(self._jobs.values())
+
+    def job(
+        self,
+        payloads: Iterable[Any] | AsyncIterable[Any],
+        route: RouteText,
+        *,
+        ordered: bool,
+        errors: Errors,
+        deadline: float | None,
+        at_most_once: bool,
+        window: int | None,
+        trace: bytes,
+        session: str = "",
+        wait: Callable[[Any, float | None], Any],
+        kind: type[Kind],
+        returns: Any = None,
+    ) -> Kind:
+        """Describe a job of the class `kind`. Nothing is sent before `start`."""
+        kind.check_source(payloads)  # before the route: who has exchanged the two hears of it
+        job = kind(
+            payloads,
+            parse_route(route),
+            ordered=ordered,
+            errors=errors,
+            deadline_s=check_seconds("deadline", deadline),
+            at_most_once=at_most_once,
+            window=self._window if window is None else check_whole("window", window, MOST_WINDOW),
+            window_bytes=self._window_bytes,
+            max_payload_bytes=self._max_payload_bytes,
+            letters=self._letters,
+            route_text=route,
+            trace=check_trace(trace),
+            session=check_name("session", session) if session else "",
+            wait=wait,
+            values=None if returns is None else Values(returns),
+        )
+        self._latest = self._latest_of[_caller()] = job
+        return job
+
+    def to_submit(self, job: Job[Any] | None) -> Job[Any]:
+        """The given job, or the last one that this thread or task described. Marks it as submitted; each job can be
+        submitted once."""
+        job = job or self._latest_of.get(_caller()) or self._latest
+        if job is None:
+            raise ValueError("there is no job: describe one with client.job(payloads, route)")
+        if not isinstance(job, Job):
+            raise TypeError(
+                f"submit takes what client.job(payloads, route) gave, not {job!r:.80}; call sends one message"
+            )
+        if job.was_submitted:
+            raise ValueError("the job was submitted before: describe a new one")
+        job.was_submitted = True
+        if self._latest is job:
+            self._latest = None
+        self._latest_of.pop(_caller(), None)
+        return job
+
+    def start(self, job: Job[Any], open: Open, make_feed: FeedMaker | None = None) -> None:
+        """Begin to send once the client is connected. `open` is called whenever there is something new."""
+        self._jobs[id(job)] = job
+        job.expect(open, self.forget, make_feed)
+
+        def begin(engine: ClientEngine | None, error: PalmError | None) -> None:
+            if engine is None:
+                self.forget(job)
+                job.ended(error)
+            else:
+                job.engine = engine
+                self.world.submit(lambda: job.open(self.world, engine))
+
+        self.when_connected(begin)
+
+    def forget(self, job: Job[Any]) -> None:
+        self._jobs.pop(id(job), None)
+
+    def call(
+        self,
+        open: Open,
+        route: RouteText,
+        payload: object,
+        timeout: float | None,
+        deadline: float | None = None,
+        trace: bytes = b"",
+        returns: Any = None,
+    ) -> Steps[Any]:
+        """Send one message, and return its result or raise its error. After `deadline` seconds the message expires, and
+        the caller hears so. `returns`: the type of a result that is not bytes."""
+        stages = parse_route(route)
+        values = None if returns is None else Values(returns)
+        message = encoded_payload(payload, self._max_payload_bytes, f"the payload of a call to {stages[0]}")
+        check_trace(trace)
+        limit_s = check_seconds("timeout", timeout) or self.timeout or CALL_S
+        deadline_s = check_seconds("deadline", deadline)
+        waits_to_the_end = deadline_s is not None and deadline_s <= SLACK * limit_s
+        if deadline_s is not None and waits_to_the_end:
+            limit_s = SLACK * deadline_s + LOOK_S
+        else:
+            deadline_s = SLACK * limit_s
+        ready_s = min(limit_s, self.ready_timeout or limit_s)
+        engine = yield from self.connect(open, timeout)
+        now = engine.host.now
+        answers: list[bytes | PalmError] = []
+        calls: list[CallJob] = []
+
+        def answer(value: bytes | PalmError) -> None:
+            answers.append(value)
+            open()
+
+        def start() -> None:
+            calls.append(self._standing_job(engine, stages, trace, route))
+            calls[0].call(message, answer, expires)
+
+        begin, hint_s = now(), HINT_S
+        expires = begin + int(deadline_s * 1e9)
+        self.world.submit(start)
+        try:
+            while not answers:
+                waited_s = (now() - begin) / 1e9
+                is_ready = calls and calls[0].is_ready
+                due_s = limit_s if is_ready else ready_s
+                if waited_s >= due_s:
+                    raise (yield from self._call_overdue(open, engine, calls, stages, due_s))
+                if waited_s >= hint_s:
+                    hint_s = limit_s
+                    if calls and not is_ready:
+                        yield from self.hint(open, engine, calls[0].number, due_s - waited_s)
+                        continue
+                yield min(due_s, hint_s) - waited_s
+        finally:
+            if not answers:
+                self._forget_call(calls, answer)
+        value = answers[0]
+        if isinstance(value, bytes):
+            return value if values is None else values.result(0, value, stages[-1])
+        if isinstance(value, DeadlineExpired) and not waits_to_the_end:
+            # The caller was woken late: its own time was over before that of the message, which it never set.
+            raise (yield from self._call_overdue(open, engine, calls, stages, limit_s))
+        raise value
+
+    def _standing_job(self, engine: ClientEngine, route: Route, trace: bytes, text: RouteText) -> CallJob:
+        """The permanent job for calls along this route. On the host's thread."""
+        standing = self._calls.pop((route, trace), None)
+        if standing is None or standing.error is not None:
+            standing = CallJob(engine, route, trace, letters=self._letters, route_text=text)
+            if len(self._calls) >= STANDING_CALLS:
+                self._end_idle_calls()
+        self._calls[route, trace] = standing  # the latest is the last
+        return standing
+
+    def _end_idle_calls(self) -> None:
+        """End jobs for calls that nobody uses. If each message has a trace of its own, there is a job for each."""
+        idle = [key for key, standing in self._calls.items() if standing.is_idle]
+        for key in idle[: 1 + len(self._calls) - STANDING_CALLS]:
+            self._calls.pop(key).end()
+
+    def _forget_call(self, calls: list[CallJob], answer: Callable[[bytes | PalmError], None]) -> None:
+        try:
+            self.world.submit(lambda: calls[0].forget(answer) if calls else None)
+        except PalmError:
+            pass  # the client is closed: nothing waits any more
+
+    def _call_overdue(
+        self, open: Open, engine: ClientEngine, calls: list[CallJob], route: Route, waited_s: float
+    ) -> Steps[PalmError]:
+        if not calls:
+            return WaitTimeout(f"call to {route[0]}: the client's thread did not answer within {waited_s:g} s")
+        waited_s, number = round(waited_s, 2), calls[0].number
+        missing = yield from self.ask(open, lambda: engine.node.missing(number))
+        if missing:
+            return (yield from self.no_such_server(open, missing, waited_s))
+        revoked = (yield from self.run(open, engine.revocation)) if engine.is_in_secure_cluster else ""
+        if revoked:
+            return WaitTimeout(f"no answer from {' -> '.join(map(str, route))} within {waited_s:g} s: {revoked}")
+        described = yield from self.ask(open, lambda: engine.describe(number))
+        return WaitTimeout(f"no answer from {' -> '.join(map(str, route))} within {waited_s:g} s: {described}")
+
+    # -- who lives ----------------------------------------------------------------------------------------------------
+
+    def instances(self, open: Open) -> Steps[list[Instance]]:
+        """All instances of the cluster, as the registry shows them now."""
+        engine = yield from self.connect(open)
+        return (yield from self.run(open, engine.instances))
+
+    def survey(self, open: Open) -> Steps[Cluster]:
+        """All instances with their present state."""
+        engine = yield from self.connect(open)
+        return Cluster((yield from self.run(open, lambda: survey(engine))))
+
+    def running_jobs(self, open: Open) -> Steps[list[RunningJob]]:
+        """The jobs of all clients that have run for five seconds."""
+        engine = yield from self.connect(open)
+        return (yield from self.run(open, lambda: running_jobs(engine)))
+
+    def drain(self, open: Open, server: str, instance: str, timeout: float) -> Steps[list[Departure]]:
+        """Drain instances of the server. Returns how far each is when all have left, or after `timeout` seconds."""
+        patience = round((check_seconds("timeout", timeout) or 0) * 1e9)
+        check_name("server", server)
+        engine = yield from self.connect(open)
+        return (yield from self.run(open, lambda: drain(engine, server, instance, patience)))
+
+    def hint(self, open: Open, engine: ClientEngine, number: int, left_s: float) -> Steps[None]:
+        """Warn which servers a job waits for."""
+        if self.world.warn is None:
+            return
+        missing = yield from self.ask(open, lambda: engine.node.missing(number))
+        names, now_s = tuple(missing), engine.host.now() / 1e9
+        self._hinted = {names: at_s for names, at_s in self._hinted.items() if now_s - at_s < HINT_AGAIN_S}
+        if missing and names not in self._hinted:
+            self._hinted[names] = now_s
+            error = yield from self.no_such_server(open, missing, HINT_S)
+            self.world.warn(f"waiting for {left_s:.0f} s more: {error}")
+
+    def no_such_server(self, open: Open, missing: list[str], waited_s: float) -> Steps[PalmError]:
+        """The error for servers that did not appear. It lists those that exist, and names similar ones."""
+        engine = yield from self.connect(open)
+        try:
+            instances = yield from self.run(open, engine.instances, NAMES_S)
+        except PalmError as error:
+            return NoSuchServer(f"no live instance of server {', '.join(missing)} after {waited_s:g} s; {error}")
+        # One that was asked for may be registered, and passed over.
+        known = sorted({instance.server for instance in instances} - set(missing))
+        names = ", ".join(repr(name) + did_you_mean(name, known) for name in missing)
+        there = f"there are {', '.join(known)}" if known else "no server is registered"
+        return NoSuchServer(
+            f"no live instance of server {names} after {waited_s:g} s; {there} "
+            "(start it with `palm run`, and check --etcd and --namespace on both sides)"
+        )
+
+    # -- on the host's thread -----------------------------------------------------------------------------------------
+
+    def ask(self, open: Open, question: Callable[[], Value]) -> Steps[Value]:
+        """Call `question` on the host's thread, and return its value."""
+        answers: list[Value] = []
+
+        def ask() -> None:
+            answers.append(question())
+            open()
+
+        self.world.submit(ask)
+        while not answers:
+            if not (yield LOOK_S) and not answers:
+                if self.is_closed:
+                    raise closed()
+                self.world.submit(open)  # raises where it has ended; with thousands of jobs it may only be late
+        return answers[0]
+
+    def run(self, open: Open, make: Callable[[], Awaitable[Value]], limit_s: float = inf) -> Steps[Value]:
+        """Run a coroutine that asks the registry on the host, and return its value or raise its error."""
+        engine = yield from self.connect(open)
+        begin = engine.host.now()
+        values: list[Value] = []
+        errors: list[PalmError] = []
+        ended: list[bool] = []
+
+        async def main() -> None:
+            try:
+                values.append(await make())
+            except PalmError as error:
+                errors.append(error)
+            finally:
+                ended.append(True)
+                open()
+
+        self.world.submit(lambda: _spawn(engine, main()))
+        while not ended:
+            left_s = limit_s - (engine.host.now() - begin) / 1e9
+            if left_s <= 0:
+                raise WaitTimeout(f"the registry has not answered for {limit_s:g} s")
+            yield min(LOOK_S, left_s)  # registry calls have deadlines of their own
+            if self.is_closed:
+                raise closed()
+        if errors:
+            raise errors[0]
+        return values[0]
+
+
+def _caller() -> object:
+    """The running task, or else the thread."""
+    try:
+        return asyncio.current_task() or threading.current_thread()
+    except RuntimeError:
+        return threading.current_thread()
+
+
+def _spawn(engine: ClientEngine, coroutine: Any) -> None:
+    engine.host.spawn(coroutine, "client.run")

@@ -1,0 +1,1 @@
+"""Building blocks of reliable delivery that clients and servers share."""

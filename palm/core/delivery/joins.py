@@ -1,0 +1,223 @@
+"""How a sink joins messages: which may run now, in what order, and together with which parts.
+
+`Zip` waits for all parts of a message and makes one call of them. `JoinInOrder` lets messages through in the order in
+which the client sent them. If a message does not come, the client sends it again. Both hold only messages above the
+watermark, so the client's window bounds them.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import Iterable, Literal, Sequence
+from zlib import crc32
+
+from palm.core.delivery.dedup import Memory
+from palm.core.delivery.parts import Gathering, Path, item_at, path_of
+from palm.core.message import Batch, Header, Instance, JobId, Payload, Status
+from palm.core.peers.links import Link
+from palm.core.route import Branching, Stage
+from palm.errors import did_you_mean
+
+Join = Literal["arrival", "order", "zip"]
+JOINS: tuple[Join, ...] = ("arrival", "order", "zip")
+
+
+def meeting_place(job: JobId, links: Iterable[Link], function: str) -> Link | None:
+    """The instance of a sink that gets all messages of the job. All who have the same view of the registry choose the
+    same one (highest random weight; Thaler and Ravishankar 1998)."""
+    candidates = [link for link in links if link.instance.has(function) and not link.leaving]
+    weight = f"/{job.client}/{job.number}"
+    return max(candidates, key=lambda link: crc32((link.instance.peer + weight).encode()), default=None)
+
+
+@dataclass(slots=True)
+class Joined:
+    """What to do with the messages of a batch."""
+
+    again: list[int] = field(default_factory=list)
+    """Messages that are known: answer them from memory."""
+    stale: int = 0
+    ready: list[Batch] = field(default_factory=list)
+    """Messages to run now, in this order. `Memory.take` was called for them."""
+
+    def add(
+        self, header: Header, item: int, payload: Payload, status: int, watermark: int, remaining: int | None
+    ) -> None:
+        last = self.ready[-1] if self.ready else None
+        if last is None or last.header is not header or last.remaining != remaining:
+            last = Batch(header, watermark, [], [], remaining, None, [])
+            self.ready.append(last)
+        assert last.statuses is not None
+        assert isinstance(last.sequences, list)
+        last.sequences.append(item)
+        last.payloads.append(payload)
+        last.statuses.append(status)
+
+
+class Zip:
+    """Makes one call for each message that was split, with all its results."""
+
+    def __init__(self) -> None:
+        self._open: dict[int, dict[int, Gathering[tuple[Payload, int]]]] = {}
+        """By message, then by the message or part that the parts are joined to: the parts that have come."""
+
+    def base(self, header: Header, item: int) -> tuple[int, Path]:
+        """The message or part that this part is joined to, and its path from there."""
+        return _base(header, item)
+
+    def knows(self, header: Header, memory: Memory, item: int) -> bool:
+        return memory.knows(self.base(header, item)[0])
+
+    def take(self, header: Header, memory: Memory, batch: Batch, now: int) -> Joined:
+        taken = Joined()
+        again: dict[int, None] = {}
+        whole, part = header.of(0), header
+        statuses = batch.statuses or [Status.OK] * len(batch)
+        for item, payload, status in zip(batch.sequences, batch.payloads, statuses, strict=True):
+            base, rest = self.base(header, item)
+            if base < memory.floor:
+                taken.stale += 1
+            elif memory.knows(base):
+                again[base] = None
+            else:
+                waiting = self._open.setdefault(int(base), {})
+                gathering = waiting.setdefault(base, Gathering())
+                gathering.add(rest, (payload, status))
+                if gathering.is_complete:
+                    del waiting[base]
+                    _take(memory, base)
+                    under = part if path_of(base) else whole
+                    taken.add(under, base, *_joined(gathering), batch.watermark, batch.remaining)
+        taken.again = list(again)
+        return taken
+
+    def forget(self, watermark: int) -> None:
+        for sequence in [sequence for sequence in self._open if sequence < watermark]:
+            del self._open[sequence]
+
+    def release(self, memory: Memory) -> list[int]:
+        """Give up all messages that wait for parts, and return them."""
+        held = [base for waiting in self._open.values() for base in waiting]
+        self._open = {}
+        return held
+
+
+class JoinInOrder:
+    """Lets one message after another through, each with its parts in the order of their paths."""
+
+    def __init__(self) -> None:
+        self._next = 0
+        """The message whose turn it is: all messages below it went through."""
+        self._held: dict[int, Gathering[tuple[int, Payload, int, int | None]]] = {}
+        """Messages that came before their turn."""
+
+    def knows(self, header: Header, memory: Memory, item: int) -> bool:
+        return memory.knows(item)
+
+    def take(self, header: Header, memory: Memory, batch: Batch, now: int) -> Joined:
+        taken = Joined()
+        statuses = batch.statuses or [Status.OK] * len(batch)
+        expires = None if batch.remaining is None else now + batch.remaining
+        whole = header.of(0)
+        self._next = max(self._next, memory.floor)
+        for item, payload, status in zip(batch.sequences, batch.payloads, statuses, strict=True):
+            if item < memory.floor:
+                taken.stale += 1
+            elif memory.knows(item):
+                taken.again.append(item)
+            else:
+                _take(memory, item)
+                if item < self._next:
+                    # Another attempt at a message that went through before: its turn has been.
+                    taken.add(header, item, payload, status, batch.watermark, batch.remaining)
+                    continue
+                gathering = self._held.setdefault(int(item), Gathering())
+                gathering.add(path_of(item), (item, payload, status, expires))
+        while (turn := self._held.get(self._next)) is not None and turn.is_complete:
+            del self._held[self._next]
+            self._next += 1
+            for item, payload, status, until in turn.values():
+                under = header.of(item) if path_of(item) else whole
+                remaining = None if until is None else max(0, until - now)
+                taken.add(under, item, payload, status, batch.watermark, remaining)
+        return taken
+
+    def forget(self, watermark: int) -> None:
+        for sequence in [sequence for sequence in self._held if sequence < watermark]:
+            del self._held[sequence]
+
+    def release(self, memory: Memory) -> list[int]:
+        """Give up all messages that wait for their turn, and return them. Call it only when no message runs that had
+        its turn."""
+        self._held = {}
+        return memory.running()
+
+
+def joiner(join: Join) -> Zip | JoinInOrder:
+    """Joins one job at one stage, for sinks with `join = "order"` or `"zip"`."""
+    return Zip() if join == "zip" else JoinInOrder()
+
+
+def objection(join: Join, header: Header) -> str:
+    """Why a sink cannot join at this place of the route; "" where it can."""
+    if join == "order" and isinstance(header.route, Branching) and header.stage in header.route.within:
+        return _in_a_branch(header.target)
+    return ""
+
+
+def unfit(route: Branching, stage: int, instance: Instance) -> str:
+    """Why this instance cannot serve at this place of the route, by what its record declares; "" where it can."""
+    if instance.join == "order" and stage in route.within:
+        return _in_a_branch(route[stage])
+    declared = dict(instance.outputs).get(route[stage].function)
+    if declared is None or stage not in route.branches:
+        return ""
+    names = [branch.name for branch in route.branches[stage]]
+    strangers = [name for name in names if name not in declared] or [name for name in declared if name not in names]
+    if not strangers:
+        return ""
+    lacking = "the route has a branch" if strangers[0] in names else "the route has no branch"
+    return (
+        f"{route[stage]} names its outputs {', '.join(declared)}, and {lacking} {strangers[0]!r}"
+        f"{did_you_mean(strangers[0], declared if strangers[0] in names else names)}: write one for each of them, as "
+        f"{{{declared[0]!r}: ['server.function'], ...}}"
+    )
+
+
+def _in_a_branch(stage: Stage) -> str:
+    return (
+        f"stage {stage} joins in order, but stands in a branch, which not all messages come through: "
+        "put it behind the branches, or join by arrival"
+    )
+
+
+def _take(memory: Memory, item: int) -> None:
+    memory.take(item)
+    if path_of(item):
+        memory.note_parts([item])
+
+
+def _base(header: Header, item: int) -> tuple[int, Path]:
+    """What this part is joined to, and its path from there. Where branches meet: the message or part that was split
+    into them. Within a branch: what came into the branch. Without branches: the whole message. The stages of a path
+    only rise."""
+    path, route = path_of(item), header.route
+    cut = 0
+    if path and isinstance(route, Branching):
+        if header.stage in route.joins:
+            cut = sum(step.stage < route.joins[header.stage] for step in path)
+        elif header.stage in route.within:
+            cut = sum(step.stage <= route.within[header.stage] for step in path)
+    return item_at(item, path[:cut]), path[cut:]
+
+
+def _joined(gathering: Gathering[tuple[Payload, int]]) -> tuple[Payload, int]:
+    """The payloads of all parts, with None for those without a result. If a part failed or expired, the message ends as
+    the first such part; if no part has a result, it has none."""
+    ends: Sequence[tuple[Payload, int]] = list(gathering.values())
+    for payload, status in ends:
+        if status not in (Status.OK, Status.EMPTY):
+            return payload, status
+    if all(status == Status.EMPTY for _, status in ends):
+        return b"", Status.EMPTY
+    return tuple(payload if status == Status.OK and isinstance(payload, bytes) else None for payload, status in ends), 0

@@ -1,0 +1,1 @@
+"""Addresses, links, failure detection and leadership terms."""

@@ -1,0 +1,1 @@
+"""Folds messages into partial results on a reducing server."""

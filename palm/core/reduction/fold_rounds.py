@@ -1,0 +1,173 @@
+"""Folds values whose function runs in another process: in rounds, in each of which many groups of up to `FAN`
+neighbours are folded at the same time.
+
+So thousands of messages need only a few exchanges. As the function is associative, the result is the same as that of
+`palm.core.reduction.folding`, which folds one message after another.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Hashable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Generic, TypeVar
+
+from palm.core.reduction.folding import MAX_KEYS, MAX_SPAN, Folded
+
+FAN = 32
+"""The most values that one call folds. With more, less would be done at the same time."""
+
+K = TypeVar("K", bound=Hashable)
+Row = tuple[bytes, ...]
+"""Two or more values for one call, which folds them from the first to the last."""
+
+
+class Lists(Generic[K]):
+    """Folds each of several lists into one value. If one cannot be folded, the others go on."""
+
+    def __init__(self, lists: Mapping[K, Sequence[bytes]]) -> None:
+        self._lists: dict[K, Sequence[bytes]] = dict(lists)
+        self.failed: dict[K, object] = {}
+        """By list: what came in the place of a result."""
+
+    @property
+    def values(self) -> dict[K, bytes]:
+        return {key: values[0] for key, values in self._lists.items()}
+
+    def rows(self) -> list[Row]:
+        """The rows to fold next; empty at the end."""
+        return [row for values in self._lists.values() for row in _rows(values) if len(row) > 1]
+
+    def take(self, results: Sequence[object]) -> None:
+        """The results of these rows. Anything that is not bytes says why there is no result."""
+        left = iter(results)
+        for key, values in list(self._lists.items()):
+            folded = [next(left) if len(row) > 1 else row[0] for row in _rows(values)]
+            good = [one for one in folded if isinstance(one, bytes)]
+            if len(good) == len(folded):
+                self._lists[key] = good
+            else:
+                self.failed[key] = next(one for one in folded if not isinstance(one, bytes))
+                del self._lists[key]
+
+
+def _rows(values: Sequence[bytes]) -> list[Row]:
+    return [tuple(values[i : i + FAN]) for i in range(0, len(values), FAN)]
+
+
+@dataclass(slots=True, eq=False)
+class _Piece:
+    run: Folded
+    parts: Sequence[_Piece] = ()
+    """The pieces that it was made of; empty for one message."""
+    fan: int = FAN
+    """How many pieces are folded together with it. Reduced after each failure, until it is known which message
+    fails."""
+    follows: bool = False
+    """The piece before it is known to be good, so it is only folded into that one, and nothing into it."""
+
+
+class FoldRuns:
+    """Folds messages into as few runs as possible, with the limits of `palm.core.reduction.folding.Folding`."""
+
+    def __init__(self, messages: Sequence[tuple[int, Mapping[bytes, bytes]]], *, every: int, limit_bytes: int) -> None:
+        """`messages` are in order, each with its value for each key."""
+        self._every = every
+        self._limit_bytes = limit_bytes
+        self._groups = [[_Piece(_run_of(sequence, dict(values)))] for sequence, values in messages]
+        """The pieces, in groups that are folded together."""
+
+    @property
+    def runs(self) -> list[Folded]:
+        return [piece.run for group in self._groups for piece in group]
+
+    def rows(self) -> list[Row]:
+        """The rows to fold next; empty at the end."""
+        while self._group():
+            rows = [row for group in self._groups for row in _by_key(group).values() if len(row) > 1]
+            if rows:
+                return rows
+            self.take([])  # neighbours that have no key in common
+        return []
+
+    def take(self, results: Sequence[object]) -> list[tuple[int, object]]:
+        """The results of these rows. Anything that is not bytes says why there is no result. Returns the messages that
+        cannot be folded, each with the reason."""
+        left = iter(results)
+        failed: list[tuple[int, object]] = []
+        pieces: list[_Piece] = []
+        for group in self._groups:
+            if len(group) == 1:
+                pieces += group
+                continue
+            values: dict[bytes, bytes] = {}
+            bad: list[object] = []
+            for key, row in _by_key(group).items():
+                result = next(left) if len(row) > 1 else row[0]
+                if isinstance(result, bytes):
+                    values[key] = result
+                else:
+                    bad.append(result)
+            if not bad:
+                pieces.append(_Piece(_joined(group, values), group, group[0].fan))
+                continue
+            first, *others = group
+            if len(others) == 1 and not others[0].parts:
+                failed.append((others[0].run.first, bad[0]))
+                others = []
+            elif len(others) == 1:
+                others = list(others[0].parts)
+            first.fan = max(2, (len(others) + 1) // 2)
+            for piece in others:
+                piece.follows = True
+            pieces += [first, *others]
+        self._groups = [[piece] for piece in pieces]
+        return failed
+
+    def _group(self) -> bool:
+        """Form the next groups. Returns False if no pieces can be joined any more."""
+        groups: list[list[_Piece]] = []
+        size = keys = 0
+        for [piece] in self._groups:
+            size, keys = size + piece.run.size_bytes, keys + len(piece.run.values)
+            goes_on = (
+                bool(groups) and size <= self._limit_bytes and keys <= MAX_KEYS and self._goes_on(groups[-1], piece)
+            )
+            if goes_on and not groups[-1][0].follows and len(groups[-1]) < groups[-1][0].fan:
+                groups[-1].append(piece)
+            else:
+                piece.follows = piece.follows and goes_on
+                groups.append([piece])
+                size, keys = piece.run.size_bytes, len(piece.run.values)
+        self._groups, before = groups, len(self._groups)
+        return len(groups) < before
+
+    def _goes_on(self, group: Sequence[_Piece], piece: _Piece) -> bool:
+        last, run = group[-1].run, piece.run
+        return (
+            last.first + last.count == run.first
+            and not (self._every and run.first % self._every == 0)
+            and run.first + run.count - group[0].run.first <= MAX_SPAN
+        )
+
+
+def _by_key(group: Sequence[_Piece]) -> dict[bytes, Row]:
+    rows: dict[bytes, list[bytes]] = {}
+    for piece in group:
+        for key, value in piece.run.values.items():
+            rows.setdefault(key, []).append(value)
+    return {key: tuple(row) for key, row in rows.items()}
+
+
+def _run_of(sequence: int, values: dict[bytes, bytes]) -> Folded:
+    return Folded(sequence, 1, values, dict.fromkeys(values, sequence), _size(values))
+
+
+def _joined(group: Sequence[_Piece], values: dict[bytes, bytes]) -> Folded:
+    firsts: dict[bytes, int] = {}
+    for piece in reversed(group):
+        firsts |= piece.run.firsts
+    return Folded(group[0].run.first, sum(piece.run.count for piece in group), values, firsts, _size(values))
+
+
+def _size(values: Mapping[bytes, bytes]) -> int:
+    return sum(len(key) + len(value) + 16 for key, value in values.items())

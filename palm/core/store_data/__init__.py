@@ -1,0 +1,1 @@
+"""The data types of the key-value store: requests, rows and the ordered map."""

@@ -1,0 +1,1 @@
+"""Validation and parsing of text that users supply: names, lines, source files and commands."""

@@ -1,0 +1,1 @@
+"""Child processes that run user functions, in Python and in other languages."""

@@ -1,0 +1,251 @@
+"""Processes in other languages than Python that run functions of an instance, and what they serve."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import socket
+import subprocess
+import time
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import ExitStack, closing, suppress
+from typing import Any, NamedTuple
+
+from palm.core.effect import Invoke
+from palm.core.message import Batch, Status
+from palm.errors import BadFrame, BadRequest
+from palm.net.children.process import ChildConnection, Process, cause
+from palm.net.children.shared_memory import CallMemory
+from palm.net.system import forks
+from palm.net.system.temp_folder import own_folder
+from palm.ports.child import ChildMessages, Duty, Parent
+from palm.runtime.user_code.outcomes import Outcomes
+from palm.runtime.user_code.results import RefusedResult
+from palm.runtime.user_code.runner import Raised
+from palm.wire import worker
+
+SOCKET = "PALM_WORKER"
+"""The variable that names the socket to the process."""
+
+TURNS = ".turns"
+ENDED = ".ended"
+SHARED = ".shared"
+"""Behind the socket's name: the two FIFOs, and the memory that may take their place."""
+
+START_S = 30.0
+
+Answers = Callable[[worker.FunctionRequest], Awaitable[bytes]]
+"""Gives the word that answers what a function asks."""
+
+
+class Begun(NamedTuple):
+    """A process that has said what it serves, and waits for its birth. It ends where nobody holds `words` any more."""
+
+    offers: worker.Offers
+    process: Process
+    path: str
+    listener: socket.socket
+    words: socket.socket
+    opened: ExitStack
+    """Closes all but `words`."""
+
+    def end(self) -> None:
+        """It is not needed."""
+        self.process.kill()
+        self.process.wait()
+        self.words.close()
+        self.opened.close()
+
+
+Start = Callable[[Sequence[str], Mapping[str, str]], Process]
+"""Starts a command in that environment."""
+
+
+def start_process(command: Sequence[str], environment: Mapping[str, str]) -> Process:
+    return subprocess.Popen(command, env=environment, stdin=subprocess.DEVNULL, start_new_session=True)
+
+
+def begun(command: Sequence[str], environment: Mapping[str, str], start: Start = start_process) -> Begun:
+    """Start the program, to hear what it serves. `BadRequest` says why it serves nothing."""
+    with ExitStack() as opened:
+        path, listener = _listener(opened)
+        listener.settimeout(0.05)
+        try:
+            process = start(command, {**environment, SOCKET: path})
+        except OSError as error:
+            raise BadRequest(f"{command[0]} cannot be started: {error.strerror}") from error
+        try:
+            offers, words = _first_words(listener, process, command[0])
+        except BaseException:  # a Ctrl-C, too: nobody else would end the process
+            process.kill()
+            process.wait()
+            raise
+        return Begun(offers, process, path, listener, words, opened.pop_all())
+
+
+def _listener(opened: ExitStack) -> tuple[str, socket.socket]:
+    """A socket in a folder of its own, and its path."""
+    path = os.path.join(opened.enter_context(own_folder()), "worker")
+    listener = opened.enter_context(socket.socket(socket.AF_UNIX))
+    listener.bind(path)
+    listener.listen()
+    return path, listener
+
+
+def _first_words(listener: socket.socket, process: Process, name: str) -> tuple[worker.Offers, socket.socket]:
+    until = time.monotonic() + START_S
+    while time.monotonic() < until:
+        code = process.poll()
+        try:
+            speaker, _ = listener.accept()
+        except TimeoutError:
+            if code is not None:
+                raise BadRequest(
+                    f"{name} {cause(code)} before it said what it serves (a worker process connects to ${SOCKET})"
+                ) from None
+            continue
+        speaker.settimeout(START_S)
+        read = bytearray()
+        try:
+            while data := speaker.recv(1 << 16):
+                read += data
+                for word in worker.heard(read):
+                    if isinstance(word, worker.Offers):
+                        return word, speaker
+                    if isinstance(word, worker.Failed):
+                        raise BadRequest(f"{name} has no server: {word.why}")
+        except TimeoutError:
+            raise BadRequest(f"{name} did not say what it serves within {START_S:g} s") from None
+        raise BadRequest(f"{name} closed its socket before it said what it serves")
+    raise BadRequest(f"{name} did not connect to ${SOCKET} within {START_S:g} s")
+
+
+class Foreign:
+    """`palm.net.children.process.LanguageAdapter` of all languages but Python."""
+
+    def __init__(self, duty: Duty, answer: Answers, db: str, begun: Begun | None) -> None:
+        """`db`: the directory where the server may keep what it has; empty: none. `begun`: a process that is there."""
+        self._begun = begun
+        self._duty = duty
+        self._answer = answer
+        self._db = db
+        self._messages: Sequence[ChildMessages] = ()
+        """Those that it was given last."""
+        self._asks: set[asyncio.Task[None]] = set()
+        self._outcomes = Outcomes(duty, {}, time.monotonic_ns)
+
+    def join(self) -> ChildConnection:
+        """By names in a folder, as programs start others, which inherit no descriptors."""
+        with ExitStack() as opened, ExitStack() as theirs:
+            opened.callback(self._leave)
+            there = self._begun
+            if there is None:
+                path, listener = _listener(theirs)
+            else:
+                path, listener = there.path, there.listener
+                theirs.push(there.opened)
+                there.words.setblocking(False)
+                forks.keep_fd(there.words.fileno())
+                opened.callback(lambda: forks.close(there.words.detach()))
+            listener.setblocking(False)
+            for name in (TURNS, ENDED):
+                os.mkfifo(path + name)
+            turns = os.open(path + TURNS, os.O_RDWR | os.O_NONBLOCK)
+            opened.callback(os.close, turns)
+            ended = os.open(path + ENDED, os.O_RDONLY | os.O_NONBLOCK)
+            opened.callback(os.close, ended)
+            memory = None
+            with suppress(OSError):  # the FIFOs do without it
+                memory = opened.enter_context(closing(CallMemory(path + SHARED)))
+            return ChildConnection(
+                words=None if there is None else there.words,
+                process=None if there is None else there.process,
+                listener=listener,
+                put=turns,
+                take=turns,
+                ended=ended,
+                memory=memory,
+                open=opened.pop_all(),
+                theirs=theirs.pop_all(),
+                environment={SOCKET: path},
+            )
+
+    def birth(self) -> bytes:
+        return worker.birth(self._duty.server, self._duty.peer, self._duty.max_payload_bytes, db=self._db)
+
+    def work(self, function: str, messages: Sequence[ChildMessages], sizes: Sequence[int] | None) -> bytes:
+        self._messages = messages
+        return worker.work(function, messages, sizes)
+
+    def judged(
+        self, function: str, given: Sequence[ChildMessages], outcomes: Sequence[worker.Outcome]
+    ) -> Sequence[Any]:
+        if set(map(type, outcomes)) == {bytes} and self._are_plain(given, outcomes):  # type: ignore[arg-type]  # so they are
+            return outcomes
+        each = iter(outcomes)
+        return [
+            self._judged(function, one.part(place, place + 1), next(each))
+            for one in given
+            for place in range(len(one.sequences))
+        ]
+
+    def _are_plain(self, given: Sequence[ChildMessages], results: Sequence[bytes]) -> bool:
+        """Each result is the outcome as it is, as are most."""
+        [header, *others] = {id(one.header): one.header for one in given}.values()
+        if others or not self._outcomes.are_plain(header):
+            return False
+        return max(map(len, results)) <= self._duty.max_payload_bytes
+
+    def heard(self, word: worker.Own, parent: Parent, say: Callable[[bytes], None]) -> None:
+        if isinstance(word, worker.Native):
+            raise BadFrame("a worker process sent a word that only Python has")
+        if isinstance(word, worker.Logged):
+            parent.logged(self._record(word))
+            if word.mark:
+                self._marked(word, parent)
+            return
+
+        async def answer() -> None:
+            say(await self._answer(word))
+
+        task = asyncio.get_running_loop().create_task(answer())
+        self._asks.add(task)
+        task.add_done_callback(self._asks.discard)
+
+    def _record(self, line: worker.Logged) -> logging.LogRecord:
+        """As `self.log` of a server in Python makes it."""
+        record = logging.LogRecord(self._duty.server, line.level, "", 0, line.text, None, None)
+        if line.job:
+            record.msg = f"[{line.job}:{line.sequence}{' ' * bool(line.trace)}{line.trace}] {line.text}"
+            record.__dict__ |= {"palm_job": line.job, "palm_sequence": line.sequence, "palm_trace": line.trace}
+        return record
+
+    def _marked(self, line: worker.Logged, parent: Parent) -> None:
+        for one in self._messages:
+            job = one.header.job
+            if line.sequence in one.sequences and f"{job.client}/{job.number}" == line.job:
+                parent.marked(line.mark, one.header, line.sequence)
+                return
+        parent.marked(line.mark, None, -1)
+
+    def _leave(self) -> None:
+        """The process is gone, and nobody waits."""
+        for task in self._asks:
+            task.cancel()
+
+    def _judged(self, name: str, given: ChildMessages, outcome: worker.Outcome) -> Any:
+        """`given` is one message."""
+        attempt = given.attempts[0] if given.attempts else 1
+        if isinstance(outcome, worker.Threw):
+            failure = self._outcomes.threw(name, outcome.kind, outcome.text, outcome.traceback, attempt)
+            return Raised(failure) if outcome.may_retry else failure
+        if isinstance(outcome, worker.Expired):
+            return Status.EXPIRED
+        effect = Invoke(given.ticket, Batch(given.header, 0, given.sequences, given.payloads), None)
+        outlets = self._outcomes.outlets(effect)
+        result = iter(outcome.results) if isinstance(outcome, worker.CallResults) else outcome
+        try:
+            return self._outcomes.judged(effect, outlets.collect(result), outlets)
+        except RefusedResult as refused:
+            return self._outcomes.raised(name, refused, attempt)

@@ -1,0 +1,125 @@
+"""Child processes in Python: an interpreter each, started anew and never forked. Their end is
+`palm.net.children.child_main`.
+
+What both tell each other beyond the words for all languages are pickles, as they are one program of one user. One more
+pipe is never written to: it ends with the instance, and then so do the child and what that has started.
+"""
+
+from __future__ import annotations
+
+import os
+import pickle
+import socket
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack
+from typing import Any
+
+from palm.core.message import Peer, Status
+from palm.net.children.process import ChildConnection
+from palm.net.system import forks
+from palm.ports.child import ChildMessages, Parent
+from palm.wire import worker
+from palm.wire.worker import Native, Outcome
+
+
+class Python:
+    """`palm.net.children.process.LanguageAdapter`."""
+
+    def __init__(self, birth: Sequence[object], inherits: Sequence[int] = ()) -> None:
+        """The child reads `birth` first. `inherits` are descriptors that it has under the same numbers."""
+        self._birth = birth
+        self._inherits = inherits
+
+    def join(self) -> ChildConnection:
+        """The process is given the numbers of its ends as last arguments: `palm.net.children.child_main.ChildPipes`."""
+        with ExitStack() as opened, ExitStack() as theirs:
+            words, heard = socket.socketpair()
+            opened.enter_context(words)
+            theirs.enter_context(heard)
+            take, put = _pipe(opened, opened)
+            ended, tells = _pipe(opened, theirs)
+            lives, ours = os.pipe()
+            theirs.callback(os.close, lives)
+            forks.keep_fd(ours)
+            opened.callback(forks.close, ours)
+            words.setblocking(False)
+            for fd in (take, put, ended):
+                os.set_blocking(fd, False)
+            ends = heard.fileno(), take, tells, lives
+            return ChildConnection(
+                words=words,
+                put=put,
+                take=take,
+                ended=ended,
+                open=opened.pop_all(),
+                theirs=theirs.pop_all(),
+                arguments=tuple(map(str, ends)),
+                passed=(*ends, *self._inherits),
+            )
+
+    def birth(self) -> bytes:
+        return worker.birth("", Peer(""), 0, pickle.dumps(self._birth, pickle.HIGHEST_PROTOCOL))
+
+    def work(self, function: str, messages: Sequence[ChildMessages], sizes: Sequence[int] | None) -> bytes:
+        return worker.native_work(function, *packed(messages, sizes))
+
+    def judged(self, function: str, given: Sequence[ChildMessages], outcomes: Sequence[Outcome]) -> Sequence[Any]:
+        if set(map(type, outcomes)) == {bytes}:
+            return outcomes
+        return [one if type(one) is bytes else _outcome(one) for one in outcomes]
+
+    def heard(self, word: worker.Own, parent: Parent, say: Callable[[bytes], None]) -> None:
+        assert isinstance(word, Native), "its functions have a client of their own"
+        what, *rest = pickle.loads(word.data)
+        match what:
+            case "begun":
+                parent.begun(*rest)
+            case "yielded":
+                parent.yielded(*rest)
+            case "logged":
+                parent.logged(*rest)
+            case "marked":
+                parent.marked(*rest)
+
+
+def _pipe(reads: ExitStack, writes: ExitStack) -> tuple[int, int]:
+    fds = os.pipe()
+    for fd, stack in zip(fds, (reads, writes), strict=True):
+        stack.callback(os.close, fd)
+    return fds
+
+
+def _outcome(outcome: Outcome) -> Any:
+    return pickle.loads(outcome.data) if isinstance(outcome, Native) else Status.EMPTY
+
+
+def packed(messages: Sequence[ChildMessages], sizes: Sequence[int] | None) -> tuple[list[bytes], bytes]:
+    """The payloads, and all else."""
+    payloads: list[Any] = [payload for one in messages for payload in one.payloads]
+    others = {}
+    if set(map(type, payloads)) != {bytes}:  # as `gather` has them
+        others = {i: payload for i, payload in enumerate(payloads) if type(payload) is not bytes}
+        payloads = [payload if type(payload) is bytes else b"" for payload in payloads]
+    rest = [one._replace(payloads=[]) for one in messages]
+    return payloads, pickle.dumps((rest, sizes, others), pickle.HIGHEST_PROTOCOL)
+
+
+def unpacked(payloads: list[Any], native: bytes) -> tuple[list[ChildMessages], Sequence[int] | None]:
+    """What `packed` was given."""
+    rest, sizes, others = pickle.loads(native)
+    for place, payload in others.items():
+        payloads[place] = payload
+    messages: list[ChildMessages] = []
+    first = 0
+    for one in rest:
+        end = first + len(one.sequences)
+        messages.append(one._replace(payloads=payloads[first:end]))
+        first = end
+    return messages, sizes
+
+
+def told(outcome: Any) -> bytes | None | Native:
+    """What a child says of one message."""
+    if type(outcome) is bytes:
+        return outcome
+    return None if outcome is Status.EMPTY else Native(pickle.dumps(outcome, pickle.HIGHEST_PROTOCOL))

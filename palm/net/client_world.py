@@ -1,0 +1,387 @@
+"""The real world of a client: a thread with an event loop and a host, and a thread for the source of each job. A caller
+who never blocks its own event loop can have the host there."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import socket
+import threading
+from itertools import islice
+from typing import Any, Callable, ContextManager, Coroutine, Iterable, Iterator
+
+from palm.errors import ClientClosed, PalmError
+from palm.net.etcd.settings import EtcdSettings
+from palm.net.host import NetGate, NetHost
+from palm.net.recording import RecordedSteps, Tape
+from palm.net.system.allocator import keep_large_blocks
+from palm.net.system.grpc_after_fork import registry_adapter
+from palm.net.threads import green_threads
+from palm.net.threads.caller_loop import CallersLoop
+from palm.net.threads.shared_loop import SharedLoop, Turn
+from palm.ports.host import Gate
+from palm.runtime.client.engine import ClientEngine
+from palm.runtime.client.running_jobs import JobNotes
+from palm.runtime.client.world import Feed, Offer
+from palm.runtime.security.membership import Membership
+
+Ready = Callable[[ClientEngine | None, PalmError | None], None]
+
+CLOSE_S = 5.0
+
+GATHER_S = 0.0005
+"""While a source yields quickly, its payloads are fetched this often, instead of waking the event loop for each."""
+
+
+class NetWorld:
+    def __init__(
+        self,
+        etcd: EtcdSettings,
+        *,
+        cluster: str,
+        name: str,
+        log: Callable[[str], None],
+        record: str = "",
+        on_behalf: str = "",
+        on_callers_loop: bool = False,
+    ) -> None:
+        """`record`: the file for a recording. `on_behalf`: the server whose functions call. Empty: the client calls
+        under its own name. `on_callers_loop`: the engine lives on the running loop of whoever connects, who then must
+        not block it: the client's lease, and its peers, wait meanwhile."""
+        self.on_behalf = on_behalf or name
+        self.name = name
+        self.warn: Callable[[str], None] | None = logging.getLogger("palm.client").warning
+        self.etcd = etcd
+        self.cluster = cluster
+        self.log = log
+        self._record = record
+        self.on_callers_loop = on_callers_loop
+        self._tape = Tape(record) if record else None
+        self._latest: EngineThread | None = None
+
+    @property
+    def _life(self) -> EngineThread | None:
+        """The engine's thread of this process. After a fork, the former one belongs to the parent."""
+        latest = self._latest
+        return latest if latest is not None and latest.pid == os.getpid() else None
+
+    @property
+    def engine(self) -> ClientEngine | None:
+        """Belongs to its own thread. None until it runs."""
+        return None if self._life is None else self._life.engine
+
+    def begin(self, ready: Ready) -> None:
+        if (refusal := green_threads.refusal()) is not None:
+            ready(None, refusal)
+            return
+        keep_large_blocks()
+        tape = self._tape or (Tape(self._record) if self._record else None)
+        self._tape = None
+        self._latest = EngineThread(self, tape)
+        self._latest.begin(ready)
+
+    def submit(self, callback: Callable[[], None]) -> None:
+        shared = self._shared
+        try:
+            shared.submit(callback)
+        except RuntimeError as error:
+            raise ClientClosed("the client is closed: make a new one, or use it inside its `with` block") from error
+
+    def gate(self) -> Gate:
+        return NetGate()
+
+    def turn(self) -> ContextManager[Gate]:
+        shared = self._shared
+        assert isinstance(shared, SharedLoop), "a caller who blocks has no loop"
+        return Turn(shared)
+
+    @property
+    def _shared(self) -> SharedLoop | CallersLoop:
+        life = self._life
+        if life is None:
+            raise ClientClosed("the client has not connected in this process")
+        assert life.shared is not None, "its thread makes that first"
+        return life.shared
+
+    def feed(
+        self,
+        source: Iterable[bytes],
+        offer: Offer,
+        ended: Callable[[BaseException | None], None],
+    ) -> Feed:
+        return ThreadFeed(self._shared.loop, source, offer, ended)
+
+    def end(self) -> None:
+        if self._life is not None:
+            self._life.stop(lambda: None)
+            self._life.join()
+
+    def stop(self, stopped: Callable[[], None]) -> None:
+        if self._life is None:
+            stopped()
+        else:
+            self._life.stop(stopped)
+
+
+class EngineThread:
+    """A thread with its event loop and its engine, from `begin` on, or a task on the caller's loop. If the start has
+    failed, it cannot be used again."""
+
+    def __init__(self, world: NetWorld, tape: Tape | None) -> None:
+        self.engine: ClientEngine | None = None
+        self.shared: SharedLoop | CallersLoop | None = None
+        self.pid = os.getpid()
+        self._world = world
+        self._tape = tape
+        self._lock = threading.Lock()
+        self._has_ended = False
+        self._thread: threading.Thread | None = None
+        self._task: asyncio.Task[None] | None = None
+        self._stopping: asyncio.Event | None = None
+        self._stopped: list[Callable[[], None]] = []
+
+    def begin(self, ready: Ready) -> None:
+        if self._world.on_callers_loop:
+            self.shared = CallersLoop()
+            self._task = self.shared.loop.create_task(self._live(ready), name="palm-engine")
+            return
+        self._thread = threading.Thread(target=self._run, args=(ready,), name=f"palm-{self._world.name}", daemon=True)
+        self._thread.start()
+
+    def _run(self, ready: Ready) -> None:
+        told: list[bool] = []
+
+        def tell(engine: ClientEngine | None, error: PalmError | None) -> None:
+            told.append(True)
+            ready(engine, error)
+
+        try:
+            self.shared = shared = SharedLoop()
+            shared.run(self._main(tell))
+        finally:
+            if self.shared is not None:
+                # gRPC keeps each loop that it has seen, and this is how the loop keeps all that the client was.
+                self.shared.loop.set_exception_handler(None)
+            if not told:
+                ready(None, ClientClosed("the client could not start: its thread ended with the error above"))
+            self._end()
+
+    async def _live(self, ready: Ready) -> None:
+        assert self.shared is not None, "`begin` made it"
+        try:
+            await self._main(ready)
+        finally:
+            self.shared.is_over = True
+            self._end()
+
+    def _end(self) -> None:
+        with self._lock:
+            self._has_ended = True
+        for stopped in self._stopped:
+            stopped()
+
+    async def _main(self, ready: Ready) -> None:
+        from palm.net.zmq.keys import KeyPair
+        from palm.net.zmq.transport import ZmqTransport
+
+        stopping = asyncio.Event()
+        with self._lock:
+            self._stopping = stopping
+            if self._stopped:
+                stopping.set()
+        tape, world = self._tape, self._world
+        try:
+            registry = registry_adapter()(world.etcd)
+        except PalmError as error:  # a certificate's file that cannot be read
+            if tape is not None:
+                tape.close()
+            ready(None, error)
+            return
+        keys = KeyPair()
+        host = NetHost(socket.gethostname(), ZmqTransport(keys.peer, keys=keys), registry, tape)
+        steps = None if tape is None else RecordedSteps(tape)
+        engine = ClientEngine(
+            host,
+            cluster=world.cluster,
+            name=world.name,
+            log=world.log,
+            warn=world.warn,
+            instrument=steps,
+            membership=Membership(host, world.cluster, world.log),
+            on_behalf=world.on_behalf,
+        )
+        if tape is not None:
+            tape.start()
+        try:
+            await _unless(stopping, engine.start())
+        except PalmError as error:
+            await engine.aclose(0.0)
+            if tape is not None:
+                tape.close()
+            ready(None, error)
+            return
+        JobNotes(engine)
+        self.engine = engine
+        ready(engine, None)
+        host.failed.add_done_callback(lambda failed: stopping.set())
+        await stopping.wait()
+        if host.failed.done():
+            bug = host.failed.result()
+            logging.getLogger("palm.client").error("the client stops after an error of PALM's own", exc_info=bug)
+        await engine.aclose()
+        if tape is not None:
+            tape.close()
+
+    def join(self) -> None:
+        if self._thread is not None and self._thread is not threading.current_thread():
+            self._thread.join(CLOSE_S)
+
+    def stop(self, stopped: Callable[[], None]) -> None:
+        with self._lock:
+            if not self._has_ended:
+                self._stopped.append(stopped)
+            is_over, stopping = self._has_ended, self._stopping
+        if is_over:
+            stopped()
+        elif self.shared is not None and stopping is not None and not self.shared.is_over:
+            try:
+                self.shared.submit(stopping.set)
+            except RuntimeError:
+                pass  # it closed in this moment
+
+
+async def _unless(stopping: asyncio.Event, start: Coroutine[Any, Any, None]) -> None:
+    """Start, or raise ClientClosed as soon as nobody waits any more. While the registry is away, a start takes
+    seconds."""
+    starting, told = asyncio.ensure_future(start), asyncio.ensure_future(stopping.wait())
+    try:
+        await asyncio.wait((starting, told), return_when=asyncio.FIRST_COMPLETED)
+    finally:
+        told.cancel()
+        starting.cancel()  # nothing, where it has ended
+    await asyncio.wait((starting,))
+    if starting.cancelled():
+        raise ClientClosed("the client was closed while it looked for the registry")
+    starting.result()
+
+
+class ThreadFeed:
+    """Iterates a source in a thread of its own, so that a slow one stops nobody, and results stream while it runs.
+
+    Payloads wait in a list. The first after a pause wakes the event loop, and so does the last that was demanded; in
+    between the loop looks by itself every GATHER_S, until it finds none: so a fast source costs a wake-up for each
+    demand, and a slow one is never late.
+    """
+
+    def __init__(
+        self,
+        loop: asyncio.AbstractEventLoop,
+        source: Iterable[bytes],
+        offer: Offer,
+        ended: Callable[[BaseException | None], None],
+    ) -> None:
+        self._loop = loop
+        self._source = source
+        self._offer = offer
+        self._ended = ended
+        self._allowed = 0
+        self._granted = 0
+        self._until_bytes = 0
+        self._more = NetGate()
+        self._stopped = False
+        self._buffer: list[bytes] = []
+        self._watched = False
+        self._next_look: asyncio.TimerHandle | None = None
+        self._error: BaseException | None = None
+        self._finished = False  # set by the thread, after the last append
+        self._told = False
+        self._thread: threading.Thread | None = None
+
+    def demand(self, count: int, until_bytes: int) -> None:
+        before = self._granted
+        self._until_bytes = until_bytes  # before the grant, which the thread looks at first
+        self._granted += count
+        if self._allowed == before:  # in this order: it waits for more once it has seen none
+            self._loop.call_soon(self._more.open)
+        if self._thread is None:
+            self._thread = threading.Thread(target=self._run, name="palm-feed", daemon=True)
+            self._thread.start()
+
+    def stop(self) -> None:
+        self._stopped = True
+        self._more.open()
+
+    def _run(self) -> None:
+        try:
+            self._pull(iter(self._source))
+        except BaseException as error:  # whatever the source raises is handed to the caller, who owns it
+            if "thread" in str(error):  # SQLite and Django keep connections to one, asyncio its loop
+                error.add_note(
+                    "PALM reads payloads in a thread of its own: open a connection within the generator, or give a list"
+                )
+            self._error = error
+        self._finished = True
+        self._announce()
+
+    def _pull(self, source: Iterator[bytes]) -> None:
+        buffer = self._buffer
+        pulled_bytes = 0
+        try:
+            while True:
+                while self._allowed == self._granted and not self._stopped:
+                    self._more.wait(None)
+                if self._stopped:
+                    return
+                granted, until_bytes = self._granted, self._until_bytes
+                left = granted - self._allowed
+                if pulled_bytes < until_bytes:
+                    for payload in islice(source, left):
+                        left -= 1
+                        pulled_bytes += len(payload)
+                        buffer.append(payload)
+                        if not self._watched:
+                            self._watched = True
+                            self._announce()
+                        if self._stopped:
+                            return
+                        if pulled_bytes >= until_bytes:
+                            break
+                    else:
+                        if left:
+                            return  # that was all
+                self._allowed = granted
+                if buffer or left:
+                    self._announce(left)
+        finally:
+            close = getattr(source, "close", None)
+            if close is not None:
+                close()
+
+    def _announce(self, withheld: int = 0) -> None:
+        try:
+            self._loop.call_soon_threadsafe(self._fetch, withheld)
+        except RuntimeError:
+            self._stopped = True  # the loop is closed: nobody wants more
+
+    def _fetch(self, withheld: int = 0) -> None:
+        """On the event loop: take the payloads. Look again soon if there were any, else wait to be woken."""
+        if self._next_look is not None:
+            self._next_look.cancel()
+            self._next_look = None
+        finished = self._finished  # read before the buffer: nothing is appended after it
+        buffer = self._buffer
+        if buffer or withheld:
+            payloads = buffer[:]
+            del buffer[: len(payloads)]  # others may have come meanwhile
+            self._offer(payloads, withheld)
+        elif not finished:
+            self._watched = False
+            if not buffer:
+                return
+            self._watched = True  # appended between the look and the line above
+        if not finished:
+            self._next_look = self._loop.call_later(GATHER_S, self._fetch)
+        elif not self._told:
+            self._told = True
+            self._ended(self._error)

@@ -1,0 +1,1 @@
+"""Operating system details: forks, descriptor limits, the allocator and temporary folders."""

@@ -1,0 +1,91 @@
+"""Makes the registry usable in a forked process.
+
+gRPC's library has threads and locks that do not survive a fork, and it cannot be started again: a call in the child
+hangs, or the process crashes. So if the parent had loaded gRPC, a child loads a copy of the library from another file.
+The user's own `grpc` in the child stays as it is.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import sys
+import tempfile
+import threading
+from importlib.machinery import ModuleSpec
+from importlib.util import spec_from_file_location
+from pathlib import Path
+from types import ModuleType
+from typing import TYPE_CHECKING, Sequence
+
+from palm.errors import RegistryRefused
+
+if TYPE_CHECKING:
+    from palm.net.etcd.registry import EtcdRegistry
+
+LIBRARY = "grpc._cython.cygrpc"
+
+
+class _OfThisProcess:
+    lock = threading.Lock()
+    adapter: type[EtcdRegistry] | None = None
+    needs_copy = False
+
+
+def registry_adapter() -> type[EtcdRegistry]:
+    """The `palm.net.etcd.registry.EtcdRegistry` that works in this process. It is loaded at the first use."""
+    with _OfThisProcess.lock:
+        if _OfThisProcess.adapter is None:
+            _OfThisProcess.adapter = _copied() if _OfThisProcess.needs_copy else _loaded()
+        return _OfThisProcess.adapter
+
+
+def _loaded() -> type[EtcdRegistry]:
+    from palm.net.etcd.registry import EtcdRegistry
+
+    return EtcdRegistry
+
+
+def _copied() -> type[EtcdRegistry]:
+    of_parent = {name: module for name, module in sys.modules.items() if _knows_grpc(name)}
+    with tempfile.TemporaryDirectory(prefix="palm-grpc-") as folder:
+        finder = _CopyFinder(of_parent[LIBRARY], Path(folder))
+        sys.meta_path.insert(0, finder)
+        for name in of_parent:
+            del sys.modules[name]
+        try:
+            return _loaded()
+        except (ImportError, OSError) as error:
+            raise RegistryRefused(
+                f"grpc does not survive a fork, and a copy of it cannot be loaded from {tempfile.gettempdir()}: "
+                f"{error}; start this process with the `spawn` method, or name another TMPDIR"
+            ) from error
+        finally:
+            sys.meta_path.remove(finder)
+            sys.modules.update(of_parent)
+
+
+def _knows_grpc(name: str) -> bool:
+    return name.partition(".")[0] == "grpc" or name == "palm.net.etcd.registry" or name.startswith("palm.net.etcd")
+
+
+class _CopyFinder:
+    """Finds the library in a copied file, as Python takes the same file for the same library."""
+
+    def __init__(self, library: ModuleType, folder: Path) -> None:
+        self._file = Path(str(library.__file__))
+        self._folder = folder
+
+    def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
+        if name != LIBRARY:
+            return None
+        return spec_from_file_location(name, shutil.copy(self._file, self._folder))
+
+
+def _begin_anew() -> None:
+    _OfThisProcess.lock = threading.Lock()
+    _OfThisProcess.adapter = None
+    _OfThisProcess.needs_copy = LIBRARY in sys.modules
+
+
+os.register_at_fork(after_in_child=_begin_anew)

@@ -1,0 +1,1 @@
+"""The threads and event loops on which PALM and user code run."""

@@ -1,0 +1,428 @@
+"""Runs user code beside the event loop: plain functions in one thread, coroutines on a loop of their own.
+
+What crosses threads crosses in batches, and the receiving side is woken only when it is not awake already: a hand-over
+for each message would cost more than the whole protocol. A kind of work that was measured to be fast runs inline, on
+the event loop, as long as the thread has nothing to do; three long items end that. Nor does what `waits`.
+Fast is what takes little processor time: what stood still because the machine was busy is no slower for it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import sys
+import threading
+from collections import deque
+from functools import partial
+from queue import SimpleQueue
+from time import perf_counter_ns, thread_time_ns
+from typing import Any, Awaitable, Callable, Sequence
+
+from palm.net.system import forks
+from palm.net.threads.main_thread import MainThread
+
+PIECE = 1_000_000
+"""Outcomes wait at most this long (ns) for those behind them, where these end soon."""
+
+LOOK_S = 0.02
+"""How often the loop looks after them itself: the next item may take an hour."""
+
+INLINE_MEAN = 20_000
+INLINE_SLOW = 200_000
+INLINE_AFTER = 256
+INLINE_STRIKES = 3
+"""Work is inline once INLINE_AFTER items took less than INLINE_MEAN (ns) on average, while of the last thousands fewer
+than INLINE_STRIKES were slow."""
+
+INLINE_BUDGET = 1_000_000
+"""What runs inline at one time (ns) before the loop has its turn: heartbeats wait no longer than this."""
+
+INLINE_TOGETHER = 64
+"""Items that run inline between two looks at the clock."""
+
+INLINE_NEVER = 20_000_000
+"""INLINE_STRIKES inline items of this length (ns) end it for their kind of work. Not one: a garbage collection may fall
+into any."""
+
+
+class _Pace:
+    """What was seen of one kind of work."""
+
+    __slots__ = ("items", "spent", "strikes", "long", "never")
+
+    def __init__(self) -> None:
+        self.items = 0
+        self.spent = 0
+        self.strikes = 0
+        self.long = 0
+        self.never = False
+
+    def saw(self, items: int, spent: int) -> None:
+        self.items += items
+        self.spent += spent
+        self.strikes += spent > INLINE_SLOW * items
+        if self.items > 8 * INLINE_AFTER:  # the past counts less and less
+            self.items //= 2
+            self.spent //= 2
+            self.strikes //= 2
+
+    @property
+    def is_fast(self) -> bool:
+        return (
+            not self.never
+            and self.items >= INLINE_AFTER
+            and self.spent < INLINE_MEAN * self.items
+            and self.strikes < INLINE_STRIKES
+        )
+
+
+class _Batch:
+    """What the thread is given together. It appends to `ended`, and the loop takes from there."""
+
+    __slots__ = ("pace", "run", "run_all", "items", "done", "ended")
+
+    def __init__(
+        self,
+        pace: _Pace,
+        run: Callable[[Any], Any],
+        run_all: Callable[[Sequence[Any]], list[Any]],
+        items: Sequence[Any],
+        done: Callable[[list[Any]], None],
+    ) -> None:
+        self.pace = pace
+        self.run = run
+        self.run_all = run_all
+        self.items = items
+        self.done = done
+        self.ended: deque[Any] = deque()
+
+    def tell(self) -> None:
+        """On the loop: hand over what has ended since."""
+        ended = self.ended
+        if count := len(ended):
+            self.done([ended.popleft() for _ in range(count)])
+
+
+class ThreadExecutor:
+    """Belongs to the thread of `loop`; `execute` and its `done` callbacks run there."""
+
+    def __init__(
+        self, loop: asyncio.AbstractEventLoop, name: str, *, inline: bool = True, main: MainThread | None = None
+    ) -> None:
+        """`main` runs plain functions; None: a thread of their own does."""
+        self._loop = loop
+        self._name = name
+        self._inline = inline
+        self._main = main
+        self._paces: dict[str, _Pace] = {}
+        self._queue: SimpleQueue[_Batch | None] = SimpleQueue()
+        self._current: _Batch | None = None
+        self._looks = False
+        self._works = False
+        self._beside = 0  # threads
+        self._beside_queue: SimpleQueue[tuple[Callable[[Any], Any], Any, Callable[[Any], None]] | None] = SimpleQueue()
+        self._beside_given = 0
+        self._given = 0  # batches the thread has and is not done with
+        self._awaited = 0  # the same of the loop for coroutines
+        self._quick: deque[_Batch] = deque()  # batches that run inline, in turns
+        self._quick_has_turn = False
+        self._side: _SideLoop | None = None
+        self._home: deque[Callable[[], None]] = deque()
+        self._home_pending = False
+        self._closed = False
+
+    # -- plain functions ----------------------------------------------------------------------------------------------
+
+    def execute(
+        self,
+        label: str,
+        run: Callable[[Any], Any],
+        items: Sequence[Any],
+        done: Callable[[list[Any]], None],
+        run_all: Callable[[Sequence[Any]], list[Any]] | None = None,
+    ) -> None:
+        pace = self._paces.get(label)
+        if pace is None:
+            pace = self._paces[label] = _Pace()
+        self._quick.append(_Batch(pace, run, run_all or (lambda some: list(map(run, some))), items, done))
+        if not self._quick_has_turn:
+            self._run_quick()
+
+    def _run_quick(self) -> None:
+        """Run what is quick on the loop, which has its turn in between, and leave the rest to the thread. Two threads
+        that are busy at once cost more than all that quick work takes."""
+        quick = self._quick
+        until = perf_counter_ns() + INLINE_BUDGET
+        self._quick_has_turn = True
+        while quick:
+            batch = quick[0]
+            if not self._inline or not batch.pace.is_fast:
+                self._hand_over(quick.popleft())
+            elif self._given:
+                break  # in order: `_finish` goes on
+            elif perf_counter_ns() < until:
+                self._run_inline(batch)
+            else:
+                self._loop.call_soon(self._run_quick)
+                return
+        self._quick_has_turn = False
+
+    def _hand_over(self, batch: _Batch) -> None:
+        if not self._works:
+            self._works = True
+            self._begin(self._work, f"palm-{self._name}", self._main)
+        self._given += 1
+        self._queue.put(batch)
+        if not self._looks:
+            self._looks = True
+            self._loop.call_later(LOOK_S, self._look)
+
+    def _look(self) -> None:
+        current = self._current
+        if current is not None:
+            current.tell()
+        self._looks = self._given > 0
+        if self._looks:
+            self._loop.call_later(LOOK_S, self._look)
+
+    def waits(self, label: str) -> None:
+        self._paces.setdefault(label, _Pace()).never = True
+
+    def _run_inline(self, batch: _Batch) -> None:
+        """Run items of the first batch for INLINE_BUDGET; then it is over, or has only the others left."""
+        pace, run_all, items = batch.pace, batch.run_all, batch.items
+        outcomes: list[Any] = []
+        begin = thread_time_ns()
+        # A busy machine takes the processor away at a call of the kernel's. A batch that was cut in two for that would
+        # cost every later stage one more frame.
+        until = perf_counter_ns() + INLINE_BUDGET
+        for start in range(0, len(items), INLINE_TOGETHER):
+            outcomes += run_all(items[start : start + INLINE_TOGETHER])
+            if perf_counter_ns() > until:
+                break
+        spent = thread_time_ns() - begin
+        pace.saw(len(outcomes), spent)
+        if spent > INLINE_NEVER and spent > INLINE_SLOW * len(outcomes):
+            pace.long += 1
+            pace.never = pace.long >= INLINE_STRIKES
+        batch.items = items[len(outcomes) :]
+        if not batch.items:
+            self._quick.popleft()
+        batch.done(outcomes)
+
+    def _work(self) -> None:
+        """The worker thread: batches in order, items one at a time, outcomes home in pieces."""
+        while True:
+            batch = self._current = self._queue.get()
+            if batch is None:
+                return
+            run, ended = batch.run, batch.ended
+            begin, last = thread_time_ns(), perf_counter_ns()
+            for item in batch.items:
+                ended.append(run(item))
+                if forks.is_child:
+                    forks.end(ended[-1])
+                now = perf_counter_ns()
+                if now - last > PIECE:
+                    self._bring_home(batch.tell)
+                    last = now
+            self._bring_home(partial(self._finish, batch, thread_time_ns() - begin))
+            del batch, run, ended, item  # hold no payload while waiting for the next
+            self._current = None
+
+    def _finish(self, batch: _Batch, spent: int) -> None:
+        self._given -= 1
+        batch.pace.saw(len(batch.items), spent)
+        batch.tell()
+        if self._quick and not self._quick_has_turn:
+            self._run_quick()
+
+    # -- coroutines ---------------------------------------------------------------------------------------------------
+
+    def execute_async(
+        self,
+        run: Callable[[Any], Awaitable[Any]],
+        items: Sequence[Any],
+        done: Callable[[int, Any], None],
+        within: int | None = None,
+    ) -> Callable[[], None]:
+        if self._side is None:
+            self._side = _SideLoop()
+            self._begin(self._side.run, f"palm-{self._name}-async")
+        side = self._side
+        self._awaited += 1
+
+        left = len(items)
+
+        def finish(index: int, outcome: Any) -> None:
+            nonlocal left
+            left -= 1
+            if not left:
+                self._awaited -= 1
+            done(index, outcome)
+
+        async def one(index: int, item: Any) -> None:
+            async with asyncio.timeout(None if within is None else within / 1e9):
+                outcome = await run(item)
+            if forks.is_child:
+                forks.end(outcome)
+            self._bring_home(lambda: finish(index, outcome))
+
+        def ended(index: int, task: asyncio.Task[None]) -> None:
+            if task.cancelled():  # before it had begun: afterwards `run` makes an outcome of it
+                self._bring_home(lambda: finish(index, None))
+
+        return side.start([one(index, item) for index, item in enumerate(items)], ended)
+
+    # -- beside each other --------------------------------------------------------------------------------------------
+
+    def execute_beside(self, run: Callable[[Any], Any], items: Sequence[Any], done: Callable[[int, Any], None]) -> None:
+        for index, item in enumerate(items):
+            self._beside_given += 1
+            if self._beside_given > self._beside:
+                number = self._beside + 1
+                self._begin(self._work_beside, f"palm-{self._name}-{number}")
+                self._beside += 1
+            self._beside_queue.put((run, item, partial(self._finish_beside, done, index)))
+
+    def _work_beside(self) -> None:
+        while True:
+            work = self._beside_queue.get()
+            if work is None:
+                return
+            run, item, done = work
+            outcome = run(item)
+            if forks.is_child:
+                forks.end(outcome)
+            self._bring_home(partial(done, outcome))
+            del work, run, item, done, outcome  # hold no payload while waiting for the next
+
+    def _finish_beside(self, done: Callable[[int, Any], None], index: int, outcome: Any) -> None:
+        self._beside_given -= 1
+        done(index, outcome)
+
+    # -- threads ------------------------------------------------------------------------------------------------------
+
+    def _begin(self, work: Callable[[], None], name: str, main: MainThread | None = None) -> None:
+        """Run it in `main`, or in a thread of its own. What leaves it (a function's KeyboardInterrupt, a bug of ours)
+        is the host's end: what runs nothing any more must not look alive."""
+
+        def run() -> None:
+            try:
+                work()
+            except BaseException as error:  # as above
+                bug = RuntimeError(f"thread {name} ended with {error!r}")
+                bug.__cause__ = error
+                context = {"message": str(bug), "exception": bug}
+                self._bring_home(lambda: self._loop.call_exception_handler(context))
+
+        if main is not None:
+            main.begin(run)
+        else:
+            threading.Thread(target=run, name=name, daemon=True).start()
+
+    # -- home ---------------------------------------------------------------------------------------------------------
+
+    def _bring_home(self, callback: Callable[[], None]) -> None:
+        """From any thread: call it on the event loop. One wake-up serves all that gather until it is heard."""
+        self._home.append(callback)
+        if not self._home_pending and not self._closed:
+            self._home_pending = True
+            try:
+                self._loop.call_soon_threadsafe(self._arrived)
+            except RuntimeError:  # the loop is closed: the process ends, nobody waits for outcomes
+                self._closed = True
+
+    def _arrived(self) -> None:
+        self._home_pending = False  # before the drain: who appends from now on wakes us again
+        for _ in range(len(self._home)):  # what comes meanwhile is for the next time: others have their turn
+            self._home.popleft()()
+
+    def state(self) -> dict[str, int]:
+        return {
+            "batches": self._given + self._awaited + len(self._quick),
+            "beside": self._beside_given,
+            "threads": self._works + self._beside,
+            "inline": sum(pace.is_fast for pace in self._paces.values()),
+        }
+
+    async def aclose(self, timeout_s: float) -> bool:
+        until = self._loop.time() + timeout_s
+        while self._is_busy and self._loop.time() < until:
+            await asyncio.sleep(0.01)
+        self._queue.put(None)
+        for _ in range(self._beside):
+            self._beside_queue.put(None)
+        if self._side is not None:
+            self._side.stop()
+        return not self._is_busy
+
+    @property
+    def _is_busy(self) -> bool:
+        return bool(self._given or self._awaited or self._quick or self._beside_given)
+
+
+class _SideLoop:
+    """An event loop in a thread, for handlers that are coroutines: one that blocks stops its like, not the protocol."""
+
+    def __init__(self) -> None:
+        self._loop = asyncio.new_event_loop()
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._thread = 0
+        os.register_at_fork(after_in_child=self._part)
+
+    def run(self) -> None:
+        """To be called by a thread of its own, until `stop`."""
+        self._thread = threading.get_ident()
+        asyncio.set_event_loop(self._loop)
+        try:
+            self._loop.run_forever()
+        finally:
+            if forks.is_child:
+                sys.stderr.write("palm: a forked child cannot await on its parent's event loop: it ends\n")
+                forks.leave(1)
+        for task in self._tasks:
+            task.cancel()
+        self._loop.run_until_complete(asyncio.gather(*self._tasks, return_exceptions=True))
+        self._loop.close()
+
+    def start(self, coroutines: list[Any], ended: Callable[[int, asyncio.Task[None]], None]) -> Callable[[], None]:
+        """`ended` is told of each, on this loop. What is returned cancels them, from any thread."""
+        started: list[asyncio.Task[None]] = []
+        self._loop.call_soon_threadsafe(self._start, coroutines, started, ended)
+
+        def cancel() -> None:
+            for task in started:
+                task.cancel()
+
+        return lambda: _call_soon(self._loop, cancel)
+
+    def stop(self) -> None:
+        self._loop.call_soon_threadsafe(self._loop.stop)
+
+    def _part(self) -> None:
+        """In a forked child. This loop waits where its parent's does, and has a copy of what other handlers are at,
+        which must not go on in both."""
+        if self._thread == threading.get_ident():
+            self._loop.stop()
+            self._loop._ready.clear()  # type: ignore[attr-defined]  # asyncio has no other word for it
+
+    def _start(
+        self,
+        coroutines: list[Any],
+        started: list[asyncio.Task[None]],
+        ended: Callable[[int, asyncio.Task[None]], None],
+    ) -> None:
+        for index, coroutine in enumerate(coroutines):
+            task = self._loop.create_task(coroutine)
+            started.append(task)
+            self._tasks.add(task)
+            task.add_done_callback(self._tasks.discard)
+            task.add_done_callback(partial(ended, index))
+
+
+def _call_soon(loop: asyncio.AbstractEventLoop, callback: Callable[[], None]) -> None:
+    try:
+        loop.call_soon_threadsafe(callback)
+    except RuntimeError:
+        pass  # the loop is closed: nothing of it runs any more

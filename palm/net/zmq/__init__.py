@@ -1,0 +1,1 @@
+"""The transport port on ZeroMQ: sockets, reconnection, authentication and backpressure."""

@@ -1,0 +1,147 @@
+"""Where peers dial us: one ROUTER that listens. Open, a peer is who it says. Guarded, it is who its key says.
+
+A guarded one takes no name from a message. It comes from the key that the connection proved, and whether it may join is
+asked again with each message: who is revoked is not heard, and not answered, on connections that are up.
+ZeroMQ numbers the connections there; a peer is answered by the one on which it was heard last.
+"""
+
+from __future__ import annotations
+
+from typing import Callable, Final, Literal
+
+import zmq
+
+from palm.core.peers.address import with_key
+from palm.net.system import forks
+from palm.net.system.descriptors import Watcher
+from palm.net.zmq.backpressure import Backpressure
+from palm.net.zmq.channel import ZmqChannel
+from palm.net.zmq.keys import KeyPair
+from palm.net.zmq.listener import Listener
+from palm.net.zmq.options import Context, TransportSettings, set_common, set_guarded, set_listening
+from palm.net.zmq.reader import FrameReader
+from palm.net.zmq.receive_throttle import Newcomers
+from palm.net.zmq.unsent import Unsent
+from palm.ports.transport import Address, Frame, MayJoin, Peer, Sink, TransportCounters
+from palm.wire.fragments import Fragmenter, joins
+
+_ID_PART: Final = int(zmq.NOBLOCK | zmq.SNDMORE)
+MOST_ROUTES: Final = 4096
+"""So many peers are remembered before those are forgotten who have left."""
+
+
+class RouterSocket:
+    """Listens at once, at `port` (0: one that is free). `guard`: our keys and who may join; None: everybody. Raises
+    OSError where the address cannot be had."""
+
+    def __init__(
+        self,
+        context: Context,
+        settings: TransportSettings,
+        counters: TransportCounters,
+        sink: Sink,
+        descriptors: Watcher,
+        port: int,
+        guard: tuple[KeyPair, MayJoin] | None,
+    ) -> None:
+        keys = None if guard is None else guard[0]
+        self._may_join: MayJoin | None = None if guard is None else guard[1]
+        self._settings = settings
+        self._key = "" if keys is None else keys.key
+        self._routes: dict[Peer, bytes] = {}
+        self._sweep_at = MOST_ROUTES
+        self._ways: dict[Peer, tuple[Unsent, Fragmenter | None]] = {}
+        """What is known of sending to each. Who takes payloads whole has no fragmenter."""
+        self._socket = context.socket(zmq.ROUTER)
+        set_common(self._socket, settings)
+        set_listening(self._socket)
+        if keys is not None:
+            set_guarded(self._socket, settings)
+            self._socket.set(zmq.ROUTER_HANDOVER, 0)  # a connection has a number here, which no other may take
+            keys.guard_listener(self._socket)
+        if ":" in settings.bind_host:
+            self._socket.set(zmq.IPV6, 1)  # of "::", too, which then takes IPv4
+        try:
+            self.address = self._bind(port)
+        except OSError:
+            self._socket.close(0)
+            raise
+        newcomers = Newcomers(self.port)
+        self._listener = Listener(self._socket, descriptors, counters, newcomers)
+        sender: Callable[[zmq.Frame], Peer | None] | None = None if guard is None else self._sender
+        reader = FrameReader(self._socket, counters, settings.max_frame_bytes, sender=sender, newcomers=newcomers)
+        pressure = Backpressure(self.port, self._listener.connections, counters)
+        self.channel = ZmqChannel(self._socket, reader, settings.drain, sink, pressure.after_read)
+
+    def send(self, peer: Peer, frame: Frame, frame_bytes: int) -> Literal["unknown", "full"] | None:
+        """None: it was taken. Else why not."""
+        way = self._ways.get(peer)
+        if way is not None and not way[0].has_room(frame_bytes):
+            return "full"
+        refusal = self._address_to(peer)
+        if refusal is not None:
+            return refusal
+        if way is None:
+            if len(self._ways) >= MOST_ROUTES:
+                self._ways.clear()
+            way = self._ways[peer] = Unsent(self._settings.high_water_bytes), Fragmenter() if joins(peer) else None
+        # Once the id was taken so are the parts; should the pipe end in between, the frame is lost with the link.
+        taken = self.channel.try_send(frame, *way)
+        assert taken, "a ROUTER that took the routing id refused the message"
+        return None
+
+    def _address_to(self, peer: Peer) -> Literal["unknown", "full"] | None:
+        """Begin a message to `peer`; None: its parts come next. Else why there can be none."""
+        route = peer.encode("ascii") if self._may_join is None else self._routes.get(peer)
+        if route is None or (self._may_join is not None and not self._may_join(peer)):
+            return "unknown"
+        try:
+            self._socket.send(route, _ID_PART)
+        except zmq.ZMQError as refusal:
+            if refusal.errno not in (zmq.EHOSTUNREACH, zmq.EAGAIN):
+                raise
+            self.channel.look_later()
+            return "full" if refusal.errno == zmq.EAGAIN else "unknown"
+        return None
+
+    @property
+    def connections(self) -> int:
+        return len(self._listener.connections)
+
+    def close(self, linger_ms: int = 0) -> None:
+        self._listener.close()
+        self.channel.close(linger_ms)
+
+    def _bind(self, port: int) -> Address:
+        endpoint = f"tcp://{_bracketed(self._settings.bind_host)}:{port or '*'}"
+        try:
+            self._socket.bind(endpoint)
+        except zmq.ZMQError as refusal:
+            raise OSError(refusal.errno, f"cannot listen on {endpoint}: {refusal.strerror}") from refusal
+        taken = self._socket.get_string(zmq.LAST_ENDPOINT).rpartition(":")[2]
+        self.port = int(taken)
+        forks.part_with(self.port)
+        return with_key(_dialed_at(self._settings.advertise_host or self._settings.bind_host, taken), self._key)
+
+    def _sender(self, routing_id: zmq.Frame) -> Peer | None:
+        """Whose the message is that begins with `routing_id`; None where it may not talk to us."""
+        peer = Peer(str(routing_id.get("User-Id")))
+        if self._may_join is None or not self._may_join(peer):
+            return None
+        if peer not in self._routes and len(self._routes) >= self._sweep_at:
+            self._routes = {one: route for one, route in self._routes.items() if self._may_join(one)}
+            self._sweep_at = max(MOST_ROUTES, 2 * len(self._routes))
+        self._routes[peer] = routing_id.bytes
+        return peer
+
+
+def _dialed_at(host: str, port: str) -> Address:
+    """`host` may name a port of its own, for one that is mapped to ours."""
+    if host.startswith("[") or host.count(":") == 1:
+        named, colon, other = host.rpartition(":")
+        host, port = (named, other) if colon and other.isdecimal() else (host, port)
+    return f"tcp://{_bracketed(host)}:{port}"
+
+
+def _bracketed(host: str) -> str:
+    return f"[{host}]" if ":" in host and not host.startswith("[") else host

@@ -1,0 +1,296 @@
+"""The transport port on ZeroMQ: one ROUTER that listens, one DEALER for each peer that was dialed.
+
+Runs inside an asyncio loop, but moves no frame through a task, a future or a queue: a readable socket calls the sink,
+and `send` hands to the socket. What ZeroMQ would drop in silence is noticed (ROUTER_MANDATORY, IMMEDIATE, non-blocking
+sends) and given back as `Undeliverable`. Options and their reasons are in `zmq_options`, waiting frames in `zmq_link`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import threading
+from typing import Final, Literal, Mapping, Sequence
+
+import zmq
+
+from palm.errors import PayloadTooLarge
+from palm.net.system.descriptors import Watcher, raise_limit
+from palm.net.zmq.keys import KeyPair
+from palm.net.zmq.link import ZmqLink
+from palm.net.zmq.options import Context, TransportSettings, new_context
+from palm.net.zmq.router import RouterSocket
+from palm.net.zmq.zap import ZapHandler, sure
+from palm.ports.transport import (
+    Address,
+    Arrival,
+    Frame,
+    Gone,
+    LinkState,
+    MayJoin,
+    Peer,
+    Sink,
+    TransportCounters,
+    Undeliverable,
+)
+from palm.runtime.link_handover import FAREWELL_S, LinkHandover
+
+__all__ = ["TransportSettings", "ZmqTransport"]
+
+TRIES: Final = 200
+PAUSE_S: Final = 0.01
+"""ZeroMQ closes a listener a moment after its socket."""
+
+_Reason = Literal["unknown", "unreachable", "full", "closed"]
+
+
+class ZmqTransport:
+    """`palm.ports.transport.Transport` for the peer id `peer`, which no other life may have had.
+
+    Nothing is opened before `start`. `bind` and `connect` raise OSError when the process is out of descriptors.
+    """
+
+    def __init__(self, peer: Peer, settings: TransportSettings | None = None, keys: KeyPair | None = None) -> None:
+        """`keys`: those that `peer` follows from. Under another id nobody gets in at guarded listeners."""
+        self.peer = peer
+        self._keys = keys or KeyPair()
+        self._may_join: MayJoin | None = None
+        self.counters = TransportCounters()
+        self._settings = settings or TransportSettings()
+        self._context: Context | None = None
+        self._links: dict[Peer, ZmqLink] = {}
+        self._watched: dict[Peer, ZmqLink] = {}
+        self._moving = LinkHandover(self._move, lambda callback: self._loop.call_later(FAREWELL_S, callback))
+        self._zap: ZapHandler | None = None
+        self._router: RouterSocket | None = None
+        self._former: RouterSocket | None = None
+        self._refused: dict[tuple[Peer, _Reason], list[Frame]] = {}
+        self._ended: asyncio.Future[None] | None = None
+        self._flushed = asyncio.Event()
+
+    def start(self, sink: Sink) -> None:
+        assert self._context is None and self._ended is None, "a transport starts once"
+        self._loop = asyncio.get_running_loop()
+        self._sink = sink
+        self._pid = os.getpid()
+        self._descriptors = Watcher(raise_limit())
+        self._context = new_context()
+
+    def bind(self) -> Address:
+        if self._router is None:
+            self._router = self._listen(self._settings.bind_port)
+        return self._router.address
+
+    def guard(self, may_join: MayJoin | None) -> Address:
+        assert self._context is not None, "guard after start"
+        self._may_join = None if may_join is None else sure(may_join)
+        if may_join is not None and self._zap is None:
+            self._zap = ZapHandler(self._context, self._admits)
+        if self._router is None:
+            return ""
+        self._close_former()
+        self._former, self._router = self._router, self._listen(0)
+        return self._router.address
+
+    def _admits(self, peer: Peer) -> bool:
+        return self._may_join is not None and self._may_join(peer)
+
+    @property
+    def former_links(self) -> int:
+        return 0 if self._former is None else self._former.connections
+
+    async def shut(self) -> Address:
+        self._close_former()
+        port = self._settings.bind_port
+        for _ in range(TRIES):
+            if self._router is None or port in (0, self._router.port):
+                break
+            try:
+                # Another socket: one that hears a peer by two links forgets what is on its way by the first.
+                self._former, self._router = self._router, self._listen(port)
+            except OSError:
+                await asyncio.sleep(PAUSE_S)
+        return self.bind()
+
+    def _close_former(self) -> None:
+        if self._former is not None:
+            self._former.close()
+            self._former = None
+
+    def connect(self, peer: Peer, address: Address) -> None:
+        if self._ended is not None:
+            return
+        replaced = self._links.get(peer)
+        if replaced is not None and replaced.address == address:
+            return
+        if self._moving.is_dialing(peer, address):
+            return
+        link = self._dial(peer, address)
+        if replaced is not None and replaced.is_up:
+            self._moving.begin(peer, link)
+            return
+        self._moving.give_up(peer)
+        if replaced is not None:
+            link.hold(replaced.close())
+        self._links[peer] = link
+
+    def _move(self, peer: Peer, link: ZmqLink) -> ZmqLink:
+        former, self._links[peer] = self._links[peer], link
+        link.hold(former.let_go())
+        return former
+
+    def disconnect(self, peer: Peer) -> None:
+        self._moving.give_up(peer)
+        link = self._links.pop(peer, None)
+        if link is not None:
+            link.close()
+            self._refused = {key: frames for key, frames in self._refused.items() if key[0] != peer}
+
+    def watch(self, peers: Mapping[Peer, Address]) -> None:
+        if self._ended is not None:
+            return
+        for peer in [peer for peer, link in self._watched.items() if peers.get(peer) != link.address]:
+            self._watched.pop(peer).close()
+        for peer in peers.keys() - self._watched.keys():
+            # Under an id of its own: the listener sends what is for us over the link that carries frames.
+            self._watched[peer] = self._dial(peer, peers[peer], me=Peer(f"{self.peer[:58]}-watch"))
+
+    def send(self, peer: Peer, frame: Frame) -> None:
+        frame_bytes = len(frame[0]) if len(frame) == 1 else len(frame[0]) + len(frame[1])
+        if frame_bytes > self._settings.max_frame_bytes:
+            limit = self._settings.max_frame_bytes
+            raise PayloadTooLarge(f"frame of {frame_bytes} bytes for {peer} exceeds {limit} (raise max_frame_bytes)")
+        assert os.getpid() == self._pid, "ZeroMQ sockets do not survive a fork: spawn"
+        if self._ended is not None:
+            self._refuse(peer, [frame], "closed")
+        elif (link := self._links.get(peer)) is not None:
+            link.send(frame, frame_bytes)
+        elif self._router is not None:
+            self._answer(self._router, peer, frame, frame_bytes)
+        else:
+            self._refuse(peer, [frame], "unknown")
+
+    def link_state(self, peer: Peer) -> LinkState:
+        if peer in self._moving:
+            return "moving"
+        link = self._links.get(peer)
+        return "none" if link is None else "up" if link.is_up else "down"
+
+    async def aclose(self, linger_s: float = 0.0) -> None:
+        if self._ended is not None:
+            await asyncio.shield(self._ended)
+            return
+        loop = asyncio.get_running_loop()
+        self._ended = loop.create_future()
+        deadline = loop.time() + linger_s
+        try:
+            await self._flush_held(deadline)
+        finally:
+            linger_ms = max(0, round(1000 * (deadline - loop.time()))) if linger_s else 0
+            await self._let_go(linger_ms)
+            self._ended.set_result(None)
+
+    # -- sending ------------------------------------------------------------------------------------------------------
+
+    def _answer(self, router: RouterSocket, peer: Peer, frame: Frame, frame_bytes: int) -> None:
+        """Send over the link by which `peer` dialed us."""
+        refusal = router.send(peer, frame, frame_bytes)
+        if refusal == "unknown" and self._former is not None:
+            refusal = self._former.send(peer, frame, frame_bytes)
+        if refusal is not None:
+            self._refuse(peer, [frame], refusal)
+            return
+        self.counters.frames_sent += 1
+        self.counters.bytes_sent += frame_bytes
+
+    def _refuse(self, peer: Peer, frames: Sequence[Frame], reason: _Reason) -> None:
+        """Give back through the sink, soon: never from inside `send`."""
+        if not self._refused:
+            self._loop.call_soon(self._give_back)
+        self._refused.setdefault((peer, reason), []).extend(frames)
+        self.counters.undeliverable += len(frames)
+        self.counters.unread_frames += len(frames) if reason == "full" else 0
+
+    def _give_back(self) -> None:
+        refused, self._refused = self._refused, {}
+        if refused:
+            self._sink([Undeliverable(peer, frames, reason) for (peer, reason), frames in refused.items()])
+
+    def _say_gone(self, peer: Peer, was_up: bool) -> None:
+        if self._ended is None and peer not in self._moving:  # else it listens elsewhere now
+            gone: list[Arrival] = [Gone(peer, was_up)]
+            self._loop.call_soon(self._sink, gone)
+
+    # -- opening and closing ------------------------------------------------------------------------------------------
+
+    def _listen(self, port: int) -> RouterSocket:
+        assert self._context is not None and self._ended is None, "listen after start and before aclose"
+        guard = None if self._may_join is None else (self._keys, self._may_join)
+        return RouterSocket(self._context, self._settings, self.counters, self._sink, self._descriptors, port, guard)
+
+    def _dial(self, peer: Peer, address: Address, me: Peer | None = None) -> ZmqLink:
+        assert self._context is not None, "connect after start"
+        try:
+            link = ZmqLink(
+                context=self._context,
+                keys=self._keys,
+                me=me or self.peer,
+                peer=peer,
+                address=address,
+                settings=self._settings,
+                counters=self.counters,
+                sink=self._sink,
+                give_back=self._refuse,
+                on_empty=self._flushed.set,
+                on_gone=self._say_gone,
+            )
+        except zmq.ZMQError as refusal:
+            raise OSError(refusal.errno, f"cannot open a link to {peer}: {refusal.strerror}") from refusal
+        self._descriptors.saw(link.descriptor)
+        return link
+
+    async def _flush_held(self, deadline: float) -> None:
+        while any(link.held for link in self._links.values()):
+            left_s = deadline - asyncio.get_running_loop().time()
+            if left_s <= 0:
+                return
+            self._flushed.clear()
+            try:
+                await asyncio.wait_for(self._flushed.wait(), left_s)
+            except TimeoutError:
+                return
+
+    async def _let_go(self, linger_ms: int) -> None:
+        for peer, link in self._links.items():
+            held = [frame for _, frame in link.close(linger_ms)]
+            if held:
+                self._refuse(peer, held, "closed")
+        self._links.clear()
+        for link in self._watched.values():
+            link.close()
+        self._watched.clear()
+        self._moving.close()
+        for router in (self._router, self._former):
+            if router is not None:
+                router.close(linger_ms)
+        if self._zap is not None:
+            self._zap.close()
+        if self._context is not None:
+            await _terminated(self._context)
+
+
+async def _terminated(context: Context) -> None:
+    """End the context; it waits for lingering sockets, on a thread of its own, so that the loop does not."""
+    loop = asyncio.get_running_loop()
+    done: asyncio.Future[None] = loop.create_future()
+
+    def terminate() -> None:
+        context.term()
+        loop.call_soon_threadsafe(done.set_result, None)
+
+    thread = threading.Thread(target=terminate, name="zmq-term", daemon=True)
+    thread.start()
+    try:
+        await asyncio.shield(done)
+    finally:
+        thread.join()  # when cancelled, too: at most the linger time

@@ -1,0 +1,99 @@
+"""Who may connect: ZeroMQ asks here, by its authentication protocol (RFC 27), at each handshake of a guarded listener.
+
+Runs in the transport's loop and looks only into memory. A stranger gets no answer: its connection ends with the
+handshake's time, and ZeroMQ dials again. (One that is refused with a code never tries again, even after it was let
+in.) So who has registered a moment before the listener heard of it gets in as soon as that is known.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from typing import Final
+
+import zmq
+
+from palm.core.message import Peer
+from palm.net.zmq.keys import peer_of
+from palm.net.zmq.options import Context
+from palm.ports.transport import MayJoin
+
+ENDPOINT: Final = "inproc://zeromq.zap.01"
+LOOK_S: Final = 0.005
+"""How often to check whether a waiting peer is known by now."""
+WAIT_S: Final = 2.0
+"""How long ZeroMQ waits for a handshake."""
+MOST_WAITING: Final = 1024
+"""Limit for strangers that wait. Further ones are ignored."""
+
+
+class ZapHandler:
+    """Make it before the sockets that it serves, and close it after them. `may_join` must not raise."""
+
+    def __init__(self, context: Context, may_join: MayJoin) -> None:
+        self._may_join = may_join
+        self._loop = asyncio.get_running_loop()
+        self._waiting: dict[tuple[bytes, ...], tuple[Peer, float]] = {}
+        """By the first frames of the answer: the peer, and until when an answer is of use."""
+        self._timer: asyncio.TimerHandle | None = None
+        self._socket = context.socket(zmq.ROUTER)
+        self._socket.set(zmq.LINGER, 0)
+        self._socket.bind(ENDPOINT)
+        self._fd = self._socket.fileno()
+        self._loop.add_reader(self._fd, self._hear)
+        self._hear()
+
+    def close(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        self._loop.remove_reader(self._fd)
+        self._socket.close(0)
+
+    def _hear(self) -> None:
+        """Reads until nothing is left, as the descriptor is edge-triggered."""
+        while int(self._socket.get(zmq.EVENTS)) & zmq.POLLIN:
+            self._asked(self._socket.recv_multipart(zmq.NOBLOCK))
+
+    def _asked(self, request: list[bytes]) -> None:
+        *route, version, number, _domain, _address, _identity, mechanism, key = request
+        if mechanism != b"CURVE":
+            return
+        head, peer = (*route, version, number), peer_of(key.hex())
+        if self._may_join(peer):
+            self._let_in(head, peer)
+        elif len(self._waiting) < MOST_WAITING:
+            self._waiting[head] = peer, self._loop.time() + WAIT_S
+            self._look_later()
+
+    def _let_in(self, head: tuple[bytes, ...], peer: Peer) -> None:
+        # What it is called here comes with each of its messages, as their "User-Id".
+        self._socket.send_multipart([*head, b"200", b"OK", peer.encode("ascii"), b""], zmq.NOBLOCK)
+
+    def _look_later(self) -> None:
+        if self._timer is None:
+            self._timer = self._loop.call_later(LOOK_S, self._look_again)
+
+    def _look_again(self) -> None:
+        self._timer = None
+        now = self._loop.time()
+        for head, (peer, until) in list(self._waiting.items()):
+            if self._may_join(peer):
+                del self._waiting[head]
+                self._let_in(head, peer)
+            elif now >= until:
+                del self._waiting[head]
+        if self._waiting:
+            self._look_later()
+
+
+def sure(may_join: MayJoin) -> MayJoin:
+    """The function without exceptions: after an error a peer is not let in, and others are not affected."""
+
+    def answer(peer: Peer) -> bool:
+        try:
+            return may_join(peer)
+        except Exception:  # an error here must not end the handler, nor the reading of messages
+            logging.getLogger("palm").exception("nobody can say whether %s may join: it is refused", peer)
+            return False
+
+    return answer

@@ -1,0 +1,172 @@
+"""A reduction whose functions run in child processes, in any language.
+
+The rules are applied here, and only the user's functions are called there. Calls that do not depend on each other are
+made together and shared out like messages: see `palm.core.reduction.fold_rounds`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Generator, Sequence
+from typing import TYPE_CHECKING, Any
+
+from palm.core.effect import Invoke
+from palm.core.message import Batch, Failure, Payload, PayloadForm, Split, Status, column
+from palm.core.reduction.fold_rounds import FoldRuns, Lists, Row
+from palm.core.reduction.folding import Folded, FoldEntry
+from palm.errors import BadFrame
+from palm.runtime.user_code.fold import Reducing, RunningFold
+from palm.runtime.user_code.outcomes import Lost
+from palm.runtime.user_code.results import RefusedResult
+from palm.runtime.user_code.runner import OwnInvocation
+from palm.wire.failure import encode_failure
+from palm.wire.fold import decode_parts, decode_tables
+
+if TYPE_CHECKING:
+    from palm.runtime.user_code.invoke import Invoker
+
+Calls = tuple[str, Sequence[Payload], Sequence[int]]
+"""A function's name, and for each call its payload and the place of the message that it is for. What is made of several
+messages counts as being for the first of all."""
+Steps = Generator[Calls, list[Any], None]
+"""Yields calls, and is sent their outcomes."""
+
+
+class FoldInChildren(RunningFold):
+    def __init__(self, invoker: Invoker, name: str, effect: Invoke, reducing: Reducing) -> None:
+        super().__init__(invoker, name, effect)
+        self._reducing = reducing
+        self._runs: Sequence[Folded] = ()
+        self._outcomes = [None] * len(self.order)
+        self._steps = self._fold()
+        self._aside: OwnInvocation
+        """The calls under way."""
+
+    def withdraw(self) -> None:
+        """Make no more calls if all messages are abandoned."""
+        if len(self.abandoned) == len(self.order):
+            self._aside.abandoned = range(len(self._aside.effect.batch))
+
+    def start(self) -> None:
+        self._ask(lambda: next(self._steps))
+
+    def _go_on(self, came: list[Any]) -> None:
+        for skipped in (Status.CANCELLED, Status.EXPIRED):
+            if skipped in came:  # what they are for has ended
+                self._outcomes, self._runs = [skipped] * len(self.order), ()
+                self._invoker.finish_all(self, *self._columns(self._runs))
+                return
+        self._ask(lambda: self._steps.send(came))
+
+    def _ask(self, step: Any) -> None:
+        try:
+            function, payloads, places = step()
+        except StopIteration:
+            self._invoker.finish_all(self, *self._columns(self._runs))
+            return
+        batch = self.effect.batch
+        items = [self.order[place] for place in places]
+        part = Batch(batch.header, 0, column(batch.sequences, items), list(payloads))
+        part.attempts = None if batch.attempts is None else column(batch.attempts, items)
+        calls = Invoke(self.effect.ticket, part, self.effect.expires)
+        self._aside = self._invoker.ask(function, calls, self._go_on)
+
+    def _fold(self) -> Steps:
+        """Fold the messages. Sets `_outcomes` and `_runs`."""
+        batch = self.effect.batch
+        parts: dict[int, list[bytes]] = {}
+        tables: dict[int, list[FoldEntry]] = {}
+        for place, index in enumerate(self.order):
+            payload = batch.payloads[index]
+            assert isinstance(payload, bytes), "what has no data is not run"
+            self._outcomes[place] = self._begin(index)
+            if self._outcomes[place] is not None:
+                continue
+            try:
+                if batch.header.form == PayloadForm.TABLES:
+                    tables[place] = decode_tables(payload)
+                else:
+                    parts[place] = decode_parts(payload) if batch.header.form == PayloadForm.PARTS else [payload]
+            except BadFrame as error:
+                text = f"came with {error}"
+                self._outcomes[place] = self._failure("BAD_REQUEST", "BadFrame", text, self._attempt(index))
+        if tables:
+            yield from self._fold_tables(tables)
+        if parts:
+            yield from self._fold_messages(parts)
+
+    def _fold_messages(self, parts: dict[int, list[bytes]]) -> Steps:
+        of_key: dict[tuple[int, bytes], list[bytes]] = {}
+        all_parts = [(place, part) for place, of_one in parts.items() for part in of_one]
+        keys: Sequence[Any] = [b""] * len(all_parts)
+        if self._reducing.key is not None and all_parts:
+            keys = [
+                self._key(one)
+                for one in (yield "key", [part for _, part in all_parts], [place for place, _ in all_parts])
+            ]
+        for (place, part), key in zip(all_parts, keys, strict=True):
+            if isinstance(key, bytes):
+                of_key.setdefault((place, key), []).append(part)
+            else:
+                self._outcomes[place] = key
+        whole = Lists(of_key)
+        while rows := whole.rows():
+            whole.take((yield from self._called(rows)))
+        for (place, _), why in whole.failed.items():
+            self._outcomes[place] = why
+        values: dict[int, dict[bytes, bytes]] = {place: {} for place in parts if self._outcomes[place] is None}
+        for (place, key), value in whole.values.items():
+            if place in values:
+                values[place][key] = value
+
+        sequences = self.effect.batch.sequences
+        place_of = {int(sequences[self.order[place]]): place for place in values}
+        runs = FoldRuns(
+            [(sequence, values[place]) for sequence, place in place_of.items()],
+            every=self._reducing.every,
+            limit_bytes=self._limit // 2,
+        )
+        while rows := runs.rows():
+            for sequence, why in runs.take((yield from self._called(rows))):
+                self._outcomes[place_of[sequence]] = why
+        self._runs = runs.runs
+
+    def _fold_tables(self, tables: dict[int, list[FoldEntry]]) -> Steps:
+        """Fold tables of partial results. If one key cannot be folded, only that key fails."""
+        entries = [((place, entry.key), entry) for place, table in tables.items() for entry in table]
+        firsts: dict[tuple[int, bytes], int] = {}
+        failed: dict[tuple[int, bytes], bytes] = {}
+        values: dict[tuple[int, bytes], list[bytes]] = {}
+        for key, entry in entries:
+            firsts[key] = min(entry.first, firsts.get(key, entry.first))
+            if entry.failed:
+                failed.setdefault(key, entry.value)
+            else:
+                values.setdefault(key, []).append(entry.value)
+        lists = Lists({key: those for key, those in values.items() if key not in failed})
+        while rows := lists.rows():
+            lists.take((yield from self._called(rows)))
+        for key, why in lists.failed.items():
+            failure: Failure = why.evidence if isinstance(why, Lost) else why  # type: ignore[assignment]  # as `_called` gives
+            failed[key] = encode_failure(failure._replace(text=f"key {key[1]!r:.200}: {failure.text}"))
+        folded = lists.values
+        of_place: dict[int, list[FoldEntry]] = {place: [] for place in tables}
+        for key, first in firsts.items():
+            is_bad = key in failed
+            of_place[key[0]].append(FoldEntry(key[1], failed[key] if is_bad else folded[key], first, is_bad))
+        for place, table in of_place.items():
+            self._outcomes[place] = self._table(table, self._attempt(self.order[place]))
+
+    def _called(self, rows: Sequence[Row]) -> Generator[Calls, list[Any], list[Any]]:
+        """Call the user's function for each payload. Each outcome is bytes, a Failure or a Lost."""
+        came = yield self._name, rows, [0] * len(rows)
+        return [one if isinstance(one, bytes | Failure | Lost) else self._refused(self._name, one) for one in came]
+
+    def _key(self, came: object) -> object:
+        if came is Status.EMPTY:
+            return b""
+        return came if isinstance(came, bytes | Failure | Lost) else self._refused("key", came)
+
+    def _refused(self, name: str, came: object) -> Failure:
+        what = f"{len(came.results)} results" if isinstance(came, Split) else "nothing"
+        refused = RefusedResult("BAD_RESULT", "TypeError", f"returned {what}, one result is needed")
+        return self._invoker.outcomes.raised(name, refused, 1)

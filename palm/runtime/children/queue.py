@@ -1,0 +1,307 @@
+"""Hands messages to the child processes of a function with `process=True`, and their outcomes to the instance.
+
+To hand over a batch costs as much as a hundred of its messages, so a child gets about two milliseconds of work at a
+time. Messages stay in columns all the way, which costs little for each of them. It is known which message a child was
+working on when it died, so no other message is suspected.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Sequence
+from itertools import compress
+from typing import TYPE_CHECKING, Any
+
+from palm.core.delivery.lost_messages import is_poison
+from palm.core.message import Status, column
+from palm.ports.child import ChildMessages
+from palm.ports.host import Host, Timer
+from palm.runtime.children.pool import Children
+from palm.runtime.user_code.options import Options
+from palm.runtime.user_code.outcomes import Lost
+from palm.runtime.user_code.retries import Retries
+from palm.runtime.user_code.runner import Invocation, Raised
+
+if TYPE_CHECKING:
+    from palm.runtime.user_code.invoke import Invoker
+
+WORTH = 2_000_000
+"""A child gets calls that take about this long together (ns)."""
+MOST = 2_048
+"""A child gets at most this many calls at one time."""
+
+
+class MessageGroup:
+    """Messages of one invocation with the same number of tries and deaths."""
+
+    __slots__ = ("invocation", "places", "tries", "deaths")
+
+    def __init__(
+        self, invocation: Invocation, places: Sequence[int], tries: int = 0, deaths: tuple[str, ...] = ()
+    ) -> None:
+        self.invocation = invocation
+        self.places = places
+        """Their places in its batch."""
+        self.tries = tries
+        """How often the function was run for them."""
+        self.deaths = deaths
+        """One text for each child process that died while it had them: how it ended."""
+
+    def part(self, places: Sequence[int]) -> MessageGroup:
+        return MessageGroup(self.invocation, places, self.tries, self.deaths)
+
+    def given(self, now: int) -> ChildMessages:
+        effect, places = self.invocation.effect, self.places
+        batch, expires = effect.batch, effect.expires
+        attempts = batch.attempts
+        return ChildMessages(
+            effect.ticket,
+            batch.header,
+            column(batch.sequences, places),
+            column(batch.payloads, places),
+            None if attempts is None else column(attempts, places),
+            self.tries + 1,
+            None if expires is None else expires - now,
+        )
+
+
+class ChildQueue:
+    def __init__(self, invoker: Invoker, host: Host, children: Children, name: str, options: Options) -> None:
+        self.invoker = invoker
+        self.host = host
+        self.name = name
+        self.batch = options.batch
+        """The most messages of one call. None: the function takes a single message, not a list."""
+        self.timeout_ns = options.timeout_ns
+        self.retries = Retries(host, name, options)
+        self.late = 0
+        """Always 0: a child whose function takes too long is killed, so no outcome comes late."""
+        self._children = children
+        self._queue: deque[MessageGroup] = deque()
+        """Messages that wait, in the order in which they will begin."""
+        self._free = options.concurrency or 1
+        """0 <= _free: how many more children may work on this function."""
+        self._each = WORTH
+        """How long a recent call took (ns)."""
+        self._size = 1
+        """1 <= _size <= MOST: the number of calls that take about `WORTH`."""
+
+    def take(self, invocation: Invocation) -> None:
+        self._queue.append(MessageGroup(invocation, range(invocation.left)))
+        self.pump()
+
+    def withdraw(self) -> None:
+        """End messages that wait here and need not run any more."""
+        self._queue = deque(group for group in map(self._wanted, self._queue) if group.places)
+
+    def again(self, groups: Sequence[MessageGroup]) -> None:
+        """Put messages that have no outcome back to the front of the queue."""
+        self._queue.extendleft(reversed(groups))
+
+    def pump(self) -> None:
+        """Give waiting messages to the children that are free."""
+        if self._queue and self._children.is_unable:
+            self._give_away()
+            return
+        while self._queue and self._free:
+            each = self.batch or 1
+            waiting, most = 0, self._free * self._size * each
+            for group in self._queue:
+                waiting += len(group.places)
+                if waiting >= most:
+                    waiting = most
+                    break
+            calls = -(-waiting // each)
+            if groups := self._next(-(-calls // self._free) * each):
+                self._free -= 1
+                self._children.run(ChildBatch(self, groups))
+
+    def _give_away(self) -> None:
+        """No child starts: refuse what other instances can run."""
+        kept: deque[MessageGroup] = deque()
+        for group in self._queue:
+            if self.invoker.may_refuse(group.invocation):
+                self.invoker.finish_soon(group.invocation, group.places, [Status.CANCELLED] * len(group.places))
+            else:
+                kept.append(group)
+        self._queue = kept
+
+    def saw(self, calls: int, took: int) -> None:
+        """A child ran `calls` calls in `took` ns. 0: the time is unknown."""
+        if calls and took and self.timeout_ns is None:
+            # The quickest of late: on a busy machine some wait for a processor, which says nothing of the next.
+            self._each = min(took // calls, self._each + (self._each >> 3))
+            self._size = max(1, min(MOST, WORTH // max(self._each, 1)))
+
+    def over(self) -> None:
+        """A child has ended its batch."""
+        self._free += 1
+        self.pump()
+
+    def raised(self, group: MessageGroup, place: int, outcome: Raised) -> None:
+        """The function may be run again for that message."""
+        invocation, tries = group.invocation, group.tries + 1
+        end = self.retries.later(
+            tries,
+            outcome.failure,
+            invocation.effect.expires,
+            lambda: self._requeue(MessageGroup(invocation, [place], tries, group.deaths)),
+        )
+        if end is not None:
+            self.invoker.finish_soon(invocation, [place], [end])
+
+    def lost(self, group: MessageGroup, how: str) -> None:
+        """A child has died with these messages: they run again, or end."""
+        invocation, deaths = group.invocation, (*group.deaths, how)
+        if invocation.effect.batch.header.at_most_once:
+            status = Status.UNKNOWN_FATE
+            text = f"it must not run twice, and {how} while it had it: it may or may not have run"
+        elif is_poison(deaths):
+            status = Status.DEAD_LETTERED
+            text = f"{len(deaths)} child processes died while they had this message: {', '.join(deaths)}"
+        else:
+            self.again([MessageGroup(invocation, group.places, group.tries, deaths)])
+            return
+        lost = [
+            Lost(status, self.invoker.outcomes.lost(self.name, text, invocation.attempt(one))) for one in group.places
+        ]
+        self.invoker.finish_soon(invocation, group.places, lost)
+
+    def _requeue(self, group: MessageGroup) -> None:
+        self._queue.append(group)
+        self.pump()
+
+    def _next(self, count: int) -> list[MessageGroup]:
+        """Take up to `count` messages from the queue. Those that need not run any more end here."""
+        groups: list[MessageGroup] = []
+        while count and self._queue:
+            # What may have killed a process, or failed a whole batch, takes no other message with it.
+            if self._queue[0].deaths or (self.batch and self._queue[0].tries):
+                if groups:
+                    break
+                count = 1
+            group = self._queue.popleft()
+            if len(group.places) > count:
+                self._queue.appendleft(group.part(group.places[count:]))
+                group = group.part(group.places[:count])
+            count -= len(group.places)
+            group = self._wanted(group)
+            if group.places:
+                groups.append(group)
+        return groups
+
+    def _wanted(self, group: MessageGroup) -> MessageGroup:
+        invocation, places = group.invocation, group.places
+        if invocation.abandoned:
+            gone = [place for place in places if place in invocation.abandoned]
+            self.invoker.finish_soon(invocation, gone, [Status.CANCELLED] * len(gone))
+            places = [place for place in places if place not in invocation.abandoned]
+        if self.invoker.outcomes.has_passed(invocation.effect.expires):
+            self.invoker.finish_soon(invocation, places, [Status.EXPIRED] * len(places))
+            places = ()
+        return group.part(places)
+
+
+class ChildBatch:
+    """The messages that one child gets at one time. Implements `palm.runtime.children.pool.Assignment`."""
+
+    def __init__(self, queue: ChildQueue, groups: list[MessageGroup]) -> None:
+        self.function = queue.name
+        self.sizes = None if queue.batch is None else _sizes(sum(len(one.places) for one in groups), queue.batch)
+        self._queue = queue
+        self._left = deque(groups)
+        """Messages without an outcome, the next one first."""
+        self._sizes_left = deque(self.sizes or ())
+        self._timer: Timer | None = None
+        """Rings when the function has taken too long."""
+
+    @property
+    def messages(self) -> list[ChildMessages]:
+        now = self._queue.host.now()  # a child may take long to start
+        return [group.given(now) for group in self._left]
+
+    def begins(self, kill: Callable[[], None]) -> None:
+        timeout_ns = self._queue.timeout_ns
+        if timeout_ns is not None:
+            self._timer = self._queue.host.call_at(
+                self._queue.host.now() + timeout_ns, lambda: self._overdue(timeout_ns, kill)
+            )
+
+    def _overdue(self, timeout_ns: int, kill: Callable[[], None]) -> None:
+        invoker, name = self._queue.invoker, self._queue.name
+        for group in self._left:
+            invocation = group.invocation
+            ends = [invoker.outcomes.overdue(name, timeout_ns, invocation.attempt(place)) for place in group.places]
+            invoker.finish_soon(invocation, group.places, ends)
+        self._left.clear()
+        kill()
+
+    def ended(self, outcomes: Sequence[Any], took: int) -> None:
+        calls = len(outcomes)
+        if self._sizes_left:
+            messages = calls = 0
+            while messages < len(outcomes):
+                messages += self._sizes_left.popleft()
+                calls += 1
+        queue, first = self._queue, 0
+        queue.saw(calls, took)
+        if calls:
+            queue.invoker.stats_of[queue.name].ran += took * len(outcomes) // calls
+        for group in self._taken(len(outcomes)):
+            end = first + len(group.places)
+            self._tell(group, outcomes[first:end])
+            first = end
+
+    def _tell(self, group: MessageGroup, outcomes: Sequence[Any]) -> None:
+        places = group.places
+        if Raised in set(map(type, outcomes)):
+            for place, one in zip(places, outcomes, strict=True):
+                if type(one) is Raised:
+                    self._queue.raised(group, place, one)
+            good = [type(one) is not Raised for one in outcomes]
+            places, outcomes = list(compress(places, good)), list(compress(outcomes, good))
+        self._queue.invoker.finish_soon(group.invocation, places, outcomes)
+
+    def _taken(self, count: int) -> list[MessageGroup]:
+        """Take the first `count` messages of `_left`."""
+        taken: list[MessageGroup] = []
+        while count:
+            group = self._left.popleft()
+            if len(group.places) > count:
+                self._left.appendleft(group.part(group.places[count:]))
+                group = group.part(group.places[:count])
+            count -= len(group.places)
+            taken.append(group)
+        return taken
+
+    def returned(self, count: int) -> None:
+        if self._sizes_left:
+            count = sum(self._sizes_left.pop() for _ in range(count))
+        kept = self._taken(sum(len(group.places) for group in self._left) - count)
+        self._queue.again(self._left)
+        self._left = deque(kept)
+        self._queue.pump()
+
+    def untaken(self) -> None:
+        self._queue.again(self._left)
+        self._queue.over()
+
+    def over(self, how: str) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        assert how or not self._left, "who lives has told of everything"
+        for group in reversed(self._left):  # those of the call that it was at
+            self._queue.lost(group, how)
+        self._queue.over()
+
+    def is_wanted(self, before: int) -> bool:
+        for group in self._left:
+            expires, abandoned = group.invocation.effect.expires, group.invocation.abandoned
+            if (expires is None or expires > before) and any(place not in abandoned for place in group.places):
+                return True
+        return False
+
+
+def _sizes(count: int, most: int) -> list[int]:
+    """Divide `count` messages among calls of at most `most` messages."""
+    return [min(most, count - first) for first in range(0, count, most)]

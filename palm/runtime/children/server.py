@@ -1,0 +1,82 @@
+"""The contents of a child process in either world: a server object of its own, and what runs its functions."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+from palm.core.effect import Invoke
+from palm.core.kinds import kind_of
+from palm.core.message import Batch, Header
+from palm.observe.log_ring import LogRing
+from palm.ports.child import ChildMessages, Duty
+from palm.runtime.user_code.early_results import MOST_BYTES
+from palm.runtime.user_code.functions import Function, functions_of, hooks_of, of_key, of_row
+from palm.runtime.user_code.options import options_of
+from palm.runtime.user_code.outcomes import Outcomes
+from palm.runtime.user_code.runner import Begins, Invocation, Runner, RunningMessage
+
+Yields = Callable[[Header, int, int, bytes], None]
+
+
+class _ToInstance:
+    """`palm.runtime.user_code.results.Preview`: the instance gets the results, and sends them on."""
+
+    def __init__(self, yields: Yields, header: Header, sequence: int) -> None:
+        self._yields = partial(yields, header, sequence)
+        self._place = 0
+        self._has_room = True
+        """No result was too large to be sent early. Those after one that was would not be sent, either."""
+
+    def add(self, result: bytes) -> None:
+        self._has_room = self._has_room and len(result) <= MOST_BYTES
+        if self._has_room:
+            self._yields(self._place, result)
+            self._place += 1
+
+    def end(self) -> None:
+        """The instance hears of it by the outcome."""
+
+
+class ChildServer:
+    def __init__(
+        self,
+        server: object,
+        duty: Duty,
+        now: Callable[[], int],
+        *,
+        yields: Yields | None = None,
+        begins: Begins | None = None,
+        ring: LogRing | None = None,
+        wrap: Callable[[Function], Function] = lambda function: function,
+    ) -> None:
+        """`yields` is `Parent.yielded`; None: nobody wants early results. `ring` keeps the log records of its code, if
+        they are kept in this process."""
+        hooks = hooks_of(server)
+        named = [name for name in duty.functions if name not in hooks]
+        own = functions_of(server, named) if named else {}
+        if kind_of(server).folds:
+            own = {name: of_row(function) for name, function in own.items()}
+            hooks = {**hooks, "key": of_key(hooks["key"])}
+        found = {**hooks, **own}
+        functions = {name: wrap(found[name]) for name in duty.functions}
+        self._outcomes = Outcomes(duty, functions, now)
+        if yields is not None:
+            self._outcomes.preview = partial(_ToInstance, yields)
+        self._runners = {
+            name: Runner(self._outcomes, name, options_of(function), begins=begins, ring=ring)
+            for name, function in functions.items()
+        }
+
+    def run(self, function: str, items: list[RunningMessage]) -> list[Any]:
+        """Make one call, and return an outcome for each message."""
+        return self._runners[function].run(items)
+
+    def items(self, messages: ChildMessages) -> list[RunningMessage]:
+        """The messages of a call. Their deadlines count from now."""
+        now, left = self._outcomes.now(), messages.left
+        batch = Batch(messages.header, 0, messages.sequences, messages.payloads, left, messages.attempts)
+        effect = Invoke(messages.ticket, batch, None if left is None else now + left)
+        invocation = Invocation(effect, self._outcomes.outlets(effect), now)
+        return [RunningMessage(invocation, place, messages.tries) for place in range(len(batch))]

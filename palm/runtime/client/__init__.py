@@ -1,0 +1,1 @@
+"""The client engine, and the cluster operations that are built on it."""

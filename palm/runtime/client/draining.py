@@ -1,0 +1,74 @@
+"""Asks instances to drain, for a client: repeats that until each of them confirms it, and waits until they have
+left."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from palm.core.message import Instance, Leave, Peer
+from palm.errors import BadRequest, NoSuchServer, did_you_mean
+from palm.runtime.client.engine import ClientEngine
+from palm.wire.control import encode_control
+from palm.wire.secure_record import operator_key
+
+LOOK = 50_000_000
+AGAIN = 500_000_000
+"""How often an instance that has not answered is asked again (ns)."""
+
+
+class Departure(NamedTuple):
+    """`heard`: it has confirmed that it drains. `left`: it has left the registry."""
+
+    instance: Instance
+    heard: bool
+    left: bool
+
+
+async def drain(engine: ClientEngine, server: str, life: str, patience: int) -> list[Departure]:
+    """Drain every instance of `server`, or the one whose peer id begins with `life`. Waits up to `patience` (ns) until
+    they have left. Raises NoSuchServer; BadRequest if `life` fits no instance or several, or if this client may not ask
+    for it; RegistryError."""
+    if engine.membership is not None and engine.membership.state == "on" and not engine.operates:
+        raise BadRequest(
+            f"only operators may drain {server}: the cluster is secure, and this client's etcd user may not write "
+            f"{operator_key(engine.cluster, Peer(''))} (see palm secure roles)"
+        )
+    chosen = _chosen(await engine.instances(), server, life)
+    engine.directory.follow(server)
+    host = engine.host
+    begin, said_at = host.now(), 0
+    frame = (encode_control(Leave()),)
+    heard: dict[Peer, None] = {}
+    dialed: dict[Peer, None] = {}
+    while True:
+        links = {link.instance.peer: link for link in engine.node.instances()}
+        for peer in chosen:
+            link = links.get(peer)
+            if link is not None:
+                dialed[peer] = None
+                if link.leaving:
+                    heard[peer] = None
+        # Who was in the view and is not any more has left the registry.
+        left = [peer for peer in chosen if peer in dialed and peer not in links]
+        now = host.now()
+        if len(left) == len(chosen) or now - begin >= patience:
+            return [Departure(one, peer in heard or peer in left, peer in left) for peer, one in chosen.items()]
+        unheard = [peer for peer in chosen if peer in links and peer not in heard]
+        if unheard and now - said_at >= AGAIN:
+            said_at = now
+            for peer in unheard:
+                host.transport.send(peer, frame)
+        await host.sleep(LOOK)
+
+
+def _chosen(instances: list[Instance], server: str, life: str) -> dict[Peer, Instance]:
+    here = {one.peer: one for one in instances if one.server == server}
+    if not here:
+        known = sorted({one.server for one in instances})
+        there = f"there are {', '.join(known)}" if known else "no server is registered"
+        raise NoSuchServer(f"no live instance of server {server!r}{did_you_mean(server, known)}; {there}")
+    chosen = {peer: one for peer, one in here.items() if peer.startswith(life)}
+    if life and len(chosen) != 1:
+        found = len(chosen) or "no"
+        raise BadRequest(f"{found} instances of {server} begin with {life!r:.80}; there are {', '.join(here)}")
+    return chosen

@@ -1,0 +1,309 @@
+"""A client on a host: its node, driver, registry record, view of the servers, and the sinks of its jobs.
+
+Everything here belongs to the host's thread. `palm.client.client` makes it usable for callers; the simulator's loads
+use it directly.
+"""
+
+from __future__ import annotations
+
+from typing import Callable, Protocol
+
+from palm.core.client.node import ClientNode
+from palm.core.effect import Deliver, DeliverEarly, Demand, Effect, Ended, Follow, Ready, Settled
+from palm.core.event import Cancelled, Event, Offered, Opened, SourceEnded, Taken
+from palm.core.message import Early, Instance, Status
+from palm.core.route import Route
+from palm.errors import AuthRefused, PalmError, RegistryError
+from palm.observe.ledger import Ledger
+from palm.ports.host import Host
+from palm.runtime.driver import Driver, Instrument
+from palm.runtime.registry.dead_instances import Deaths
+from palm.runtime.registry.directory import Directory
+from palm.runtime.registry.registration import LEASE_TTL_S, RENEW, Registration
+from palm.runtime.registry.unreachable_servers import UnreachableServers
+from palm.runtime.security.membership import Membership
+from palm.wire.client_record import ClientRecord, encode_client
+from palm.wire.fold import decode_tables
+from palm.wire.record import client_key, decode_instance, instances_prefix
+from palm.wire.secure_record import State, caller_key, operator_key
+
+
+class JobSink(Protocol):
+    """Gets the effects of a job. Called on the host's thread, and must return at once."""
+
+    def ready(self) -> None:
+        """All servers of the route are there."""
+        ...
+
+    def demand(self, count: int, until_bytes: int) -> None:
+        """Call `offer` for up to that many more payloads, at once or little by little. `until_bytes`: see `Demand`. If
+        the sink stops because of it, it also offers the number of payloads that it withholds."""
+        ...
+
+    def deliver(self, outcomes: Deliver) -> None:
+        """Call `taken` once the caller has these."""
+        ...
+
+    def ended(self, error: PalmError | None) -> None:
+        """No more outcomes come. `error` is set if the job was refused before its first message."""
+        ...
+
+
+class ClientEngine:
+    def __init__(
+        self,
+        host: Host,
+        *,
+        cluster: str = "palm",
+        name: str = "client",
+        ttl_s: int = LEASE_TTL_S,
+        renew: int = RENEW,
+        instrument: Instrument | None = None,
+        log: Callable[[str], None] = lambda text: None,
+        warn: Callable[[str], None] | None = None,
+        membership: Membership | None = None,
+        on_behalf: str = "",
+    ) -> None:
+        """`warn` gets texts for a caller that waits. `membership`, not started yet, knows whether the cluster is
+        secure. `on_behalf`: the server in whose name it calls, if the registry allows that."""
+        self.host = host
+        self.cluster = cluster
+        self.name = name
+        self.node = ClientNode(
+            peer=host.transport.peer, incarnation=0, cluster=cluster, name=name, unfold=decode_tables
+        )
+        self.driver = Driver(host, self.node, self._perform, instrument)
+        post: Callable[[Event], None] = Deaths(host, cluster, self.driver).post
+        self._unreached = None if warn is None else UnreachableServers(host, post, warn, self._is_awaited)
+        post = self._unreached.post if self._unreached else post
+        self.membership = membership
+        self._on_behalf = on_behalf
+        if membership is not None:
+            post = membership.hide_open(post, warn or log)
+        self.directory = Directory(host, cluster, post, log=log)
+        self.registration = Registration(
+            host,
+            client_key(cluster, host.transport.peer),
+            encode_client(ClientRecord(name, host.name)),
+            ttl_s=ttl_s,
+            renew=renew,
+            log=log,
+        )
+        self.registration.on_return = self._look_again
+        self._sinks: dict[int, JobSink] = {}
+        """By job: its sink."""
+        self._early: dict[int, Callable[[Early], None]] = {}
+        """By job: who gets results of messages that have not ended."""
+        self._cancelled: dict[int, int] = {}
+        """By job: messages that the caller cancelled."""
+
+    async def start(self) -> None:
+        """Register the client. The revision of its record makes its job ids unique. Raises RegistryError."""
+        self.driver.start()
+        if self.membership is not None:
+            await self.membership.start()
+            self.membership.changed = self._state_changed
+        self.node.incarnation = await self.registration.start()
+        if self.membership is not None and self.membership.is_guarded:
+            await self._rise()
+
+    def _is_awaited(self, server: str) -> bool:
+        return any(
+            job.in_flight and any(stage.server == server for stage in job.whole_route)
+            for job in self.node.jobs.values()
+        )
+
+    def _look_again(self) -> None:
+        self.directory.look_again()
+        if self.membership is not None:
+            self.membership.look_again()
+
+    def _state_changed(self, state: State) -> None:
+        if state == "securing":
+            self.host.spawn(self._rise(), "stand where it may")
+
+    @property
+    def operates(self) -> bool:
+        """Whether it is an operator of a secure cluster."""
+        return self.registration.key == operator_key(self.cluster, self.host.transport.peer)
+
+    @property
+    def is_in_secure_cluster(self) -> bool:
+        return self.membership is not None and self.membership.is_guarded
+
+    async def revocation(self) -> str:
+        """Why nobody in a secure cluster hears this client; empty if its record stands, or the registry is away."""
+        key = self.registration.key
+        try:
+            if (await self.host.registry.get(key)).records:
+                return ""
+        except AuthRefused as refused:  # the record may stand, but who revokes takes the user's right away first
+            return f"this client may have been revoked: {refused}"
+        except RegistryError:
+            return ""
+        return f"this client is no member of the secure cluster any more, since its record {key} was deleted"
+
+    async def _rise(self) -> None:
+        """Move the record to the operators, or to the server in whose name this client calls, if the registry allows
+        it."""
+        peer = self.host.transport.peer
+        places = [operator_key(self.cluster, peer)]
+        if self._on_behalf:
+            places.append(caller_key(self.cluster, self._on_behalf, peer))
+        for key in places:
+            if self.registration.key == key or await self.registration.move(key):
+                return
+
+    async def aclose(self, linger_s: float = 0.5) -> None:
+        for number in list(self._sinks):
+            self.cancel(number)
+        if self._unreached is not None:
+            self._unreached.close()
+        await self.directory.aclose()
+        if self.membership is not None:
+            await self.membership.aclose()
+        await self.registration.aclose()
+        self.driver.close()
+        for link in self.node.instances():
+            if not link.has_spoken:  # nobody may be there, and then what is held for it would use up the time
+                self.host.transport.disconnect(link.instance.peer)
+        await self.host.transport.aclose(linger_s)
+        await self.host.registry.aclose()
+
+    # -- jobs ---------------------------------------------------------------------------------------------------------
+
+    def new_number(self) -> int:
+        """The number of the next job."""
+        return self.node.new_number()
+
+    def open(
+        self,
+        number: int,
+        sink: JobSink,
+        route: Route,
+        *,
+        window: int,
+        window_bytes: int,
+        deadline: int | None = None,
+        at_most_once: bool = False,
+        trace: bytes = b"",
+        session: str = "",
+        endless: bool = False,
+        early: Callable[[Early], None] | None = None,
+    ) -> None:
+        """Open a job. The sink gets `ready` and `demand` once all servers of the route are there, perhaps before this
+        returns. `early` gets results while the function of the last stage goes on; the sink gets them again at the end,
+        with all others."""
+        self._sinks[number] = sink
+        if early is not None:
+            self._early[number] = early
+        self.driver.post_now(
+            Opened(
+                number=number,
+                route=route,
+                window=window,
+                window_bytes=window_bytes,
+                deadline=deadline,
+                at_most_once=at_most_once,
+                trace=trace,
+                session=session,
+                endless=endless,
+                early=early is not None,
+            )
+        )
+
+    def offer(self, number: int, payloads: list[bytes], deadline: int | None = None, withheld: int = 0) -> None:
+        """`deadline`, `withheld`: see `Offered`."""
+        self.driver.post_now(Offered(number, payloads, deadline, withheld))
+
+    def source_ended(self, number: int) -> None:
+        self.driver.post_now(SourceEnded(number))
+
+    def taken(self, number: int, outcomes: int, delivered: int, payload_bytes: int) -> None:
+        self.driver.post_now(Taken(number, outcomes, delivered, payload_bytes))
+
+    def cancel(self, number: int, sequences: tuple[int, ...] | None = None) -> None:
+        """Cancel the job, or only these messages."""
+        self.driver.post_now(Cancelled(number, sequences))
+
+    def close(self, number: int) -> None:
+        """Forget an ended job."""
+        self._sinks.pop(number, None)
+        self._early.pop(number, None)
+        self._cancelled.pop(number, None)
+        self.node.close(number)
+
+    def forbids_repeats(self, number: int) -> bool:
+        """Whether messages of the job must not run twice. Known once the job is ready."""
+        job = self.node.jobs.get(number)
+        return job is not None and job.at_most_once
+
+    def reduces(self, number: int) -> bool:
+        """Whether the route has a reduction. Known once the job is ready."""
+        job = self.node.jobs.get(number)
+        return job is not None and job.phase is not None
+
+    def ledger(self, number: int) -> Ledger | None:
+        job = self.node.jobs.get(number)
+        if job is None:
+            return None
+        ends = job.ends
+        return Ledger(
+            sent=job.sent,
+            delivered=ends.delivered,
+            failed=ends.failed,
+            expired=ends.expired,
+            dead_lettered=ends.dead_lettered,
+            in_flight=job.in_flight,
+        ).with_cancelled(self._cancelled.get(number, 0))
+
+    def emitted(self, number: int) -> int:
+        """How many results the reductions of the job have given."""
+        job = self.node.jobs.get(number)
+        return 0 if job is None else job.emitted
+
+    def progress_at(self, number: int) -> int | None:
+        """When the job last made progress (host time); None if it is unknown."""
+        return self.node.progress_at(number, self.host.now())
+
+    def instances_of(self, server: str) -> int:
+        """How many instances of that server are known."""
+        return sum(link.instance.server == server for link in self.node.instances())
+
+    def describe(self, number: int, *, counts: bool = True) -> str:
+        link_state = self.host.transport.link_state
+        return self.node.describe(number, self.host.now(), lambda peer: link_state(peer) == "up", counts=counts)
+
+    async def instances(self) -> list[Instance]:
+        """All instances of the cluster, as the registry shows them now."""
+        listing = await self.host.registry.get(instances_prefix(self.cluster))
+        found = [decode_instance(record.key, record.value) for record in listing.records]
+        return [instance for instance in found if instance is not None]
+
+    def _perform(self, effect: Effect) -> None:
+        if isinstance(effect, Follow):
+            self.directory.follow(effect.server)
+            return
+        if isinstance(effect, Settled) and effect.status == Status.CANCELLED:
+            self._count_cancelled(effect.number, effect.count)
+            return
+        if not isinstance(effect, Deliver | Demand | Ready | Ended):
+            if isinstance(effect, DeliverEarly) and effect.results.number in self._early:
+                self._early[effect.results.number](effect.results)
+            return
+        sink = self._sinks.get(effect.number)
+        if sink is None:
+            return
+        if isinstance(effect, Deliver):
+            if effect.statuses is not None and not effect.emitted and Status.CANCELLED in effect.statuses:
+                self._count_cancelled(effect.number, effect.statuses.count(Status.CANCELLED))
+            sink.deliver(effect)
+        elif isinstance(effect, Demand):
+            sink.demand(effect.count, effect.until_bytes)
+        elif isinstance(effect, Ready):
+            sink.ready()
+        else:
+            sink.ended(effect.error)
+
+    def _count_cancelled(self, number: int, count: int) -> None:
+        self._cancelled[number] = self._cancelled.get(number, 0) + count

@@ -1,0 +1,1 @@
+"""Service discovery, registration and leader election on top of the registry port."""

@@ -1,0 +1,86 @@
+"""Hides instances that are dead although the registry still shows them. A killed process keeps its record until its
+lease ends, but its host says at once that nobody listens there any more.
+
+Stands between the directory and the node. The directory itself is not changed. If the lease goes on for too long, the
+host was wrong (a firewall may refuse connections, too), and the node sees the instance again.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+
+from palm.core.event import Event, InstanceDown, InstanceUp
+from palm.core.message import Instance, Peer
+from palm.errors import RegistryError
+from palm.ports.host import Host
+from palm.ports.registry import Compare, Delete
+from palm.runtime.driver import Driver
+from palm.wire.record import instance_key, leader_key
+
+DOUBT = 10_000_000_000
+"""An instance that is still in the registry this long (ns) after its supposed death is alive. Two leases."""
+
+
+class Deaths:
+    """`post` gets the events of the directory that the node of `driver` may see."""
+
+    def __init__(self, host: Host, cluster: str, driver: Driver) -> None:
+        self._host = host
+        self._cluster = cluster
+        self._driver = driver
+        self._known: dict[Peer, Instance] = {}
+        """The instances in the registry."""
+        self._dead: dict[Peer, None] = {}
+        """Those whose host refuses connections. The node believes that they are gone."""
+        driver.on_gone = self._gone
+
+    def post(self, event: Event) -> None:
+        if isinstance(event, InstanceUp):
+            peer = event.instance.peer
+            self._known[peer] = event.instance
+            self._watch_workers(event.instance.server)
+        elif isinstance(event, InstanceDown):
+            peer = event.peer
+            self._known.pop(peer, None)
+            self._watch_workers(event.server)
+        else:
+            self._driver.post(event)
+            return
+        if peer not in self._dead:
+            self._driver.post(event)
+        elif peer not in self._known:
+            del self._dead[peer]
+
+    def _gone(self, peer: Peer, was_up: bool) -> None:
+        instance = self._known.get(peer)
+        if not was_up or instance is None or peer in self._dead:
+            return
+        self._dead[peer] = None
+        self._driver.post(InstanceDown(instance.server, peer, died=True))
+        self._host.call_at(self._host.now() + DOUBT, partial(self._look_again, peer))
+        me = self._known.get(self._host.transport.peer)
+        if instance.term and me is not None and me.server == instance.server:
+            self._host.spawn(self._unseat(instance.server, peer), f"unseat {peer}")
+
+    def _look_again(self, peer: Peer) -> None:
+        if peer in self._dead:
+            del self._dead[peer]
+            self._driver.post(InstanceUp(self._known[peer]))
+
+    async def _unseat(self, server: str, leader: Peer) -> None:
+        """Delete the key of a dead leader, so that the election begins now and not at the end of its lease."""
+        key, held_by = leader_key(self._cluster, server), instance_key(self._cluster, server, leader)
+        try:
+            await self._host.registry.transact(
+                [Compare(key=key, target="value", value=held_by.encode())], [Delete(key=key)]
+            )
+        except RegistryError:
+            pass  # it says so to others, who log it
+
+    def _watch_workers(self, server: str) -> None:
+        """A leader does not dial its workers, so it must watch whether they are alive."""
+        me = self._known.get(self._host.transport.peer)
+        if me is not None and me.server == server:
+            workers = [one for one in self._known.values() if one.server == server and one is not me]
+            leads = me.role == "leader"
+            self._host.transport.watch({one.peer: one.address for one in workers} if leads else {})

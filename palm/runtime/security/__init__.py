@@ -1,0 +1,1 @@
+"""Membership, roles and permissions in a secure cluster."""

@@ -1,0 +1,85 @@
+"""What each member of a secure cluster may ask of one server.
+
+The place of a member's record in the registry says what the member is (`palm.wire.secure_record.MemberRecord`).
+Everybody may call functions, except those that name their callers. A server's store is for its own functions and for
+operators. Only operators may read logs and drain instances.
+"""
+
+from __future__ import annotations
+
+from typing import Callable, Mapping
+
+from palm.core.effect import Invoke
+from palm.core.event import Finished
+from palm.core.message import Cancel, Control, Failure, Header, Leave, Payload, Peer, Status
+from palm.core.store.replica import FUNCTION as COPY
+from palm.core.store_data.protocol import FUNCTION as STORE
+from palm.runtime.security.membership import Membership
+from palm.runtime.user_code.functions import Function
+from palm.runtime.user_code.options import options_of
+
+_WITHIN = (COPY, STORE, "_log_query")
+"""Built-in functions that are only for the server itself and for operators."""
+
+
+class Rights:
+    def __init__(
+        self,
+        membership: Membership,
+        server: str,
+        functions: Mapping[str, Function],
+        warn: Callable[[str], None],
+    ) -> None:
+        self._membership = membership
+        self._server = server
+        self._warn = warn
+        self._callers = {
+            name: (*options.callers, server)
+            for name, options in ((name, options_of(function)) for name, function in functions.items())
+            if options.callers is not None
+        }
+
+    def objection(self, header: Header) -> str:
+        """Why a message must not run, or "" if it may."""
+        function = header.target.function
+        callers = (self._server,) if function in _WITHIN else self._callers.get(function)
+        if callers is None or self._membership.state != "on":
+            return ""
+        standing = self._membership.standing(header.job.client)
+        if standing is not None and (standing.name in callers or (standing.place == "operators" and function != COPY)):
+            return ""
+        who = "a client" if standing is None or not standing.name else f"{standing.name!r}"
+        return (
+            f"{self._server}.{function} is not for {who}: it is for operators and {', '.join(callers)} "
+            "(`palm secure roles` shows what their etcd users may write)"
+        )
+
+    def may_read_logs(self, peer: Peer) -> bool:
+        standing = self._membership.standing(peer)
+        return self._membership.state != "on" or standing is not None and standing.place == "operators"
+
+    def believes(self, peer: Peer, said: Header | Control) -> bool:
+        """Whether `peer` may send this at all. Only instances may speak for other peers, as they hand messages on."""
+        if self._membership.state != "on":
+            return True
+        standing = self._membership.standing(peer)
+        if standing is None:
+            return False
+        if isinstance(said, Leave):
+            may = standing.place == "operators"
+            if not may:
+                self._warn(f"{peer} would have this instance drain, and is no operator")
+            return may
+        if standing.place == "instances":
+            return True
+        if isinstance(said, Header):
+            return said.job.client == peer
+        return not isinstance(said, Cancel) or said.job.client == peer
+
+
+def refusal(effect: Invoke, why: str, server: str, peer: Peer) -> Finished:
+    """The event that fails messages which must not run."""
+    sequences = effect.batch.sequences
+    function = effect.batch.header.target.function
+    failure: Payload = Failure("BAD_REQUEST", "BadRequest", why, "", server, function, peer)
+    return Finished(effect.ticket, sequences, [failure] * len(sequences), [Status.FAILED] * len(sequences))

@@ -1,0 +1,83 @@
+"""Makes a server's process listen as the namespace's record says, to anybody or to members only, and changes this while
+the process works."""
+
+from __future__ import annotations
+
+from typing import Callable
+
+from palm.errors import RegistryError
+from palm.ports.host import Host
+from palm.ports.transport import Address, GuardedTransport
+from palm.runtime.security.membership import Membership
+from palm.wire.secure_record import State
+
+RETRY = 300_000_000
+LOOK = 50_000_000
+_SETTLED = ("on", "open")
+"""States in which nobody may use a former address."""
+
+
+class Guarding:
+    """`transport` is the one of `host`. Call `start` before it listens."""
+
+    def __init__(
+        self,
+        host: Host,
+        transport: GuardedTransport,
+        cluster: str,
+        log: Callable[[str], None] = lambda text: None,
+        warn: Callable[[str], None] = lambda text: None,
+    ) -> None:
+        self.membership = Membership(host, cluster, log, warn)
+        self.moved: Callable[[Address, bool], None] = lambda address, moving: None
+        """Called with the new address to dial, and whether some peers still use the former one."""
+        self._host = host
+        self._transport = transport
+        self._log = log
+        self._is_guarded = False
+        self._is_changing = False
+
+    async def start(self) -> None:
+        """Raises a RegistryError."""
+        await self.membership.start()
+        if self.membership.is_guarded:
+            await self.membership.learn_members()
+            self._guard()
+        self.membership.changed = self._changed
+
+    def _guard(self) -> Address:
+        self._is_guarded = self.membership.is_guarded
+        return self._transport.guard(self.membership.may_join if self._is_guarded else None)
+
+    def _changed(self, state: State) -> None:
+        if not self._is_changing:
+            self._is_changing = True
+            self._host.spawn(self._change(), "change over")
+
+    async def _change(self) -> None:
+        """Go on step by step until the process listens as the record says."""
+        reached: State | None = None
+        while reached != self.membership.state:
+            reached = self.membership.state
+            if self._is_guarded != self.membership.is_guarded:
+                await self._learn_members()
+                self.moved(self._guard(), True)
+            while self._transport.former_links and reached == self.membership.state and reached not in _SETTLED:
+                await self._host.sleep(LOOK)
+            if reached == self.membership.state:
+                if reached in _SETTLED:
+                    self.moved(await self._transport.shut(), self._transport.former_links > 0)
+                    while self._transport.former_links:
+                        await self._host.sleep(LOOK)
+                    await self._transport.shut()
+                self.moved(self._transport.bind(), False)
+        self._is_changing = False
+
+    async def _learn_members(self) -> None:
+        while True:
+            try:
+                await self.membership.learn_members()
+                return
+            except RegistryError as error:
+                self._log(f"registry: {error}")
+                await self._host.sleep(RETRY)

@@ -1,0 +1,493 @@
+"""One server instance on a host: its node and driver, the user's code, its record in the registry, and its view of
+other instances."""
+
+from __future__ import annotations
+
+import inspect
+import logging
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from typing import Callable, Coroutine, Mapping
+
+from palm.core.effect import (
+    Abandon,
+    ActivityReport,
+    Drained,
+    Effect,
+    Follow,
+    Invoke,
+    Retire,
+    SeekClient,
+    Stand,
+    StepAside,
+)
+from palm.core.event import ClientGone, Deposed, DrainAsked, Occupied, Unable
+from palm.core.kinds import Traits, kind_named
+from palm.core.limits import MAX_IN_FLIGHT
+from palm.core.message import Address, Instance, Peer
+from palm.core.parallel.butterfly import ButterflyNode
+from palm.core.server.node import ServerNode
+from palm.core.store.key_value import StoreCopy
+from palm.core.store.node import StoreNode
+from palm.core.store.replica import Copy
+from palm.errors import RegistryError, StartFailed
+from palm.observe.log_ring import LogLine, LogRing
+from palm.ports.child import StartChild
+from palm.ports.host import Host
+from palm.ports.storage import Storage
+from palm.runtime.driver import Driver, Instrument
+from palm.runtime.registry.dead_instances import Deaths
+from palm.runtime.registry.directory import Directory
+from palm.runtime.registry.election import Election
+from palm.runtime.registry.registration import LEASE_TTL_S, RENEW, Registration
+from palm.runtime.security.rights import Rights, refusal
+from palm.runtime.security.secure_listener import Guarding
+from palm.runtime.store_io import StoreIO
+from palm.runtime.user_code.builtins import BuiltIns
+from palm.runtime.user_code.fold import Reducing
+from palm.runtime.user_code.functions import Function
+from palm.runtime.user_code.hooks import Hook, Lifecycle
+from palm.runtime.user_code.invoke import Invoker
+from palm.runtime.user_code.options import options_of
+from palm.runtime.user_code.process_context import ProcessContext, at_hand
+from palm.runtime.user_code.results import MAX_RESULTS_BYTES
+from palm.wire import store as words
+from palm.wire.control import encode_control
+from palm.wire.fold import encode_parts
+from palm.wire.record import client_key, count_key, encode_instance, instance_key, leader_key
+
+POLL = 10_000_000
+HOOK_POLL = 1_000_000
+
+SEEK = 1_000_000_000
+"""How often the registry is asked whether a client that is away still has its record (ns)."""
+
+STOP = 10_000_000_000
+"""How long `on_stop` may run (ns), as somebody waits for the process to end."""
+
+HAND_OVER = 500_000_000
+"""How long a draining leader waits for messages at its workers before the next leader takes over (ns)."""
+
+GOODBYE = 1_000_000_000
+"""How long a leaving instance waits for the registry, in all (ns). What is not done by then ends with its lease."""
+
+FAREWELL = 200_000_000
+"""How long a drained instance stays to tell peers that have not heard of it (ns)."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ServingSettings:
+    cluster: str = "palm"
+    traits: Traits = Traits(kind_named("RegisteredServer"))
+    lease_ttl_s: int = LEASE_TTL_S
+    renew: int = RENEW
+    max_in_flight: int = MAX_IN_FLIGHT
+    max_payload_bytes: int | None = None
+    """Limit for each result. None: the one of the server's class."""
+    drain_s: float = 30.0
+    """How long a draining instance waits for the messages that it has."""
+    pid: int = 0
+
+
+class Serving:
+    def __init__(
+        self,
+        host: Host,
+        name: str,
+        functions: Mapping[str, Function],
+        settings: ServingSettings = ServingSettings(),
+        *,
+        instrument: Instrument | None = None,
+        log: Callable[[str], None] = lambda text: None,
+        warn: Callable[[str], None] = lambda text: None,
+        lifecycle: Lifecycle = Lifecycle(),
+        storage: Storage | None = None,
+        on_retire: Callable[[], object] = lambda: None,
+        hooks: Mapping[str, Function] | None = None,
+        inside: ProcessContext | None = None,
+        start_child: StartChild | None = None,
+        guarding: Guarding | None = None,
+    ) -> None:
+        """`lifecycle`: the user's hooks, which run where functions run. `on_retire` is called, perhaps several times,
+        when somebody asks the instance to drain and end. `hooks`: by name, the methods that this kind of server needs
+        beside its functions. `storage` keeps the copy of the store; None: it is in memory. `warn` gets what the
+        cluster's operators should know. `start_child` starts a child process for functions with `process=True`. Without
+        `guarding`, the instance listens to anybody, whatever the registry says."""
+        peer = host.transport.peer
+        self.name = name
+        self.host = host
+        self.node = _node(host, name, functions, settings)
+        self.election: Election | None = None
+        """None until the instance is registered."""
+        key, self._leader_key = words.store_key(settings.cluster, name), leader_key(settings.cluster, name)
+        traits = settings.traits
+        self.store = StoreNode(
+            self.node,
+            Copy(peer, StoreCopy(), durable=False),
+            words,
+            me=Instance(server=name, peer=peer, address="", functions=(), host=host.name),
+            complaints=self.node.server if isinstance(self.node, ButterflyNode) else self.node,
+            cluster=settings.cluster,
+            key=key,
+            follows_own=traits.kind.parallel,
+            stands=traits.kind.parallel,
+        )
+        self.driver = Driver(host, self.store, self._perform, instrument)
+        self.store_io = StoreIO(
+            host,
+            key,
+            self._leader_key,
+            self.driver.post,
+            election=lambda: self.election,
+            storage=storage,
+            log=self._log,
+            warn=self._warn,
+        )
+        self._has_disk = storage is not None
+        deaths = Deaths(host, settings.cluster, self.driver)
+        self._guarding = guarding
+        post = deaths.post if guarding is None else guarding.membership.hide_open(deaths.post, self._warn)
+        self.directory = Directory(host, settings.cluster, post, log=self._log)
+        self.registration: Registration | None = None
+        """None until the instance starts."""
+        self._functions = functions
+        self.settings = settings
+        self.ring = LogRing()
+        self._say = log
+        self._say_loud = warn
+        self._lifecycle = lifecycle
+        self._on_retire = on_retire
+        self._term = 0
+        """The highest term in which this instance has led."""
+        self._drained = False
+        """The node has no messages left."""
+        self._record: Instance | None = None
+        """The record that the registry should show for this instance. None until it starts."""
+        self._patience = GOODBYE
+        """How long the instance may still wait for the registry while it leaves (ns)."""
+        most_bytes = settings.max_payload_bytes or traits.max_payload_bytes
+        self._invoker = Invoker(
+            host,
+            server=name,
+            peer=peer,
+            functions=functions,
+            post=self.driver.post_now,
+            max_payload_bytes=most_bytes,
+            begins=None if instrument is None else instrument.begins,
+            consume=traits.consume,
+            in_order=traits.join == "order",
+            # Between worker and leader, all results of a message travel as one payload.
+            results_bytes=most_bytes if traits.kind.parallel else MAX_RESULTS_BYTES,
+            reducing=Reducing.of(traits),
+            hooks=hooks,
+            built_in=BuiltIns(self, self.ring).functions,
+            ring=self.ring,
+            start_child=start_child,
+            warn=self._warn,
+        )
+        if (children := self._invoker.children) is not None:
+            children.occupied = lambda function, since: self.driver.post(Occupied(function, since))
+            children.unable = self._unable
+            if instrument is not None:
+                children.marks = instrument.marks
+        self._rights = None if guarding is None else Rights(guarding.membership, name, functions, self._warn)
+        if self._rights is not None:
+            self.driver.believes = self._rights.believes
+            self.store.objection = self._rights.objection
+        self._inside = inside
+        if inside is not None:
+            inside.server = name
+            if instrument is not None:
+                inside.marks = at_hand(instrument.marks)
+
+    async def start(self) -> str:
+        """Run `on_start`, listen, and register. Returns the address.
+
+        Raises StartFailed for an error in `on_start` or in a child process, OSError for the address, RegistryError for
+        the registry, StorageError for the disk, and NameTaken if servers of another kind have the name.
+        """
+        settings, host, traits = self.settings, self.host, self.settings.traits
+        if self._has_disk:
+            name, store = await self.store_io.load()
+            self.store.copy = Copy(name, store, durable=True)
+            self.store.leadership.heard_of(self.store.copy.kept.term)
+        self.driver.start()
+        if self._lifecycle.on_start is not None:
+            raised = await self._run_hook(self._lifecycle.on_start, None)
+            if raised:
+                self._log(f"on_start raised: {raised}")
+                raise StartFailed(f"{self.name} does not start: on_start raised {raised.splitlines()[-1]}")
+        if self._invoker.children is not None and (why_not := await self._invoker.children.begin()):
+            raise StartFailed(f"{self.name} does not start: its child process {why_not}")
+        if self._guarding is not None:
+            self._guarding.moved = self._move
+            await self._guarding.start()
+        address = host.transport.bind()
+        self._record = Instance(
+            server=self.name,
+            peer=host.transport.peer,
+            address=address,
+            functions=tuple(self._functions),
+            once=tuple(name for name, function in self._functions.items() if options_of(function).at_most_once),
+            kind=traits.kind.name,
+            join=traits.join if traits.kind.meets else "",
+            outputs=tuple(one for one in traits.outputs if one[0] in self._functions),
+            host=host.name,
+            pid=settings.pid,
+            started_ms=host.wall() // 1_000_000,
+            role="worker" if traits.kind.parallel else "",
+            every=traits.every,
+        )
+        self.registration = Registration(
+            host,
+            instance_key(settings.cluster, self.name, host.transport.peer),
+            encode_instance(self._record),
+            ttl_s=settings.lease_ttl_s,
+            renew=settings.renew,
+            log=self._log,
+            warn=self._warn,
+            claims=(settings.cluster, self._record),
+        )
+        self.registration.on_return = self._look_again
+        # At most three instances of a server have a copy. Whoever leads next asks them for it.
+        self.registration.is_awaited = lambda: self.store.copy.store.epoch > 0
+        await self.registration.start()
+        if traits.kind.parallel:
+            self.directory.follow(self.name)
+        self.election = Election(
+            host,
+            self.registration,
+            self._leader_key,
+            self.driver.post,
+            count_key=count_key(settings.cluster, self.name),
+            latest=self._latest_term,
+            log=self._log,
+            warn=self._warn,
+        )
+        self.election.start()
+        return address
+
+    def _unable(self, why: str) -> None:
+        """No child process starts, and why; "" once one has."""
+        apart = frozenset(self._invoker.outcomes.duty.functions if why else ())
+        self.driver.post(Unable(apart, why))
+        if not why:
+            self._invoker.able()
+
+    def _look_again(self) -> None:
+        self.directory.look_again()
+        if self._guarding is not None:
+            self._guarding.membership.look_again()
+
+    def _move(self, address: Address, moving: bool) -> None:
+        """Show a new address in the registry. Peers dial it, and use their present links until they have a new one."""
+        if self._record is None or self.registration is None:
+            return
+        record = replace(self._record, address=address, moving=moving)
+        if record != self._record:
+            self._record = record
+            claim = self.registration.claim_anew(self.settings.cluster, self._record, encode_instance(self._record))
+            self.host.spawn(claim, "show another address")
+
+    def _latest_term(self) -> int:
+        of_store = self.store.leadership.latest
+        return max(of_store, self.node.leadership.latest) if isinstance(self.node, ButterflyNode) else of_store
+
+    async def drain(self) -> bool:
+        """Take no new messages, finish those that are here, and run `on_stop`. False if `drain_s` was not enough.
+
+        A leader makes way for the next one as soon as its workers have nothing left, or after `HAND_OVER`, but not
+        before the next one can have the store.
+        """
+        self.driver.post(DrainAsked())
+        if self.election is not None:
+            self.election.retire()
+        if self._record is not None:
+            self._record = replace(self._record, draining=True)
+            await self._say_goodbye(self._show())
+        begin = self.host.now()
+        until = begin + int(self.settings.drain_s * 1e9)
+        while self.host.now() < until:
+            if not self.store.is_being_copied:
+                if self._drained:
+                    break
+                if self.election is not None and self.election.leads and self.host.now() >= begin + HAND_OVER:
+                    await self._say_goodbye(self._resign(self.election))
+            await self.host.sleep(POLL)
+        if self.election is not None:
+            await self._say_goodbye(self._resign(self.election))
+        drained = self._drained
+        await self.host.sleep(FAREWELL)
+        if self._lifecycle.on_stop is not None:
+            raised = await self._run_hook(self._lifecycle.on_stop, self.host.now() + STOP)
+            if raised is None:
+                self._warn(f"on_stop still runs after {STOP / 1e9:g} s: {self.name} stops without it")
+            elif raised:
+                self._warn(f"on_stop raised: {raised}")
+        return drained
+
+    async def _say_goodbye(self, words: Coroutine[object, object, None]) -> None:
+        """Run something that needs the registry, for as long as `_patience` allows."""
+        said = self.host.spawn(words, "say goodbye")
+        now = begin = self.host.now()
+        while not said.done and now < begin + max(POLL, self._patience):
+            await self.host.sleep(HOOK_POLL)
+            now = self.host.now()
+        said.cancel()
+        self._patience -= now - begin
+
+    async def _resign(self, election: Election) -> None:
+        """Let another instance lead. If the store's data end with this instance, the store's record says so first."""
+        last = self.store.last_copy()
+        if last is not None:
+            if self.store.copy.store.items:
+                self._warn(f"the store of {self.name!r} ends with its last instance (--db keeps one on disk)")
+            term = self.store.leadership.term
+            self.driver.post_now(Deposed())
+            await self.store_io.close_record(last, term)
+        await election.resign()
+
+    async def _run_hook(self, hook: Hook, until: int | None) -> str | None:
+        """Return the error of a hook as text, "" if there was none, or None if the hook had not ended at `until`."""
+        ended: list[str] = []
+        self._invoker.call(hook, (), ended.append)
+        while not ended:
+            if until is not None and self.host.now() >= until:
+                return None
+            await self.host.sleep(HOOK_POLL)
+        return ended[0]
+
+    def function_stats(self) -> dict[str, dict[str, object]]:
+        return self._invoker.stats()
+
+    def executor_state(self) -> Mapping[str, int]:
+        return self._invoker.state()
+
+    def _log(self, text: str) -> None:
+        """Log a line of PALM's own about this instance."""
+        self._say(text)
+        self.ring.add(LogLine(self.host.wall() // 1_000_000, logging.INFO, "palm.server", text))
+
+    def _warn(self, text: str) -> None:
+        """Log a line that the cluster's operators should see."""
+        self._say_loud(text)
+        self.ring.add(LogLine(self.host.wall() // 1_000_000, logging.WARNING, "palm.server", text))
+
+    async def _show(self) -> None:
+        if self.registration is not None and self._record is not None:
+            await self.registration.update(encode_instance(self._record))
+
+    async def aclose(self, linger_s: float = 1.0) -> None:
+        """Leave the registry, send what is still to be sent, and release everything."""
+        await self.directory.aclose()
+        if self._guarding is not None:
+            await self._guarding.membership.aclose()
+        if self.election is not None:
+            self.election.close()
+        await self.store_io.aclose()
+        if self.registration is not None:
+            await self._say_goodbye(self.registration.aclose())
+        if self._inside is not None:
+            await self._inside.aclose(self.host)
+        await self._invoker.aclose(0.0)
+        self.driver.close()
+        await self.host.transport.aclose(linger_s)
+        await self.host.registry.aclose()
+
+    def _perform(self, effect: Effect) -> None:
+        if isinstance(effect, Invoke):
+            objection = "" if self._rights is None else self._rights.objection(effect.batch.header)
+            if objection:
+                self.driver.post(refusal(effect, objection, self.name, self.host.transport.peer))
+            else:
+                self._invoker.invoke(effect)
+        elif isinstance(effect, Follow):
+            self.directory.follow(effect.server)
+        elif isinstance(effect, Abandon):
+            self._invoker.abandon(effect.job, effect.sequences, is_over=effect.is_over)
+        elif isinstance(effect, SeekClient):
+            self.host.spawn(self._seek(effect.client), "seek a client")
+        elif isinstance(effect, Drained):
+            self._drained = True
+        elif isinstance(effect, Stand):
+            self._stand(effect)
+        elif isinstance(effect, StepAside):
+            self._step_aside()
+        elif isinstance(effect, ActivityReport):
+            now = self.host.now()
+            functions = tuple(stats.counts(name, now) for name, stats in self._invoker.stats_of.items())
+            if self._rights is not None and not self._rights.may_read_logs(effect.peer):
+                functions = tuple(one._replace(error="", error_ago_us=0) for one in functions)
+            word = effect.pong._replace(functions=functions)
+            self.host.transport.send(effect.peer, (encode_control(word),))
+        elif isinstance(effect, Retire):
+            self._on_retire()
+        else:
+            self.store_io.perform(effect)
+
+    async def _seek(self, client: Peer) -> None:
+        """Report the client as gone once its lease is over: until then, a drain waits for it. If it comes back, the
+        node notices that by itself."""
+        key = client_key(self.settings.cluster, client)
+        while self.driver.is_open:
+            with suppress(RegistryError):
+                if not (await self.host.registry.get(key)).records:
+                    self.driver.post(ClientGone(client))
+                    return
+            await self.host.sleep(SEEK)
+
+    def _stand(self, effect: Stand) -> None:
+        assert self._record is not None, "nothing happens to a node before its instance is registered"
+        self._record = replace(
+            self._record, role=effect.role, term=effect.term, unheard=effect.unheard, missed=effect.missed
+        )
+        self.host.spawn(self._show(), f"show {effect.role}")
+        if effect.term > self._term:
+            self._term = effect.term
+            what = "store of " if effect.role == "keeper" else ""
+            self._log(f"{what}{self.name} is led by this instance, term {effect.term}")
+            if self._lifecycle.on_term is not None:
+                self._invoker.lead(self._lifecycle.on_term, effect.term, self._on_term_ended)
+
+    def _step_aside(self) -> None:
+        if self.election is not None and self.election.leads:
+            self._warn(f"{self.name} is led by another instance from now on: most do not hear this one")
+            self.host.spawn(self.election.step_aside(), "step aside")
+
+    def _on_term_ended(self, raised: str) -> None:
+        if raised:
+            self._warn(f"on_term raised: {raised}")
+
+
+def _node(
+    host: Host, name: str, functions: Mapping[str, Function], settings: ServingSettings
+) -> ServerNode | ButterflyNode:
+    traits = settings.traits
+    if traits.kind.parallel:
+        return ButterflyNode(
+            peer=host.transport.peer,
+            server=name,
+            functions=tuple(functions),
+            cluster=settings.cluster,
+            max_in_flight=settings.max_in_flight,
+            now=host.now(),
+            concurrent=any(map(_runs_beside, functions.values())),
+            pack=encode_parts if traits.kind.folds else None,
+            scatter=traits.scatter,
+        )
+    return ServerNode(
+        peer=host.transport.peer,
+        server=name,
+        functions=tuple(functions),
+        cluster=settings.cluster,
+        max_in_flight=settings.max_in_flight,
+        join=traits.join,
+        now=host.now(),
+    )
+
+
+def _runs_beside(function: Function) -> bool:
+    """Whether the function handles several messages at one time. A worker that is busy with one then still takes
+    more."""
+    options = options_of(function)
+    return inspect.iscoroutinefunction(function) or (options.concurrency or 1) > 1 or (options.batch or 1) > 1

@@ -1,0 +1,1 @@
+"""Finds, configures and calls user functions, and turns their results into outcomes."""

@@ -1,0 +1,59 @@
+"""Logs exceptions of user code with their tracebacks: each place at once, and then at most every ten seconds, with how
+often it happened meanwhile."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+
+from palm.core.message import Failure
+from palm.core.text.printable import several_lines
+from palm.observe.logged_exception import LoggedException
+from palm.runtime.user_code.envelope import CURRENT
+
+LOG = logging.getLogger("palm.server")
+PAUSE = 10_000_000_000
+MOST = 1_000
+"""How many places are remembered."""
+
+
+class ErrorLog:
+    """The log of one instance. May be called on any thread."""
+
+    def __init__(self, now: Callable[[], int]) -> None:
+        self._now = now
+        self._said: dict[tuple[str, str, str, bool], tuple[int, int]] = {}
+        """By function, type, place, and whether it was the last try: when it was last logged, and how often it has
+        happened since."""
+
+    def tell(self, failure: Failure, place: str, tries: int = 1, most: int = 1) -> None:
+        """`tries`: how often the function has run for the message, out of `most`."""
+        now, key = self._now(), (failure.function, failure.kind, place, tries == most)
+        at, more = self._said.get(key, (None, 0))
+        if at is not None and now - at < PAUSE:
+            self._said[key] = at, more + 1
+            return
+        if len(self._said) >= MOST:
+            self._said.clear()
+        self._said[key] = now, 0
+        since = f", {more} times more since this was last said" if more else ""
+        told = several_lines(failure.remote_traceback.rstrip() or f"{failure.kind}: {failure.text}")
+        which, extra = _message_at_hand()
+        extra["palm_thrown"] = LoggedException(failure.kind, failure.text, told)
+        which += f", in try {tries} of {most}" if most > 1 else ""
+        LOG.error(
+            "%s.%s raised %s%s%s\n%s", failure.server, failure.function, failure.kind, which, since, told, extra=extra
+        )
+
+
+def _message_at_hand() -> tuple[str, dict[str, object]]:
+    """The present message, in words, and with its trace id."""
+    work = CURRENT.get()
+    if work is None:
+        return "", {}
+    header, sequence = work.batch.header, int(work.batch.sequences[work.index])
+    job = f"{header.job.client}/{header.job.number}"
+    if len(work.together) > 1:
+        return f" in a batch of job {job}", {"palm_job": job, "palm_trace": header.trace.hex()}
+    told = {"palm_job": job, "palm_sequence": sequence, "palm_trace": header.trace.hex()}
+    return f" at message {sequence} of job {job}", told

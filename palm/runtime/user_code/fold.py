@@ -1,0 +1,207 @@
+"""Runs a reducer's functions: turns an `Invoke` into tables, whatever the user's `key` and function do.
+
+Messages of one invocation are folded in the order of their sequences. A message that cannot be folded fails, and the
+others go on. Messages that were folded together are one run: its first message carries the table.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from typing import TYPE_CHECKING, Any, Callable, NamedTuple
+
+from palm.core.effect import Invoke
+from palm.core.kinds import Traits
+from palm.core.message import Failure, Payload, PayloadForm, Status
+from palm.core.reduction.folding import MAX_KEYS, Blame, Folded, Folding, Span, Table, fold_tables
+from palm.errors import BadFrame
+from palm.observe.log_ring import RING
+from palm.runtime.user_code.envelope import CURRENT, Work
+from palm.runtime.user_code.outcomes import Lost
+from palm.runtime.user_code.results import RefusedResult
+from palm.runtime.user_code.type_hints import TAKE, coded
+from palm.wire.failure import encode_failure
+from palm.wire.fold import decode_parts, decode_tables, encode_table
+
+if TYPE_CHECKING:
+    from palm.runtime.user_code.invoke import Invoker
+
+
+class Reducing(NamedTuple):
+    """What a reducer has beside its functions. Without `key`, all messages have the same key."""
+
+    key: Callable[[bytes], object] | None = None
+    every: int = 0
+
+    @classmethod
+    def of(cls, traits: Traits) -> Reducing | None:
+        """None for a server that is no reducer."""
+        if not traits.kind.folds:
+            return None
+        return cls(None if traits.key is None else coded(traits.key, "key"), traits.every)
+
+
+class RunningFold:
+    """One `Invoke` at work. Items are indices into its batch."""
+
+    def __init__(self, invoker: Invoker, name: str, effect: Invoke) -> None:
+        batch = effect.batch
+        self.effect = effect
+        self.abandoned: Collection[int] = ()
+        """Items whose job was cancelled or given up."""
+        self.began = invoker.now()
+        self.order = sorted(range(len(batch)), key=batch.sequences.__getitem__)
+        """All items, by rising sequence."""
+        self._invoker = invoker
+        self._name = name
+        self._limit = invoker.max_payload_bytes
+        self._outcomes: list[Any] = []
+        """By place in `order`, for the items that were handled. None: folded. Bytes: the table that this message of
+        tables came to. Else how the message ended."""
+
+    def _begin(self, index: int) -> Status | None:
+        """Return the status of an item that is not to be folded, or None."""
+        invoker, batch = self._invoker, self.effect.batch
+        if index in self.abandoned:
+            return Status.CANCELLED
+        if invoker.outcomes.has_passed(self.effect.expires):
+            return Status.EXPIRED
+        if invoker.begins is not None:
+            invoker.begins(batch.header, batch.sequences[index], self._attempt(index))
+        return None
+
+    def _attempt(self, index: int) -> int:
+        attempts = self.effect.batch.attempts
+        return 1 if attempts is None else attempts[index]
+
+    def _table(self, entries: Table, attempt: int) -> bytes | Failure:
+        table = encode_table(entries)
+        if len(table) > self._limit or len(entries) > MAX_KEYS:
+            return self._too_large(len(table), len(entries), attempt)
+        return table
+
+    def _too_large(self, size_bytes: int, keys: int, attempt: int = 1) -> Failure:
+        text = (
+            f"gave a table of {size_bytes} bytes and {keys} keys, over the limits of {self._limit} and {MAX_KEYS} "
+            "(let `every` be less, or have fewer keys)"
+        )
+        return self._failure("TOO_LARGE", "PayloadTooLarge", text, attempt)
+
+    def _failure(self, reason: str, kind: str, text: str, attempt: int) -> Failure:
+        return self._invoker.outcomes.raised(self._name, RefusedResult(reason, kind, text), attempt)
+
+    def _columns(self, runs: Sequence[Folded]) -> tuple[list[int], list[Payload], list[int]]:
+        sequences: list[int] = []
+        payloads: list[Payload] = []
+        statuses: list[int] = []
+        for index, outcome in zip(self.order, self._outcomes, strict=True):
+            sequence = self.effect.batch.sequences[index]
+            if isinstance(outcome, bytes):
+                sequences.append(Span(sequence, 1))
+                payloads.append(outcome)
+                statuses.append(Status.FOLDED)
+            elif isinstance(outcome, Lost):
+                sequences.append(sequence)
+                payloads.append(outcome.evidence)
+                statuses.append(outcome.status)
+            elif outcome is not None:
+                sequences.append(sequence)
+                payloads.append(outcome if isinstance(outcome, Failure) else b"")
+                statuses.append(Status.FAILED if isinstance(outcome, Failure) else outcome)
+        for run in runs:
+            table = encode_table(run.table())
+            if len(table) > self._limit:
+                sequences += run.span.sequences
+                payloads += [self._too_large(len(table), len(run.values))] * run.count
+                statuses += [Status.FAILED] * run.count
+                continue
+            sequences += _identities(run)
+            payloads += [table, *[b""] * (run.count - 1)]
+            statuses += [Status.FOLDED, *[Status.WITHIN] * (run.count - 1)]
+        return sequences, payloads, statuses
+
+
+class FoldCall(RunningFold):
+    """A fold whose user code runs in this process."""
+
+    def __init__(self, invoker: Invoker, name: str, effect: Invoke, reducing: Reducing) -> None:
+        super().__init__(invoker, name, effect)
+        self._function: Callable[[bytes, bytes], Any] = invoker.outcomes.function(name)  # type: ignore[assignment]  # of two
+        self._key = reducing.key
+        self._folding = Folding(
+            self._called,
+            None if reducing.key is None else self._key_of,
+            every=reducing.every,
+            limit_bytes=self._limit // 2,
+            check=getattr(self._function, TAKE, None),
+        )
+        self._work = Work(effect.batch, effect.expires, invoker.now)
+
+    # -- where user code runs -----------------------------------------------------------------------------------------
+
+    def run(self, index: int) -> object:
+        """Fold one item. For what is returned see `_outcomes`."""
+        invoker, batch = self._invoker, self.effect.batch
+        if (skip := self._begin(index)) is not None:
+            return skip
+        attempt = self._attempt(index)
+        self._work.index = index
+        if CURRENT.get() is not self._work:
+            CURRENT.set(self._work)
+            RING.set(invoker.ring)
+        payload = batch.payloads[index]
+        assert isinstance(payload, bytes), "what has no data is not run"
+        try:
+            if batch.header.form == PayloadForm.TABLES:
+                return self._fold_tables(payload, attempt)
+            parts = decode_parts(payload) if batch.header.form == PayloadForm.PARTS else [payload]
+            self._folding.add(int(batch.sequences[index]), parts)
+        except Blame as blame:
+            return self._failed(blame, attempt)
+        except BadFrame as error:
+            return self._failure("BAD_REQUEST", "BadFrame", f"came with {error}", attempt)
+        return None
+
+    def _fold_tables(self, payload: bytes, attempt: int) -> bytes | Failure:
+        def failed(blame: Blame, key: bytes) -> bytes:
+            failure = self._failed(blame, attempt)
+            return encode_failure(failure._replace(text=f"key {key!r:.200}: {failure.text}"))
+
+        return self._table(fold_tables(decode_tables(payload), self._called, failed), attempt)
+
+    def _called(self, left: bytes, right: bytes) -> bytes:
+        result = self._function(left, right)
+        if type(result) is not bytes:
+            hint = ": encode it, e.g. result.encode()" if isinstance(result, str) else ""
+            raise RefusedResult("BAD_RESULT", "TypeError", f"returned {type(result).__name__}, bytes are needed{hint}")
+        if len(result) > self._limit:
+            text = f"returned {len(result)} bytes, over the limit of {self._limit} (keep less for each key)"
+            raise RefusedResult("TOO_LARGE", "PayloadTooLarge", text)
+        return result
+
+    def _key_of(self, payload: bytes) -> bytes:
+        assert self._key is not None, "only asked where there are keys"
+        key = self._key(payload)
+        if isinstance(key, str):
+            return key.encode()
+        if key is None:
+            return b""
+        if type(key) is not bytes:
+            raise RefusedResult("BAD_RESULT", "TypeError", f"returned {type(key).__name__}, bytes or str are needed")
+        return key
+
+    def _failed(self, blame: Blame, attempt: int) -> Failure:
+        error = blame.__cause__
+        assert error is not None, "blame has a reason"
+        return self._invoker.outcomes.raised("key" if blame.key is None else self._name, error, attempt)
+
+    # -- home ---------------------------------------------------------------------------------------------------------
+
+    def done(self, outcomes: list[Any]) -> None:
+        """Take the outcomes of some items. The runs are known only once all items were handled."""
+        self._outcomes += outcomes
+        if len(self._outcomes) == len(self.order):
+            self._invoker.finish_all(self, *self._columns(self._folding.runs))
+
+
+def _identities(run: Folded) -> list[int]:
+    return [run.span, *run.span.sequences[1:]]

@@ -1,0 +1,186 @@
+"""Finds the functions of a user's server object that may be called. They are in a dictionary, so that no message can
+reach another attribute."""
+
+from __future__ import annotations
+
+import inspect
+from functools import reduce, wraps
+from typing import Any, Callable, Iterable
+
+from palm.core.kinds import kind_of, traits_of
+from palm.core.message import Header, TaskKind
+from palm.core.text.names import check_name
+from palm.errors import BadRequest, did_you_mean
+from palm.runtime.user_code.hooks import NAMES
+from palm.runtime.user_code.options import options_of
+from palm.runtime.user_code.type_hints import coded, coded_pair
+
+Function = Callable[[bytes], Any]
+
+HOOKS = NAMES
+"""Methods of a user's class that only PALM calls."""
+
+_HOOK_OF_TASK: dict[int, str] = {TaskKind.SCATTER: "scatter", TaskKind.GATHER: "gather"}
+
+
+def called(header: Header) -> str:
+    """The name of the user's method that handles messages with this header."""
+    return _HOOK_OF_TASK.get(header.task) or header.target.function
+
+
+def hooks_of(server: object) -> dict[str, Function]:
+    """The methods that this kind of server needs beside its functions. Raises BadRequest if one is missing."""
+    hooks: dict[str, Function] = {}
+    kind = kind_of(server)
+    for name in kind.hooks:
+        hook: Callable[..., object] | None = getattr(server, name, None)
+        if not callable(hook):
+            raise BadRequest(f"class {type(server).__name__} has no {name!r}: a {kind.name} needs one")
+        hooks[name] = coded(hook, name, zips=name == "gather", parts=name == "scatter")
+    on_term: Callable[[int], object] | None = getattr(server, "on_term", None)
+    if callable(on_term) and options_of(on_term).process:
+        hooks["on_term"] = _of_text(on_term)
+    return hooks
+
+
+def _of_text(on_term: Callable[[int], object]) -> Function:
+    """Wrap `on_term` as a function whose payload is the term."""
+
+    @wraps(on_term)
+    def run(payload: bytes) -> object:
+        return on_term(int(payload))
+
+    return run
+
+
+def of_key(key: Callable[..., object]) -> Function:
+    """Wrap a reducer's `key` as a function that returns bytes."""
+
+    @wraps(key)
+    def run(payload: bytes) -> object:
+        found = key(payload)
+        return found.encode() if isinstance(found, str) else found
+
+    return run
+
+
+def of_row(function: Callable[..., object]) -> Function:
+    """Wrap a reducer's function as one that folds any number of payloads."""
+
+    @wraps(function)
+    def run(payloads: Any) -> object:
+        return reduce(function, payloads)
+
+    return run
+
+
+def functions_of(server: object, names: Iterable[str]) -> dict[str, Function]:
+    """The named methods of `server`. Raises BadRequest for a name that is missing or cannot be called; the message
+    lists those that exist."""
+    traits = traits_of(server)
+    functions: dict[str, Function] = {}
+    for name in names:
+        check_name("function", name)
+        if name.startswith("_"):
+            raise BadRequest(f"function {name!r} begins with '_': such names are PALM's own")
+        if name in traits.kind.hooks:
+            raise BadRequest(
+                f"{name!r} of class {type(server).__name__} is no function: PALM calls it for each of them"
+            )
+        function: Callable[..., object] | None = getattr(server, name, None)
+        if not callable(function):
+            known = listed_by_default(server)
+            kind = type(server).__name__
+            raise BadRequest(
+                f"class {kind} has no function {name!r}{did_you_mean(name, known)}; it has {', '.join(known) or 'none'}"
+            )
+        if traits.kind.folds:
+            _takes(function, name, server, 2)
+            _check_folds(type(server).__name__, name, function)
+            functions[name] = coded_pair(function, name)
+            if functions[name] is not function and options_of(function).process:
+                raise BadRequest(
+                    f"function {name!r} of {type(server).__name__} has process=True and type hints: a reduction takes "
+                    "and gives bytes in another process"
+                )
+            continue
+        _takes(function, name, server, 1)
+        if traits.join == "order":
+            _keeps_order(function, name, server)
+        functions[name] = coded(function, name, names=traits.kind.names_branches, zips=traits.join == "zip")
+    if not functions:
+        raise BadRequest(f"class {type(server).__name__} offers no function: define one, or name them")
+    return functions
+
+
+def _takes(function: Callable[..., object], name: str, server: object, payloads: int) -> None:
+    """Raise BadRequest if the function cannot be called with this number of payloads."""
+    objection = _objection(function, payloads)
+    if objection:
+        wanted = "one payload" if payloads == 1 else "two payloads"
+        form = "self, payload" if payloads == 1 else "self, a, b"
+        if payloads == 1 and objection.startswith("missing"):
+            objection += "; several values travel as one: a list, a dict or a dataclass"
+        raise BadRequest(
+            f"function {name!r} of class {type(server).__name__} does not take {wanted} ({objection}): "
+            f"def {name}({form})"
+        )
+
+
+def _objection(function: Callable[..., object], payloads: int) -> str:
+    """Python's error for a call with this number of payloads, or ""."""
+    try:
+        signature = inspect.signature(function)
+    except (TypeError, ValueError):
+        return ""  # written in C
+    try:
+        signature.bind(*[b""] * payloads)
+    except TypeError as error:
+        return str(error)
+    return ""
+
+
+def _keeps_order(function: Callable[..., object], name: str, server: object) -> None:
+    """Raise BadRequest for options that let a message overtake an earlier one."""
+    options = options_of(function)
+    beside = (options.concurrency or 1) > 1
+    if not beside and not options.retries:
+        return
+    wrong = f"concurrency={options.concurrency}" if beside else f"retries={options.retries}"
+    what = "runs several messages beside each other" if beside else "lets later messages go before one that failed"
+    way = "take it away" if beside else "try again within the function, or at a stage before this one"
+    raise BadRequest(
+        f"function {name!r} of class {type(server).__name__} has {wrong}, which {what}, and the class has "
+        f"join = 'order': {way}, or join by 'arrival'"
+    )
+
+
+def listed_by_default(server: object) -> list[str]:
+    """The public methods that a user's class defines itself, in order of definition, base classes first.
+
+    Methods of PALM's own base classes are left out. So are methods that cannot be called with a payload, as other
+    methods use them. If there are only such methods, all are listed, so that the error message can name them.
+    """
+    names: dict[str, None] = {}
+    kind = kind_of(server)
+    hooks = HOOKS.union(kind.hooks)
+    for base in reversed(type(server).__mro__):
+        if base is object or base.__module__.partition(".")[0] == "palm":
+            continue
+        for name, value in vars(base).items():
+            if callable(value) and not name.startswith("_") and not isinstance(value, type) and name not in hooks:
+                names[name] = None
+    payloads = 2 if kind.folds else 1
+    return [name for name in names if not _objection(getattr(server, name), payloads)] or list(names)
+
+
+def _check_folds(kind: str, name: str, function: Callable[..., object]) -> None:
+    """Raise BadRequest if the function cannot fold: it may not wait, unless it runs in a child process."""
+    options = options_of(function)
+    if options.at_most_once or options.batch or not (options.are_plain or options.process):
+        raise BadRequest(
+            f"function {name!r} of {kind} has options: a reduction folds what is there, and may fold it again; "
+            "it takes codec or process, and with the latter retries, timeout and concurrency"
+        )
+    if inspect.iscoroutinefunction(function) or inspect.isasyncgenfunction(function):
+        raise BadRequest(f"function {name!r} of {kind} is async: a reduction folds one message after another, use def")

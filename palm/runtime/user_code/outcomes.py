@@ -1,0 +1,179 @@
+"""Turns what a user's function did into an outcome: a result and where it goes, or a failure that says where and why.
+
+Whatever runs user code has one of these, in the instance's own process or in a child process.
+"""
+
+from __future__ import annotations
+
+import inspect
+import traceback
+from collections.abc import Callable, Mapping
+from functools import partial
+from typing import NamedTuple
+
+from palm.core.delivery.parts import fork_of
+from palm.core.effect import Invoke
+from palm.core.message import Failure, Header, Split, Status, TaskKind
+from palm.core.route import branches_after
+from palm.core.server.spread import targets_of
+from palm.errors import PACKAGE, place_in
+from palm.ports.child import Duty
+from palm.runtime.user_code.error_log import ErrorLog
+from palm.runtime.user_code.functions import Function
+from palm.runtime.user_code.results import Outlets, Preview, RefusedResult
+
+_OWN_FRAMES = (
+    "palm.runtime.user_code.invoke",
+    "palm.runtime.user_code.runner",
+    "palm.runtime.user_code.results",
+    "palm.runtime.user_code.type_hints",
+    "palm.runtime.user_code.fold",
+    "palm.core.reduction.folding",
+)
+
+
+class Lost(NamedTuple):
+    """The outcome of a message whose child processes died, and which is not run again."""
+
+    status: Status
+    evidence: Failure
+
+
+class ForeignError(BaseException):
+    """An exception of a function in another language. Not an Exception, so that `retries` does not apply to it."""
+
+    def __init__(self, kind: str, text: str, trace: str) -> None:
+        super().__init__(text)
+        self.kind = kind
+        self.trace = trace
+
+
+class RetriableForeignError(ForeignError, Exception):
+    """A ForeignError to which `retries` applies."""
+
+
+class Outcomes:
+    def __init__(self, duty: Duty, functions: Mapping[str, Function], now: Callable[[], int]) -> None:
+        """`now` is the clock by which messages expire."""
+        self.duty = duty
+        self.now = now
+        self.preview: Callable[[Header, int], Preview] | None = None
+        """Makes a preview for a message, where functions give several results."""
+        self._functions = functions
+        self._raised = ErrorLog(now)
+
+    def function(self, name: str) -> Function:
+        return self._functions[name]
+
+    def has_passed(self, expires: int | None) -> bool:
+        return expires is not None and self.now() >= expires
+
+    def outlets(self, effect: Invoke) -> Outlets:
+        """Where the results of these messages may go."""
+        header, duty = effect.batch.header, self.duty
+        fork = fork_of(duty.peer, effect.ticket)
+        if header.task in (TaskKind.SCATTER, TaskKind.PART):
+            # Back to the leader, whatever is behind this stage.
+            return Outlets(
+                [header.stage],
+                (),
+                duty.max_payload_bytes,
+                fork,
+                duty.results_bytes,
+                are_plain=self.are_plain(header),
+            )
+        return Outlets(
+            targets_of(header),
+            branches_after(header.route, header.stage),
+            duty.max_payload_bytes,
+            fork,
+            duty.results_bytes,
+            are_plain=self.are_plain(header),
+            preview=self._preview_of(effect) if header.early else None,
+        )
+
+    def _preview_of(self, effect: Invoke) -> Callable[[], Preview] | None:
+        """None where the results are not all that the client gets for the message, or not for the client."""
+        header, sequences = effect.batch.header, effect.batch.sequences
+        is_last = targets_of(header) == [len(header.route)] and not self.duty.consume
+        if self.preview is None or header.parts or not is_last or len(sequences) > 1:
+            return None
+        return partial(self.preview, header, sequences[0])
+
+    def are_plain(self, header: Header) -> bool:
+        """Whether a single result of bytes is such a message's outcome without any change."""
+        if header.task in (TaskKind.SCATTER, TaskKind.PART):
+            return header.task == TaskKind.PART
+        return not self.duty.consume and not branches_after(header.route, header.stage)
+
+    def judged(self, effect: Invoke, outcome: bytes | Status | Split, outlets: Outlets) -> bytes | Status | Split:
+        """The outcome that this kind of server gives for what the function returned."""
+        task = effect.batch.header.task
+        if task == TaskKind.SCATTER and isinstance(outcome, bytes):
+            return outlets.split(outcome)
+        if task == TaskKind.PART and isinstance(outcome, Split):
+            text = f"gave {len(outcome.results)} results for one part, gather takes one of each: join them"
+            raise RefusedResult("BAD_RESULT", "TypeError", text)
+        return Status.EMPTY if self.duty.consume else outcome
+
+    def raised(self, name: str, error: BaseException, attempt: int, tries: int = 1, most: int = 1) -> Failure:
+        """The failure for an exception. It is logged as well, unless the sender is to blame. `tries` and `most`: see
+        `ErrorLog.tell`."""
+        if isinstance(error, ForeignError):
+            return self.threw(name, error.kind, str(error), error.trace, attempt)
+        if isinstance(error, RefusedResult):
+            where = self._where(name)
+            text = f"function {name!r} of server {self.duty.server!r} {error}{where}"
+            failure = self.failure(error.reason, error.kind, text, name, attempt)
+        else:
+            frames = error.__traceback__
+            while frames is not None and frames.tb_frame.f_globals.get("__name__") in _OWN_FRAMES:
+                frames = frames.tb_next
+            trace = "".join(traceback.format_exception(type(error), error, frames))
+            failure = self.failure("HANDLER_RAISED", type(error).__name__, _text_of(error), name, attempt, trace)
+            while frames is not None and frames.tb_next is not None:
+                frames = frames.tb_next
+            where = "" if frames is None else f"{frames.tb_frame.f_code.co_filename}:{frames.tb_lineno}"
+        if failure.reason != "BAD_REQUEST":
+            self._raised.tell(failure, where, tries, most)
+        return failure
+
+    def threw(self, name: str, kind: str, text: str, trace: str, attempt: int) -> Failure:
+        """The failure for an exception of another language. It is logged as well."""
+        failure = self.failure("HANDLER_RAISED", kind, text, name, attempt, trace)
+        self._raised.tell(failure, place_in(trace))
+        return failure
+
+    def _where(self, name: str) -> str:
+        function = self._functions.get(name)
+        code = None if function is None else getattr(inspect.unwrap(function), "__code__", None)
+        if code is None or code.co_filename.startswith(PACKAGE):  # that stands for one in another language
+            return ""
+        return f" ({code.co_filename}, line {code.co_firstlineno})"
+
+    def has_gone_on(self, effect: Invoke) -> bool:
+        """Whether the leader has gone on without this part, so that even its error does not matter."""
+        return effect.batch.header.task == TaskKind.PART and self.has_passed(effect.expires)
+
+    def overdue(self, name: str, timeout_ns: int, attempt: int) -> Failure:
+        """The failure of a function that ran longer than its timeout. It is logged as well."""
+        text = (
+            f"function {name!r} of server {self.duty.server!r} ran longer than its timeout of {timeout_ns / 1e9:g} s "
+            f"(make it faster, or raise @palm.function(timeout=...)){self._where(name)}"
+        )
+        failure = self.failure("HANDLER_RAISED", "TimeoutError", text, name, attempt)
+        self._raised.tell(failure, "")
+        return failure
+
+    def lost(self, name: str, text: str, attempt: int) -> Failure:
+        return self.failure("WORKER_LOST", "WorkerLost", text, name, attempt)
+
+    def failure(self, reason: str, kind: str, text: str, name: str, attempt: int, trace: str = "") -> Failure:
+        return Failure(reason, kind, text, trace, self.duty.server, name, self.duty.peer, attempt)
+
+
+def _text_of(error: BaseException) -> str:
+    try:
+        return str(error)
+    except Exception:  # an exception whose __str__ raises is still somebody's error message
+        return f"<{type(error).__name__} whose text cannot be made>"

@@ -1,0 +1,93 @@
+"""`ProcessContext`: what `self.call`, `self.store` and `self.mark` use in one process of a server.
+
+There is one for each life of an instance. It knows no client: `palm.server.nested`, on the layer above, keeps its own
+here.
+"""
+
+from __future__ import annotations
+
+from typing import Callable, Protocol, TypeVar
+
+from palm.core.message import Header
+from palm.ports.host import Host
+from palm.runtime.client.world import ClientWorld
+from palm.runtime.user_code.envelope import CURRENT
+
+_NAME = "_palm_inside"
+CLOSE_NS = 2_000_000_000
+POLL = 5_000_000
+
+
+class SharedResources(Protocol):
+    """Something that functions share, and that is closed with the instance."""
+
+    def stop(self, stopped: Callable[[], None]) -> None:
+        """Close without waiting; `stopped` is called from any thread once it is done."""
+        ...
+
+
+K = TypeVar("K", bound=SharedResources)
+
+
+def _nowhere(name: str) -> None:
+    """Ignores marks, as nobody listens before the instance serves."""
+
+
+def at_hand(marks: Callable[[str, Header | None, int], None]) -> Callable[[str], None]:
+    """For `ProcessContext.marks`: adds the message that is being handled to each mark."""
+
+    def mark(name: str) -> None:
+        work = CURRENT.get()
+        if work is None:
+            marks(name, None, -1)
+        else:
+            marks(name, work.batch.header, work.batch.sequences[work.index])
+
+    return mark
+
+
+class ProcessContext:
+    def __init__(self, world: Callable[[str], ClientWorld]) -> None:
+        """`world(name)` makes the world for a client in this process. It ends with the instance."""
+        self.world = world
+        self.marks: Callable[[str], None] = _nowhere
+        """Called when user code reaches a place that it has named."""
+        self.server = ""
+        """The name under which the object is served."""
+        self._kept: dict[type, SharedResources] = {}
+        """By type: the one resource of that type in this process."""
+
+    def keep(self, kind: type[K], make: Callable[[ProcessContext], K]) -> K:
+        """Return the one resource of this type in this process, made at its first use. May be called from any
+        thread."""
+        kept = self._kept.get(kind)
+        if kept is None:
+            kept = self._kept.setdefault(kind, make(self))  # of two made at one moment, one is never used
+        assert isinstance(kept, kind), "things are kept under their own kind"
+        return kept
+
+    async def aclose(self, host: Host) -> None:
+        """Close all resources. Waits for two seconds at most."""
+        left = list(self._kept.values())
+        stopped: list[bool] = []
+        for kept in left:
+            kept.stop(lambda: stopped.append(True))
+        until = host.now() + CLOSE_NS
+        while len(stopped) < len(left) and host.now() < until:
+            await host.sleep(POLL)
+
+
+def bind(server: object, inside: ProcessContext) -> None:
+    """Run the object's code in this context from now on. An object whose class has `__slots__` cannot have one."""
+    try:
+        object.__setattr__(server, _NAME, inside)
+    except AttributeError:
+        pass  # a class of its own making, with slots
+
+
+def inside_of(server: object) -> ProcessContext:
+    """The context of a server object. Raises LookupError if nobody serves the object."""
+    inside: ProcessContext | None = getattr(server, _NAME, None)
+    if inside is None:
+        raise LookupError(f"this {type(server).__name__} is not served: run it with `palm run`, or `simulate` it")
+    return inside

@@ -1,0 +1,186 @@
+"""Turns what a function returned or yielded into an outcome: one result, none, or several, each with the stage that it
+goes to."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
+from typing import Any, Protocol
+
+from palm.core.delivery.parts import MAX_PARTS
+from palm.core.limits import MOST_PAYLOAD_BYTES
+from palm.core.message import Split, Status
+from palm.core.route import Branch
+from palm.wire.numpy_payloads import holds_array
+
+MAX_RESULTS_BYTES = 256 * 1024 * 1024
+"""Limit for all results of one message, as they are held until the function has ended."""
+
+
+class RefusedResult(Exception):
+    """A function gave something that cannot be a result. `reason` and `kind` are those of the Failure. The text
+    continues a sentence that begins with the function's name."""
+
+    def __init__(self, reason: str, kind: str, text: str) -> None:
+        super().__init__(text)
+        self.reason = reason
+        self.kind = kind
+
+
+class Preview(Protocol):
+    """Gets the results of one run of a function while it goes on."""
+
+    def add(self, result: bytes) -> None: ...
+
+    def end(self) -> None: ...
+
+
+class Outlets:
+    """Where the results of one function, at one stage of one route, may go."""
+
+    __slots__ = ("_targets", "_forks", "_branches", "_limit", "_fork", "_preview", "most_bytes", "most_plain")
+
+    def __init__(
+        self,
+        targets: Sequence[int],
+        branches: Sequence[Branch],
+        limit: int,
+        fork: int,
+        most_bytes: int,
+        *,
+        are_plain: bool,
+        preview: Callable[[], Preview] | None = None,
+    ) -> None:
+        """`limit` is for one result, `most_bytes` for all results of one message. `are_plain`: a single result is the
+        outcome without any change. `preview` is called for each run of a generator; None: nobody wants one."""
+        self._targets = targets
+        self._forks = bool(branches)
+        """There are branches behind this stage."""
+        self._branches = {branch.name: branch.first for branch in branches if branch.name}
+        """By branch name: the first stage of the branch."""
+        self._limit = limit
+        self._fork = fork
+        self._preview = preview
+        self.most_bytes = most_bytes
+        self.most_plain = limit if are_plain else -1
+        """A single result of at most this many bytes is the outcome without any change. -1: none is."""
+
+    def collect(self, result: object) -> bytes | Status | Split:
+        """The outcome of what a function returned. Runs a generator to its end. Raises what the generator raises, or
+        RefusedResult."""
+        if result is None:
+            return Status.EMPTY
+        gathered = _Gathered(self)
+        if isinstance(result, Iterator):
+            if self._preview is not None:
+                result = _shown(result, self._preview())
+            for each in result:
+                gathered.add(each)
+        else:
+            gathered.add(result)
+        return gathered.outcome()
+
+    async def collect_async(self, result: AsyncIterator[object]) -> bytes | Status | Split:
+        """As `collect`, for an async generator."""
+        gathered = _Gathered(self)
+        if self._preview is not None:
+            result = _shown_async(result, self._preview())
+        async for each in result:
+            gathered.add(each)
+        return gathered.outcome()
+
+    def of(self, each: object) -> list[tuple[int, bytes]]:
+        """The stages that one result goes to, with its payload: a plain result goes into every branch, a named one into
+        its own."""
+        if isinstance(each, tuple) and len(each) == 2 and isinstance(each[0], str):
+            return [(self._named(each[0]), self._checked(each[1]))]
+        payload = self._checked(each)
+        return [(target, payload) for target in self._targets]
+
+    def whole(self, results: list[tuple[int, bytes]]) -> bytes | Status | Split:
+        if not results:
+            return Status.EMPTY
+        if len(results) == 1 and not self._forks:
+            return results[0][1]
+        return Split(self._fork, tuple(results))
+
+    def split(self, result: bytes) -> Split:
+        """A single result, in the form of several."""
+        return Split(self._fork, ((self._targets[0], result),))
+
+    def _named(self, name: str) -> int:
+        stage = self._branches.get(name)
+        if stage is None:
+            known = ", ".join(map(repr, self._branches)) or "no branch of a name of its own behind this stage"
+            raise RefusedResult("BAD_RESULT", "LookupError", f"named the output {name!r}; the route has {known}")
+        return stage
+
+    def _checked(self, payload: Any) -> bytes:
+        if type(payload) is not bytes:
+            hint, in_json = "", f"; for JSON, give the function the type hint -> {type(payload).__name__}"
+            if isinstance(payload, str):
+                hint = ": encode it, e.g. result.encode(), or give the function the type hint -> str"
+            elif isinstance(payload, list | tuple):
+                hint = f": for several results, yield each{in_json}"
+            elif isinstance(payload, dict | int | float):
+                hint = in_json
+            elif isinstance(payload, Awaitable):
+                hint = ": await it, in an async def"
+            elif holds_array(payload):
+                hint = ": give the function the type hint -> numpy.ndarray"
+            raise RefusedResult("BAD_RESULT", "TypeError", f"returned {type(payload).__name__}, bytes are needed{hint}")
+        if len(payload) > self._limit:
+            raise RefusedResult(
+                "TOO_LARGE",
+                "PayloadTooLarge",
+                f"returned {len(payload)} bytes, over the limit of {self._limit} "
+                f"(yield it in pieces, or give the server's class max_payload_bytes = ..., up to {MOST_PAYLOAD_BYTES})",
+            )
+        return payload
+
+
+def _shown(results: Iterator[object], preview: Preview) -> Iterator[object]:
+    """The same results, each of which the preview gets, too."""
+    try:
+        for each in results:
+            if type(each) is bytes:  # else the message is about to fail
+                preview.add(each)
+            yield each
+    finally:
+        preview.end()
+
+
+async def _shown_async(results: AsyncIterator[object], preview: Preview) -> AsyncIterator[object]:
+    try:
+        async for each in results:
+            if type(each) is bytes:
+                preview.add(each)
+            yield each
+    finally:
+        preview.end()
+
+
+class _Gathered:
+    """The results of one message so far."""
+
+    __slots__ = ("_outlets", "_results", "_bytes")
+
+    def __init__(self, outlets: Outlets) -> None:
+        self._outlets = outlets
+        self._results: list[tuple[int, bytes]] = []
+        """Each with the stage that it goes to."""
+        self._bytes = 0
+        """Size of all results: at most `most_bytes`."""
+
+    def add(self, each: object) -> None:
+        results = self._outlets.of(each)
+        self._results += results
+        self._bytes += len(results[0][1])
+        if len(self._results) > MAX_PARTS:
+            text = f"gave more than {MAX_PARTS} results for one message (split it in two stages)"
+            raise RefusedResult("TOO_LARGE", "TooManyResults", text)
+        if self._bytes > self._outlets.most_bytes:
+            text = f"gave more than {self._outlets.most_bytes} bytes in all for one message (send smaller ones)"
+            raise RefusedResult("TOO_LARGE", "PayloadTooLarge", text)
+
+    def outcome(self) -> bytes | Status | Split:
+        return self._outlets.whole(self._results)

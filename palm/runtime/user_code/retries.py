@@ -1,0 +1,44 @@
+"""Decides whether a function that raised runs again for its message, and when."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from palm.core.message import Failure
+from palm.ports.host import Host
+from palm.runtime.user_code.options import Options
+
+MAX_BACKOFF = 60_000_000_000
+
+
+class Retries:
+    """The retries of one function."""
+
+    def __init__(self, host: Host, name: str, options: Options) -> None:
+        self._host = host
+        self._name = name
+        self._options = options
+        self._draws = 0
+        """Number of random pauses drawn so far."""
+        self.count = 0
+        """Number of retries so far."""
+
+    def later(self, tries: int, failure: Failure, expires: int | None, run: Callable[[], None]) -> Failure | None:
+        """Have `run` called when it is time for the next try. If there is no further try, return the failure that ends
+        the message."""
+        options, now = self._options, self._host.now()
+        if tries > options.retries:
+            return _told(failure, f"{tries} tries")
+        self._draws += 1
+        pause = min(MAX_BACKOFF, options.backoff_ns << (tries - 1))
+        # Messages that failed together need not come back together.
+        due = now + round(pause * self._host.draw(f"retry/{self._name}", self._draws).uniform(0.75, 1.0))
+        if expires is not None and due >= expires:
+            return _told(failure, f"{tries} of {options.retries + 1} tries; its deadline leaves no time for more")
+        self.count += 1
+        self._host.call_at(due, run)
+        return None
+
+
+def _told(failure: Failure, tries: str) -> Failure:
+    return failure._replace(text=f"{failure.text} ({tries})")

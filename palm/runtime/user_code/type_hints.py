@@ -1,0 +1,285 @@
+"""Wraps a user's function so that it gets and returns values instead of bytes, by its type hints or its `codec` option.
+
+A function without hints, or with `bytes`, is not wrapped, so that it costs nothing.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import AsyncIterator, Callable, Iterator
+from functools import partial, wraps
+from typing import Any, get_origin, get_type_hints
+
+from palm.core.message import PartFailed
+from palm.errors import BadRequest
+from palm.runtime.user_code.options import options_of
+from palm.runtime.user_code.results import RefusedResult
+from palm.wire.numpy_payloads import holds_array, is_array
+from palm.wire.payloads import (
+    BadPayload,
+    ValueCodec,
+    Way,
+    bare,
+    codec_of,
+    gives_many,
+    in_words,
+    items_hint,
+    named_hints,
+    result_hint,
+    unaliased,
+    without,
+)
+
+Function = Callable[..., Any]
+
+TAKE = "_palm_take"
+"""Attribute of a wrapped function that takes batches: decodes one payload. The caller decodes each payload by itself,
+so that only the message with a bad one fails. Also set for a reducer's function, for a payload that is alone."""
+
+
+def coded(function: Function, name: str, *, names: bool = False, zips: bool = False, parts: bool = False) -> Function:
+    """Wrap a function, so that it takes and returns bytes. Raises BadRequest for a type hint without a codec.
+
+    `names`: a result may be a pair with the name of its branch. `zips`: the payload is a tuple of parts. `parts`: the
+    results are parts, which may also come in a list.
+    """
+    options = options_of(function)
+    batched = options.batch is not None
+    way: Way | None = options.codec or None  # type: ignore[assignment]  # checked by the decorator
+    hints, result = _hints(function, name, way)
+    payload = hints[0] if hints else None
+    if batched or zips:
+        takes = [_taker(_codec(without(one, PartFailed), name, way)) for one in _items(payload, name, way)]
+    elif items_hint(payload) == [bytes]:
+        raise BadRequest(f"function {name!r} takes a list of payloads: say so, as in @palm.function(batch=32)")
+    else:
+        takes = [_taker(_codec(payload, name, way))]
+    if batched and not is_array(bare(result)):  # an array's rows have its own type
+        result = _items(result, name, way)[0]
+    listed = items_hint(result) if parts else None
+    returns = not inspect.isasyncgenfunction(function)  # else it gives one result at a time
+    many = parts and bool(listed or gives_many(result)) and returns
+    give = _giver(listed[0] if listed else result_hint(result), name, way, names=names)
+    if give is _same and not many and all(take is _same for take in takes):
+        return function
+    # Several results are yielded: what is returned is one, also where the hint of both is `Iterable[int]`.
+    whole = give
+    if gives_many(result) and returns:
+        whole = _encoder(_codec(list[result_hint(result)], name, way))  # type: ignore[misc]  # a hint is any expression
+    if batched:
+        wrapped = _wrapped(function, _as_written(payload, list), _for_batches(give))
+        setattr(wrapped, TAKE, takes[0])
+        return wrapped
+    return _wrapped(function, _of_parts(takes, payload) if zips else takes[0], _for_each(give, many, whole))
+
+
+def coded_pair(function: Function, name: str) -> Function:
+    """As `coded`, for a reducer's function of two payloads. Its result is a payload of the next call, so BadRequest is
+    raised if the hints are not all of one type."""
+    way: Way | None = options_of(function).codec or None  # type: ignore[assignment]  # checked by the decorator
+    hints, result = _hints(function, name, way)
+    one, other = [*hints, None, None][:2]
+    take, give = _taker(_codec(one, name, way)), _encoder(_codec(result, name, way))
+    is_typed = take is not _same or _codec(other, name, way) is not None
+    if way is None and (is_typed and one != other or give is not _same and result != one):
+        said = [in_words(hint) for hint in (one, other, result)]
+        raise BadRequest(
+            f"function {name!r} takes again what it gave, as it reduces: its two payloads and its result have one "
+            f"type, and its hints are {said[0]}, {said[1]} -> {said[2]}"
+        )
+    if take is give is _same:
+        return function
+
+    @wraps(function)
+    def fold(left: bytes, right: bytes) -> Any:
+        return give(function(take(left), take(right)))
+
+    setattr(fold, TAKE, take)
+    return fold
+
+
+# -- what the hints say ------------------------------------------------------------------------------------------------
+
+
+def _hints(function: Function, name: str, way: Way | None) -> tuple[list[Any], Any]:
+    """The hints of the payloads, and of the result. None: there is none."""
+    try:
+        parameters = inspect.signature(function).parameters
+    except (TypeError, ValueError):
+        return [], None  # written in C
+    while isinstance(function, partial):
+        function = function.func
+    if not hasattr(function, "__annotations__"):
+        function = getattr(function, "__call__", function)  # noqa: B004  # of an object: its hints are wanted
+    if way == "bytes":
+        return [], None
+    try:
+        hints = get_type_hints(function, include_extras=True)
+    except Exception as error:  # a hint is any expression
+        if way is not None:
+            return [], None
+        raise BadRequest(
+            f"function {name!r}: its type hints cannot be read ({type(error).__name__}: {error}); "
+            'say @palm.function(codec="bytes"), or make the names known where the server runs'
+        ) from error
+    return [unaliased(hints.get(parameter)) for parameter in parameters], unaliased(hints.get("return"))
+
+
+def _items(hint: Any, name: str, way: Way | None) -> list[Any]:
+    """The hint of the items, for a function that works on lists. Several hints for a tuple that names the type of each
+    place."""
+    if hint is None or hint is Any:
+        return [None]
+    items = items_hint(hint)
+    if items is None and hint not in (list, tuple) and way is None:
+        raise BadRequest(f"function {name!r} works on lists: its hint is {in_words(hint)}; write list[...]")
+    return items or [None]
+
+
+def _codec(hint: Any, name: str, way: Way | None) -> ValueCodec | None:
+    try:
+        return codec_of(hint, way)
+    except TypeError as error:
+        raise BadRequest(
+            f"function {name!r}: {error}; use types that JSON has, numpy.ndarray, bytes, or codec='pickle'"
+        ) from error
+
+
+# -- payloads ----------------------------------------------------------------------------------------------------------
+
+
+def _taker(codec: ValueCodec | None) -> Callable[[Any], Any]:
+    if codec is None:
+        return _same
+
+    def take(payload: Any) -> Any:
+        try:
+            return codec.decode(payload)
+        except BadPayload as error:
+            text = f"cannot read its payload as {codec.kind}: {error}"
+            raise RefusedResult("BAD_REQUEST", "BadPayload", text) from error
+
+    return take
+
+
+def _of_parts(takes: list[Callable[[Any], Any]], hint: Any) -> Callable[[Any], Any]:
+    """Decodes all parts of a message. `takes`: one decoder for all parts, or one for each."""
+    written = _as_written(hint, tuple)
+
+    def take(parts: Any) -> Any:
+        if len(takes) > 1 and len(takes) != len(parts):
+            text = f"takes {len(takes)} parts by its type hint, and there are {len(parts)}"
+            raise RefusedResult("BAD_REQUEST", "BadPayload", text)
+        each = takes if len(takes) > 1 else takes * len(parts)
+        return written(one(part) if isinstance(part, bytes) else part for one, part in zip(each, parts, strict=True))
+
+    return take
+
+
+def _as_written(hint: Any, usual: type) -> Callable[[Any], Any]:
+    """The type that the hint names, list or tuple; else `usual`."""
+    kind = get_origin(bare(hint)) or hint
+    return list if kind is list else tuple if kind is tuple else usual
+
+
+# -- results -----------------------------------------------------------------------------------------------------------
+
+
+def _encoder(codec: ValueCodec | None) -> Callable[[Any], Any]:
+    if codec is None:
+        return _same
+
+    def encode(value: Any) -> bytes:
+        try:
+            return codec.encode(value)
+        except Exception as error:  # a value may be of any kind, and its encoding raise anything
+            text = f"returned a value that is not {codec.kind}: {error}"
+            raise RefusedResult("BAD_RESULT", type(error).__name__, text) from error
+
+    return encode
+
+
+def _giver(hint: Any, name: str, way: Way | None, names: bool) -> Callable[[Any], Any]:
+    """Encodes one result. `names`: a result may be a pair with the name of its output."""
+    if not names:
+        return _encoder(_codec(hint, name, way))
+    pairs, rest = named_hints(hint)
+    plain = _encoder(_codec(rest, name, way))
+    outputs = [(known, _encoder(_codec(one, name, way))) for known, one in pairs]
+    if plain is _same and all(encode is _same for _, encode in outputs):
+        return _same
+
+    def give(value: Any) -> Any:
+        if not _is_named(value):
+            return plain(value)
+        output = value[0]
+        encode = next((encode for known, encode in outputs if not known or output in known), plain)
+        return output, encode(value[1])
+
+    return give
+
+
+def _is_named(value: Any) -> bool:
+    return isinstance(value, tuple) and len(value) == 2 and isinstance(value[0], str)
+
+
+def _for_each(
+    give: Callable[[Any], Any], many: bool, whole: Callable[[Any], Any] | None = None
+) -> Callable[[Any], Any]:
+    """Encodes what a function returned: None, one result, or an iterator of several. `many`: a list holds several
+    results, too. Else a list is one result, which `whole` encodes."""
+
+    def one(value: Any) -> Any:
+        return None if value is None else give(value)
+
+    def all_of(value: Any) -> Any:
+        if isinstance(value, Iterator) or many and isinstance(value, list):
+            return map(one, value)
+        return whole(value) if whole is not None and isinstance(value, list) else one(value)
+
+    return all_of
+
+
+def _for_batches(give: Callable[[Any], Any]) -> Callable[[Any], Any]:
+    """Encodes what a function of batches returned: a list with the result or the exception of each message."""
+    all_of = _for_each(give, False)
+
+    def each(value: Any) -> Any:
+        if isinstance(value, BaseException):
+            return value
+        try:
+            return all_of(value)
+        except RefusedResult as refused:
+            return refused  # of this message alone
+
+    return lambda values: (
+        [each(value) for value in values] if isinstance(values, list | tuple) or holds_array(values) else values
+    )
+
+
+def _same(value: Any) -> Any:
+    return value
+
+
+def _wrapped(function: Function, take: Callable[[Any], Any], give: Callable[[Any], Any]) -> Function:
+    if inspect.isasyncgenfunction(function):
+
+        @wraps(function)
+        async def many(payload: Any) -> AsyncIterator[Any]:
+            async for value in function(take(payload)):
+                yield give(value)
+
+        return many
+    if inspect.iscoroutinefunction(function):
+
+        @wraps(function)
+        async def later(payload: Any) -> Any:
+            return give(await function(take(payload)))
+
+        return later
+
+    @wraps(function)
+    def now(payload: Any) -> Any:
+        return give(function(take(payload)))
+
+    return now
