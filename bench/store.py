@@ -12,7 +12,7 @@ from typing import Iterable
 from bench.figures import Figure
 from bench.processes import ask
 from palm.core.store.key_value import StoreCopy
-from palm.core.store.replica import Copy, Image
+from palm.core.store.replica import Image, Replica
 from palm.core.store_data.items import StoreItem
 from palm.core.store_data.rows import Held, Mark, Position, Row
 from palm.net.storage import LmdbStorage
@@ -46,8 +46,8 @@ def write(folder: str, keys: int) -> None:
 
 def move(folder: str, keys: int) -> float:
     begin = process_time()
-    there = Copy("first", asyncio.run(_load(folder)), durable=True)
-    here = Copy("second", StoreCopy(), durable=True)
+    there = Replica("first", asyncio.run(_load(folder)), durable=True)
+    here = Replica("second", StoreCopy(), durable=True)
     number = 0
     while not len(here.store):
         piece = read_answer(write_answer(there.piece(7, number)))

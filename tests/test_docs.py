@@ -21,7 +21,7 @@ import pytest
 import palm
 from palm.cli.parser import CommandParser
 from palm.cli.run_server_arguments import default_name
-from palm.cli.subcommands import VERBS
+from palm.cli.subcommands import SUBCOMMANDS
 from palm.process.palm_command import environment
 from palm.scenario.run.simulation import run
 from palm.scenario.scenario import parse, schema
@@ -194,7 +194,7 @@ def test_the_scenario_that_it_begins_with_holds() -> None:
 def parser() -> argparse.ArgumentParser:
     whole = CommandParser(prog="palm")
     verbs = whole.add_subparsers()
-    for verb in VERBS:
+    for verb in SUBCOMMANDS:
         import_module(f"palm.cli.{verb}").add_parser(verbs)
     return whole
 

@@ -10,10 +10,10 @@ from typing import Any
 
 from palm.cli.output import say, tell
 from palm.cli.output_files import whole_file
-from palm.cli.subcommands import VERBS
+from palm.cli.subcommands import SUBCOMMANDS
 from palm.errors import PalmError
 
-ABOUT = VERBS["calibrate"]
+ABOUT = SUBCOMMANDS["calibrate"]
 BAD_FILE = 3
 
 

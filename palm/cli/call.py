@@ -20,10 +20,10 @@ from palm.cli.cluster import (
 )
 from palm.cli.options import seconds
 from palm.cli.output import put
-from palm.cli.subcommands import VERBS
+from palm.cli.subcommands import SUBCOMMANDS
 from palm.errors import PalmError
 
-ABOUT = VERBS["call"]
+ABOUT = SUBCOMMANDS["call"]
 
 
 def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:

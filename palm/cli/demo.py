@@ -11,13 +11,13 @@ from types import FrameType
 from typing import TYPE_CHECKING, Any
 
 from palm.cli.output import say
-from palm.cli.subcommands import VERBS
+from palm.cli.subcommands import SUBCOMMANDS
 from palm.errors import PalmError
 
 if TYPE_CHECKING:
     from palm.demo.run import Report
 
-ABOUT = VERBS["demo"]
+ABOUT = SUBCOMMANDS["demo"]
 TOP = 8
 
 

@@ -13,13 +13,13 @@ from palm.cli.cluster import add_client_options, add_wait_option, as_json, open_
 from palm.cli.options import name, seconds
 from palm.cli.output import displayed, put, tell
 from palm.cli.ps import age
-from palm.cli.subcommands import VERBS
+from palm.cli.subcommands import SUBCOMMANDS
 from palm.client.client import Client
 from palm.client.dead_letters import DeadLetterStore, Kept, default_folder, plain
 from palm.core.route import parse_route
 from palm.errors import BadRequest, DeadLettered, MessageFailed, PalmError
 
-ABOUT = VERBS["dlq"]
+ABOUT = SUBCOMMANDS["dlq"]
 
 
 def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:

@@ -8,11 +8,11 @@ from typing import Any
 
 from palm.cli.cluster import add_client_options, open_client, say, say_error
 from palm.cli.options import name, seconds
-from palm.cli.subcommands import VERBS
+from palm.cli.subcommands import SUBCOMMANDS
 from palm.errors import PalmError
 from palm.runtime.client.draining import Departure
 
-ABOUT = VERBS["drain"]
+ABOUT = SUBCOMMANDS["drain"]
 
 
 def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:

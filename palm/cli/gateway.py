@@ -19,13 +19,13 @@ from palm.cli.options import (
     password,
     port,
 )
-from palm.cli.subcommands import VERBS
+from palm.cli.subcommands import SUBCOMMANDS
 from palm.core.text.printable import one_line
 from palm.errors import PalmError
 from palm.process.stopping import stop_signal_handler, stop_signals
 from palm.process.terminal import announce, print_in_background, print_json, say, settle
 
-ABOUT = VERBS["gateway"]
+ABOUT = SUBCOMMANDS["gateway"]
 
 
 def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:

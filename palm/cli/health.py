@@ -6,9 +6,9 @@ import argparse
 from typing import Any
 
 from palm.cli.options import name, seconds
-from palm.cli.subcommands import VERBS
+from palm.cli.subcommands import SUBCOMMANDS
 
-ABOUT = VERBS["health"]
+ABOUT = SUBCOMMANDS["health"]
 
 
 def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:

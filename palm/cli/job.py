@@ -23,14 +23,14 @@ from palm.cli.cluster import (
 from palm.cli.options import seconds
 from palm.cli.output import displayed
 from palm.cli.output_files import ResultWriter
-from palm.cli.subcommands import VERBS
+from palm.cli.subcommands import SUBCOMMANDS
 from palm.client.jobs import Job
 from palm.core.limits import MAX_PAYLOAD_BYTES
 from palm.core.text.lines import lines
 from palm.errors import BadRequest, PalmError, PayloadTooLarge
 from palm.observe.ledger import Ledger
 
-ABOUT = VERBS["job"]
+ABOUT = SUBCOMMANDS["job"]
 READ_BYTES = 1 << 16
 FAILURES_LISTED = 100
 

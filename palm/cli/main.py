@@ -10,7 +10,7 @@ from io import TextIOWrapper
 from typing import Sequence
 
 from palm.cli.parser import CommandParser
-from palm.cli.subcommands import VERBS, VERDICTS
+from palm.cli.subcommands import SUBCOMMANDS, VERDICTS
 from palm.process.parent import end_with_parent
 
 
@@ -66,13 +66,13 @@ def _main(arguments: list[str]) -> int:
     if arguments in (["help"], ["version"]):  # as other programs have it
         arguments = [f"--{arguments[0]}"]
     # Only the verb that was asked for is imported: `palm run` should not wait for what `palm simulate` needs.
-    wanted = arguments[0] if arguments and arguments[0] in VERBS else None
+    wanted = arguments[0] if arguments and arguments[0] in SUBCOMMANDS else None
     make = _Judge if wanted in VERDICTS else CommandParser
     parser = make(prog="palm", description="Clusters of streaming RPC servers that lose no message.")
     subparsers = parser.add_subparsers(metavar="VERB", required=True)
     if wanted is None:
         parser.add_argument("--version", action=_Version, nargs=0, help="show program's version number and exit")
-        for verb, about in VERBS.items():
+        for verb, about in SUBCOMMANDS.items():
             subparsers.add_parser(verb, help=about)
     else:
         import_module(f"palm.cli.{wanted}").add_parser(subparsers)

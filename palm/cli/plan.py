@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 from palm.cli.output import say
 from palm.cli.output_files import whole_file
 from palm.cli.simulate import jobs_option, seeds_option
-from palm.cli.subcommands import VERBS
+from palm.cli.subcommands import SUBCOMMANDS
 from palm.errors import PalmError, ScenarioError, did_you_mean
 from palm.observe.machine import cores
 
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from palm.lab.plan import Plan, PlanPoint
     from palm.scenario.scenario import Scenario
 
-ABOUT = VERBS["plan"]
+ABOUT = SUBCOMMANDS["plan"]
 BAD_FILE = 3
 
 

@@ -9,7 +9,7 @@ import time
 from typing import TYPE_CHECKING, Any
 
 from palm.cli.cluster import add_client_options, open_client, say, say_error
-from palm.cli.subcommands import VERBS
+from palm.cli.subcommands import SUBCOMMANDS
 from palm.core.kinds import kind_named
 from palm.core.text.printable import one_line
 from palm.errors import PalmError
@@ -17,7 +17,7 @@ from palm.errors import PalmError
 if TYPE_CHECKING:
     from rich.table import Table
 
-ABOUT = VERBS["ps"]
+ABOUT = SUBCOMMANDS["ps"]
 
 PIPE_WIDTH = 200
 _ENDLESS = 10_000

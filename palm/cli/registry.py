@@ -9,11 +9,11 @@ from logging import ERROR
 from typing import Any
 
 from palm.cli.options import add_json_logs_option, port
-from palm.cli.subcommands import VERBS
+from palm.cli.subcommands import SUBCOMMANDS
 from palm.core.peers.address import is_loopback
 from palm.process.terminal import announce, print_in_background, print_json, say, settle
 
-ABOUT = VERBS["registry"]
+ABOUT = SUBCOMMANDS["registry"]
 
 
 def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:

@@ -22,7 +22,7 @@ from palm.cli.options import (
     workers,
 )
 from palm.cli.run_server_arguments import Announced, left_out
-from palm.cli.subcommands import VERBS
+from palm.cli.subcommands import SUBCOMMANDS
 from palm.core.kinds import kind_of, processes
 from palm.core.text.printable import one_line
 from palm.errors import BadRequest, PalmError
@@ -33,7 +33,7 @@ from palm.process.program import Program
 from palm.process.supervisor import supervise, supervise_servers
 from palm.process.terminal import identify, print_json, say
 
-ABOUT = VERBS["run"]
+ABOUT = SUBCOMMANDS["run"]
 
 
 def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:

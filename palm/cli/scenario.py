@@ -7,10 +7,10 @@ import json
 from typing import Any
 
 from palm.cli.output import say, tell
-from palm.cli.subcommands import VERBS
+from palm.cli.subcommands import SUBCOMMANDS
 from palm.errors import ScenarioError
 
-ABOUT = VERBS["scenario"]
+ABOUT = SUBCOMMANDS["scenario"]
 BAD_FILE = 3
 
 

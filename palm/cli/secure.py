@@ -13,12 +13,12 @@ from typing import Any
 
 from palm.cli.cluster import add_client_options, open_client, say, say_error
 from palm.cli.options import endpoints, name, password, seconds
-from palm.cli.subcommands import VERBS
+from palm.cli.subcommands import SUBCOMMANDS
 from palm.errors import PalmError
 from palm.runtime.security.roles import commands, roles
 from palm.runtime.security.secure_mode import Security, open_again, secure, security
 
-ABOUT = VERBS["secure"]
+ABOUT = SUBCOMMANDS["secure"]
 
 
 def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:

@@ -9,7 +9,7 @@ from typing import IO, TYPE_CHECKING, Any, Sequence
 
 from palm.cli.output import say
 from palm.cli.output_files import check_apart
-from palm.cli.subcommands import VERBS
+from palm.cli.subcommands import SUBCOMMANDS
 from palm.errors import HarnessError, PalmError, ScenarioError
 from palm.observe.machine import cores
 
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from palm.lab.sweep import SweepTask
     from palm.scenario.scenario import Scenario
 
-ABOUT = VERBS["simulate"]
+ABOUT = SUBCOMMANDS["simulate"]
 HARNESS_FAILED = 3
 JOBS_MAX = 256
 SEEDS_MAX = 1_000_000

@@ -11,11 +11,11 @@ from typing import Any
 from palm.cli.cluster import add_client_options, add_wait_option, as_json, open_client, say, say_error
 from palm.cli.options import name, seconds
 from palm.cli.output import put, shown
-from palm.cli.subcommands import VERBS
+from palm.cli.subcommands import SUBCOMMANDS
 from palm.client.store import Change, Store, StoreSession
 from palm.errors import PalmError
 
-ABOUT = VERBS["store"]
+ABOUT = SUBCOMMANDS["store"]
 
 
 def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:

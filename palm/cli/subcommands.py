@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import Final
 
-VERBS: Final = {
+SUBCOMMANDS: Final = {
     "run": "run a server until Ctrl-C, which drains it (a second one stops at once)",
     "call": "call a function with one message and print its result",
     "job": "send each line of a file through a route and print the results, one a line",

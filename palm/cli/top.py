@@ -11,18 +11,18 @@ from typing import TYPE_CHECKING, Any, Iterator, Sequence
 from palm.cli.cluster import open_client, say_error
 from palm.cli.options import add_log_options, add_registry_options
 from palm.cli.ps import PIPE_WIDTH, age, leaderless
-from palm.cli.subcommands import VERBS
+from palm.cli.subcommands import SUBCOMMANDS
 from palm.core.text.printable import one_line
 from palm.errors import PalmError
 from palm.runtime.client.activity import Activity, FunctionRate, last_errors
 from palm.runtime.client.running_jobs import RunningJob
-from palm.runtime.client.survey import Standing
+from palm.runtime.client.survey import InstanceStatus
 
 if TYPE_CHECKING:
     from rich.console import Group
     from rich.text import Text
 
-ABOUT = VERBS["top"]
+ABOUT = SUBCOMMANDS["top"]
 
 TROUBLES_SHOWN = 8
 """More would push the functions off the screen. `palm ps` shows all."""
@@ -49,7 +49,7 @@ def run(args: argparse.Namespace) -> int:
 
             def look() -> Group:
                 standings = client.survey()
-                activity.saw(standings, time.monotonic())
+                activity.record(standings, time.monotonic())
                 return screen(standings, activity.paces(), args.namespace, client.running_jobs())
 
             look()  # a rate lies between two
@@ -67,7 +67,7 @@ def run(args: argparse.Namespace) -> int:
 
 
 def screen(
-    standings: list[Standing], paces: list[FunctionRate], namespace: str, jobs: Sequence[RunningJob] = ()
+    standings: list[InstanceStatus], paces: list[FunctionRate], namespace: str, jobs: Sequence[RunningJob] = ()
 ) -> Group:
     from rich.console import Group
     from rich.markup import escape
@@ -115,7 +115,7 @@ def _jobs(jobs: Sequence[RunningJob]) -> Iterator[str]:
         yield f"and {len(jobs) - JOBS_SHOWN} more: palm why"
 
 
-def _troubles(standings: list[Standing]) -> Iterator[str]:
+def _troubles(standings: list[InstanceStatus]) -> Iterator[str]:
     lines = [
         *leaderless([one.as_dict(time.time()) for one in standings]),
         *(f"{one.instance.server} {one.instance.peer}: {one.detail}" for one in standings if one.detail),

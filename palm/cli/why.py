@@ -7,12 +7,12 @@ import json
 from typing import Any
 
 from palm.cli.cluster import add_client_options, open_client, say, say_error
-from palm.cli.subcommands import VERBS
+from palm.cli.subcommands import SUBCOMMANDS
 from palm.core.text.printable import one_line
 from palm.errors import PalmError
 from palm.runtime.client.running_jobs import RunningJob
 
-ABOUT = VERBS["why"]
+ABOUT = SUBCOMMANDS["why"]
 
 
 def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:

@@ -9,7 +9,7 @@ import asyncio
 from types import TracebackType
 from typing import Any, AsyncIterable, Callable, Iterable, Literal, Self, TypeVar, Unpack, overload
 
-from palm.client.aresults import AsyncJob, AsyncResults, Bell, feed_maker, perform, running_loop
+from palm.client.aresults import AsyncJob, AsyncResults, AsyncSignal, feed_maker, perform, running_loop
 from palm.client.client_core import CLOSED_S, Open, Steps
 from palm.client.connection import ClientConnection
 from palm.client.jobs import Result
@@ -63,8 +63,8 @@ class AsyncClient(ClientConnection):
                 await perform(lambda open: finish(session, open))
         finally:
             if session.close():
-                bell = Bell(running_loop())
-                session.world.stop(bell.open)
+                bell = AsyncSignal(running_loop())
+                session.world.stop(bell.set)
                 await bell.wait(CLOSED_S)
 
     # -- jobs ---------------------------------------------------------------------------------------------------------
@@ -177,13 +177,13 @@ class AsyncClient(ClientConnection):
         """
         described = self._session.to_submit(job)
         wait = ResultWait(self._session, described, timeout)
-        bell = Bell(running_loop())
+        bell = AsyncSignal(running_loop())
         bar = None
         if progress:
             from palm.client.progress import Bar
 
             bar = Bar(described)
-        self._session.start(described, bell.open, feed_maker(self._session.world, described))
+        self._session.start(described, bell.set, feed_maker(self._session.world, described))
         return AsyncResults(wait, bell, self, bar)
 
     @overload

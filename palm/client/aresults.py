@@ -48,7 +48,7 @@ class AsyncResults(AsyncIterator[Result]):
     `client.submit()` does, cancels the job. If it is dropped before, the job runs to its end without a caller.
     """
 
-    def __init__(self, wait: ResultWait, bell: Bell, owner: object, bar: Bar | None = None) -> None:
+    def __init__(self, wait: ResultWait, bell: AsyncSignal, owner: object, bar: Bar | None = None) -> None:
         """`owner` is the client, which lives as long as its results."""
         self.job: AsyncJob[Result] = wait.job  # type: ignore[assignment]  # that is what its client makes
         self._wait = wait
@@ -116,7 +116,7 @@ def running_loop() -> asyncio.AbstractEventLoop:
         ) from None
 
 
-class Bell:
+class AsyncSignal:
     """Lets a coroutine wait for other threads: any thread may call `open`, and one task of the loop calls `wait`."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
@@ -126,7 +126,7 @@ class Bell:
         self._coming = False
         self._waiter: asyncio.Future[None] | None = None
 
-    def open(self) -> None:
+    def set(self) -> None:
         if get_ident() == self._thread and self._loop.is_running():
             self._ring()
         elif not self._coming:
@@ -257,10 +257,10 @@ class AsyncFeed:
                 self._world.submit(self._fetch)
 
 
-async def perform(steps: Callable[[Open], Steps[Value]], bell: Bell | None = None) -> Value:
+async def perform(steps: Callable[[Open], Steps[Value]], bell: AsyncSignal | None = None) -> Value:
     """Run the steps, and await what they wait for."""
-    bell = bell or Bell(running_loop())
-    running = steps(bell.open)
+    bell = bell or AsyncSignal(running_loop())
+    running = steps(bell.set)
     try:
         wait_s = next(running)
         while True:

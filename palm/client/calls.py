@@ -26,7 +26,7 @@ WINDOW = 1 << 24
 AT_ONCE = 4_096
 """The most messages that one `cancel` names."""
 
-NEAR = 20_000_000
+DEADLINE_TOLERANCE_NS = 20_000_000
 """Calls that are sent together share a deadline if theirs are at most this far apart (ns): the latest of them."""
 
 Answer = Callable[["bytes | PalmError"], None]
@@ -187,7 +187,7 @@ def _near(going: list[tuple[int, bytes, Answer]]) -> Iterator[list[tuple[int, by
     """Groups of calls whose deadlines are near each other."""
     first = 0
     for place, (expires, _, _) in enumerate(going):
-        if expires - going[first][0] > NEAR:
+        if expires - going[first][0] > DEADLINE_TOLERANCE_NS:
             yield going[first:place]
             first = place
     yield going[first:]

@@ -194,7 +194,7 @@ class Client(ClientConnection):
             from palm.client.progress import Bar
 
             bar = Bar(job)
-        self._session.start(job, gate.open)
+        self._session.start(job, gate.set)
         return Results(wait, gate, self, bar)
 
     @overload
@@ -304,9 +304,9 @@ class Client(ClientConnection):
             self.perform(lambda open: session.connect(open, timeout))
         if session.has_jobs:
             gate = session.world.gate()
-            return perform(session.call(gate.open, route, payload, timeout, deadline, trace, returns), gate)
+            return perform(session.call(gate.set, route, payload, timeout, deadline, trace, returns), gate)
         with session.world.turn() as gate:
-            return perform(session.call(gate.open, route, payload, timeout, deadline, trace, returns), gate)
+            return perform(session.call(gate.set, route, payload, timeout, deadline, trace, returns), gate)
 
     @overload
     def stream(
@@ -378,4 +378,4 @@ class Client(ClientConnection):
     def perform(self, steps: Callable[[Open], Steps[Value]]) -> Value:
         """Run the steps (`palm.client.client_core`), and block the caller's thread while they wait."""
         gate = self._session.world.gate()
-        return perform(steps(gate.open), gate)
+        return perform(steps(gate.set), gate)

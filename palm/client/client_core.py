@@ -44,7 +44,7 @@ CALL_S = 60.0
 SLACK = 1.05
 """The deadline of a call's message is this much longer than its caller waits, as the caller's own error says more."""
 
-MOST_WINDOW = 1_000_000
+MAX_WINDOW_OPTION = 1_000_000
 MOST_WINDOW_BYTES = 1 << 40
 
 STANDING_CALLS = 64
@@ -98,7 +98,7 @@ def check_trace(trace: bytes) -> bytes:
     return trace
 
 
-class Session:
+class ClientCore:
     """One client's connection, jobs and calls. Safe to use from several threads."""
 
     def __init__(
@@ -116,7 +116,7 @@ class Session:
         self.world = world
         self.timeout = check_seconds("timeout", timeout)
         self.ready_timeout = check_seconds("ready_timeout", ready_timeout)
-        check_whole("window", window, MOST_WINDOW)
+        check_whole("window", window, MAX_WINDOW_OPTION)
         self._window = WINDOW if window == WINDOW else window
         self._window_bytes = check_whole("window_bytes", window_bytes, MOST_WINDOW_BYTES)
         self._max_payload_bytes = check_whole("max_payload_bytes", max_payload_bytes, MOST_PAYLOAD_BYTES)
@@ -247,7 +247,7 @@ class Session:
             errors=errors,
             deadline_s=check_seconds("deadline", deadline),
             at_most_once=at_most_once,
-            window=self._window if window is None else check_whole("window", window, MOST_WINDOW),
+            window=self._window if window is None else check_whole("window", window, MAX_WINDOW_OPTION),
             window_bytes=self._window_bytes,
             max_payload_bytes=self._max_payload_bytes,
             letters=self._letters,

@@ -6,7 +6,7 @@ import os
 from typing import Self, Sequence
 from weakref import finalize
 
-from palm.client.client_core import Session, check_seconds
+from palm.client.client_core import ClientCore, check_seconds
 from palm.client.dead_letters import DeadLetterStore, default_folder
 from palm.client.notebook import row_of, table
 from palm.client.unattended import finish_at_exit
@@ -42,7 +42,7 @@ class ClientConnection:
         record: str | None = None,
         world: ClientWorld | None = None,
     ) -> None:
-        self._session = Session(
+        self._session = ClientCore(
             world
             or open_world(
                 etcd,
@@ -69,7 +69,7 @@ class ClientConnection:
             finalize(self, _let_go, self._session).atexit = False
 
     @classmethod
-    def of(cls, session: Session) -> Self:
+    def of(cls, session: ClientCore) -> Self:
         """A client that uses this session together with others. They close it."""
         client = cls.__new__(cls)
         client._session = session
@@ -88,7 +88,7 @@ class ClientConnection:
         return f"{session.world.name}: {state}"
 
 
-def _let_go(session: Session) -> None:
+def _let_go(session: ClientCore) -> None:
     if session.close():
         session.world.stop(lambda: None)
 

@@ -23,8 +23,8 @@ from palm.core.route import RouteText
 from palm.errors import BadRequest
 
 FILE = "dead-letters.sqlite3"
-MOST = 10_000
-MOST_BYTES = 256 * 1024 * 1024
+MAX_LETTERS = 10_000
+MAX_BYTES = 256 * 1024 * 1024
 """The most bytes of payloads. The oldest letters of all namespaces are deleted first."""
 
 PATIENCE_S = 0.1
@@ -114,7 +114,7 @@ def default_folder() -> str:
 class DeadLetterStore:
     """The dead letters of one namespace in a folder. The file is made with the first letter."""
 
-    def __init__(self, folder: str, namespace: str, *, most: int = MOST, most_bytes: int = MOST_BYTES) -> None:
+    def __init__(self, folder: str, namespace: str, *, most: int = MAX_LETTERS, most_bytes: int = MAX_BYTES) -> None:
         self.path = Path(folder) / FILE
         self._namespace = namespace
         self._most = most

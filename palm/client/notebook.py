@@ -7,7 +7,7 @@ from html import escape
 from typing import TYPE_CHECKING, Any
 
 from palm.core.text.printable import one_line
-from palm.runtime.client.survey import Standing
+from palm.runtime.client.survey import InstanceStatus
 
 if TYPE_CHECKING:
     from palm.client.jobs import Job
@@ -35,7 +35,7 @@ def _text(value: object) -> str:
     return escape(one_line("" if value is None else value))
 
 
-class Cluster(list[Standing]):
+class Cluster(list[InstanceStatus]):
     """All instances with their state when they were asked."""
 
     def _repr_html_(self) -> str:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any, Sequence
 
 from palm.client.dead_letters import DeadLetter
-from palm.core.message import Buried, Failure, Payload, Status
+from palm.core.message import DeadLetterPayload, Failure, Payload, Status
 from palm.core.route import Route, RouteText
 from palm.errors import (
     DeadLettered,
@@ -58,7 +58,7 @@ def error_of(sequence: int, status: int, payload: Any, route: Route) -> PalmErro
 
 def evidence_of(payload: Payload) -> str:
     """Why the message was given up, in words."""
-    failure = payload.failure if isinstance(payload, Buried) else payload
+    failure = payload.failure if isinstance(payload, DeadLetterPayload) else payload
     if isinstance(failure, bytes):
         failure = decode_failure(failure)
     text = failure.text if isinstance(failure, Failure) else ""
@@ -74,7 +74,7 @@ def dead_letters_of(
     return [
         DeadLetter(sequence, payload.payload, route, evidence_of(payload))
         for sequence, payload in zip(sequences, payloads, strict=True)
-        if isinstance(payload, Buried)
+        if isinstance(payload, DeadLetterPayload)
     ]
 
 

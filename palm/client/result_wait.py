@@ -5,7 +5,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from palm.client.client_core import HINT_S, LOOK_S, Open, Session, Steps, check_seconds
+from palm.client.client_core import HINT_S, LOOK_S, ClientCore, Open, Steps, check_seconds
 from palm.client.jobs import Job, closed
 from palm.client.result_buffer import Outcome
 from palm.errors import PalmError, WaitTimeout
@@ -22,7 +22,7 @@ STALL_S = 60.0
 class ResultWait:
     """The waits of one submitted job."""
 
-    def __init__(self, session: Session, job: Job[Any], timeout: float | None) -> None:
+    def __init__(self, session: ClientCore, job: Job[Any], timeout: float | None) -> None:
         self.job = job
         self._session = session
         self._timeout = check_seconds("timeout", timeout) or session.timeout

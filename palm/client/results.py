@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, Iterator, Self, TypeVar
 from palm.client.client_core import Steps
 from palm.client.jobs import Job, Result
 from palm.client.result_wait import ResultWait
-from palm.ports.host import Gate
+from palm.ports.host import Signal
 
 if TYPE_CHECKING:
     from palm.client.progress import Bar
@@ -22,7 +22,7 @@ class Results(Iterator[Result]):
     `client.submit()` does, cancels the job. If it is dropped before, the job runs to its end without a caller.
     """
 
-    def __init__(self, wait: ResultWait, gate: Gate, owner: object, bar: Bar | None = None) -> None:
+    def __init__(self, wait: ResultWait, gate: Signal, owner: object, bar: Bar | None = None) -> None:
         """`owner` is the client, which lives as long as its results."""
         self.job: Job[Result] = wait.job
         self._wait = wait
@@ -41,7 +41,7 @@ class Results(Iterator[Result]):
         job, wait = self.job, self._wait
         try:
             while True:
-                outcome = job.pop() or perform(wait.wait(self._gate.open), self._gate)
+                outcome = job.pop() or perform(wait.wait(self._gate.set), self._gate)
                 if outcome is None:
                     raise wait.take_error() or StopIteration
                 value: Any = outcome[1]
@@ -73,7 +73,7 @@ class Results(Iterator[Result]):
         return f"<results of the job to {' -> '.join(map(str, self.job.route))}: iterate over them, or job.wait()>"
 
 
-def perform(steps: Steps[Value], gate: Gate) -> Value:
+def perform(steps: Steps[Value], gate: Signal) -> Value:
     """Run the steps, and block while they wait."""
     try:
         wait_s = next(steps)

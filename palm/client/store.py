@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from typing import Any, AsyncIterator, Awaitable, Callable, Generic, Iterator, Literal, NamedTuple, Self, TypeVar
 
-from palm.client.client_core import CALL_S, Open, Session, Steps, check_seconds
-from palm.core.store_data.protocol import FUNCTION, WRITES, Code, Op, Reply, Request, WriteResult, objection
+from palm.client.client_core import CALL_S, ClientCore, Open, Steps, check_seconds
+from palm.core.store_data.protocol import FUNCTION, WRITES, Code, Op, Reply, Request, WriteResult, denial_reason
 from palm.core.text.names import check_name
 from palm.errors import PalmError, StoreRefused, StoreUnavailable, WaitTimeout, WatchGap
 from palm.wire.store import read_reply, write_request
@@ -43,7 +43,7 @@ class Change(NamedTuple):
 class Operations:
     """The steps of all operations, on the keys of one session or of the whole store."""
 
-    def __init__(self, session: Session, server: str, prefix: str, timeout: float | None) -> None:
+    def __init__(self, session: ClientCore, server: str, prefix: str, timeout: float | None) -> None:
         self.session = session
         self.server = check_name("server", server)
         self.prefix = prefix
@@ -124,7 +124,7 @@ class Operations:
 
     def _ask(self, open: Open, request: Request) -> Steps[Reply]:
         """Send a request, and repeat it while the store cannot serve and there is time left."""
-        wrong = objection(request)
+        wrong = denial_reason(request)
         if wrong:
             raise StoreRefused(f"store of {self.server!r}: {wrong}")
         limit_s = self.timeout or self.session.timeout or CALL_S

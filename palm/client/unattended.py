@@ -13,17 +13,17 @@ from typing import Any, AsyncIterable
 from weakref import WeakSet
 
 from palm.client.aresults import loop_is_over
-from palm.client.client_core import HINT_S, Open, Session, Steps
+from palm.client.client_core import HINT_S, ClientCore, Open, Steps
 from palm.client.jobs import Job
 from palm.client.result_wait import ResultWait
 from palm.client.results import perform
 from palm.client.unattended_log import log_reason
 from palm.errors import PalmError
 
-_sessions: WeakSet[Session] = WeakSet()
+_sessions: WeakSet[ClientCore] = WeakSet()
 
 
-def finish(session: Session, open: Open) -> Steps[None]:
+def finish(session: ClientCore, open: Open) -> Steps[None]:
     """Wait for the jobs whose results nobody has begun to take, and cancel the others. Errors are logged."""
     if all(job.is_taken for job in session.jobs):
         return
@@ -40,7 +40,7 @@ def finish(session: Session, open: Open) -> Steps[None]:
         session.forget(job)
 
 
-def finish_at_exit(session: Session) -> None:
+def finish_at_exit(session: ClientCore) -> None:
     """Call `finish` for the session when the program ends, unless it was closed before. In a forked child, the session
     begins anew."""
     _sessions.add(session)
@@ -81,7 +81,7 @@ def _end_all() -> None:
                 hint.start()
                 _lose_async_sources(session)
                 gate = session.world.gate()
-                perform(finish(session, gate.open), gate)
+                perform(finish(session, gate.set), gate)
         except KeyboardInterrupt:
             is_interrupted = True
             stopped = [job for job in session.jobs if not job.is_taken]
@@ -103,7 +103,7 @@ def _end_as_interrupted() -> None:
         exec("raise KeyboardInterrupt")  # Python remembers one that leaves the text of a program, even if it is caught
 
 
-def _lose_async_sources(session: Session) -> None:
+def _lose_async_sources(session: ClientCore) -> None:
     for job in session.jobs:
         if isinstance(job.source, AsyncIterable):
             job.lose_source(loop_is_over())

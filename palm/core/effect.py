@@ -18,7 +18,7 @@ class Send(Struct):
     batch: Batch
 
 
-class Tell(Struct):
+class SendControl(Struct):
     peer: Peer
     control: Control
 
@@ -81,7 +81,7 @@ class ActivityReport(Struct):
     pong: Pong
 
 
-class Stand(Struct):
+class PublishRole(Struct):
     """Publish the role of this instance in the registry; `term` if it leads. `unheard`: its leader, if that has fallen
     silent. `missed`: the leader, if a caller does not hear it and hears this instance."""
 
@@ -104,7 +104,7 @@ class LookUp(Struct):
     term: int
 
 
-class Enlist(Struct):
+class WriteReplicaSet(Struct):
     """Write this record of the store, if this instance leads in that term and the present record has `revision`. Answer
     with `Enlisted`."""
 
@@ -121,7 +121,7 @@ class Persist(Struct):
     rows: Iterable[Row]
 
 
-class Remark(Struct):
+class LogWarning(Struct):
     """A warning for whoever runs the cluster."""
 
     text: str
@@ -192,7 +192,7 @@ class Ended(Struct):
 
 Effect = (
     Send
-    | Tell
+    | SendControl
     | Dial
     | HangUp
     | Follow
@@ -202,12 +202,12 @@ Effect = (
     | Drained
     | Retire
     | ActivityReport
-    | Stand
+    | PublishRole
     | StepAside
     | LookUp
-    | Enlist
+    | WriteReplicaSet
     | Persist
-    | Remark
+    | LogWarning
     | Ready
     | Demand
     | Deliver

@@ -18,7 +18,7 @@ class BatchReceived(Struct):
     batch: Batch
 
 
-class Heard(Struct):
+class ControlReceived(Struct):
     """A control message arrived from `peer`."""
 
     peer: Peer
@@ -223,7 +223,7 @@ class Cancelled(Struct):
 
 Event = (
     BatchReceived
-    | Heard
+    | ControlReceived
     | Malformed
     | Bounced
     | LinkClosed

@@ -197,7 +197,7 @@ Joined = tuple[bytes | None | PartFailed, ...]
 """The results of all parts of one message; None for a part without a result."""
 
 
-class Buried(NamedTuple):
+class DeadLetterPayload(NamedTuple):
     """What a client keeps of a dead-lettered message."""
 
     payload: bytes
@@ -205,9 +205,10 @@ class Buried(NamedTuple):
     """Why it was given up."""
 
 
-Payload = bytes | Failure | Split | Results | Joined | Buried
+Payload = bytes | Failure | Split | Results | Joined | DeadLetterPayload
 """What an item carries: data, or with `Status.FAILED` the failure, encoded once it has travelled. `Split` and `Results`
-go with `Status.MANY`, `Joined` with functions that join, `Buried` with `Status.DEAD_LETTERED` in a client."""
+go with `Status.MANY`, `Joined` with functions that join, `DeadLetterPayload` with `Status.DEAD_LETTERED` in a
+client."""
 
 
 def results_bytes(payload: Payload, status: int) -> int:

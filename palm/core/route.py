@@ -14,7 +14,7 @@ from typing import Collection, Iterable, Mapping, NamedTuple, Sequence
 from palm.core.text.names import check_name, is_name
 from palm.errors import BadRequest
 
-LONGEST = 256
+MAX_STAGES = 256
 MOST_BRANCHES = 64
 DEEPEST = 8
 
@@ -153,8 +153,8 @@ def _single(text: str) -> Route:
 
 def build_route(stages: Sequence[Stage], shape: str = "") -> Route:
     """The route with these stages. `BadRequest` if `shape` does not fit them. An empty shape means no branches."""
-    if not 1 <= len(stages) <= LONGEST:
-        raise BadRequest(f"a route has 1 to {LONGEST} stages, this one has {len(stages)}")
+    if not 1 <= len(stages) <= MAX_STAGES:
+        raise BadRequest(f"a route has 1 to {MAX_STAGES} stages, this one has {len(stages)}")
     if "[" not in shape:
         return tuple(stages)
     return _Reader(stages, shape).route()

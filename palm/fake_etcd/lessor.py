@@ -14,7 +14,7 @@ from palm.fake_etcd.values import EtcdRefused, Refusal
 MIN_TTL_S = 2
 """etcd grants at least one and a half election timeouts (1 s by default), in whole seconds."""
 
-LOOK = 500_000_000
+EXPIRY_INTERVAL_NS = 500_000_000
 """etcd looks for leases that are over this often (ns): so much later their keys may go."""
 
 MAX_TTL_S = 9_000_000_000
@@ -140,7 +140,7 @@ class Lessor:
 
     def _start(self, lease: Lease, now: int) -> None:
         lease.expires_at = now + lease.ttl_s * _SECOND
-        lease.ends_at = -(-lease.expires_at // LOOK) * LOOK
+        lease.ends_at = -(-lease.expires_at // EXPIRY_INTERVAL_NS) * EXPIRY_INTERVAL_NS
         heappush(self._ends, (lease.ends_at, lease.id))
         if len(self._ends) > 64 + 4 * len(self._leases):  # renewals must not pile up until the first of them is due
             self._ends = [(living.ends_at, living.id) for living in self._leases.values()]

@@ -13,7 +13,7 @@ from palm.fake_etcd import values as v
 from palm.fake_etcd.lessor import MIN_TTL_S, Lessor, first_lease
 from palm.fake_etcd.store import KeySpace
 from palm.fake_etcd.txn import MAX_OPERATIONS, MAX_REQUEST_BYTES, check_request, run
-from palm.fake_etcd.watch import PROGRESS_INTERVAL, Hub
+from palm.fake_etcd.watch import PROGRESS_INTERVAL_NS, Hub
 
 FRAME_OVERHEAD_BYTES = 512 << 10
 """What a gRPC message may have beside the request in it; watch answers are cut in fragments at the sum, as in etcd."""
@@ -39,7 +39,7 @@ class Etcd:
         *,
         first_revision: int = 1,
         min_lease_ttl_s: int = MIN_TTL_S,
-        progress_interval: int = PROGRESS_INTERVAL,
+        progress_interval: int = PROGRESS_INTERVAL_NS,
         max_request_bytes: int = MAX_REQUEST_BYTES,
         max_operations: int = MAX_OPERATIONS,
     ) -> None:

@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from palm.fake_etcd.store import KeySpace
 from palm.fake_etcd.values import FROM_KEY, Event, KeyValue, WatchAnswer, WatchRequest
 
-PROGRESS_INTERVAL = 600_000_000_000
+PROGRESS_INTERVAL_NS = 600_000_000_000
 """How often a quiet watch with `progress_notify` hears how far it is: etcd's ten minutes."""
 
 MAX_REVISIONS = 1000

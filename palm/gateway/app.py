@@ -16,7 +16,7 @@ from palm.gateway import job
 from palm.gateway import request_params as asked
 from palm.gateway.dead_letters import Letters
 from palm.gateway.guard import guarded
-from palm.gateway.history import Hour
+from palm.gateway.history import History
 from palm.gateway.live import Live
 from palm.gateway.metrics import CONTENT_TYPE, exposition
 from palm.gateway.openapi import openapi
@@ -41,7 +41,7 @@ READY_S = 0.8
 class Gateway:
     def __init__(self, client: RemoteClient, namespace: str, *, token: str = "") -> None:
         self._client = client
-        self._watch = ClusterWatch(client, Hour(Path(default_folder(), f"hour-{namespace}.json")))
+        self._watch = ClusterWatch(client, History(Path(default_folder(), f"hour-{namespace}.json")))
         self._streams = Streams(client)
         store = DeadLetterStore(default_folder(), namespace)
         self._live = Live(self._watch, store, namespace)

@@ -24,7 +24,7 @@ class Minute(msgspec.Struct):
     """By `server.function`: messages that ended, and how many of them failed."""
 
 
-class Hour:
+class History:
     def __init__(self, path: Path) -> None:
         self._path = path
         self._minutes = _read(path)
@@ -32,7 +32,7 @@ class Hour:
         self._last: tuple[float, dict[Function, FunctionCounts]] | None = None
         self._is_kept = True
 
-    def saw(self, totals: Mapping[Function, FunctionCounts], now_s: float) -> None:
+    def record(self, totals: Mapping[Function, FunctionCounts], now_s: float) -> None:
         """Add what has ended since the last call to the present minute."""
         last, self._last = self._last, (now_s, dict(totals))
         if last is None or now_s <= last[0]:

@@ -14,7 +14,7 @@ from palm.errors import PalmError
 from palm.gateway import dead_letters as letters
 from palm.gateway.watch import ClusterWatch
 from palm.runtime.client.activity import Activity, last_errors
-from palm.runtime.client.survey import Standing
+from palm.runtime.client.survey import InstanceStatus
 
 PAUSE_S = 1.0
 LETTERS_SHOWN = 50
@@ -27,7 +27,7 @@ class Live:
         self._watch = watch
         self._store = store
         self._namespace = namespace
-        self._of: list[Standing] | None = None
+        self._of: list[InstanceStatus] | None = None
         self._event = b""
         self._read_at = -1
         self._kept: list[Kept] = []
@@ -65,7 +65,7 @@ class Live:
         return self._kept
 
 
-def snapshot(standings: Sequence[Standing], activity: Activity) -> dict[str, Any]:
+def snapshot(standings: Sequence[InstanceStatus], activity: Activity) -> dict[str, Any]:
     return {
         "at": time.time(),
         "functions": [pace._asdict() for pace in activity.paces()],
@@ -74,7 +74,7 @@ def snapshot(standings: Sequence[Standing], activity: Activity) -> dict[str, Any
     }
 
 
-def _instance(standing: Standing) -> dict[str, Any]:
+def _instance(standing: InstanceStatus) -> dict[str, Any]:
     """An instance, short enough for an event with a thousand of them."""
     instance, pong = standing.instance, standing.pong
     return {

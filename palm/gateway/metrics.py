@@ -7,7 +7,7 @@ from typing import Iterable, Iterator, Mapping
 
 from palm.core.message import FunctionCounts
 from palm.runtime.client.activity import Function
-from palm.runtime.client.survey import Standing
+from palm.runtime.client.survey import InstanceStatus
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 
@@ -16,11 +16,11 @@ LENGTHS = range(17, 37)
 functions, so that buckets can be added."""
 
 
-def exposition(standings: Iterable[Standing], totals: Mapping[Function, FunctionCounts]) -> str:
+def exposition(standings: Iterable[InstanceStatus], totals: Mapping[Function, FunctionCounts]) -> str:
     return "".join(f"{line}\n" for line in _lines(standings, totals))
 
 
-def _lines(standings: Iterable[Standing], totals: Mapping[Function, FunctionCounts]) -> Iterator[str]:
+def _lines(standings: Iterable[InstanceStatus], totals: Mapping[Function, FunctionCounts]) -> Iterator[str]:
     yield from _head("palm_instances", "gauge", "Instances by state, as palm ps has it")
     for (server, state), count in sorted(Counter((one.instance.server, one.state) for one in standings).items()):
         yield f'palm_instances{{server="{_text(server)}",state="{state}"}} {count}'

@@ -14,7 +14,7 @@ from typing import Any, Callable, Iterator, NamedTuple
 from msgspec import structs
 
 from palm.client.aclient import AsyncClient
-from palm.client.aresults import AsyncJob, Bell, perform
+from palm.client.aresults import AsyncJob, AsyncSignal, perform
 from palm.client.result_buffer import Outcome
 from palm.client.result_wait import ResultWait
 from palm.core.effect import Deliver
@@ -54,7 +54,7 @@ class RemoteClient(AsyncClient):
         )
         job.remote, job.say, job.again, job.next = number, say, begin.again, begin.next
         job.results = ResultWait(self._session, job, begin.timeout_s)
-        self._session.start(self._session.to_submit(job), job.bell.open, job.feed)
+        self._session.start(self._session.to_submit(job), job.bell.set, job.feed)
         return job
 
     async def answer(self, begin: Begin, payload: bytes) -> bytes:
@@ -97,7 +97,7 @@ class RemoteJob(AsyncJob[Any]):
 
     def __init__(self, *args: Any, **options: Any) -> None:
         super().__init__(*args, **options)
-        self.bell = Bell(asyncio.get_running_loop())
+        self.bell = AsyncSignal(asyncio.get_running_loop())
         self._offer_on: Offer = lambda payloads, withheld: None
         self._demanded = self._offered = self._popped = 0
         self._reduces = self._source_is_over = False
@@ -143,7 +143,7 @@ class RemoteJob(AsyncJob[Any]):
     def _look(self) -> None:
         """The cluster may be late from now on."""
         if self._rests:
-            self.bell.open()
+            self.bell.set()
 
     # -- what its caller hears ----------------------------------------------------------------------------------------
 

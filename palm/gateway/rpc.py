@@ -36,7 +36,7 @@ CODE = {
     HTTPStatus.GATEWAY_TIMEOUT: grpc.StatusCode.DEADLINE_EXCEEDED,
 }
 
-LONGEST = MAX_PAYLOAD_BYTES + (1 << 16)
+MAX_MESSAGE_BYTES = MAX_PAYLOAD_BYTES + (1 << 16)
 """Of one message: the largest payload, and what stands beside it."""
 
 
@@ -48,7 +48,7 @@ class RpcServer:
             self._server = grpc.aio.server(
                 options=[
                     ("grpc.so_reuseport", 0),  # else two gateways on one port both start
-                    ("grpc.max_receive_message_length", LONGEST),
+                    ("grpc.max_receive_message_length", MAX_MESSAGE_BYTES),
                     ("grpc.max_send_message_length", -1),
                 ]
             )

@@ -15,7 +15,7 @@ from palm.gateway.problems import log
 from palm.gateway.remote import RemoteClient, RemoteJob
 from palm.wire import gateway as wire
 
-LONGEST = 2 * MAX_PAYLOAD_BYTES
+MAX_MESSAGE_BYTES = 2 * MAX_PAYLOAD_BYTES
 """Of one message: the largest payload, and others beside it."""
 
 HEARTBEAT_S = 20.0
@@ -30,7 +30,7 @@ class Streams:
         self._open: set[Stream] = set()
 
     async def serve(self, request: web.Request) -> web.StreamResponse:
-        socket = web.WebSocketResponse(heartbeat=HEARTBEAT_S, max_msg_size=LONGEST, compress=False)
+        socket = web.WebSocketResponse(heartbeat=HEARTBEAT_S, max_msg_size=MAX_MESSAGE_BYTES, compress=False)
         await socket.prepare(request)
         stream = Stream(socket, self._client)
         self._open.add(stream)

@@ -8,34 +8,34 @@ from concurrent.futures import ThreadPoolExecutor
 
 from palm.client.aclient import AsyncClient
 from palm.errors import PalmError
-from palm.gateway.history import Hour, log
+from palm.gateway.history import History, log
 from palm.runtime.client.activity import Activity
 from palm.runtime.client.running_jobs import RunningJob
-from palm.runtime.client.survey import Standing
+from palm.runtime.client.survey import InstanceStatus
 
 PAUSE_S = 10.0
 """Pause between surveys that nobody has asked for."""
 
 
 class ClusterWatch:
-    def __init__(self, client: AsyncClient, hour: Hour) -> None:
+    def __init__(self, client: AsyncClient, hour: History) -> None:
         self.hour = hour
         self.activity = Activity()
         self.jobs: list[RunningJob] = []
         self._client = client
         self._writer = ThreadPoolExecutor(1, "palm-hour")
-        self._looking: asyncio.Task[list[Standing]] | None = None
+        self._looking: asyncio.Task[list[InstanceStatus]] | None = None
 
-    async def look(self) -> list[Standing]:
+    async def look(self) -> list[InstanceStatus]:
         """Return a survey, which takes a second or less. Raises the client's errors."""
         if self._looking is None or self._looking.done():
             self._looking = asyncio.create_task(self._look())
         return await asyncio.shield(self._looking)  # who leaves takes it from nobody
 
-    async def _look(self) -> list[Standing]:
+    async def _look(self) -> list[InstanceStatus]:
         standings, self.jobs = await asyncio.gather(self._client.survey(), self._client.running_jobs())
-        self.activity.saw(standings, time.monotonic())
-        self.hour.saw(self.activity.totals.of, time.time())
+        self.activity.record(standings, time.monotonic())
+        self.hour.record(self.activity.totals.of, time.time())
         return standings
 
     async def keep(self) -> None:

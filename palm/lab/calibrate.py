@@ -22,7 +22,7 @@ from palm.scenario.distributions import written
 from palm.scenario.document import quoted
 from palm.scenario.units import show_duration
 
-LEAST = 50
+MIN_SAMPLES = 50
 """With fewer handlings or frames than this, nothing can be said about a 99th percentile."""
 _DIGITS = 4
 _LINE = 116
@@ -72,9 +72,10 @@ def calibrate(processes: Sequence[ProcessRecord]) -> Calibrated:
     if not by_server:
         raise BadRecord("the recording is of clients only: record the servers too, with `palm run --record FILE`")
     for name, count in handled.items():
-        if count < LEAST:
+        if count < MIN_SAMPLES:
             raise BadRecord(
-                f"{count} messages of server {name!r} were handled while it was recorded: at least {LEAST} are needed "
+                f"{count} messages of server {name!r} were handled while it was recorded: "
+                f"at least {MIN_SAMPLES} are needed "
                 "(some hundreds are better)"
             )
     took = list(delays(processes))
@@ -93,7 +94,7 @@ def calibrate(processes: Sequence[ProcessRecord]) -> Calibrated:
 
 def _delay(took: list[tuple[bool, int]], local: bool) -> Fitted | None:
     chosen = [one for is_local, one in took if is_local == local]
-    return fit(chosen) if len(chosen) >= LEAST else None
+    return fit(chosen) if len(chosen) >= MIN_SAMPLES else None
 
 
 def _server(group: Sequence[ProcessRecord]) -> ServerFit:

@@ -13,14 +13,14 @@ from typing import Any, Callable, ContextManager, Coroutine, Iterable, Iterator
 
 from palm.errors import ClientClosed, PalmError
 from palm.net.etcd.settings import EtcdSettings
-from palm.net.host import NetGate, NetHost
+from palm.net.host import NetHost, NetSignal
 from palm.net.recording import RecordedSteps, Tape
 from palm.net.system.allocator import keep_large_blocks
 from palm.net.system.grpc_after_fork import registry_adapter
 from palm.net.threads import green_threads
 from palm.net.threads.caller_loop import CallersLoop
 from palm.net.threads.shared_loop import SharedLoop, Turn
-from palm.ports.host import Gate
+from palm.ports.host import Signal
 from palm.runtime.client.engine import ClientEngine
 from palm.runtime.client.running_jobs import JobNotes
 from palm.runtime.client.world import Feed, Offer
@@ -88,10 +88,10 @@ class NetWorld:
         except RuntimeError as error:
             raise ClientClosed("the client is closed: make a new one, or use it inside its `with` block") from error
 
-    def gate(self) -> Gate:
-        return NetGate()
+    def gate(self) -> Signal:
+        return NetSignal()
 
-    def turn(self) -> ContextManager[Gate]:
+    def turn(self) -> ContextManager[Signal]:
         shared = self._shared
         assert isinstance(shared, SharedLoop), "a caller who blocks has no loop"
         return Turn(shared)
@@ -288,7 +288,7 @@ class ThreadFeed:
         self._allowed = 0
         self._granted = 0
         self._until_bytes = 0
-        self._more = NetGate()
+        self._more = NetSignal()
         self._stopped = False
         self._buffer: list[bytes] = []
         self._watched = False
@@ -303,14 +303,14 @@ class ThreadFeed:
         self._until_bytes = until_bytes  # before the grant, which the thread looks at first
         self._granted += count
         if self._allowed == before:  # in this order: it waits for more once it has seen none
-            self._loop.call_soon(self._more.open)
+            self._loop.call_soon(self._more.set)
         if self._thread is None:
             self._thread = threading.Thread(target=self._run, name="palm-feed", daemon=True)
             self._thread.start()
 
     def stop(self) -> None:
         self._stopped = True
-        self._more.open()
+        self._more.set()
 
     def _run(self) -> None:
         try:

@@ -15,7 +15,7 @@ from typing import Any, Callable, Coroutine
 from palm.net.recording import RecordedExecutor, RecordedTransport, Tape
 from palm.net.threads.executor import ThreadExecutor
 from palm.net.threads.main_thread import MainThread
-from palm.ports.host import Executor, Gate, Task, Timer
+from palm.ports.host import Executor, Signal, Task, Timer
 from palm.ports.registry import Registry
 from palm.ports.transport import Transport
 
@@ -72,8 +72,8 @@ class NetHost:
     def submit(self, callback: Callable[[], None]) -> None:
         self._loop.call_soon_threadsafe(callback)
 
-    def gate(self) -> Gate:
-        return NetGate()
+    def gate(self) -> Signal:
+        return NetSignal()
 
     def executor(self, name: str) -> Executor:
         return self._recorded(ThreadExecutor(self._loop, name, main=self._main))
@@ -109,14 +109,14 @@ class _NetTask:
         return self._task.done()
 
 
-class NetGate:
+class NetSignal:
     """A lock, as this is the cheapest way in Python for one thread to wait for another."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._lock.acquire()
 
-    def open(self) -> None:
+    def set(self) -> None:
         try:
             self._lock.release()
         except RuntimeError:

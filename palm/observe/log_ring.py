@@ -14,7 +14,7 @@ from contextvars import ContextVar
 from typing import Any, NamedTuple
 
 KEPT = 1_000
-LONGEST = 4_096
+MAX_TEXT_LENGTH = 4_096
 """Longer texts are cut to this many characters."""
 
 
@@ -37,7 +37,7 @@ class LogRing:
         _listen()
 
     def add(self, line: LogLine) -> None:
-        self._lines.append(line._replace(text=line.text[:LONGEST]))
+        self._lines.append(line._replace(text=line.text[:MAX_TEXT_LENGTH]))
 
     def query(self, last: int = KEPT, level: int = 0, text: str = "", trace: str = "") -> list[LogLine]:
         """The last records with at least this level, with this text, and of this trace; the oldest first."""

@@ -34,7 +34,7 @@ class ChildMessages(NamedTuple):
         return ChildMessages(self.ticket, self.header, *columns, self.tries, self.left)
 
 
-class Duty(NamedTuple):
+class ChildConfig(NamedTuple):
     """What a child process is for: the server, its functions, and the limits for their results."""
 
     server: str
@@ -56,7 +56,7 @@ class Parent(Protocol):
         ...
 
     def begun(self, header: Header, sequence: int, attempt: int) -> None:
-        """The function is about to run for this message. Only called with `Duty.is_watched`."""
+        """The function is about to run for this message. Only called with `ChildConfig.is_watched`."""
         ...
 
     def ended(self, outcomes: Sequence[Any], took: int, *, over: bool) -> None:
@@ -106,4 +106,4 @@ class Child(Protocol):
         ...
 
 
-StartChild = Callable[[Duty, Parent], Child]
+StartChild = Callable[[ChildConfig, Parent], Child]

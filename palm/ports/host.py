@@ -2,7 +2,7 @@
 
 Name, time, randomness, timers, coroutines, a place to run user code, and the two other ports. `palm.net.host`
 implements it on asyncio and threads, `palm.sim.host` on the simulator's kernel. Everything here belongs to the host's
-one thread, except `submit` and `Gate`.
+one thread, except `submit` and `Signal`.
 """
 
 from __future__ import annotations
@@ -31,11 +31,11 @@ class Task(Protocol):
     def done(self) -> bool: ...
 
 
-class Gate(Protocol):
+class Signal(Protocol):
     """Lets a caller outside the host's thread wait for something that happens there. One caller waits; any number may
     open."""
 
-    def open(self) -> None:
+    def set(self) -> None:
         """Let the waiting caller through, or the next one. May be called from any thread."""
         ...
 
@@ -149,6 +149,6 @@ class Host(Protocol):
         """As `call_soon`, from any thread."""
         ...
 
-    def gate(self) -> Gate: ...
+    def gate(self) -> Signal: ...
 
     def executor(self, name: str) -> Executor: ...

@@ -12,7 +12,7 @@ from typing import Any
 from palm.client.store import StoreSession, Version, changes_in
 from palm.core.limits import MAX_PAYLOAD_BYTES
 from palm.errors import BadRequest, PalmError
-from palm.net.children.blocking_worker import Died, OneCall
+from palm.net.children.blocking_worker import BlockingWorker, WorkerDied
 from palm.ports.child import ChildMessages
 from palm.process.palm_command import environment
 from palm.runtime.user_code.envelope import CURRENT, Work, all_current
@@ -38,12 +38,12 @@ from palm.wire.worker import (
 
 def simulated(command: Sequence[str]) -> type[RegisteredServer]:
     """BadRequest says why the program serves nothing."""
-    waiting = [OneCall(command, environment())]
+    waiting = [BlockingWorker(command, environment())]
     """The first one has told what there is, and can do the first work."""
     plain = server_class(waiting[0].offers)
 
-    def start() -> OneCall:
-        return waiting.pop() if waiting else OneCall(command, environment())
+    def start() -> BlockingWorker:
+        return waiting.pop() if waiting else BlockingWorker(command, environment())
 
     functions = {one.name: _function(getattr(plain, one.name), start) for one in waiting[0].offers.functions}
     members = {"__module__": "program", "_process": None, "on_stop": _on_stop, **functions}
@@ -58,7 +58,7 @@ def _on_stop(self: Any) -> None:
 _on_stop.__module__ = "program"  # hooks that are in one of PALM's modules are those of its base classes
 
 
-def _function(plain: Callable[..., Any], start: Callable[[], OneCall]) -> Callable[..., Any]:
+def _function(plain: Callable[..., Any], start: Callable[[], BlockingWorker]) -> Callable[..., Any]:
     """With the name and options of that one."""
     name = plain.__name__
 
@@ -70,20 +70,20 @@ def _function(plain: Callable[..., Any], start: Callable[[], OneCall]) -> Callab
             if self._process is None:
                 self._process = _outside(functools.partial(_begun, start, inside_of(self).server, here.process))
             return _called(self, self._process, name, payloads)
-        except Died:
+        except WorkerDied:
             here.exit()
 
     return run
 
 
-def _begun(start: Callable[[], OneCall], server: str, host: Host) -> OneCall:
+def _begun(start: Callable[[], BlockingWorker], server: str, host: Host) -> BlockingWorker:
     process = start()
     host.at_end(process.kill)
     process.begin(server, host.transport.peer, MAX_PAYLOAD_BYTES)
     return process
 
 
-def _called(server: RegisteredServer, process: OneCall, name: str, payloads: tuple[Any, ...]) -> Any:
+def _called(server: RegisteredServer, process: BlockingWorker, name: str, payloads: tuple[Any, ...]) -> Any:
     [first, *others] = payloads
     batched = isinstance(first, list)
     if others:  # a reduction's

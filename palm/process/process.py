@@ -24,7 +24,7 @@ from palm.core.peers.address import is_loopback, without_key
 from palm.core.text.names import check_name
 from palm.errors import BadRequest, NameTaken, PalmError, StorageError
 from palm.net.children.child_main import ChildLife, ChildPipes
-from palm.net.children.external import Foreign
+from palm.net.children.external import ExternalAdapter
 from palm.net.children.process import ChildProcess
 from palm.net.children.python import Python
 from palm.net.client_world import NetWorld
@@ -36,7 +36,7 @@ from palm.net.system.allocator import keep_large_blocks
 from palm.net.threads import green_threads
 from palm.net.threads.main_thread import MainThread, Signals
 from palm.observe.machine import shared_by
-from palm.ports.child import Child, Duty, Parent
+from palm.ports.child import Child, ChildConfig, Parent
 from palm.ports.storage import Storage
 from palm.process.blame import make_server
 from palm.process.dev_registry import DevRegistry
@@ -49,8 +49,8 @@ from palm.process.parent import PARENT
 from palm.process.program import Program, ignoring_user_folder
 from palm.process.stopping import SIGNALS, stop_signal_handler, stop_signals
 from palm.process.terminal import identify, print_in_background, say, settle
-from palm.runtime.security.secure_listener import Guarding
-from palm.runtime.server_instance import Serving, ServingSettings
+from palm.runtime.security.secure_listener import SecureListener
+from palm.runtime.server_instance import ServerInstance, ServingSettings
 from palm.runtime.user_code.functions import functions_of, hooks_of, listed_by_default
 from palm.runtime.user_code.hooks import lifecycle_of
 from palm.runtime.user_code.options import options_of
@@ -179,7 +179,7 @@ async def _serve_until_told(
     storage = _storage(options)
     tape = Tape(options.record, server=options.name) if options.record else None
     host = NetHost(socket.gethostname(), transport, EtcdRegistry(settings), tape, main)
-    serving = Serving(
+    serving = ServerInstance(
         host,
         options.name,
         functions,
@@ -198,7 +198,7 @@ async def _serve_until_told(
         on_retire=partial(_set, stop),
         inside=inside,
         start_child=partial(_start_child, options, inside, max(map(_children, functions.values()))),
-        guarding=Guarding(host, transport, options.namespace, log.info, log.warning),
+        guarding=SecureListener(host, transport, options.namespace, log.info, log.warning),
     )
     bind(server, inside)
     if tape is not None:
@@ -303,12 +303,12 @@ def _children(function: Callable[..., object]) -> int:
     return options_of(function).concurrency or 1 if options_of(function).process else 1
 
 
-def _start_child(options: ServerOptions, inside: ProcessContext, most: int, duty: Duty, parent: Parent) -> Child:
+def _start_child(options: ServerOptions, inside: ProcessContext, most: int, duty: ChildConfig, parent: Parent) -> Child:
     """`most`: how many there may be."""
     surroundings = {**shared_by(most), **environment(), PARENT: ""}  # it has its own way of ending with us
     if options.program.command:
         begun = options.program.begun.pop() if options.program.begun else None
-        adapter = Foreign(duty, partial(answered, inside), options.db, begun)
+        adapter = ExternalAdapter(duty, partial(answered, inside), options.db, begun)
         return ChildProcess(options.program.command, surroundings, adapter, parent)
     birth = duty, logging.getLogger().getEffectiveLevel(), options
     return ChildProcess([sys.executable, "-P", "-m", "palm.cli.child"], surroundings, Python(birth), parent)

@@ -19,7 +19,7 @@ from palm.core.text.source import readable
 from palm.runtime.user_code.packages import enter_package
 
 if TYPE_CHECKING:
-    from palm.net.children.external import Begun
+    from palm.net.children.external import StartedWorker
 
 _IMPORTED_LATE = ("encodings.idna", "shutil")
 """Modules that the standard library itself imports late."""
@@ -40,7 +40,7 @@ class Program:
     """Which of its server classes to serve; "": the program says so."""
     command: tuple[str, ...] = ()
     """Instead of a file or module: the command that starts a process in another language."""
-    begun: list[Begun] = field(default_factory=list, repr=False, compare=False)
+    begun: list[StartedWorker] = field(default_factory=list, repr=False, compare=False)
     """Such a process that has said what it serves, until it gets work."""
 
     def __str__(self) -> str:

@@ -16,7 +16,7 @@ from typing import Any, Final
 from palm.core.text.printable import several_lines
 from palm.process.json_lines import JsonLines
 
-MOST: Final = 10_000
+MAX_PENDING_TEXTS: Final = 10_000
 """How many texts wait for a reader. Later ones are dropped."""
 
 SETTLE_S: Final = 0.5
@@ -40,7 +40,7 @@ class BackgroundStream:
     def write(self, text: str) -> None:
         if os.getpid() != self._pid:
             self._write(text)  # there is no such thread yet, or not in this forked child
-        elif self._given.qsize() < MOST:
+        elif self._given.qsize() < MAX_PENDING_TEXTS:
             self._given.put(text)
         else:
             self._lost += 1

@@ -17,7 +17,7 @@ from palm.net.children.process import ChildProcess
 from palm.net.children.python import Python
 from palm.net.client_world import NetWorld
 from palm.net.etcd.settings import EtcdSettings
-from palm.ports.child import Duty, Parent
+from palm.ports.child import ChildConfig, Parent
 from palm.real.host import Service
 from palm.real.points import Points
 from palm.runtime.user_code.packages import enter_package
@@ -43,7 +43,7 @@ class Settings(NamedTuple):
     """Faults at marks in its functions, each with the pipe for its tokens."""
 
 
-def start_child(settings: Settings, duty: Duty, parent: Parent) -> ChildProcess:
+def start_child(settings: Settings, duty: ChildConfig, parent: Parent) -> ChildProcess:
     command = [sys.executable, "-m", "palm.real.child"]
     adapter = Python((duty, logging.WARNING, settings), [fd for fd, _ in settings.points])
     return ChildProcess(command, os.environ, adapter, parent)

@@ -16,7 +16,7 @@ from palm.scenario.checks.judge import looked_at
 from palm.scenario.jobs import JobBlock
 from palm.scenario.run.job_load import JobLoad
 from palm.scenario.run.store_load import StoreLoad
-from palm.sim.cluster import START_AGAIN
+from palm.sim.cluster import RESTART_DELAY_NS
 from palm.sim.history import Received
 from palm.sim.leftovers import held_by_client, open_jobs
 from palm.sim.recorder import ClientInstrument
@@ -72,7 +72,7 @@ class ClientProcess:
                 break
             except RegistryError:
                 await engine.aclose(0.0)
-                await asyncio.sleep(START_AGAIN / 1e9)
+                await asyncio.sleep(RESTART_DELAY_NS / 1e9)
         self._engines.append(engine)
         agent.directories.append(engine.directory)
         for one in loads:

@@ -15,9 +15,9 @@ from logging import LogRecord
 from typing import Any, NamedTuple
 
 from palm.core.message import Header
-from palm.net.children.external import Begun, Foreign, begun
+from palm.net.children.external import ExternalAdapter, StartedWorker, begun
 from palm.net.children.process import ChildProcess
-from palm.ports.child import Child, ChildMessages, Duty, Parent
+from palm.ports.child import Child, ChildConfig, ChildMessages, Parent
 from palm.real.host import Service
 from palm.runtime.user_code.process_context import ProcessContext
 from palm.server.answers import answered
@@ -29,12 +29,12 @@ class Program:
 
     def __init__(self, command: Sequence[str]) -> None:
         self._command = command
-        self._begun: list[Begun] = [begun(command, os.environ)]
+        self._begun: list[StartedWorker] = [begun(command, os.environ)]
         """The process that has said what there is. It can do the first work."""
         self.make = server_class(self._begun[0].offers)
 
-    def start(self, inside: ProcessContext, service: Service, duty: Duty, parent: Parent) -> Child:
-        adapter = Foreign(duty, partial(answered, inside), "", self._begun.pop() if self._begun else None)
+    def start(self, inside: ProcessContext, service: Service, duty: ChildConfig, parent: Parent) -> Child:
+        adapter = ExternalAdapter(duty, partial(answered, inside), "", self._begun.pop() if self._begun else None)
         return OneByOne(partial(ChildProcess, self._command, os.environ, adapter), service.take, parent)
 
 

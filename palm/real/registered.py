@@ -13,7 +13,7 @@ from palm.ports.registry import ChangeKind, Revision, WatchEvent
 from palm.real.clock import RealClock
 from palm.real.life import Life
 from palm.real.outbox import registration_of
-from palm.scenario.run.simulation import LOOK
+from palm.scenario.run.simulation import COMPARE_INTERVAL_NS
 from palm.sim.history import Entry, EntryKind
 from palm.sim.recorder import Recorder
 from palm.wire.record import instances_prefix
@@ -61,7 +61,7 @@ class Registered:
         behind = self._behind()
         if before is None or bool(behind) != bool(before):
             self._recorder.add(EntryKind.DIVERGED if behind else EntryKind.CONVERGED, detail=behind)
-        self._clock.call_at(self._clock.now + LOOK, partial(self.compare_views, behind))
+        self._clock.call_at(self._clock.now + COMPARE_INTERVAL_NS, partial(self.compare_views, behind))
 
     def _behind(self) -> str:
         """A running process whose view differs from the registry, in words, or ""."""

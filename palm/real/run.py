@@ -20,7 +20,7 @@ from palm.real.testbed import COMMAND, RealTestbed
 from palm.scenario.checks.checkers import CheckResult, Verdict
 from palm.scenario.checks.judge import judge, judged_until, overall
 from palm.scenario.expectations import Expect
-from palm.scenario.run.simulation import CALM, NS, TAIL, calm_at
+from palm.scenario.run.simulation import NS, SETTLE_NS, TAIL, calm_at
 from palm.scenario.run.steps import Script
 from palm.scenario.run.store_load import StoreLoad
 from palm.scenario.scenario import Scenario
@@ -141,7 +141,7 @@ async def _run_phases(scenario: Scenario, testbed: RealTestbed, script: Script[P
     await asyncio.sleep(max(0, min(TAIL, clock.limit_ns - now.now)) / NS)
     # What may take its time is waited for no longer than it takes.
     active = script.intervals()
-    until = min(clock.limit_ns, max(judged_until(scenario, active), min(calm_at(active), now.now + CALM)))
+    until = min(clock.limit_ns, max(judged_until(scenario, active), min(calm_at(active), now.now + SETTLE_NS)))
     while now.now < until and not await _has_come(scenario, testbed, script):
         await asyncio.sleep(LOOK_AT_CHECKS_S)
 

@@ -21,8 +21,8 @@ from palm.real.outbox import read, written
 from palm.real.points import Points
 from palm.real.program import Program
 from palm.runtime.client.world import ClientWorld
-from palm.runtime.security.secure_listener import Guarding
-from palm.runtime.server_instance import Serving, ServingSettings
+from palm.runtime.security.secure_listener import SecureListener
+from palm.runtime.server_instance import ServerInstance, ServingSettings
 from palm.runtime.user_code.envelope import CURRENT
 from palm.runtime.user_code.functions import functions_of, hooks_of, listed_by_default
 from palm.runtime.user_code.hooks import lifecycle_of
@@ -46,7 +46,7 @@ class ServerProcess:
         self._file = tuple(orders.upgraded) if orders.upgraded else (str(run.file), run.class_name)
         self._program = Program(run.command) if run.command and not orders.upgraded else None
         self._make = class_of(*self._file) if self._program is None else self._program.make
-        self._serving: Serving | None = None
+        self._serving: ServerInstance | None = None
         self._nested_worlds: list[NetWorld] = []
         self._leaves: asyncio.Task[None] | None = None
 
@@ -67,7 +67,7 @@ class ServerProcess:
         storage = self._disk() if block.memory == "durable" else None
         host = agent.host(Peer(orders.peers[0]), port=0 if block.port is None else block.port + orders.index)
         inside = ProcessContext(self._nested)
-        serving = self._serving = Serving(
+        serving = self._serving = ServerInstance(
             host,
             orders.server,
             functions_of(server, listed),
@@ -85,7 +85,7 @@ class ServerProcess:
             on_retire=self._leave,
             inside=inside,
             start_child=self._children(inside),
-            guarding=Guarding(host, host.transport, "palm") if agent.scenario.can_be_secure else None,
+            guarding=SecureListener(host, host.transport, "palm") if agent.scenario.can_be_secure else None,
         )
         bind(server, inside)
         agent.directories.append(serving.directory)

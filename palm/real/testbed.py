@@ -37,7 +37,7 @@ from palm.scenario.administration import revoke
 from palm.scenario.primitives import Done, Undo
 from palm.scenario.scenario import Scenario
 from palm.scenario.sources import Run
-from palm.sim.cluster import START_AGAIN
+from palm.sim.cluster import RESTART_DELAY_NS
 from palm.sim.history import Entry, EntryKind
 from palm.sim.network import Action, Ends, Rule
 from palm.sim.recorder import Recorder
@@ -363,7 +363,7 @@ class RealTestbed:
             if not place.is_up:
                 self.start(place)
 
-        self.clock.call_at(self.clock.now + START_AGAIN, start)
+        self.clock.call_at(self.clock.now + RESTART_DELAY_NS, start)
 
 
 def _lives_of(places: Sequence[Place]) -> list[Life]:

@@ -11,8 +11,8 @@ from functools import partial
 from itertools import chain
 from typing import Callable, Iterable, Iterator, Protocol, Sequence
 
-from palm.core.effect import Dial, Effect, HangUp, Send, Tell
-from palm.core.event import BatchReceived, Bounced, Event, Heard, LinkClosed, Malformed, Tick
+from palm.core.effect import Dial, Effect, HangUp, Send, SendControl
+from palm.core.event import BatchReceived, Bounced, ControlReceived, Event, LinkClosed, Malformed, Tick
 from palm.core.message import Batch, Control, Frame, Header, Peer, Ping
 from palm.core.node import Node
 from palm.errors import BadFrame
@@ -21,7 +21,7 @@ from palm.ports.transport import Arrival, Arrived, Gone, Undeliverable
 from palm.wire.codec import MAX_ITEMS, Codec
 from palm.wire.control import encode_control
 
-REDIAL = 1_000_000_000
+REDIAL_INTERVAL_NS = 1_000_000_000
 """How long to wait before a link is opened again that had no free descriptor (ns)."""
 
 TURN_BYTES = 4 * 1024 * 1024
@@ -79,7 +79,7 @@ class Driver:
         """Nothing more is handled or sent."""
         self._undialed: dict[Peer, Dial] = {}
         """Links that had no free descriptor, and are tried again."""
-        self.believes: Callable[[Peer, Header | Control], bool] | None = None
+        self.may_send: Callable[[Peer, Header | Control], bool] | None = None
         """Decides whether a peer may say that; None: every peer may say anything."""
         self.on_gone: Callable[[Peer, bool], None] = lambda peer, was_up: None
         """Called with each peer whose host refuses connections, and whether it was linked a moment ago."""
@@ -140,16 +140,16 @@ class Driver:
         except BadFrame:
             self._inbox.append(Malformed(peer))
             return
-        if self.believes is not None:
+        if self.may_send is not None:
             words = [batch.header for batch in said] if isinstance(said, list) else [said]
-            if not all(self.believes(peer, word) for word in words):
+            if not all(self.may_send(peer, word) for word in words):
                 self._inbox.append(Malformed(peer))
                 return
         if isinstance(said, list):
             for batch in said:
                 self._inbox.append(BatchReceived(peer, batch))
         else:
-            self._inbox.append(Heard(peer, said))
+            self._inbox.append(ControlReceived(peer, said))
 
     def _bounced(self, given_back: Undeliverable) -> list[Event]:
         events: list[Event] = []
@@ -208,7 +208,7 @@ class Driver:
     def _perform(self, effect: Effect) -> None:
         if isinstance(effect, Send):
             self._send(effect.peer, effect.batch)
-        elif isinstance(effect, Tell):
+        elif isinstance(effect, SendControl):
             if isinstance(effect.control, Ping) and effect.peer in self._outbox:
                 self._flush_peer(effect.peer)  # its answer says that this has arrived
             self._transmit(effect.peer, (self._frame_of(effect.control),))
@@ -228,7 +228,7 @@ class Driver:
             self._host.transport.connect(effect.peer, effect.address)
         except OSError:
             self._undialed[effect.peer] = effect
-            self._host.call_at(self._host.now() + REDIAL, partial(self._redial, effect))
+            self._host.call_at(self._host.now() + REDIAL_INTERVAL_NS, partial(self._redial, effect))
 
     def _redial(self, effect: Dial) -> None:
         if self._undialed.get(effect.peer) is effect and not self._closed:

@@ -16,9 +16,9 @@ from palm.core.effect import (
     Effect,
     Follow,
     Invoke,
+    PublishRole,
     Retire,
     SeekClient,
-    Stand,
     StepAside,
 )
 from palm.core.event import ClientGone, Deposed, DrainAsked, Occupied, Unable
@@ -29,19 +29,19 @@ from palm.core.parallel.butterfly import ButterflyNode
 from palm.core.server.node import ServerNode
 from palm.core.store.key_value import StoreCopy
 from palm.core.store.node import StoreNode
-from palm.core.store.replica import Copy
+from palm.core.store.replica import Replica
 from palm.errors import RegistryError, StartFailed
 from palm.observe.log_ring import LogLine, LogRing
 from palm.ports.child import StartChild
 from palm.ports.host import Host
 from palm.ports.storage import Storage
 from palm.runtime.driver import Driver, Instrument
-from palm.runtime.registry.dead_instances import Deaths
+from palm.runtime.registry.dead_instances import DeadInstances
 from palm.runtime.registry.directory import Directory
 from palm.runtime.registry.election import Election
-from palm.runtime.registry.registration import LEASE_TTL_S, RENEW, Registration
+from palm.runtime.registry.registration import LEASE_TTL_S, RENEW_INTERVAL_NS, Registration
 from palm.runtime.security.rights import Rights, refusal
-from palm.runtime.security.secure_listener import Guarding
+from palm.runtime.security.secure_listener import SecureListener
 from palm.runtime.store_io import StoreIO
 from palm.runtime.user_code.builtins import BuiltIns
 from palm.runtime.user_code.fold import Reducing
@@ -56,22 +56,22 @@ from palm.wire.control import encode_control
 from palm.wire.fold import encode_parts
 from palm.wire.record import client_key, count_key, encode_instance, instance_key, leader_key
 
-POLL = 10_000_000
-HOOK_POLL = 1_000_000
+POLL_INTERVAL_NS = 10_000_000
+HOOK_POLL_INTERVAL_NS = 1_000_000
 
-SEEK = 1_000_000_000
+CLIENT_LOOKUP_INTERVAL_NS = 1_000_000_000
 """How often the registry is asked whether a client that is away still has its record (ns)."""
 
-STOP = 10_000_000_000
+ON_STOP_TIMEOUT_NS = 10_000_000_000
 """How long `on_stop` may run (ns), as somebody waits for the process to end."""
 
-HAND_OVER = 500_000_000
+HANDOVER_TIMEOUT_NS = 500_000_000
 """How long a draining leader waits for messages at its workers before the next leader takes over (ns)."""
 
-GOODBYE = 1_000_000_000
+DEREGISTER_TIMEOUT_NS = 1_000_000_000
 """How long a leaving instance waits for the registry, in all (ns). What is not done by then ends with its lease."""
 
-FAREWELL = 200_000_000
+LINGER_NS = 200_000_000
 """How long a drained instance stays to tell peers that have not heard of it (ns)."""
 
 
@@ -80,7 +80,7 @@ class ServingSettings:
     cluster: str = "palm"
     traits: Traits = Traits(kind_named("RegisteredServer"))
     lease_ttl_s: int = LEASE_TTL_S
-    renew: int = RENEW
+    renew: int = RENEW_INTERVAL_NS
     max_in_flight: int = MAX_IN_FLIGHT
     max_payload_bytes: int | None = None
     """Limit for each result. None: the one of the server's class."""
@@ -89,7 +89,7 @@ class ServingSettings:
     pid: int = 0
 
 
-class Serving:
+class ServerInstance:
     def __init__(
         self,
         host: Host,
@@ -106,7 +106,7 @@ class Serving:
         hooks: Mapping[str, Function] | None = None,
         inside: ProcessContext | None = None,
         start_child: StartChild | None = None,
-        guarding: Guarding | None = None,
+        guarding: SecureListener | None = None,
     ) -> None:
         """`lifecycle`: the user's hooks, which run where functions run. `on_retire` is called, perhaps several times,
         when somebody asks the instance to drain and end. `hooks`: by name, the methods that this kind of server needs
@@ -123,7 +123,7 @@ class Serving:
         traits = settings.traits
         self.store = StoreNode(
             self.node,
-            Copy(peer, StoreCopy(), durable=False),
+            Replica(peer, StoreCopy(), durable=False),
             words,
             me=Instance(server=name, peer=peer, address="", functions=(), host=host.name),
             complaints=self.node.server if isinstance(self.node, ButterflyNode) else self.node,
@@ -144,7 +144,7 @@ class Serving:
             warn=self._warn,
         )
         self._has_disk = storage is not None
-        deaths = Deaths(host, settings.cluster, self.driver)
+        deaths = DeadInstances(host, settings.cluster, self.driver)
         self._guarding = guarding
         post = deaths.post if guarding is None else guarding.membership.hide_open(deaths.post, self._warn)
         self.directory = Directory(host, settings.cluster, post, log=self._log)
@@ -163,7 +163,7 @@ class Serving:
         """The node has no messages left."""
         self._record: Instance | None = None
         """The record that the registry should show for this instance. None until it starts."""
-        self._patience = GOODBYE
+        self._patience = DEREGISTER_TIMEOUT_NS
         """How long the instance may still wait for the registry while it leaves (ns)."""
         most_bytes = settings.max_payload_bytes or traits.max_payload_bytes
         self._invoker = Invoker(
@@ -192,8 +192,8 @@ class Serving:
                 children.marks = instrument.marks
         self._rights = None if guarding is None else Rights(guarding.membership, name, functions, self._warn)
         if self._rights is not None:
-            self.driver.believes = self._rights.believes
-            self.store.objection = self._rights.objection
+            self.driver.may_send = self._rights.may_send
+            self.store.denial_reason = self._rights.denial_reason
         self._inside = inside
         if inside is not None:
             inside.server = name
@@ -209,7 +209,7 @@ class Serving:
         settings, host, traits = self.settings, self.host, self.settings.traits
         if self._has_disk:
             name, store = await self.store_io.load()
-            self.store.copy = Copy(name, store, durable=True)
+            self.store.copy = Replica(name, store, durable=True)
             self.store.leadership.heard_of(self.store.copy.kept.term)
         self.driver.start()
         if self._lifecycle.on_start is not None:
@@ -296,8 +296,8 @@ class Serving:
     async def drain(self) -> bool:
         """Take no new messages, finish those that are here, and run `on_stop`. False if `drain_s` was not enough.
 
-        A leader makes way for the next one as soon as its workers have nothing left, or after `HAND_OVER`, but not
-        before the next one can have the store.
+        A leader makes way for the next one as soon as its workers have nothing left, or after `HANDOVER_TIMEOUT_NS`,
+        but not before the next one can have the store.
         """
         self.driver.post(DrainAsked())
         if self.election is not None:
@@ -311,17 +311,17 @@ class Serving:
             if not self.store.is_being_copied:
                 if self._drained:
                     break
-                if self.election is not None and self.election.leads and self.host.now() >= begin + HAND_OVER:
+                if self.election is not None and self.election.leads and self.host.now() >= begin + HANDOVER_TIMEOUT_NS:
                     await self._say_goodbye(self._resign(self.election))
-            await self.host.sleep(POLL)
+            await self.host.sleep(POLL_INTERVAL_NS)
         if self.election is not None:
             await self._say_goodbye(self._resign(self.election))
         drained = self._drained
-        await self.host.sleep(FAREWELL)
+        await self.host.sleep(LINGER_NS)
         if self._lifecycle.on_stop is not None:
-            raised = await self._run_hook(self._lifecycle.on_stop, self.host.now() + STOP)
+            raised = await self._run_hook(self._lifecycle.on_stop, self.host.now() + ON_STOP_TIMEOUT_NS)
             if raised is None:
-                self._warn(f"on_stop still runs after {STOP / 1e9:g} s: {self.name} stops without it")
+                self._warn(f"on_stop still runs after {ON_STOP_TIMEOUT_NS / 1e9:g} s: {self.name} stops without it")
             elif raised:
                 self._warn(f"on_stop raised: {raised}")
         return drained
@@ -330,8 +330,8 @@ class Serving:
         """Run something that needs the registry, for as long as `_patience` allows."""
         said = self.host.spawn(words, "say goodbye")
         now = begin = self.host.now()
-        while not said.done and now < begin + max(POLL, self._patience):
-            await self.host.sleep(HOOK_POLL)
+        while not said.done and now < begin + max(POLL_INTERVAL_NS, self._patience):
+            await self.host.sleep(HOOK_POLL_INTERVAL_NS)
             now = self.host.now()
         said.cancel()
         self._patience -= now - begin
@@ -354,7 +354,7 @@ class Serving:
         while not ended:
             if until is not None and self.host.now() >= until:
                 return None
-            await self.host.sleep(HOOK_POLL)
+            await self.host.sleep(HOOK_POLL_INTERVAL_NS)
         return ended[0]
 
     def function_stats(self) -> dict[str, dict[str, object]]:
@@ -396,9 +396,9 @@ class Serving:
 
     def _perform(self, effect: Effect) -> None:
         if isinstance(effect, Invoke):
-            objection = "" if self._rights is None else self._rights.objection(effect.batch.header)
-            if objection:
-                self.driver.post(refusal(effect, objection, self.name, self.host.transport.peer))
+            denial_reason = "" if self._rights is None else self._rights.denial_reason(effect.batch.header)
+            if denial_reason:
+                self.driver.post(refusal(effect, denial_reason, self.name, self.host.transport.peer))
             else:
                 self._invoker.invoke(effect)
         elif isinstance(effect, Follow):
@@ -409,7 +409,7 @@ class Serving:
             self.host.spawn(self._seek(effect.client), "seek a client")
         elif isinstance(effect, Drained):
             self._drained = True
-        elif isinstance(effect, Stand):
+        elif isinstance(effect, PublishRole):
             self._stand(effect)
         elif isinstance(effect, StepAside):
             self._step_aside()
@@ -434,9 +434,9 @@ class Serving:
                 if not (await self.host.registry.get(key)).records:
                     self.driver.post(ClientGone(client))
                     return
-            await self.host.sleep(SEEK)
+            await self.host.sleep(CLIENT_LOOKUP_INTERVAL_NS)
 
-    def _stand(self, effect: Stand) -> None:
+    def _stand(self, effect: PublishRole) -> None:
         assert self._record is not None, "nothing happens to a node before its instance is registered"
         self._record = replace(
             self._record, role=effect.role, term=effect.term, unheard=effect.unheard, missed=effect.missed

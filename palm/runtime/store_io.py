@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Callable
 
-from palm.core.effect import Effect, Enlist, LookUp, Persist, Remark
+from palm.core.effect import Effect, LogWarning, LookUp, Persist, WriteReplicaSet
 from palm.core.event import Enlisted, Event, Persisted, StoreFound
 from palm.core.store.key_value import StoreCopy
 from palm.core.store_data.rows import StoreRecord
@@ -15,7 +15,7 @@ from palm.ports.storage import Storage
 from palm.runtime.registry.election import Election
 from palm.wire.store import DiskReader, decode_store, disk_changes, encode_store
 
-PAUSE = 200_000_000
+RETRY_DELAY_NS = 200_000_000
 """Pause after a request that the registry did not grant (ns)."""
 
 YOUNG_MS = 10_000
@@ -75,13 +75,13 @@ class StoreIO:
         match effect:
             case LookUp():
                 self._spawn(self._look_up(effect.term), "look up the store")
-            case Enlist():
+            case WriteReplicaSet():
                 self._spawn(self._enlist(effect), "enlist copies")
             case Persist():
                 assert self._storage is not None, "only a copy on a disk asks for it"
                 ticket = effect.ticket
                 self._storage.commit(disk_changes(effect.rows), lambda error: self._post(Persisted(ticket, error)))
-            case Remark():
+            case LogWarning():
                 self._warn(effect.text)
             case _:
                 return False
@@ -110,7 +110,7 @@ class StoreIO:
                 listing = await self._host.registry.get(self.key)
             except RegistryError as error:
                 self._log(f"store: {error}")
-                await self._host.sleep(PAUSE)
+                await self._host.sleep(RETRY_DELAY_NS)
                 continue
             for record in listing.records:
                 if record.key == self.key:
@@ -130,14 +130,14 @@ class StoreIO:
         is_young = age_ms(election.seat.lease, self._host.wall() // 1_000_000) < YOUNG_MS
         self._post(StoreFound(term, record, revision, is_old, is_young))
 
-    async def _enlist(self, effect: Enlist) -> None:
+    async def _enlist(self, effect: WriteReplicaSet) -> None:
         try:
             revision = await self._write(effect.record, effect.term, effect.revision)
         except RegistryError as error:
             self._log(f"store: {error}")
             revision = None
         if revision is None:
-            await self._host.sleep(PAUSE)
+            await self._host.sleep(RETRY_DELAY_NS)
         else:
             self._revision = revision
         self._post(Enlisted(effect.term, effect.record, revision))

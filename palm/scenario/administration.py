@@ -14,8 +14,8 @@ from palm.wire.secure_record import standing_of
 Work = Callable[[ClientEngine, set[Peer]], Awaitable[None]]
 """Changes instances or members, and adds them to the set."""
 
-PATIENCE = 30_000_000_000
-AGAIN = 300_000_000
+TIMEOUT_NS = 30_000_000_000
+RETRY_DELAY_NS = 300_000_000
 
 
 async def administer(engine: ClientEngine, work: Work, touched: set[Peer]) -> None:
@@ -27,7 +27,7 @@ async def administer(engine: ClientEngine, work: Work, touched: set[Peer]) -> No
             try:
                 await work(engine, found)
             except RegistryError:
-                await engine.host.sleep(AGAIN)
+                await engine.host.sleep(RETRY_DELAY_NS)
             except BadRequest:
                 return  # some instance did not follow, and all is as it was: that has touched nothing
             else:
@@ -39,12 +39,12 @@ async def administer(engine: ClientEngine, work: Work, touched: set[Peer]) -> No
 
 async def make_secure(engine: ClientEngine, found: set[Peer]) -> None:
     found.update(one.peer for one in (await security(engine)).open)
-    await secure(engine, PATIENCE)
+    await secure(engine, TIMEOUT_NS)
 
 
 async def make_open(engine: ClientEngine, found: set[Peer]) -> None:
     found.update(one.peer for one in (await security(engine)).guarded)
-    await open_again(engine, PATIENCE)
+    await open_again(engine, TIMEOUT_NS)
 
 
 async def revoke(engine: ClientEngine, found: set[Peer], members: Collection[Peer]) -> None:

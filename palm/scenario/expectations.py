@@ -156,7 +156,7 @@ class NoOrphans:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class OneHolder:
-    """Only the server's latest leader acts, even if an earlier one believes that it still leads. Keeping the server's
+    """Only the server's latest leader acts, even if an earlier one may_send that it still leads. Keeping the server's
     store counts as acting. `fenced`: no worker obeys an earlier leader after a later one."""
 
     name: ClassVar[str] = "one-holder"

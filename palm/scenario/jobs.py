@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated, Any, Mapping
 
-from palm.core.route import LONGEST, Route, RouteText, parse_route, parse_stage
+from palm.core.route import MAX_STAGES, Route, RouteText, parse_route, parse_stage
 from palm.errors import BadRequest
 from palm.scenario.cpu import CLIENT_CPU
 from palm.scenario.distributions import DELAY, SIZES
@@ -89,8 +89,8 @@ STAGE = scalar("a stage such as clean.line", _stage, pattern=r"^[A-Za-z0-9_-]{1,
 
 def _route(node: Node) -> Route:
     route = _stages(node)
-    if len(route) > LONGEST:
-        node.refuse(f"at most {LONGEST} stages")
+    if len(route) > MAX_STAGES:
+        node.refuse(f"at most {MAX_STAGES} stages")
     try:
         return parse_route(route)
     except BadRequest as error:
@@ -117,7 +117,7 @@ def route_schema() -> Mapping[str, Any]:
     branches = {"$ref": "#/$defs/route"}
     by_name = {"type": "object", "additionalProperties": branches}
     stages = {"anyOf": [dict(STAGE.schema()), {"type": "array", "items": branches}, by_name]}
-    return {"type": "array", "items": stages, "minItems": 1, "maxItems": LONGEST}
+    return {"type": "array", "items": stages, "minItems": 1, "maxItems": MAX_STAGES}
 
 
 ROUTE: Form[Route] = Form("a list of stages such as clean.line", _route, lambda: {"$ref": "#/$defs/route"})

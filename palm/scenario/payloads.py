@@ -12,7 +12,7 @@ from palm.scenario.sources import Run
 from palm.sim.draws import DrawKey
 from palm.sim.user_code import sandbox
 from palm.sim.user_code.blame import said_by
-from palm.sim.user_code.import_time import Still
+from palm.sim.user_code.import_time import ImportTimeEnvironment
 from palm.sim.user_code.server_files import load_function
 
 if TYPE_CHECKING:
@@ -59,7 +59,7 @@ def _made(run: Run, seed: int, job: str) -> Iterator[bytes]:
     """The payloads that the user's function makes with a `random.Random`. It runs before the simulation starts, so no
     simulated time passes. Raises HarnessError if it raises, ends too soon, or gives something else than bytes."""
     name, function = run.class_name, load_function(run.file, run.class_name)
-    still = Still(seed, f"payload/{job}", refuses=True)
+    still = ImportTimeEnvironment(seed, f"payload/{job}", refuses=True)
 
     def within(step: Callable[[], Any]) -> Any:
         before = sandbox.enter(still)

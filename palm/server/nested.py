@@ -7,7 +7,7 @@ from typing import Any, Callable
 
 from palm.client.aclient import AsyncClient
 from palm.client.client import Client
-from palm.client.client_core import Open, Session, Steps
+from palm.client.client_core import ClientCore, Open, Steps
 from palm.client.store import AsyncStore, Operations, Store
 from palm.core.client.window import WINDOW
 from palm.core.limits import MAX_PAYLOAD_BYTES, WINDOW_BYTES
@@ -21,7 +21,7 @@ class Nested:
     """Makes the calls for `self.call` and `self.acall`. `client` and `aclient` share one session."""
 
     def __init__(self, inside: ProcessContext) -> None:
-        self.session = Session(
+        self.session = ClientCore(
             inside.world("handlers"),
             timeout=None,
             ready_timeout=None,

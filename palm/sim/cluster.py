@@ -13,15 +13,15 @@ from typing import Callable, Mapping, Sequence
 from palm.core.kinds import traits_of
 from palm.core.message import Peer
 from palm.errors import NameTaken, PalmError, RegistryError, StartFailed
-from palm.fake_etcd.watch import PROGRESS_INTERVAL
-from palm.ports.child import Duty, Parent
+from palm.fake_etcd.watch import PROGRESS_INTERVAL_NS
+from palm.ports.child import ChildConfig, Parent
 from palm.runtime.children.server import ChildServer
 from palm.runtime.client.engine import ClientEngine
 from palm.runtime.client.world import ClientWorld
-from palm.runtime.registry.registration import LEASE_TTL_S, RENEW
+from palm.runtime.registry.registration import LEASE_TTL_S, RENEW_INTERVAL_NS
 from palm.runtime.security.membership import Membership
-from palm.runtime.security.secure_listener import Guarding
-from palm.runtime.server_instance import Serving, ServingSettings
+from palm.runtime.security.secure_listener import SecureListener
+from palm.runtime.server_instance import ServerInstance, ServingSettings
 from palm.runtime.user_code.functions import Function, functions_of, hooks_of, listed_by_default
 from palm.runtime.user_code.hooks import lifecycle_of
 from palm.runtime.user_code.process_context import ProcessContext, at_hand, bind
@@ -39,16 +39,16 @@ from palm.sim.user_code import sandbox
 from palm.sim.user_code.blame import said_by
 from palm.sim.user_code.children import SimChild
 from palm.sim.user_code.executor import UserSurroundings
-from palm.sim.user_code.import_time import Still
+from palm.sim.user_code.import_time import ImportTimeEnvironment
 from palm.sim.user_code.surroundings import Surroundings
 from palm.sim.world import World
 from palm.wire.record import instances_prefix
 
-START_AGAIN = 500_000_000
+RESTART_DELAY_NS = 500_000_000
 """Pause before a process that could not start, as without a registry, is started again (ns). A supervisor would do the
 same."""
 
-LOOK_AGAIN = 50_000_000
+POLL_INTERVAL_NS = 50_000_000
 
 
 @dataclass(slots=True)
@@ -58,7 +58,7 @@ class SimInstance:
     server: str
     index: int
     place: str
-    serving: Serving | None = None
+    serving: ServerInstance | None = None
     host: Host | None = None
     make: Callable[[], object] | None = None
     """Makes the server object since an upgrade. None: as for the server's other instances."""
@@ -128,7 +128,7 @@ class Cluster:
         *,
         namespace: str = "palm",
         ttl_s: int = LEASE_TTL_S,
-        renew: int = RENEW,
+        renew: int = RENEW_INTERVAL_NS,
         registry: RegistryShape = RegistryShape(),
     ) -> None:
         self.world = World(seed, registry_members=registry.members)
@@ -137,7 +137,7 @@ class Cluster:
         watch."""
         self._credentials = registry.set_up(self.world.registry)
         self.world.registry.etcd = ObservedEtcd(
-            instances_prefix(namespace), self._seen, progress_interval=registry.progress_ns or PROGRESS_INTERVAL
+            instances_prefix(namespace), self._seen, progress_interval=registry.progress_ns or PROGRESS_INTERVAL_NS
         )
         self.recorder = Recorder(self.world.kernel)
         self.instances: dict[str, list[SimInstance]] = {}
@@ -167,7 +167,7 @@ class Cluster:
 
     def add_server(self, spec: ServerSpec) -> list[SimInstance]:
         """Start one instance at each place. Raises BadRequest if a function does not exist."""
-        server = _made(spec.make, Still(self.world.kernel.seed, spec.name, refuses=True))
+        server = _made(spec.make, ImportTimeEnvironment(self.world.kernel.seed, spec.name, refuses=True))
         functions_of(server, spec.functions or listed_by_default(server))
         traits_of(server)
         hooks_of(server)
@@ -231,7 +231,7 @@ class Cluster:
         if disk is not None:
             disk.on_commit = partial(self._note, EntryKind.COMMITTING, instance, peer)
         self._labels[host.label] = instance
-        serving = instance.serving = Serving(
+        serving = instance.serving = ServerInstance(
             host,
             spec.name,
             {
@@ -252,14 +252,14 @@ class Cluster:
             on_retire=lambda: self.drain(instance),
             inside=inside,
             start_child=partial(self._start_child, instance, host),
-            guarding=Guarding(host, host.transport, self.namespace) if self.can_be_secure else None,
+            guarding=SecureListener(host, host.transport, self.namespace) if self.can_be_secure else None,
         )
         bind(server, inside)
         self._note(EntryKind.STARTED, instance, peer)
         host.on_crash(lambda dead: self._ended(dead, EntryKind.CRASHED))
         host.spawn(self._begin(instance, host, serving), "start")
 
-    def _start_child(self, instance: SimInstance, host: Host, duty: Duty, parent: Parent) -> SimChild:
+    def _start_child(self, instance: SimInstance, host: Host, duty: ChildConfig, parent: Parent) -> SimChild:
         """Start a child process of the instance, with a server object of its own."""
         spec = self._specs[instance.server]
         instance.children += 1
@@ -279,7 +279,7 @@ class Cluster:
 
         return SimChild(child, host, make, parent)
 
-    async def _begin(self, instance: SimInstance, host: Host, serving: Serving) -> None:
+    async def _begin(self, instance: SimInstance, host: Host, serving: ServerInstance) -> None:
         try:
             await serving.start()
         except (NameTaken, StartFailed) as error:
@@ -289,7 +289,7 @@ class Cluster:
         except RegistryError:
             self._end(host)
             kernel = self.world.kernel
-            kernel.call_at(kernel.now + START_AGAIN, lambda: None if instance.is_up else self.start(instance))
+            kernel.call_at(kernel.now + RESTART_DELAY_NS, lambda: None if instance.is_up else self.start(instance))
 
     def crash(self, instance: SimInstance) -> None:
         """Kill the present life. Does nothing if the instance is down."""
@@ -312,9 +312,9 @@ class Cluster:
             instance.leaves = True
             host.spawn(self._drain(host, serving, then), "drain")
 
-    async def _drain(self, host: Host, serving: Serving, then: Callable[[], None]) -> None:
+    async def _drain(self, host: Host, serving: ServerInstance, then: Callable[[], None]) -> None:
         while serving.registration is None or not serving.registration.registrations:
-            await host.sleep(LOOK_AGAIN)  # a process that was told to stop while it starts does so when it serves
+            await host.sleep(POLL_INTERVAL_NS)  # a process that was told to stop while it starts does so when it serves
         await serving.drain()
         await serving.aclose()
         self._end(host)
@@ -418,7 +418,7 @@ class Cluster:
                 await engine.start()
             except RegistryError:
                 self.world.kernel.call_soon(host.crash)
-                again = self.world.kernel.now + START_AGAIN
+                again = self.world.kernel.now + RESTART_DELAY_NS
                 self.world.kernel.call_at(again, lambda: self.client(name, place, ready, costs))
                 return
             ready(engine, instrument)

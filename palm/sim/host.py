@@ -117,9 +117,9 @@ class _HostTimer:
             callback()
 
 
-class SimGate:
-    """A `palm.ports.host.Gate`. Outside the simulation, to wait runs the simulation. On a stack of user code, it parks
-    the stack."""
+class SimSignal:
+    """A `palm.ports.host.Signal`. Outside the simulation, to wait runs the simulation. On a stack of user code, it
+    parks the stack."""
 
     __slots__ = ("_host", "_open", "_wake")
 
@@ -128,7 +128,7 @@ class SimGate:
         self._open = False
         self._wake: Callable[[], None] | None = None
 
-    def open(self) -> None:
+    def set(self) -> None:
         self._open = True
         if self._wake is not None:
             self._wake()
@@ -296,8 +296,8 @@ class Host:
     def submit(self, callback: Callable[[], None]) -> None:
         self.call_soon(callback)
 
-    def gate(self) -> SimGate:
-        return SimGate(self)
+    def gate(self) -> SimSignal:
+        return SimSignal(self)
 
     def executor(self, name: str) -> Executor:
         """Runs one item at a time, with the service time that the host was made with."""

@@ -7,13 +7,13 @@ from collections import deque
 from typing import Container, Iterable
 
 from palm.core.message import JobId
-from palm.core.server.dedup_tables import Memories
-from palm.core.store.replica import Copy
+from palm.core.server.dedup_tables import DedupTables
+from palm.core.store.replica import Replica
 from palm.core.store.requests import Requests
 from palm.runtime.client.engine import ClientEngine
-from palm.runtime.server_instance import Serving
+from palm.runtime.server_instance import ServerInstance
 
-MEANT = {(Memories, "over"), (Copy, "store"), (Requests, "_refused")}
+MEANT = {(DedupTables, "over"), (Replica, "store"), (Requests, "_refused")}
 """Attributes that may mention jobs which have ended, as their size is limited."""
 
 
@@ -26,15 +26,15 @@ def held_by_client(engine: ClientEngine) -> list[str]:
     """What a client still keeps for jobs that have ended."""
     jobs = engine.node.jobs
     found = [
-        f"job {number} of {engine.host.name} holds {len(job.rows)} messages"
+        f"job {number} of {engine.host.name} holds {len(job.open_messages)} messages"
         for number, job in jobs.items()
-        if job.rows or job.untaken
+        if job.open_messages or job.untaken
     ]
     known = {job.id for job in jobs.values()}
     return found + [f"{engine.host.name} names a job that is over in {where}" for where in _traces(engine, known)]
 
 
-def held_by_instance(name: str, serving: Serving, still_open: Container[JobId]) -> list[str]:
+def held_by_instance(name: str, serving: ServerInstance, still_open: Container[JobId]) -> list[str]:
     """What an instance still keeps for jobs that have ended."""
     node = serving.node
     found = [f"{name} runs {node.in_flight} messages of jobs that are over"] if node.in_flight else []

@@ -11,7 +11,7 @@ from contextlib import nullcontext
 from typing import Callable, ContextManager, Iterable, Iterator
 
 from palm.errors import PalmError
-from palm.ports.host import Executor, Gate
+from palm.ports.host import Executor, Signal
 from palm.runtime.client.engine import ClientEngine
 from palm.runtime.client.world import Feed, Offer
 from palm.sim.cluster import Cluster
@@ -69,7 +69,7 @@ class SimWorld:
         assert self._host is not None, "begin comes first"
         self._host.submit(callback)
 
-    def gate(self) -> Gate:
+    def gate(self) -> Signal:
         if self._within is not None:
             return self._within.gate()  # it is code of that process that waits
         if self._host is None:
@@ -77,7 +77,7 @@ class SimWorld:
             return _LateGate(self)
         return self._host.gate()
 
-    def turn(self) -> ContextManager[Gate]:
+    def turn(self) -> ContextManager[Signal]:
         return nullcontext(self.gate())
 
     def feed(
@@ -100,7 +100,7 @@ class SimWorld:
 
         async def close() -> None:
             await engine.aclose()
-            gate.open()
+            gate.set()
 
         host.spawn(close(), "close")
         gate.wait(CLOSE_S)
@@ -124,7 +124,7 @@ class SimWorld:
         if self._cluster.engines.get(self.name) is engine:
             del self._cluster.engines[self.name]
 
-    def host_gate(self) -> Gate:
+    def host_gate(self) -> Signal:
         assert self._host is not None, "begin comes first"
         return self._host.gate()
 
@@ -135,18 +135,18 @@ class _LateGate:
     def __init__(self, world: SimWorld) -> None:
         self._world = world
         self._is_open = False
-        self._gate: Gate | None = None
+        self._gate: Signal | None = None
 
-    def open(self) -> None:
+    def set(self) -> None:
         self._is_open = True
         if self._gate is not None:
-            self._gate.open()
+            self._gate.set()
 
     def wait(self, timeout_s: float | None) -> bool:
         if self._gate is None:
             self._gate = self._world.host_gate()
             if self._is_open:
-                self._gate.open()
+                self._gate.set()
         return self._gate.wait(timeout_s)
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any, Callable
 
-from palm.core.effect import Absorbed, Deliver, Effect, Invoke, Send, Settled, Stand
+from palm.core.effect import Absorbed, Deliver, Effect, Invoke, PublishRole, Send, Settled
 from palm.core.event import BatchReceived, Event, Finished, Offered
 from palm.core.message import Batch, Failure, Header, JobId, Leg, Status
 from palm.core.store.replica import FUNCTION as COPY
@@ -118,7 +118,7 @@ class ServerInstrument:
                 if any(isinstance(effect, Invoke) for effect in effects):
                     self._note(EntryKind.OBEYED, batch.header.term)
         for effect in effects:
-            if isinstance(effect, Stand) and bool(effect.term) != bool(self._term):
+            if isinstance(effect, PublishRole) and bool(effect.term) != bool(self._term):
                 self._note(EntryKind.ELECTED if effect.term else EntryKind.DEPOSED, effect.term or self._term)
                 self._term = effect.term
 
@@ -163,7 +163,7 @@ def _concerns_a_leader(event: Event, effects: list[Effect]) -> bool:
             header = effect.batch.header
             if header.leg or header.route[0].function in _OF_STORES:
                 return True
-        elif isinstance(effect, Stand):
+        elif isinstance(effect, PublishRole):
             return True
     return False
 

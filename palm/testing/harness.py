@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import Callable, NamedTuple, Sequence, TypeVar
 
-from palm.core.effect import Deliver, Effect, Invoke, Send, Tell
+from palm.core.effect import Deliver, Effect, Invoke, Send, SendControl
 from palm.core.event import Event, Finished, Tick
 from palm.core.message import Batch, Control, Payload, Peer, Status
 from palm.core.node import Node
@@ -94,7 +94,7 @@ class Harness:
 
     def told(self, peer: Peer) -> list[Control]:
         """The control messages sent to that peer."""
-        return [tell.control for tell in self.of(Tell) if tell.peer == peer]
+        return [tell.control for tell in self.of(SendControl) if tell.peer == peer]
 
     def invoked(self) -> list[int]:
         """The sequences of the messages that user code was asked to run."""

@@ -30,7 +30,7 @@ from palm.core.message import (
     TaskKind,
 )
 from palm.core.reduction.folding import MAX_SPAN, Span
-from palm.core.route import LONGEST as LONGEST_ROUTE
+from palm.core.route import MAX_STAGES
 from palm.core.text.names import is_name
 from palm.errors import BadFrame
 from palm.wire.consecutive import as_range, packed_field
@@ -363,9 +363,9 @@ def _part(sequence: int, message: PathMessage) -> Part:
     # Slices are lists at once: to look at a field of protobuf item by item takes twice as long.
     stages, forks, places, parts = message.stage[:], message.fork[:], message.place[:], message.parts[:]
     if (
-        not 1 <= len(forks) <= LONGEST_ROUTE
+        not 1 <= len(forks) <= MAX_STAGES
         or not len(stages) == len(places) == len(parts) == len(forks)
-        or max(stages) >= LONGEST_ROUTE
+        or max(stages) >= MAX_STAGES
         or max(parts) > MAX_PARTS
         or any(map(ge, places, parts))
     ):

@@ -63,14 +63,14 @@ class Fragmenter:
         return [whole[at : at + size] for at in range(0, len(whole), size)]
 
     @property
-    def is_curious(self) -> bool:
+    def needs_probe(self) -> bool:
         """Whether the next call of `sent` should have a `has_left`."""
         return self._has_left is None and self._sent >= FAST_BYTES
 
     def sent(self, payload_bytes: int, has_left: Callable[[], bool]) -> None:
         """Note that a payload was sent in parts. `has_left` tells whether its first part has left this machine. It is
-        only called if `is_curious` was true."""
-        if self.is_curious:
+        only called if `needs_probe` was true."""
+        if self.needs_probe:
             self._has_left = has_left
         self._sent += payload_bytes
 

@@ -5,8 +5,7 @@ from __future__ import annotations
 import re
 
 from palm.core.message import Header, JobId, Leg, PayloadForm, Peer, TaskKind
-from palm.core.route import LONGEST as LONGEST_ROUTE
-from palm.core.route import Branching, Route, build_route, parse_stage
+from palm.core.route import MAX_STAGES, Branching, Route, build_route, parse_stage
 from palm.core.text.names import is_name
 from palm.errors import BadFrame, BadRequest
 from palm.wire.palm_pb2 import Message
@@ -52,7 +51,7 @@ def decode_header(raw: bytes) -> Header:
         raise BadFrame("a header without a client")
     if not 0 < len(message.pipeline) <= 20 or not (message.pipeline.isascii() and message.pipeline.isdigit()):
         raise BadFrame("a header without a job number")
-    if not 1 <= len(message.route) <= LONGEST_ROUTE or not 0 <= message.stage <= len(message.route):
+    if not 1 <= len(message.route) <= MAX_STAGES or not 0 <= message.stage <= len(message.route):
         raise BadFrame("a header whose stage is not on its route")
     if len(message.trace) not in (0, 16):
         raise BadFrame("a trace id of another length than 16")

@@ -12,7 +12,7 @@ from google.protobuf.message import DecodeError, Message
 
 from palm.core.message import JobId, Peer
 from palm.core.store.replica import Answer, Append, Fetch, Image, State, TermRequest, Word
-from palm.core.store_data.append_buffer import Grown, blocks_of, grown_bytes
+from palm.core.store_data.append_buffer import AppendBuffer, blocks_of, grown_bytes
 from palm.core.store_data.items import StoreItem
 from palm.core.store_data.protocol import Code, Op, Reply, Request, WriteResult
 from palm.core.store_data.rows import (
@@ -290,7 +290,7 @@ def disk_changes(rows: Iterable[Row]) -> Iterator[tuple[bytes, bytes | None]]:
     millions."""
     message, message_bytes = pb.StoreRow(), 0
     for row in rows:
-        if isinstance(row, Held) and (row.grown or row.item is not None and isinstance(row.item.value, Grown)):
+        if isinstance(row, Held) and (row.grown or row.item is not None and isinstance(row.item.value, AppendBuffer)):
             yield from _grown_changes(row)
         elif isinstance(row, Held) and row.item is not None:
             if message_bytes >= MESSAGE_BYTES:
@@ -308,7 +308,7 @@ def _grown_changes(row: Held) -> Iterator[tuple[bytes, bytes | None]]:
     """The changes for a value that is or was kept in blocks: only new blocks, and those that were not full."""
     key, item, before = row
     there = 0
-    if item is not None and isinstance(item.value, Grown):
+    if item is not None and isinstance(item.value, AppendBuffer):
         there = blocks_of(len(item.value))
         for number, block in item.value.blocks(before):
             record = pb.StoreRow(block=pb.StoreRow.Block(key=key, value=block))
@@ -346,7 +346,7 @@ class DiskReader:
         blocks = self._grown.pop(held.key, bytearray())
         if len(blocks) != held.grown:
             raise BadFrame(f"of the value of {held.key!r:.200} there are {len(blocks)} bytes, not {held.grown}")
-        return Held(held.key, StoreItem(Grown(blocks), _number(held.version)))
+        return Held(held.key, StoreItem(AppendBuffer(blocks), _number(held.version)))
 
 
 def _is_gone(row: Row) -> bool:

@@ -21,7 +21,7 @@ from palm.gateway.history import Minute
 from palm.gateway.live import snapshot
 from palm.runtime.client.activity import Activity
 from palm.runtime.client.running_jobs import RunningJob
-from palm.runtime.client.survey import Standing
+from palm.runtime.client.survey import InstanceStatus
 from palm.wire.client_record import JobRecord
 from tests.gateway.conftest import Served, gateway
 from tests.support.cluster import cluster
@@ -144,13 +144,13 @@ def test_it_asks_for_the_token(opened: Open, served: Served, tmp_path: Path) -> 
         expect(shown.locator("#live")).to_have_text(said, timeout=20_000)
 
 
-def standings(count: int) -> Iterator[Standing]:
+def standings(count: int) -> Iterator[InstanceStatus]:
     for number in range(count):
         instance = Instance(
             server=f"server{number // 200}", peer=Peer(f"{number:020x}"), address="", functions=(), host="host" * 20
         )
         pong = Pong(1, in_flight=number % 3, busy_us=2_000_000 * (number == 7), busy_in="render")
-        yield Standing(instance, pong, functions=(FunctionCounts("f" * 128, 9, 1, 1, 9, 9, (0, 9)),))
+        yield InstanceStatus(instance, pong, functions=(FunctionCounts("f" * 128, 9, 1, 1, 9, 9, (0, 9)),))
 
 
 @pytest.mark.parametrize("count", [1, 50, 1000])
@@ -161,7 +161,7 @@ def test_it_fits_any_number_of_instances(opened: Open, served: Served, count: in
     expect(shown.locator("#live")).to_have_text("live", timeout=20_000)
     activity = Activity()
     for now_s in (0.0, 1.0):
-        activity.saw(standings(count), now_s)
+        activity.record(standings(count), now_s)
     job = RunningJob(Peer("x"), EVIL, "host", JobRecord(1, "server0.f -> " * 99, 7, "w" * 999, 90, 3, 4))
     said = snapshot(list(standings(count)), activity) | {"jobs": [job.as_dict()] * (jobs := min(count, 200))}
     # In one go, as the next event of the real cluster may come at any time.

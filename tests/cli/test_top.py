@@ -12,7 +12,7 @@ from palm.cli.top import JOBS_SHOWN, TROUBLES_SHOWN, screen
 from palm.core.message import Instance, Peer
 from palm.process.palm_command import command, environment
 from palm.runtime.client.running_jobs import RunningJob
-from palm.runtime.client.survey import Standing
+from palm.runtime.client.survey import InstanceStatus
 from palm.wire.client_record import JobRecord
 from tests.support.cluster import Cluster
 
@@ -52,7 +52,8 @@ def test_top_through_a_pipe_is_one_look(letters: Cluster) -> None:
 
 def test_many_troubles_and_jobs_leave_room_for_functions() -> None:
     silent = [
-        Standing(Instance(server="s", peer=Peer(str(number)), address="", functions=("f",))) for number in range(1000)
+        InstanceStatus(Instance(server="s", peer=Peer(str(number)), address="", functions=("f",)))
+        for number in range(1000)
     ]
     job = RunningJob(Peer("x"), "nightly", "db7", JobRecord(1, "s.f", 7, "no live instance of s", 90, 3, 4, True))
     lines = [str(part) for part in screen(silent, [], "palm", [job] * 200).renderables]

@@ -5,7 +5,7 @@ from __future__ import annotations
 from palm import Client
 from palm.client.notebook import Cluster
 from palm.core.message import Instance, Peer
-from palm.runtime.client.survey import Standing
+from palm.runtime.client.survey import InstanceStatus
 from tests.support.cluster import cluster, wait_until
 
 EVIL = "<img src=x onerror=alert(1)>\u202e"
@@ -42,5 +42,5 @@ def test_a_client_a_job_and_a_cluster_show_themselves() -> None:
 def test_text_of_others_is_text() -> None:
     """A host may call itself anything."""
     instance = Instance(server="letters", peer=Peer("one"), address=EVIL, functions=(), host=EVIL)
-    shown = Cluster([Standing(instance)])._repr_html_()
+    shown = Cluster([InstanceStatus(instance)])._repr_html_()
     assert "<img" not in shown and "\u202e" not in shown and shown.count("&lt;img src=x onerror=alert(1)&gt;") == 2

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from palm.client.client_core import Session
+from palm.client.client_core import ClientCore
 from palm.errors import RegistryUnavailable
 from palm.runtime.client.world import ClientWorld
 
@@ -25,7 +25,7 @@ class NoThreads:
 def test_the_next_use_tries_anew_where_the_first_could_not_even_begin() -> None:
     """It does not wait for what will never come."""
     world: ClientWorld = NoThreads()  # type: ignore[assignment]  # no more of it is needed
-    session = Session(world, timeout=1, ready_timeout=1, window=1, window_bytes=1, max_payload_bytes=1)
+    session = ClientCore(world, timeout=1, ready_timeout=1, window=1, window_bytes=1, max_payload_bytes=1)
     with pytest.raises(RuntimeError, match="new thread"):
         next(session.connect(lambda: None))
     with pytest.raises(RegistryUnavailable):

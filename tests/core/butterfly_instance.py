@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from palm.core.effect import Invoke, Send
-from palm.core.event import BatchReceived, Elected, Heard, InstanceUp
+from palm.core.event import BatchReceived, ControlReceived, Elected, InstanceUp
 from palm.core.kinds import Policy
 from palm.core.message import (
     Header,
@@ -35,7 +35,7 @@ class Instanced(Harness):
             peer=ME, server="one", functions=functions, scatter=scatter, concurrent=concurrent, now=BEGIN
         )
         super().__init__(node, now=BEGIN)
-        self.post(Heard(CLIENT, Hello(1, ME, "palm", "x")))
+        self.post(ControlReceived(CLIENT, Hello(1, ME, "palm", "x")))
 
     def elect(self, term: int = 5, seconds: float = 1_000) -> None:
         self.post(Elected(term, self.now + round(seconds * NS)))
@@ -49,7 +49,7 @@ class Instanced(Harness):
     def hire(self, credit: int = 2, term: int = 5) -> None:
         """A worker is there, and asks for messages."""
         self.sibling(WORKER)
-        self.post(Heard(WORKER, Hello(1, ME, "palm", "one")), Heard(WORKER, Pull(term, credit)))
+        self.post(ControlReceived(WORKER, Hello(1, ME, "palm", "one")), ControlReceived(WORKER, Pull(term, credit)))
 
     def receive(self, *sequences: int, header: Header = PLAIN, peer: Peer = CLIENT) -> None:
         self.post(BatchReceived(peer, batch_of(*sequences, header=header)))

@@ -9,7 +9,7 @@ from typing import Sequence
 from palm.core.client.node import ClientNode
 from palm.core.delivery.parts import path_of
 from palm.core.effect import Demand, Invoke
-from palm.core.event import BatchReceived, Heard, InstanceDown, InstanceUp, Listed, Offered, Opened
+from palm.core.event import BatchReceived, ControlReceived, InstanceDown, InstanceUp, Listed, Offered, Opened
 from palm.core.message import Batch, Header, Hello, Instance, JobId, Payload, Peer, Ping, Pong, Welcome
 from palm.core.route import parse_route
 from palm.core.server.node import ServerNode
@@ -84,7 +84,7 @@ class Server(Harness):
             self.greet(CLIENT)
 
     def greet(self, peer: Peer) -> None:
-        self.post(Heard(peer, Hello(1, self.peer, "palm", "x")))
+        self.post(ControlReceived(peer, Hello(1, self.peer, "palm", "x")))
 
     def receive(self, *sequences: int, peer: Peer = CLIENT, **more: object) -> None:
         self.post(BatchReceived(peer, batch_of(*sequences, **more)))  # type: ignore[arg-type]
@@ -105,7 +105,7 @@ class Server(Harness):
         """Let time pass, with a Pong of each of the peers in every second."""
         for _ in range(seconds):
             self.advance(1)
-            self.post(*(Heard(peer, Pong(latest_ping(self, peer))) for peer in peers))
+            self.post(*(ControlReceived(peer, Pong(latest_ping(self, peer))) for peer in peers))
 
 
 class Client(Harness):
@@ -119,7 +119,7 @@ class Client(Harness):
     def up(self, server: str = "one", index: int = 0, **more: object) -> Peer:
         self.post(InstanceUp(instance_of(server, index, **more)))  # type: ignore[arg-type]
         peer = peer_of(server, index)
-        self.post(Heard(peer, Welcome(1)), Listed(server))
+        self.post(ControlReceived(peer, Welcome(1)), Listed(server))
         return peer
 
     def down(self, server: str = "one", index: int = 0, *, silent: bool = True) -> None:
@@ -170,7 +170,7 @@ class Client(Harness):
         """Let time pass in half seconds, with a Pong of each of the peers in every one."""
         for _ in range(round(seconds * 2)):
             self.advance(0.5)
-            self.post(*(Heard(peer, Pong(latest_ping(self, peer), in_flight=in_flight)) for peer in peers))
+            self.post(*(ControlReceived(peer, Pong(latest_ping(self, peer), in_flight=in_flight)) for peer in peers))
 
     def demanded(self, number: int = 1) -> int:
         return sum(effect.count for effect in self.of(Demand) if effect.number == number)
@@ -186,4 +186,4 @@ def talk(server: Server, seconds: int, *, silent: bool = False) -> None:
     for _ in range(seconds):
         server.advance(1)
         if not silent:
-            server.post(Heard(CLIENT, Ping(1)))
+            server.post(ControlReceived(CLIENT, Ping(1)))

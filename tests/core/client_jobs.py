@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from palm.core.effect import Send
-from palm.core.event import Heard
+from palm.core.event import ControlReceived
 from palm.core.message import LostMessages
 from palm.testing.harness import NS
 from tests.core.cast import Client, peer_of
@@ -40,4 +40,4 @@ def two_stages(*payloads: bytes, **job: object) -> Client:
 
 def report_lost(client: Client, *sequences: int, instance: int = 0, suspect: bool = True) -> None:
     """The first stage says that these were with an instance of the second that is gone."""
-    client.post(Heard(ONE, LostMessages(7, 1, "two", peer_of("two", instance), sequences, suspect)))
+    client.post(ControlReceived(ONE, LostMessages(7, 1, "two", peer_of("two", instance), sequences, suspect)))

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from palm.core.effect import Effect, Enlist
+from palm.core.effect import Effect, WriteReplicaSet
 from palm.core.message import Header, Instance, JobId
-from palm.core.peers.links import BEAT
+from palm.core.peers.links import HEARTBEAT_INTERVAL_NS
 from palm.core.route import parse_route
 from palm.core.store.key_value import StoreCopy
 from palm.core.store.primary import Primary
-from palm.core.store.replica import Copy, State
+from palm.core.store.replica import Replica, State
 from palm.core.store.requests import Asked
 from palm.core.store_data.protocol import Op, Request
 from palm.core.store_data.rows import LogEntry, Position, StoreMember, StoreRecord
@@ -32,7 +32,7 @@ class Shelf:
     """The primary of a store with some writes in it, and what its world tells it."""
 
     def __init__(self, *others: Instance, disk: str = "", writes: int = 2, listed: bool = True) -> None:
-        self.copy = Copy(disk or ME.peer, StoreCopy.anew(EPOCH), durable=bool(disk))
+        self.copy = Replica(disk or ME.peer, StoreCopy.anew(EPOCH), durable=bool(disk))
         for version in range(1, 1 + writes):
             entry = LogEntry(Position(EPOCH, version), Request(Op.SET, "a", b""), CALLER, version)
             self.copy.apply(entry)
@@ -45,7 +45,7 @@ class Shelf:
     def turn(self, ns: int = 0) -> list[Effect]:
         """As its owner does after every event, and at every heartbeat."""
         effects: list[Effect] = []
-        for step in (*[BEAT] * (ns // BEAT), ns % BEAT):
+        for step in (*[HEARTBEAT_INTERVAL_NS] * (ns // HEARTBEAT_INTERVAL_NS), ns % HEARTBEAT_INTERVAL_NS):
             self.now += step
             effects += self.primary.update_siblings(self.siblings, self.now)
             effects += self.primary.advance(self.siblings, self.listed, self.now)
@@ -58,7 +58,7 @@ class Shelf:
         return self.wants()
 
     def wants(self, ns: int = 0) -> list[StoreRecord]:
-        return [effect.record for effect in self.turn(ns) if isinstance(effect, Enlist)]
+        return [effect.record for effect in self.turn(ns) if isinstance(effect, WriteReplicaSet)]
 
     def say(self, who: Instance, version: int = 2, *, disk: str = "", error: str = "") -> list[StoreRecord]:
         """That copy answers the last command."""

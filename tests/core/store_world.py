@@ -7,25 +7,36 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from palm.core.delivery.joins import Join
-from palm.core.effect import Effect, Enlist, Follow, HangUp, LookUp, Persist, Remark, Send, Stand, Tell
+from palm.core.effect import (
+    Effect,
+    Follow,
+    HangUp,
+    LogWarning,
+    LookUp,
+    Persist,
+    PublishRole,
+    Send,
+    SendControl,
+    WriteReplicaSet,
+)
 from palm.core.event import (
     BatchReceived,
+    ControlReceived,
     Deposed,
     Elected,
     Enlisted,
     Event,
-    Heard,
     InstanceUp,
     Listed,
     Persisted,
     StoreFound,
 )
 from palm.core.message import Batch, Frame, Instance, Peer
-from palm.core.peers.terms import MARGIN
+from palm.core.peers.terms import LEASE_MARGIN_NS
 from palm.core.server.node import ServerNode
 from palm.core.store.key_value import StoreCopy
 from palm.core.store.node import StoreNode
-from palm.core.store.replica import Copy
+from palm.core.store.replica import Replica
 from palm.core.store_data.rows import StoreRecord
 from palm.testing.harness import NS, Harness
 from palm.wire import store as words
@@ -62,7 +73,7 @@ class Place:
     ) -> None:
         inner = ServerNode(peer=instance.peer, server=SERVER, functions=("f",), max_in_flight=8, join=join, now=now)
         rows = [] if disk is None else words.DiskReader().rows(sorted(disk.rows.items()))
-        copy = Copy(instance.peer if disk is None else disk.name, StoreCopy.of(rows), durable=disk is not None)
+        copy = Replica(instance.peer if disk is None else disk.name, StoreCopy.of(rows), durable=disk is not None)
         key = f"stores/{SERVER}"
         self.node = StoreNode(inner, copy, words, me=instance, complaints=inner, cluster="palm", key=key, stands=stands)
         self.harness = Harness(self.node, now=now)
@@ -71,7 +82,7 @@ class Place:
         self.follows = False
         self.news: list[tuple[int, Event]] = []
         self.persists: list[Persist] = []
-        self.asks: list[LookUp | Enlist] = []
+        self.asks: list[LookUp | WriteReplicaSet] = []
 
 
 class Lead(NamedTuple):
@@ -99,7 +110,7 @@ class World:
         self.written = 0
         """The revision of the record."""
         self.revision = 1
-        self.undead: list[Enlist] = []
+        self.undead: list[WriteReplicaSet] = []
         """Writes that were given up, and may come true yet."""
 
     # -- processes ----------------------------------------------------------------------------------------------------
@@ -126,7 +137,7 @@ class World:
             match effect:
                 case Send(peer, batch):
                     self.wires.setdefault((at, peer), []).extend(place.codec.encode([batch]))
-                case Tell(peer, control):
+                case SendControl(peer, control):
                     self.wires.setdefault((at, peer), []).append((encode_control(control),))
                 case HangUp(peer):
                     self.wires.pop((at, peer), None)
@@ -134,15 +145,15 @@ class World:
                     place.follows = True
                     place.news += [(self.now, InstanceUp(instance)) for instance in self.alive.values()]
                     place.news.append((self.now, Listed(SERVER)))
-                case Stand(role, term):
+                case PublishRole(role, term):
                     self.alive[at] = replace(self.alive[at], role=role, term=term)
                     self.tell(InstanceUp(self.alive[at]))
-                case LookUp() | Enlist():
+                case LookUp() | WriteReplicaSet():
                     place.asks.append(effect)
                 case Persist():
                     assert not place.persists, "one write at a time"
                     place.persists.append(effect)
-                case Remark(text):
+                case LogWarning(text):
                     assert "begins empty: " not in text, text
 
     def pass_time(self, ns: int) -> None:
@@ -157,7 +168,9 @@ class World:
             self.heard += [(dst, batch) for batch in said] if isinstance(said, list) else []
         elif dst in self.places and (self.apart not in (src, dst) or src in self.callers):
             said = self.places[dst].codec.decode(frame)
-            for event in [BatchReceived(src, one) for one in said] if isinstance(said, list) else [Heard(src, said)]:
+            for event in (
+                [BatchReceived(src, one) for one in said] if isinstance(said, list) else [ControlReceived(src, said)]
+            ):
                 self.post(dst, event)
 
     def synced(self, at: Peer, *, full: bool = False) -> None:
@@ -172,7 +185,7 @@ class World:
 
     # -- the registry -------------------------------------------------------------------------------------------------
 
-    def write(self, enlist: Enlist) -> int | None:
+    def write(self, enlist: WriteReplicaSet) -> int | None:
         """Its transaction: for who leads in that term, and has seen the record as it is."""
         if self.lead is None or self.lead.term != enlist.term or self.written != enlist.revision:
             return None
@@ -184,7 +197,7 @@ class World:
         """Answer a question, or do as asked."""
         ask = self.places[at].asks.pop(0)
         found = StoreFound(ask.term, self.record, self.written)
-        self.post(at, Enlisted(ask.term, ask.record, self.write(ask)) if isinstance(ask, Enlist) else found)
+        self.post(at, Enlisted(ask.term, ask.record, self.write(ask)) if isinstance(ask, WriteReplicaSet) else found)
 
     def elect(self, which: int) -> None:
         """Where nobody leads, the `which`-th is elected; who leads has its lease renewed."""
@@ -196,7 +209,7 @@ class World:
             self.revision += 1
             self.lead = Lead(list(self.alive)[which], self.revision, 0)
         self.lead = self.lead._replace(until=self.now + LEASE)
-        self.post(self.lead.holder, Elected(self.lead.term, self.lead.until - MARGIN))
+        self.post(self.lead.holder, Elected(self.lead.term, self.lead.until - LEASE_MARGIN_NS))
 
     def depose(self) -> None:
         """The key is gone; its holder, if it lives, hears so some time."""

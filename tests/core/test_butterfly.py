@@ -7,14 +7,14 @@ from dataclasses import replace
 import pytest
 
 from palm.core.delivery.parts import FanOut, Part
-from palm.core.effect import Dial, Drained, HangUp, Invoke, Send, Stand, StepAside, Tell
+from palm.core.effect import Dial, Drained, HangUp, Invoke, PublishRole, Send, SendControl, StepAside
 from palm.core.event import (
     BatchReceived,
     Bounced,
+    ControlReceived,
     Deposed,
     DrainAsked,
     Finished,
-    Heard,
     InstanceDown,
     InstanceUp,
     InTouch,
@@ -44,7 +44,7 @@ from palm.core.message import (
 from palm.core.parallel.butterfly import BESIDE
 from palm.core.parallel.credit import Credit
 from palm.core.parallel.worker import LeaderLink
-from palm.core.peers.terms import Doubt
+from palm.core.peers.terms import StepDownPolicy
 from palm.core.route import parse_route
 from palm.testing.harness import NS, finished
 from tests.core.butterfly_instance import LEADER, ME, PLAIN, WORKER, Instanced
@@ -66,7 +66,7 @@ def test_a_leader_that_is_alone_works_itself():
     node.receive(0, 1)
     [invoke] = node.of(Invoke)
     node.post(*(finished(invoke, upper, [sequence]) for sequence in (0, 1)))
-    assert node.of(Stand) == [Stand("alone", 5)]
+    assert node.of(PublishRole) == [PublishRole("alone", 5)]
     assert node.answers() == [(0, Status.OK), (1, Status.OK)]
 
 
@@ -114,7 +114,7 @@ def test_a_leader_says_of_nothing_that_a_worker_has_that_it_has_it():
     node.elect(term=5)
     node.hire(credit=2)
     node.receive(0, 1, 2)
-    node.post(Heard(CLIENT, WhoHas(7, 1, (0, 1, 2))))
+    node.post(ControlReceived(CLIENT, WhoHas(7, 1, (0, 1, 2))))
     assert node.told(CLIENT)[-1] == Has(7, 1, (2,))
 
 
@@ -124,7 +124,7 @@ def test_who_has_a_message_that_is_given_up_hears_of_it():
     node.elect(term=5)
     node.hire(credit=1)
     node.receive(0, 1)
-    node.post(Heard(CLIENT, Cancel(JOB, (0, 1))))
+    node.post(ControlReceived(CLIENT, Cancel(JOB, (0, 1))))
     assert node.told(WORKER)[-1] == Cancel(JOB, (0, 1))
     node.receive(0, header=PLAIN.on(Leg.FROM_WORKER, 5), peer=WORKER)
     assert node.legs() == [(WORKER, Leg.TO_WORKER, 5, [0])] and node.answers() == []
@@ -141,7 +141,7 @@ def test_what_waits_for_a_client_that_is_away_is_given_to_nobody():
     node.advance(1)
     node.receive(0, header=PLAIN.on(Leg.FROM_WORKER, 5), peer=WORKER)
     assert node.legs() == [(WORKER, Leg.TO_WORKER, 5, [0])]
-    node.post(Heard(CLIENT, Hello(1, ME, "palm", "x")))
+    node.post(ControlReceived(CLIENT, Hello(1, ME, "palm", "x")))
     assert node.answers() == [(1, Status.BUSY), (0, Status.OK)], "what a worker had is answered all the same"
 
 
@@ -154,7 +154,7 @@ def test_a_worker_that_says_anything_is_not_silent():
         for number in range(1, 9):
             node.advance(0.5)
             if heartbeat:
-                node.post(Heard(WORKER, Ping(number)))
+                node.post(ControlReceived(WORKER, Ping(number)))
             else:
                 node.receive(0, header=PLAIN.on(Leg.FROM_WORKER, 5), peer=WORKER)
         node.receive(0)
@@ -223,7 +223,7 @@ def test_a_leader_whose_time_is_over_does_nothing_more():
     node.forget()
     node.now += 3 * NS
     node.receive(0, header=PLAIN.on(Leg.FROM_WORKER, 5), peer=WORKER)
-    assert (node.legs(), node.of(Stand)) == ([], [Stand("worker", 0)])
+    assert (node.legs(), node.of(PublishRole)) == ([], [PublishRole("worker", 0)])
     assert node.answers() == [(1, Status.BUSY)], "what nobody had is given back, and no more"
 
 
@@ -232,7 +232,7 @@ def test_a_leader_s_tick_comes_when_its_time_is_over():
     node = Instanced()
     node.elect(term=5, seconds=3)
     node.advance(3.5)
-    assert node.of(Stand) == [Stand("alone", 5), Stand("worker", 0)]
+    assert node.of(PublishRole) == [PublishRole("alone", 5), PublishRole("worker", 0)]
 
 
 def test_what_a_lone_leader_runs_when_its_time_is_over_comes_to_nothing():
@@ -252,7 +252,7 @@ def test_a_renewed_lease_lengthens_the_time():
     node.advance(2)
     node.elect(term=5, seconds=3)
     node.advance(2)
-    assert node.of(Stand) == [Stand("alone", 5)]
+    assert node.of(PublishRole) == [PublishRole("alone", 5)]
 
 
 def test_a_leader_that_hears_of_a_later_one_steps_down_and_works_for_it():
@@ -265,7 +265,7 @@ def test_a_leader_that_hears_of_a_later_one_steps_down_and_works_for_it():
     other = Instanced()
     other.elect(term=5)
     other.post(Deposed())
-    assert other.of(Stand)[-1] == Stand("worker", 0)
+    assert other.of(PublishRole)[-1] == PublishRole("worker", 0)
 
 
 def test_an_instance_that_leaves_does_not_begin_to_lead():
@@ -274,7 +274,7 @@ def test_an_instance_that_leaves_does_not_begin_to_lead():
     node.post(DrainAsked())
     node.elect()
     node.receive(0)
-    assert node.of(Stand) == [] and node.answers() == [(0, Status.AWAY)]
+    assert node.of(PublishRole) == [] and node.answers() == [(0, Status.AWAY)]
 
 
 @pytest.mark.parametrize("once", [False, True])
@@ -313,8 +313,8 @@ def test_a_worker_says_that_it_does_not_hear_its_leader():
     node = Instanced()
     node.sibling(LEADER, "leader", 9)
     node.advance(2.5)
-    node.post(Heard(LEADER, Pong(1)))
-    assert node.of(Stand) == [Stand("worker", 0, unheard=LEADER), Stand("worker", 0)]
+    node.post(ControlReceived(LEADER, Pong(1)))
+    assert node.of(PublishRole) == [PublishRole("worker", 0, unheard=LEADER), PublishRole("worker", 0)]
 
 
 def test_who_follows_a_silent_leader_does_not_wait_for_it_to_work():
@@ -344,7 +344,7 @@ class Doubted(Instanced):
     def live(self, seconds: float) -> bool:
         """Time passes, with a client that is heard; whether it steps aside."""
         for number in range(round(2 * seconds)):
-            self.post(Heard(CLIENT, Ping(number + 1)))
+            self.post(ControlReceived(CLIENT, Ping(number + 1)))
             self.advance(0.5)
         return bool(self.of(StepAside))
 
@@ -357,7 +357,7 @@ def test_a_leader_that_most_do_not_hear_steps_aside():
 
 def test_a_leader_steps_aside_as_soon_as_the_others_have_complained_for_a_second():
     """Not at the heartbeat after that: callers wait meanwhile."""
-    doubt = Doubt()
+    doubt = StepDownPolicy()
     assert not any(doubt.lasts(unheard, at) for unheard, at in ((False, 1), (True, NS // 2), (True, NS)))
     assert doubt.due == NS + 1
     assert doubt.lasts(True, doubt.due)
@@ -367,8 +367,8 @@ def test_a_worker_says_that_a_caller_does_not_hear_its_leader():
     """For as long as the caller says so."""
     node = Instanced()
     node.sibling(LEADER, "leader", 9)
-    node.post(Heard(CLIENT, Ping(1, unheard=LEADER)), Heard(CLIENT, Ping(2)))
-    assert node.of(Stand) == [Stand("worker", 0, missed=LEADER), Stand("worker", 0)]
+    node.post(ControlReceived(CLIENT, Ping(1, unheard=LEADER)), ControlReceived(CLIENT, Ping(2)))
+    assert node.of(PublishRole) == [PublishRole("worker", 0, missed=LEADER), PublishRole("worker", 0)]
 
 
 def test_a_leader_that_a_caller_does_not_hear_steps_aside_where_most_others_hear_that_one():
@@ -407,12 +407,12 @@ def test_a_leader_that_slept_without_a_registry_looks_around_first():
     node.elect(term=5, seconds=5)
     node.post(InTouch(0))
     node.advance(20)
-    assert node.of(Stand) == [Stand("alone", 5)]
+    assert node.of(PublishRole) == [PublishRole("alone", 5)]
     node.oversleep(3)
-    assert node.of(Stand)[-1] == Stand("worker", 0)
+    assert node.of(PublishRole)[-1] == PublishRole("worker", 0)
     node.advance(1)
     node.post(InTouch(0))
-    assert node.of(Stand)[-1] == Stand("alone", 5)
+    assert node.of(PublishRole)[-1] == PublishRole("alone", 5)
 
 
 def test_a_worker_runs_what_its_leader_hands_it_and_answers_to_it():
@@ -436,7 +436,7 @@ def test_a_worker_does_not_run_what_is_over_or_another_servers():
     node = Instanced()
     node.sibling(LEADER, "leader", 5)
     node.receive(0, header=Header(JOB, parse_route("two.f"), 0).on(Leg.TO_WORKER, 5), peer=LEADER)
-    node.post(Heard(CLIENT, Over(JOB.incarnation, JOB.number)))
+    node.post(ControlReceived(CLIENT, Over(JOB.incarnation, JOB.number)))
     node.receive(0, header=PLAIN.on(Leg.TO_WORKER, 5), peer=LEADER)
     assert node.invoked() == [] and node.node.counters.stale == 2
 
@@ -447,7 +447,7 @@ def test_a_worker_says_nothing_of_what_it_has_not_begun_of_a_job_that_is_over():
     node.sibling(LEADER, "leader", 5)
     node.receive(0, header=PLAIN.on(Leg.TO_WORKER, 5), peer=LEADER)
     [invoke] = node.of(Invoke)
-    node.post(Heard(CLIENT, Over(JOB.incarnation, JOB.number)))
+    node.post(ControlReceived(CLIENT, Over(JOB.incarnation, JOB.number)))
     node.post(Finished(invoke.ticket, [0], [b""], [Status.CANCELLED]))
     assert node.legs() == []
 
@@ -487,7 +487,7 @@ def test_a_worker_far_from_its_leader_asks_for_more():
         node.sibling(LEADER, "leader", 5)
         node.advance(0.5)
         node.advance(trip_s)
-        node.post(Heard(LEADER, Pong(latest_ping(node, LEADER))))
+        node.post(ControlReceived(LEADER, Pong(latest_ping(node, LEADER))))
         node.receive(0, header=PLAIN.on(Leg.TO_WORKER, 5), peer=LEADER)
         node.advance(0.01)
         node.run()
@@ -539,7 +539,7 @@ def test_a_worker_says_once_how_much_it_wants():
     assert link.ask(0) == []
     link.credit.size, link.runs = 9, 1
     link.answer(batch_of(0), 0)
-    assert [link.ask(0), link.ask(0)] == [[Tell(LEADER, Pull(5, 9, has=2))], []]
+    assert [link.ask(0), link.ask(0)] == [[SendControl(LEADER, Pull(5, 9, has=2))], []]
 
 
 def test_a_worker_hangs_up_on_the_leader_before():
@@ -702,7 +702,7 @@ def test_a_message_asked_for_again_goes_to_its_worker_again():
     assert node.legs() == [], "not at once: it may only have come twice"
     for _ in range(10):
         node.advance(0.5)
-        node.post(Heard(WORKER, Pull(5, 2)))
+        node.post(ControlReceived(WORKER, Pull(5, 2)))
     node.receive(0)
     assert node.legs() == [(WORKER, Leg.TO_WORKER, 5, [0])]
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from palm.core.delivery.parts import FanOut, Part
 from palm.core.effect import Invoke, Send
-from palm.core.event import BatchReceived, Deposed, Finished, Heard, InstanceDown
+from palm.core.event import BatchReceived, ControlReceived, Deposed, Finished, InstanceDown
 from palm.core.kinds import Policy
 from palm.core.message import (
     Leg,
@@ -94,7 +94,7 @@ def test_the_parts_of_a_message_asked_for_again_are_asked_for_again():
     node.forget()
     for _ in range(10):
         node.advance(0.5)
-        node.post(Heard(WORKER, Pull(5, 4, 1)))
+        node.post(ControlReceived(WORKER, Pull(5, 4, 1)))
     node.receive(0)
     assert asked(node) == [(TaskKind.PART, [SECOND_PART])]
 
@@ -117,20 +117,20 @@ def test_a_silent_part_costs_its_time_and_a_late_one_is_dropped():
 def test_a_worker_that_has_lost_what_is_needless_is_free_again():
     """Its own word says so: nobody asks for that part any more."""
     node = scattering(Policy(partial="skip", part_deadline=NS))
-    node.post(Heard(WORKER, Pull(5, 1, 2)))
+    node.post(ControlReceived(WORKER, Pull(5, 1, 2)))
     told(node, TaskKind.PART, FIRST_PART, payloads=[b"A"])
     node.advance(1)
     assert asked(node)[-1][0] == TaskKind.PART, "the worker has its one message"
     for _ in range(4):
         node.advance(0.5)
-        node.post(Heard(WORKER, Pull(5, 1, 0)))
+        node.post(ControlReceived(WORKER, Pull(5, 1, 0)))
     assert asked(node)[-1] == (TaskKind.GATHER, [0])
 
 
 def test_a_leader_that_steps_down_forgets_what_is_half_done():
     """It says nothing of it; what was not begun it gives back."""
     node = scattering()
-    node.post(Heard(WORKER, Pull(5, 0, 0)))
+    node.post(ControlReceived(WORKER, Pull(5, 0, 0)))
     node.receive(1)
     node.forget()
     node.post(Deposed())
@@ -158,7 +158,7 @@ def test_a_worker_remembers_each_task_by_itself():
 def test_a_job_that_is_over_leaves_nothing_open():
     """Whatever its messages waited for."""
     node = scattering()
-    node.post(Heard(CLIENT, Over(JOB.incarnation, JOB.number)))
+    node.post(ControlReceived(CLIENT, Over(JOB.incarnation, JOB.number)))
     assert node.node.in_flight == 0 and node.node.held() == []
     assert node.node.lead is not None and node.node.lead.scatter is not None
     assert len(node.node.lead.scatter) == 0 and not node.node.lead.dispatch.waiting

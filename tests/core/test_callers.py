@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from palm.core.effect import Abandon
 from palm.core.message import Hello, Refused
-from palm.core.peers.callers import FORGET_SILENT_CALLER, RETURN, Callers
-from palm.core.peers.presence import LOOK, Presence
+from palm.core.peers.callers import FORGET_SILENT_CALLER_NS, RECONNECT_GRACE_NS, Callers
+from palm.core.peers.presence import CHECK_INTERVAL_NS, Presence
 from tests.core.cast import BEGIN, CLIENT, JOB, OTHER_CLIENT, peer_of
 
 ME = peer_of("one")
@@ -31,7 +31,7 @@ def test_a_caller_is_quiet_once_a_heartbeat_is_due_after_its_link_could_be_back(
     """And one that is known by its jobs alone is away after the same time."""
     callers, peer = called("client"), peer_of("client")
     callers.known_by_jobs(CLIENT, BEGIN)
-    for late, is_so in ((RETURN - 1, False), (RETURN, True)):
+    for late, is_so in ((RECONNECT_GRACE_NS - 1, False), (RECONNECT_GRACE_NS, True)):
         assert callers.is_quiet(peer, BEGIN + late) == is_so
         assert callers.is_away(CLIENT, BEGIN + late) == is_so
 
@@ -40,11 +40,15 @@ def test_who_does_not_return_in_time_is_gone_until_it_greets_again() -> None:
     """It is told of once, and counts among those that have no link."""
     callers, peer = called("client"), peer_of("client")
     callers.lost(peer, BEGIN + 1)
-    assert callers.departed(BEGIN + RETURN - 1) == [] and not callers.is_gone(peer)
-    assert callers.departed(BEGIN + RETURN) == [peer] and callers.is_gone(peer) and callers.are_silent(BEGIN, but=())
-    assert callers.departed(BEGIN + RETURN) == []
+    assert callers.departed(BEGIN + RECONNECT_GRACE_NS - 1) == [] and not callers.is_gone(peer)
+    assert (
+        callers.departed(BEGIN + RECONNECT_GRACE_NS) == [peer]
+        and callers.is_gone(peer)
+        and callers.are_silent(BEGIN, but=())
+    )
+    assert callers.departed(BEGIN + RECONNECT_GRACE_NS) == []
     callers.greeted(peer, HELLO, BEGIN)
-    assert not callers.is_away(peer, BEGIN + RETURN) and not callers.are_silent(BEGIN, but=())
+    assert not callers.is_away(peer, BEGIN + RECONNECT_GRACE_NS) and not callers.are_silent(BEGIN, but=())
 
 
 def test_a_silent_caller_is_forgotten_when_its_time_is_over() -> None:
@@ -52,7 +56,7 @@ def test_a_silent_caller_is_forgotten_when_its_time_is_over() -> None:
     callers, silent, other = called("silent", "other"), peer_of("silent"), peer_of("other")
     for client in (CLIENT, OTHER_CLIENT):
         callers.known_by_jobs(client, BEGIN)
-    first, second, third = (BEGIN + count * FORGET_SILENT_CALLER for count in (1, 2, 3))
+    first, second, third = (BEGIN + count * FORGET_SILENT_CALLER_NS for count in (1, 2, 3))
     assert callers.silent(first - 1) == [] and callers.deadline == first
     callers.heard(other, BEGIN + 1)
     callers.heard_of(CLIENT, first + 1)
@@ -72,7 +76,7 @@ def test_who_is_only_linked_is_not_waited_for_as_an_absent_one() -> None:
     """Another instance's word of it does not make it absent."""
     callers = called("client")
     callers.heard_of(peer_of("client"), BEGIN)
-    assert not callers.is_away(peer_of("client"), BEGIN + RETURN)
+    assert not callers.is_away(peer_of("client"), BEGIN + RECONNECT_GRACE_NS)
 
 
 def test_messages_of_a_client_that_is_gone_are_given_back_where_they_can_be() -> None:
@@ -81,8 +85,8 @@ def test_messages_of_a_client_that_is_gone_are_given_back_where_they_can_be() ->
         callers = called("client")
         presence = Presence(callers, {peer_of("client"): [JOB]})
         presence.watch(BEGIN)
-        assert presence.deadline == BEGIN + LOOK
+        assert presence.deadline == BEGIN + CHECK_INTERVAL_NS
         callers.lost(peer_of("client"), BEGIN)
-        assert presence.look(BEGIN + LOOK, gives_back=gives_back, goes_on=True) == []
-        given_back = presence.look(BEGIN + RETURN, gives_back=gives_back, goes_on=False)
+        assert presence.look(BEGIN + CHECK_INTERVAL_NS, gives_back=gives_back, goes_on=True) == []
+        given_back = presence.look(BEGIN + RECONNECT_GRACE_NS, gives_back=gives_back, goes_on=False)
         assert given_back == [Abandon(JOB, is_over=False)] * gives_back and presence.deadline is None

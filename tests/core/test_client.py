@@ -7,9 +7,9 @@ from dataclasses import replace
 import pytest
 
 from palm.core.client.jobs import JobState
-from palm.core.client.window import LEAST
-from palm.core.effect import Deliver, Demand, Dial, Ended, Follow, Ready, Send, Tell
-from palm.core.event import Cancelled, Heard, InstanceDown, InstanceUp, Listed, SourceEnded, Taken
+from palm.core.client.window import MIN_WINDOW
+from palm.core.effect import Deliver, Demand, Dial, Ended, Follow, Ready, Send, SendControl
+from palm.core.event import Cancelled, ControlReceived, InstanceDown, InstanceUp, Listed, SourceEnded, Taken
 from palm.core.limits import MAX_IN_FLIGHT
 from palm.core.message import Over, Ping, Pong, Refused, Status, Welcome
 from palm.core.peers.links import Links
@@ -142,13 +142,15 @@ def test_more_may_be_on_its_way_where_it_arrives_soon() -> None:
     """Up to 16 MiB, and 4 MiB again once something needs longer than a quarter of a second."""
     client = ready(window_bytes=128 << 20)
     client.offer(*[bytes(1 << 20)] * 100)
-    assert list(map(type, client.effects)) == [Send, Tell, Send, Tell], "more may go when the first half is there"
+    assert list(map(type, client.effects)) == [Send, SendControl, Send, SendControl], (
+        "more may go when the first half is there"
+    )
     on_its_way = []
     for arrived_after_s in (0.01, 0.01, 0.01, 0.3, 0.3):
         ping = latest_ping(client, ONE)
         client.forget()
         client.advance(arrived_after_s)
-        client.post(Heard(ONE, Pong(ping)))
+        client.post(ControlReceived(ONE, Pong(ping)))
         on_its_way.append(len(sent_by_peer(client)[ONE]))
     assert on_its_way == [8, 16, 16, 4, 4]
 
@@ -181,7 +183,7 @@ def test_who_can_run_nothing_now_gets_messages_only_where_all_are_like_that() ->
     both = {ONE, peer_of("one", 1)}
     for unable, takers in (({ONE}, both - {ONE}), (both, both)):
         client = ready(instances=2)
-        client.post(*(Heard(peer, Pong(1, unable=("f",))) for peer in sorted(unable)))
+        client.post(*(ControlReceived(peer, Pong(1, unable=("f",))) for peer in sorted(unable)))
         client.offer(b"a", b"b")
         assert set(sent_by_peer(client)) == takers
 
@@ -210,7 +212,7 @@ def test_a_new_client_asks_who_has_spoken() -> None:
     client.post(*(InstanceUp(instance_of("one", index)) for index in range(3)), Listed("one"))
     client.offer(b"a")
     assert client.of(Send) == []
-    client.post(Heard(peer_of("one", 1), Welcome(1)))
+    client.post(ControlReceived(peer_of("one", 1), Welcome(1)))
     assert [send.peer for send in client.of(Send)] == [peer_of("one", 1)]
 
 
@@ -221,7 +223,7 @@ def test_a_new_client_leaves_others_their_share_until_the_next_beat() -> None:
     client.post(*(InstanceUp(instance_of("one", index)) for index in range(3)), Listed("one"))
     client.offer(*[b"x"] * 9)
     for index in (2, 0):
-        client.post(Heard(peer_of("one", index), Welcome(1)))
+        client.post(ControlReceived(peer_of("one", index), Welcome(1)))
     assert {peer: len(sent) for peer, sent in sent_by_peer(client).items()} == {
         peer_of("one", 2): 3,
         peer_of("one", 0): 2,
@@ -236,11 +238,11 @@ def test_who_waits_for_room_waits_for_those_that_have_spoken() -> None:
     client = Client()
     client.open(window=2 * MAX_IN_FLIGHT)
     client.post(*(InstanceUp(instance_of("one", index)) for index in range(2)), Listed("one"))
-    client.post(Heard(peer_of("one", 0), Welcome(1)))
+    client.post(ControlReceived(peer_of("one", 0), Welcome(1)))
     client.advance(0.5)
     client.offer(*[b"x"] * 2 * MAX_IN_FLIGHT)
     assert {peer: len(sent) for peer, sent in sent_by_peer(client).items()} == {peer_of("one", 0): MAX_IN_FLIGHT}
-    client.post(Heard(peer_of("one", 1), Welcome(1)))
+    client.post(ControlReceived(peer_of("one", 1), Welcome(1)))
     assert {len(sent) for sent in sent_by_peer(client).values()} == {MAX_IN_FLIGHT}
 
 
@@ -254,7 +256,7 @@ def test_the_deadline_is_sent_as_remaining_time() -> None:
     client.offer(b"x")
     assert client.sent() == []
     client.advance(4)
-    client.post(Heard(ONE, Pong(1)))
+    client.post(ControlReceived(ONE, Pong(1)))
     [send] = client.of(Send)
     assert send.batch.remaining == 6 * S
 
@@ -435,7 +437,9 @@ def test_a_leader_that_a_job_waits_for_is_named_to_the_others_of_its_server() ->
     for role, function, named in (("leader", "f", ONE), ("keeper", "f", ""), ("keeper", "_store", ONE)):
         client = Client()
         client.up("one", 1)
-        client.post(InstanceUp(replace(instance_of("one"), role=role, term=5)), Heard(ONE, Welcome(1)), Listed("one"))
+        client.post(
+            InstanceUp(replace(instance_of("one"), role=role, term=5)), ControlReceived(ONE, Welcome(1)), Listed("one")
+        )
         client.open(f"one.{function}")
         client.offer(b"a", b"b")
         client.alive(3, two)
@@ -465,7 +469,10 @@ def test_hostile_records_do_not_stop_a_client() -> None:
         (lambda client: client.answer(0, 1), "2 results are there, and its caller takes none"),
         (lambda client: client.alive(1, ONE, in_flight=2), "is idle, last heard"),
         (lambda client: client.advance(4), "was last heard 4.0 s ago"),
-        (lambda client: client.post(Heard(ONE, Pong(1, 3, busy_us=2_000_000, busy_in="f"))), "is busy in f for 2.0 s"),
+        (
+            lambda client: client.post(ControlReceived(ONE, Pong(1, 3, busy_us=2_000_000, busy_in="f"))),
+            "is busy in f for 2.0 s",
+        ),
     ],
 )
 def test_a_wait_can_be_described(arrange: object, said: str) -> None:
@@ -495,7 +502,7 @@ def test_instances_that_have_nothing_of_a_job_do_not_explain_it() -> None:
     client.offer(b"a")
     idle = client.up("one", 1)
     client.alive(0.5, ONE, idle)
-    client.post(Heard(ONE, Pong(2, 1, busy_us=2_000_000, busy_in="f")))
+    client.post(ControlReceived(ONE, Pong(2, 1, busy_us=2_000_000, busy_in="f")))
     said = client.node.describe(1, client.now)
     assert said.startswith(f"1 of 1 messages in flight; one: {ONE} on sim://{ONE}:1 is busy in f")
     assert idle not in said
@@ -515,13 +522,13 @@ def test_the_window_starts_small_until_a_result_was_seen() -> None:
     client = Client()
     client.up()
     client.open(window=1_000, window_bytes=100_000)
-    assert client.of(Demand) == [Demand(1, LEAST, until_bytes=100_000)]
-    client.offer(*[b"x"] * LEAST)
-    assert client.demanded() == LEAST
+    assert client.of(Demand) == [Demand(1, MIN_WINDOW, until_bytes=100_000)]
+    client.offer(*[b"x"] * MIN_WINDOW)
+    assert client.demanded() == MIN_WINDOW
     client.advance(0.05)
-    assert client.demanded() == 2 * LEAST
+    assert client.demanded() == 2 * MIN_WINDOW
     client.answer(0, payloads=[b"y" * 1_000])
-    client.offer(*[b"x"] * LEAST)
+    client.offer(*[b"x"] * MIN_WINDOW)
     assert 90 <= client.demanded() <= 100
 
 
@@ -555,8 +562,8 @@ def test_a_message_of_one_job_costs_the_same_beside_a_thousand_others(monkeypatc
 def test_of_many_instances_a_few_are_described_those_in_trouble_first() -> None:
     client = ready(instances=5)
     client.offer(*[b"a"] * 5)
-    client.post(Heard(peer_of("one", 4), Refused("NOT_ME", "this is another")))
-    client.post(Heard(peer_of("one", 3), Pong(1, 1, busy_us=2_000_000, busy_in="f")))
+    client.post(ControlReceived(peer_of("one", 4), Refused("NOT_ME", "this is another")))
+    client.post(ControlReceived(peer_of("one", 3), Pong(1, 1, busy_us=2_000_000, busy_in="f")))
     said = client.node.describe(1, client.now)
     assert said.count(" is idle") == 1 and "refuses us" in said and "is busy in f" in said
     assert said.endswith("one has 2 more instances")

@@ -8,13 +8,13 @@ from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
-from palm.core.effect import Deliver, Demand, Effect, Ended, Send, Tell
+from palm.core.effect import Deliver, Demand, Effect, Ended, Send, SendControl
 from palm.core.event import (
     BatchReceived,
     Bounced,
     Cancelled,
+    ControlReceived,
     Event,
-    Heard,
     InstanceDown,
     InstanceUp,
     Offered,
@@ -81,7 +81,7 @@ class ClientMachine(RuleBasedStateMachine):
                 ended = self.ends[number]
                 assert all(below in ended for below in range(effect.batch.watermark)), "the watermark is too high"
                 self.sends.append(effect)
-            elif isinstance(effect, Tell) and isinstance(effect.control, GiveBack):
+            elif isinstance(effect, SendControl) and isinstance(effect.control, GiveBack):
                 _, number, sequences = effect.control
                 assert self.up[effect.peer] == "one" and list(self.up.values()).count("one") > 1, "who else?"
                 assert sequences and not self.ends[number].keys() & set(sequences), "asked for after its end"
@@ -115,7 +115,7 @@ class ClientMachine(RuleBasedStateMachine):
         self.lives[server] += 1
         instance = instance_of(server, self.lives[server])
         self.up[instance.peer] = server
-        self.post(InstanceUp(instance), Heard(instance.peer, Welcome(1)))
+        self.post(InstanceUp(instance), ControlReceived(instance.peer, Welcome(1)))
 
     @precondition(lambda self: self.up)
     @rule(data=st.data(), clean=st.booleans())
@@ -136,11 +136,11 @@ class ClientMachine(RuleBasedStateMachine):
         self.in_flight[peer] = in_flight
         self.post(self.pong(peer))
 
-    def pong(self, peer: Peer) -> Heard:
+    def pong(self, peer: Peer) -> ControlReceived:
         """An instance with two messages is at one of them for long."""
         in_flight = self.in_flight[peer]
         busy_us = 2_000_000 * (in_flight == 2)
-        return Heard(peer, Pong(latest_ping(self.client, peer), in_flight=in_flight, busy_us=busy_us))
+        return ControlReceived(peer, Pong(latest_ping(self.client, peer), in_flight=in_flight, busy_us=busy_us))
 
     @rule(number=st.integers(1, 3), count=st.integers(1, WINDOW))
     def offer(self, number: int, count: int) -> None:
@@ -242,8 +242,8 @@ class ClientMachine(RuleBasedStateMachine):
             unended = self.sent[number] - len(self.ends[number])
             demanded = 0 if number in self.source_over else self.allowed[number]
             assert unended + len(self.untaken[number]) + demanded <= WINDOW
-            assert len(job.rows) == unended == len(list(job.rows))
-            assert sum(len(job.rows.payload(one)) for one in job.rows) < WINDOW_BYTES + LARGE, (
+            assert len(job.open_messages) == unended == len(list(job.open_messages))
+            assert sum(len(job.open_messages.payload(one)) for one in job.open_messages) < WINDOW_BYTES + LARGE, (
                 "more than one payload beyond it"
             )
             if number not in self.source_over:
@@ -255,8 +255,8 @@ class ClientMachine(RuleBasedStateMachine):
         flying = Counter[Peer]()
         for number, job in self.client.node.jobs.items():
             results = sum(size for _, size in self.untaken[number])
-            assert job.held_bytes == sum(len(job.rows.payload(one)) for one in job.rows) + results
-            flying.update(f.link.instance.peer for f in job.rows.values() if f.link is not None)
+            assert job.held_bytes == sum(len(job.open_messages.payload(one)) for one in job.open_messages) + results
+            flying.update(f.link.instance.peer for f in job.open_messages.values() if f.link is not None)
         for link in self.client.node.instances():
             assert link.outstanding == flying[link.instance.peer]
 

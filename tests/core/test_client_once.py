@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from palm.core.effect import Send
-from palm.core.event import BatchReceived, Heard, InstanceUp, Listed
+from palm.core.event import BatchReceived, ControlReceived, InstanceUp, Listed
 from palm.core.message import Status, Welcome
 from palm.testing.harness import Item
 from tests.core.cast import Client, batch_of, instance_of, peer_of
@@ -48,7 +48,7 @@ def test_what_a_replaced_leader_may_have_run_goes_to_the_next_one_unless_it_must
     client = Client()
     for index in range(2):
         leader = replace(instance_of("one", index), kind="ButterflyServer", role="leader", term=5 + index)
-        client.post(InstanceUp(leader), Heard(leader.peer, Welcome(1)), Listed("one"))
+        client.post(InstanceUp(leader), ControlReceived(leader.peer, Welcome(1)), Listed("one"))
         if not index:
             client.open(at_most_once=at_most_once)
             client.offer(b"a")

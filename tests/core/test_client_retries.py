@@ -8,10 +8,21 @@ import pytest
 
 from palm.core.client.resending import MAX_ATTEMPTS
 from palm.core.delivery.lost_messages import MAX_DEATHS
-from palm.core.delivery.quarantine import FEW
+from palm.core.delivery.quarantine import MAX_SUSPECTS
 from palm.core.effect import Send
-from palm.core.event import Bounced, Cancelled, Heard, InstanceUp, Listed
-from palm.core.message import Buried, Death, Failure, Has, LostMessages, Pong, Refused, Status, Welcome, WhoHas
+from palm.core.event import Bounced, Cancelled, ControlReceived, InstanceUp, Listed
+from palm.core.message import (
+    DeadLetterPayload,
+    Death,
+    Failure,
+    Has,
+    LostMessages,
+    Pong,
+    Refused,
+    Status,
+    Welcome,
+    WhoHas,
+)
 from palm.observe.ledger import Ledger
 from palm.testing.harness import Item
 from tests.core.cast import BEGIN, JOB, Client, batch_of, instance_of, latest_ping, peer_of
@@ -43,7 +54,7 @@ def test_what_an_instance_says_it_has_is_not_sent_again() -> None:
         asked = len(client.told(ONE))
         client.alive(0.5, ONE)
         if any(isinstance(said, WhoHas) for said in client.told(ONE)[asked:]):
-            client.post(Heard(ONE, Has(7, 1, (0,))))
+            client.post(ControlReceived(ONE, Has(7, 1, (0,))))
     assert [item.sequence for item in client.sent()] == [0, 1, 1, 1, 1, 1, 1]
     times = [(step.now - BEGIN) / S for step in client.steps for one in step.effects if isinstance(one, Send)]
     assert times == [0, 5, 15, 35, 55, 75]
@@ -59,7 +70,7 @@ def test_word_of_the_same_message_in_the_clients_life_before_changes_nothing() -
     client = ready()
     client.offer(b"a")
     client.alive(4, ONE)
-    client.post(Heard(ONE, Has(6, 1, (0,))), Heard(ONE, Has(7, 9, (0,))))
+    client.post(ControlReceived(ONE, Has(6, 1, (0,))), ControlReceived(ONE, Has(7, 9, (0,))))
     header = client.node.jobs[1].header
     for job in (JOB._replace(incarnation=6), JOB._replace(number=9)):
         client.post(Bounced(ONE, batch_of(0, header=replace(header, job=job)), "unreachable"))
@@ -103,7 +114,7 @@ def test_a_message_that_idle_instances_never_answer_is_dead_lettered() -> None:
     client.alive(60, ONE)
     [(sequence, failure, status, _)] = client.delivered()
     assert (sequence, status) == (0, Status.DEAD_LETTERED)
-    assert isinstance(failure, Buried) and failure.payload == b"a"
+    assert isinstance(failure, DeadLetterPayload) and failure.payload == b"a"
     assert isinstance(failure.failure, Failure) and "no answer to 12 sendings" in failure.failure.text
     assert client.ledger() == Ledger(sent=1, dead_lettered=1)
 
@@ -122,7 +133,7 @@ def test_nothing_is_sent_to_a_suspect_until_it_is_heard() -> None:
     client.advance(3)
     client.offer(b"a")
     assert client.sent() == []
-    client.post(Heard(ONE, Pong(1)))
+    client.post(ControlReceived(ONE, Pong(1)))
     assert client.sent_to(ONE) == [Item(0, b"a")]
 
 
@@ -132,7 +143,7 @@ def test_what_may_still_be_on_its_way_is_not_sent_again() -> None:
     client.offer(b"a")
     client.advance(12)
     assert len(client.steps) < 50
-    client.post(Heard(ONE, Pong(latest_ping(client, ONE))))
+    client.post(ControlReceived(ONE, Pong(latest_ping(client, ONE))))
     client.answer(0)
     client.alive(6, ONE)
     assert client.sent() == [Item(0, b"a")]
@@ -160,7 +171,7 @@ def test_an_answer_is_a_sign_of_life_too() -> None:
 def test_a_refusing_instance_is_not_used() -> None:
     """Another life holds its address: its messages go elsewhere."""
     client = ready(instances=2)
-    client.post(Heard(ONE, Refused("NOT_ME", "this is another")))
+    client.post(ControlReceived(ONE, Refused("NOT_ME", "this is another")))
     client.offer(b"a", b"b", b"c")
     assert sent_by_peer(client) == {peer_of("one", 1): [0, 1, 2]}
     assert "refuses us: this is another" in client.node.describe(1, client.now)
@@ -169,7 +180,7 @@ def test_a_refusing_instance_is_not_used() -> None:
 def test_a_stranger_to_a_server_greets_it_again() -> None:
     """The server forgot us: Hello, and the messages follow."""
     client = ready()
-    client.post(Heard(ONE, Refused("STRANGER", "")))
+    client.post(ControlReceived(ONE, Refused("STRANGER", "")))
     assert [type(word).__name__ for word in client.told(ONE)] == ["Hello"]
 
 
@@ -189,15 +200,15 @@ def test_what_a_lost_instance_held_is_sent_to_another_at_once() -> None:
 def test_after_a_death_a_few_of_its_messages_go_together_and_after_two_each_alone() -> None:
     """One of them has killed both: the others must not die with a third."""
     client = ready()
-    client.offer(*[b""] * (FEW + 2))
+    client.offer(*[b""] * (MAX_SUSPECTS + 2))
     client.down()
     second = client.up("one", 1)
-    assert [item.sequence for item in client.sent_to(second)] == list(range(FEW))
+    assert [item.sequence for item in client.sent_to(second)] == list(range(MAX_SUSPECTS))
     client.answer(0, peer=second)
-    assert client.sent_to(second)[-1] == Item(FEW, b"", 0, 2)
+    assert client.sent_to(second)[-1] == Item(MAX_SUSPECTS, b"", 0, 2)
     client.down("one", 1)
     third = client.up("one", 2)
-    for sequence in range(1, FEW + 1):
+    for sequence in range(1, MAX_SUSPECTS + 1):
         assert [item.sequence for item in client.sent_to(third)] == list(range(1, sequence + 1))
         client.answer(sequence, peer=third)
 
@@ -205,12 +216,12 @@ def test_after_a_death_a_few_of_its_messages_go_together_and_after_two_each_alon
 def test_a_suspect_that_ends_while_it_waits_is_passed_over() -> None:
     """Its caller gave it up. The next one takes its place."""
     client = ready()
-    client.offer(*[b""] * (FEW + 2))
+    client.offer(*[b""] * (MAX_SUSPECTS + 2))
     client.down()
     second = client.up("one", 1)
-    client.post(Cancelled(1, (FEW,)))
+    client.post(Cancelled(1, (MAX_SUSPECTS,)))
     client.answer(0, peer=second)
-    assert [item.sequence for item in client.sent_to(second)] == [*range(FEW), FEW + 1]
+    assert [item.sequence for item in client.sent_to(second)] == [*range(MAX_SUSPECTS), MAX_SUSPECTS + 1]
 
 
 def test_who_comes_back_gets_the_suspect_that_it_had() -> None:
@@ -226,25 +237,25 @@ def test_who_comes_back_gets_the_suspect_that_it_had() -> None:
 def test_who_is_heard_again_did_not_die_with_anything() -> None:
     """All that it had goes together. What another one died with stays under suspicion."""
     client = ready(instances=2)
-    client.offer(*[b""] * (4 * FEW))
+    client.offer(*[b""] * (4 * MAX_SUSPECTS))
     had = sent_by_peer(client)
     client.down("one", 1), client.down()
     client.forget()
     client.up()
-    assert set(had[ONE]) < set(sent_by_peer(client)[ONE]) and len(client.sent()) == 3 * FEW
+    assert set(had[ONE]) < set(sent_by_peer(client)[ONE]) and len(client.sent()) == 3 * MAX_SUSPECTS
     job = client.node.jobs[1]
-    assert {sequence for sequence in job.rows if job.deaths_of(sequence)} == set(had[peer_of("one", 1)])
+    assert {sequence for sequence in job.open_messages if job.deaths_of(sequence)} == set(had[peer_of("one", 1)])
 
 
 def test_an_instance_of_a_later_stage_that_is_heard_again_did_not_die_either() -> None:
     """What waited for its turn in quarantine goes on."""
-    client = two_stages(*(b"%d" % number for number in range(FEW + 3)))
+    client = two_stages(*(b"%d" % number for number in range(MAX_SUSPECTS + 3)))
     client.down("two")
     client.forget()
-    report_lost(client, *range(FEW + 3))
-    assert len(client.sent()) == FEW
+    report_lost(client, *range(MAX_SUSPECTS + 3))
+    assert len(client.sent()) == MAX_SUSPECTS
     client.up("two")
-    assert sorted(item.sequence for item in client.sent()) == list(range(FEW + 3))
+    assert sorted(item.sequence for item in client.sent()) == list(range(MAX_SUSPECTS + 3))
 
 
 def test_suspects_go_in_the_order_sent() -> None:
@@ -275,7 +286,7 @@ def test_a_suspect_without_an_answer_lets_one_before_it_pass(
     client.answer(0, peer=here)
     assert [item.sequence for item in client.sent_to(here)] == [0, 2]
     client.alive(4.5, here)
-    client.post(*[Heard(here, Has(7, 1, (2,)))] * is_there)
+    client.post(*[ControlReceived(here, Has(7, 1, (2,)))] * is_there)
     client.alive(5.5, here)
     assert [item.sequence for item in client.sent_to(here)] == sent
 
@@ -297,10 +308,10 @@ def test_a_message_that_kills_three_instances_is_dead_lettered_and_the_others_fl
     client.offer(b"b", b"poison", b"c")
     client.down()
     deaths, index = 1, 0
-    while client.node.jobs[1].rows:
+    while client.node.jobs[1].open_messages:
         index += 1
         here = client.up("one", index)
-        while has := [item for item in client.sent_to(here) if item.sequence in client.node.jobs[1].rows]:
+        while has := [item for item in client.sent_to(here) if item.sequence in client.node.jobs[1].open_messages]:
             if any(item.payload == b"poison" for item in has):
                 client.down("one", index)
                 deaths += 1
@@ -309,7 +320,9 @@ def test_a_message_that_kills_three_instances_is_dead_lettered_and_the_others_fl
     assert deaths == MAX_DEATHS
     first, (_, failure, status, _), last = sorted(client.delivered())
     assert (first, status, last) == (Item(0, b"r0"), Status.DEAD_LETTERED, Item(2, b"r2"))
-    assert isinstance(failure, Buried) and failure.payload == b"poison" and isinstance(failure.failure, Failure)
+    assert (
+        isinstance(failure, DeadLetterPayload) and failure.payload == b"poison" and isinstance(failure.failure, Failure)
+    )
     assert failure.failure.text.startswith("3 instances of one died while they had this")
     assert client.ledger() == Ledger(sent=3, dead_lettered=1, in_flight=2)
 
@@ -331,7 +344,7 @@ def test_a_message_says_with_whom_it_was_that_died() -> None:
     client = ready()
     client.offer(b"a", b"b")
     worker = peer_of("one", 7)
-    client.post(Heard(peer_of("one"), LostMessages(7, 1, "one", worker, (0,), True, kept=True)))
+    client.post(ControlReceived(peer_of("one"), LostMessages(7, 1, "one", worker, (0,), True, kept=True)))
     assert client.node.jobs[1].retries == 0, "its leader goes on with it"
     client.down()
     here = client.up("one", 1)
@@ -349,7 +362,7 @@ def test_a_message_that_travels_with_others_names_nobody_who_died() -> None:
     client.up("one"), client.up("two")
     client.open(["one.f", "two.g"])
     client.offer(b"a", b"b")
-    client.post(Heard(TWO, LostMessages(7, 1, "two", peer_of("two", 7), (0,), True, kept=True)))
+    client.post(ControlReceived(TWO, LostMessages(7, 1, "two", peer_of("two", 7), (0,), True, kept=True)))
     client.forget()
     client.down("one", silent=False)
     client.up("one", 1)
@@ -401,7 +414,7 @@ def test_what_a_drained_first_stage_has_handed_on_is_not_asked_for_again() -> No
         client.post(InstanceUp(instance_of("one", index, draining=True)))
         client.down("one", index)
     client.up("one", 2)
-    assert client.delivered() == [] and len(client.node.jobs[1].rows) == 2
+    assert client.delivered() == [] and len(client.node.jobs[1].open_messages) == 2
     client.answer(0, 1, peer=TWO)
     assert client.ledger().failed == 0 and len(client.delivered()) == 2
 
@@ -420,7 +433,7 @@ def test_the_retry_time_finds_what_a_drained_first_stage_did_not_hand_on() -> No
 def test_what_a_former_leader_had_is_sent_again_when_it_is_gone() -> None:
     """Its record says worker by then, and workers have nothing of a client's."""
     client = Client()
-    client.post(InstanceUp(replace(instance_of("one"), role="alone")), Heard(ONE, Welcome(1)), Listed("one"))
+    client.post(InstanceUp(replace(instance_of("one"), role="alone")), ControlReceived(ONE, Welcome(1)), Listed("one"))
     client.open()
     client.offer(b"a")
     client.post(InstanceUp(replace(instance_of("one"), role="worker")))
@@ -546,15 +559,18 @@ def test_what_waits_when_its_loss_is_heard_of_is_sent_once() -> None:
 
 def test_what_waits_for_room_when_its_loss_is_heard_of_is_sent_once() -> None:
     """As a suspect of the first stage, or behind large payloads: quarantine lets it go at once."""
-    client = two_stages(*[b""] * (2 * FEW + 4))
+    client = two_stages(*[b""] * (2 * MAX_SUSPECTS + 4))
     client.down("one", 0), client.down("one", 1)
     here = client.up("one", 2)
     client.forget()
-    report_lost(client, 2 * FEW + 3)
-    assert [item.sequence for item in client.sent()] == [2 * FEW + 3]
-    client.answer(*range(FEW), peer=here)
-    client.answer(*range(FEW, 2 * FEW), peer=here)
-    assert [item.sequence for item in client.sent()] == [2 * FEW + 3, *range(FEW, 2 * FEW + 3)]
+    report_lost(client, 2 * MAX_SUSPECTS + 3)
+    assert [item.sequence for item in client.sent()] == [2 * MAX_SUSPECTS + 3]
+    client.answer(*range(MAX_SUSPECTS), peer=here)
+    client.answer(*range(MAX_SUSPECTS, 2 * MAX_SUSPECTS), peer=here)
+    assert [item.sequence for item in client.sent()] == [
+        2 * MAX_SUSPECTS + 3,
+        *range(MAX_SUSPECTS, 2 * MAX_SUSPECTS + 3),
+    ]
 
     client = two_stages(*[bytes(3 << 20)] * 2, window_bytes=64 << 20)
     [waits] = sent_by_peer(client)[peer_of("one", 1)]
@@ -571,8 +587,8 @@ def test_a_loss_at_no_later_stage_of_the_job_changes_nothing() -> None:
     """Whoever reports it."""
     client = two_stages(b"a")
     client.forget()
-    client.post(*(Heard(ONE, LostMessages(7, 1, server, TWO, (0,), False)) for server in ("one", "three")))
-    client.post(*(Heard(ONE, LostMessages(*job, "two", TWO, (0,), False)) for job in ((6, 1), (7, 2))))
+    client.post(*(ControlReceived(ONE, LostMessages(7, 1, server, TWO, (0,), False)) for server in ("one", "three")))
+    client.post(*(ControlReceived(ONE, LostMessages(*job, "two", TWO, (0,), False)) for job in ((6, 1), (7, 2))))
     assert client.sent() == [], "nor a loss of another job, or of the client's life before"
 
 
@@ -582,7 +598,7 @@ def test_who_breaks_its_silence_with_a_loss_gets_what_waited_for_it() -> None:
     client.advance(4)
     client.offer(b"a")
     assert client.sent() == []
-    client.post(Heard(ONE, LostMessages(7, 9, "two", TWO, (0,), False)))
+    client.post(ControlReceived(ONE, LostMessages(7, 9, "two", TWO, (0,), False)))
     assert client.sent_to(ONE) == [Item(0, b"a")]
 
 
@@ -592,14 +608,14 @@ def test_what_a_silent_primary_was_asked_is_asked_of_the_next_one() -> None:
     for index in range(2):
         client.forget()
         keeper = replace(instance_of("one", index), role="keeper", term=5 + index)
-        client.post(InstanceUp(keeper), Heard(keeper.peer, Welcome(1)), Listed("one"))
+        client.post(InstanceUp(keeper), ControlReceived(keeper.peer, Welcome(1)), Listed("one"))
         if not index:
             client.open("one._store")
             client.offer(b"set")
         assert [item.payload for item in client.sent_to(keeper.peer)] == [b"set"]
         client.advance(2)
         client.forget()
-        client.post(InstanceUp(replace(keeper, missed="x")), Heard(keeper.peer, Welcome(1)))
+        client.post(InstanceUp(replace(keeper, missed="x")), ControlReceived(keeper.peer, Welcome(1)))
         assert client.sent() == [], "this is no other one"
         client.advance(2)
 
@@ -618,7 +634,7 @@ def test_a_message_that_kills_three_instances_of_a_later_stage_is_dead_lettered_
     client.forget()
     report_lost(client, *range(40))
     for instance in (1, 2):
-        under_way = [item.sequence for item in client.sent() if item.sequence in client.node.jobs[1].rows]
+        under_way = [item.sequence for item in client.sent() if item.sequence in client.node.jobs[1].open_messages]
         client.forget()
         while 7 not in under_way:
             client.answer(*under_way, peer=TWO)
@@ -628,9 +644,9 @@ def test_a_message_that_kills_three_instances_of_a_later_stage_is_dead_lettered_
     for _ in range(40):
         client.answer(*[item.sequence for item in client.sent()], peer=TWO)
     ends = {item.sequence: item for item in client.delivered()}
-    assert [sequence for sequence, item in ends.items() if item.status] == [7] and not client.node.jobs[1].rows
+    assert [sequence for sequence, item in ends.items() if item.status] == [7] and not client.node.jobs[1].open_messages
     buried = ends[7].payload
-    assert isinstance(buried, Buried) and isinstance(buried.failure, Failure)
+    assert isinstance(buried, DeadLetterPayload) and isinstance(buried.failure, Failure)
     assert all(peer_of("two", each) in buried.failure.text for each in range(3))
     assert (buried.failure.server, buried.failure.function) == ("two", "g")
 
@@ -658,5 +674,5 @@ def test_what_bounces_off_the_only_instance_waits_for_it() -> None:
     client.forget()
     client.post(Bounced(ONE, send.batch, "full"))
     assert client.sent() == []
-    client.post(Heard(ONE, Pong(1)))
+    client.post(ControlReceived(ONE, Pong(1)))
     assert client.sent() == [Item(0, b"a")]

@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 
 from palm.core.client.node import SPAN
-from palm.core.client.window import LEAST, WINDOW, Unset
-from palm.core.delivery.congestion_window import STEP, Allowance
+from palm.core.client.window import MIN_WINDOW, WINDOW, Unset
+from palm.core.delivery.congestion_window import STEP, CongestionWindow
 from palm.core.effect import Demand, Send
-from palm.core.event import Heard, Offered, Opened, SourceEnded, Taken
+from palm.core.event import ControlReceived, Offered, Opened, SourceEnded, Taken
 from palm.core.limits import MAX_IN_FLIGHT
 from palm.core.message import Pong, Status
 from palm.core.route import parse_route
@@ -17,7 +17,7 @@ from tests.core.cast import Client, peer_of
 from tests.core.client_jobs import ONE, TWO, S, ready, sent_by_peer, two_stages
 
 
-def allowance(client: Client) -> Allowance:
+def allowance(client: Client) -> CongestionWindow:
     """What the client gives the first instance at one time, of the first job's route."""
     link = client.node.instances()[0]
     return link.allowance(client.node.jobs[1].route)
@@ -92,17 +92,17 @@ def test_a_source_is_asked_only_while_its_messages_can_go_and_it_has_some() -> N
 
 def test_one_stuck_message_holds_the_others_back_in_time() -> None:
     """What servers remember is what is above the watermark, which it pins: the job waits for it, and then goes on."""
-    client = ready(window=LEAST)
+    client = ready(window=MIN_WINDOW)
     job = client.node.jobs[1]
-    client.offer(*[b"x"] * LEAST)
-    client.answer(*range(1, LEAST))
-    client.post(Taken(1, LEAST - 1, LEAST - 1, 0))
+    client.offer(*[b"x"] * MIN_WINDOW)
+    client.answer(*range(1, MIN_WINDOW))
+    client.post(Taken(1, MIN_WINDOW - 1, MIN_WINDOW - 1, 0))
     while job.demanded:
         first, wanted = job.sent, job.demanded
         client.offer(*[b"x"] * wanted)
         client.answer(*range(first, first + wanted))
         client.post(Taken(1, wanted, wanted, 0))
-    assert (SPAN - 1) * LEAST < job.sent <= SPAN * LEAST and job.watermark == 0
+    assert (SPAN - 1) * MIN_WINDOW < job.sent <= SPAN * MIN_WINDOW and job.watermark == 0
     client.answer(0)
     assert job.demanded > 0
 
@@ -128,20 +128,20 @@ def test_a_slow_source_of_large_payloads_is_not_asked_for_more_than_fits() -> No
     client.post(Taken(1, 1, 1, 2))
     client.alive(10, ONE)
     job = client.node.jobs[1]
-    assert job.demanded * 100 <= 1_600, "the first few are asked for unseen"
+    assert job.demanded * 100 <= 1_600, "the first few are asked for slow_start_limit"
     client.offer(*[b"x" * 100] * job.demanded)
     assert client.node.jobs[1].demanded == 0
 
 
 def test_what_a_source_withholds_is_asked_for_again_once_there_is_room() -> None:
-    """It stops where its payloads fill the window's bytes, however many it was asked for unseen."""
+    """It stops where its payloads fill the window's bytes, however many it was asked for slow_start_limit."""
     client = Client()
     client.up()
     client.open(window=64, window_bytes=1_000)
     client.alive(1, ONE)
-    assert client.of(Demand) == [Demand(1, LEAST, until_bytes=1_000)]
+    assert client.of(Demand) == [Demand(1, MIN_WINDOW, until_bytes=1_000)]
     client.forget()
-    client.post(Offered(1, [b"x" * 400] * 3, withheld=LEAST - 3))
+    client.post(Offered(1, [b"x" * 400] * 3, withheld=MIN_WINDOW - 3))
     client.answer(0, 1, 2)
     assert client.of(Demand) == [Demand(1, 2, until_bytes=1_200 + 1_000 - 6)]
 
@@ -217,7 +217,7 @@ def test_pauses_double_while_it_stays_busy_and_begin_again_after_an_answer() -> 
         while not client.sent():
             client.alive(0, ONE)
             client.advance(0.01)
-            client.post(Heard(ONE, Pong(1, in_flight=1)))
+            client.post(ControlReceived(ONE, Pong(1, in_flight=1)))
         pauses.append(round((client.now - begin) / S, 2))
     assert pauses == [0.05, 0.1, 0.2, 0.4, 0.8, 1.6, 3.2, 3.2, 3.2]
     client.answer(0)

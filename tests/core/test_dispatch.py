@@ -11,10 +11,10 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, 
 
 from palm.core.delivery.lost_messages import MAX_DEATHS
 from palm.core.delivery.parts import Part
-from palm.core.delivery.quarantine import FEW
+from palm.core.delivery.quarantine import MAX_SUSPECTS
 from palm.core.message import Death, Header, JobId, Peer, TaskKind
-from palm.core.parallel.credit import FIRST, MOST, Credit
-from palm.core.parallel.dispatch import ALONE, CALM, LONGEST, Assigned, Dispatch
+from palm.core.parallel.credit import FIRST, MAX_CREDIT, Credit
+from palm.core.parallel.dispatch import CRASH_WINDOW_NS, MAX_ISOLATION_NS, MAX_UNIT_MESSAGES, Assigned, Dispatch
 from palm.core.peers.terms import Leadership
 from palm.core.route import parse_route
 from tests.core.cast import FIRST as ROUTE
@@ -94,14 +94,14 @@ def died_with(dispatch: Dispatch, *sequences: int, times: int) -> None:
 def test_what_a_worker_died_with_once_goes_on_together():
     """A few at a time: the others when these have ended, or have shown for a moment that they kill nobody."""
     dispatch = crew()
-    died_with(dispatch, *range(3 * FEW), times=1)
+    died_with(dispatch, *range(3 * MAX_SUSPECTS), times=1)
     dispatch.wants(B, 100)
-    assert given_to(dispatch.assign(1)[0], B) == [*range(FEW)]
+    assert given_to(dispatch.assign(1)[0], B) == [*range(MAX_SUSPECTS)]
     assert dispatch.waiting
     assert dispatch.assign(2)[0] == []
     dispatch.answered(B, HEADER, [0, 1])
-    assert given_to(dispatch.assign(3)[0], B) == [FEW, FEW + 1]
-    assert given_to(dispatch.assign(3 + CALM)[0], B) == [*range(FEW + 2, 2 * FEW + 2)]
+    assert given_to(dispatch.assign(3)[0], B) == [MAX_SUSPECTS, MAX_SUSPECTS + 1]
+    assert given_to(dispatch.assign(3 + CRASH_WINDOW_NS)[0], B) == [*range(MAX_SUSPECTS + 2, 2 * MAX_SUSPECTS + 2)]
 
 
 def test_what_two_workers_died_with_goes_on_alone():
@@ -112,10 +112,10 @@ def test_what_two_workers_died_with_goes_on_alone():
     dispatch.wants(B, 8)
     assert given_to(dispatch.assign(1)[0], B) == [0]
     assert dispatch.assign(2)[0] == []
-    assert given_to(dispatch.assign(1 + CALM)[0], B) == [10]
+    assert given_to(dispatch.assign(1 + CRASH_WINDOW_NS)[0], B) == [10]
     assert dispatch.waiting, "a leader gives nothing out while it thinks that nothing waits"
     assert dispatch.answered(B, HEADER, [0, 10]) == [(1, [0]), (2, [1])]
-    assert given_to(dispatch.assign(2 + CALM)[0], B) == [1]
+    assert given_to(dispatch.assign(2 + CRASH_WINDOW_NS)[0], B) == [1]
 
 
 def test_nothing_waits_for_ever_for_a_suspect():
@@ -124,8 +124,8 @@ def test_nothing_waits_for_ever_for_a_suspect():
     died_with(dispatch, 0, 1, times=2)
     dispatch.wants(B, 8)
     assert given_to(dispatch.assign(1)[0], B) == [0]
-    assert given_to(dispatch.assign(ALONE)[0], B) == []
-    assert given_to(dispatch.assign(1 + ALONE)[0], B) == [1]
+    assert given_to(dispatch.assign(MAX_ISOLATION_NS)[0], B) == []
+    assert given_to(dispatch.assign(1 + MAX_ISOLATION_NS)[0], B) == [1]
 
 
 def test_others_go_on_with_everything_else():
@@ -140,17 +140,20 @@ def test_others_go_on_with_everything_else():
     assert given_to(dispatch.assign(2)[0], B) == [11]
     dispatch.add(3, batch_of(*range(20, 26)), None)
     assert given_to(dispatch.assign(3)[0], A) == []
-    assert given_to(dispatch.assign(1 + CALM)[0], A) == [23, 24]
+    assert given_to(dispatch.assign(1 + CRASH_WINDOW_NS)[0], A) == [23, 24]
 
 
 def test_who_has_nothing_else_to_do_tries_suspects_too():
     """However many there are, no worker is idle for them."""
     dispatch = crew()
-    died_with(dispatch, *range(3 * FEW), times=1)
+    died_with(dispatch, *range(3 * MAX_SUSPECTS), times=1)
     dispatch.wants(A, 100)
     dispatch.wants(B, 100)
     given, _ = dispatch.assign(1)
-    assert (given_to(given, A), given_to(given, B)) == ([*range(FEW)], [*range(FEW, 2 * FEW)])
+    assert (given_to(given, A), given_to(given, B)) == (
+        [*range(MAX_SUSPECTS)],
+        [*range(MAX_SUSPECTS, 2 * MAX_SUSPECTS)],
+    )
 
 
 def suspect(dispatch: Dispatch, sequence: int, *, deaths: int) -> None:
@@ -164,17 +167,17 @@ def test_a_suspect_waits_for_what_its_worker_began_a_moment_ago():
     """And two of them, if one died twice, for as long as any message may need."""
     dispatch = crew(b=8)
     dispatch.add(1, batch_of(10), None)
-    assert given_to(dispatch.assign(9 * CALM)[0], B) == [10]
+    assert given_to(dispatch.assign(9 * CRASH_WINDOW_NS)[0], B) == [10]
     suspect(dispatch, 0, deaths=2)
-    assert given_to(dispatch.assign(10 * CALM - 1)[0], B) == []
-    assert given_to(dispatch.assign(10 * CALM)[0], B) == [0]
+    assert given_to(dispatch.assign(10 * CRASH_WINDOW_NS - 1)[0], B) == []
+    assert given_to(dispatch.assign(10 * CRASH_WINDOW_NS)[0], B) == [0]
     for first, second in ((1, 2), (2, 1)):
         dispatch = crew(b=8)
         suspect(dispatch, 0, deaths=first)
         assert given_to(dispatch.assign(1)[0], B) == [0]
         suspect(dispatch, 1, deaths=second)
-        assert given_to(dispatch.assign(2 * CALM)[0], B) == []
-        assert given_to(dispatch.assign(1 + ALONE)[0], B) == [1]
+        assert given_to(dispatch.assign(2 * CRASH_WINDOW_NS)[0], B) == []
+        assert given_to(dispatch.assign(1 + MAX_ISOLATION_NS)[0], B) == [1]
 
 
 def test_the_only_worker_tries_suspects_and_others_in_turn():
@@ -270,8 +273,8 @@ def test_who_has_least_to_do_is_served_first():
 def test_a_large_admission_travels_in_several_pieces():
     """None is longer than a worker's answer may be."""
     dispatch = crew(a=2000)
-    dispatch.add(1, batch_of(*range(LONGEST + 9)), None)
-    assert [len(piece.sequences) for _, piece in dispatch.assign(0)[0]] == [LONGEST, 9]
+    dispatch.add(1, batch_of(*range(MAX_UNIT_MESSAGES + 9)), None)
+    assert [len(piece.sequences) for _, piece in dispatch.assign(0)[0]] == [MAX_UNIT_MESSAGES, 9]
 
 
 def test_a_client_that_asks_again_has_its_message_sent_to_the_same_worker_again():
@@ -318,14 +321,14 @@ def test_an_answer_ends_what_its_worker_had_and_is_told_by_admission():
     dispatch.wants(B, 4)
     dispatch.assign(1)
     assert dispatch.answered(B, HEADER, [2, 0]) == [(2, [0]), (1, [1])]
-    dispatch.assign(2 * CALM)
+    dispatch.assign(2 * CRASH_WINDOW_NS)
     assert dispatch.answered(B, HEADER, [1]) == [(1, [0])]
     assert dispatch._rows == {} and dispatch._deaths == {}
     dispatch.add(3, batch_of(3, 4), None)
-    dispatch.assign(2 * CALM)
+    dispatch.assign(2 * CRASH_WINDOW_NS)
     assert dispatch.lost(B, died=False) == ([], [], []), "who leaves by itself makes no suspects"
     dispatch.wants(A, 4)
-    dispatch.assign(2 * CALM)
+    dispatch.assign(2 * CRASH_WINDOW_NS)
     assert dispatch.answered(A, HEADER, [3, 4]) == [(3, [0, 1])]
 
 
@@ -352,7 +355,7 @@ def test_what_instances_died_with_elsewhere_is_suspect_from_the_start():
         batch.deaths = tuple(Death(ROUTE[0].server, Peer(name * 16)) for name in "xy")
         dispatch.add(1, batch, None)
         dispatch.add(2, batch_of(1, 2, header=header), None)
-        assert given_to(dispatch.assign(CALM)[0], A) == given
+        assert given_to(dispatch.assign(CRASH_WINDOW_NS)[0], A) == given
 
 
 def test_what_did_not_reach_its_worker_waits_for_another_one():
@@ -658,7 +661,7 @@ def test_a_slow_worker_asks_for_less():
     assert paced(10_000_000_000).size == 1
     assert paced(2 * MS).size == 21
     assert paced(4 * MS).size == 11
-    assert paced(10).size == MOST
+    assert paced(10).size == MAX_CREDIT
 
 
 def test_a_far_worker_asks_for_more():

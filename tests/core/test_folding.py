@@ -8,7 +8,7 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from palm.core.delivery.dedup import Memory
+from palm.core.delivery.dedup import DedupTable
 from palm.core.delivery.parts import divide
 from palm.core.message import Batch, Header, JobId, Payload, PayloadForm, Peer, Status
 from palm.core.reduction.fold_rounds import FAN, FoldRuns, Lists
@@ -148,7 +148,7 @@ def test_a_run_travels_once_and_is_spelled_out_again() -> None:
 
 def test_all_parts_of_a_message_are_one_payload() -> None:
     """Without those that have no result; and one that failed is the message's end."""
-    whole, memory = Whole(encode_parts), Memory(HEADER)
+    whole, memory = Whole(encode_parts), DedupTable(HEADER)
     header = HEADER.of(divide(4, 0, 9, 2)[0])
     parts = divide(4, 0, 9, 3)
     first = Batch(header, 0, parts[:1], [b"x"])

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from palm.core.effect import Abandon, Drained, Invoke, SeekClient
-from palm.core.event import Cancelled, ClientGone, DrainAsked, Finished, Heard, LinkClosed, Tick
+from palm.core.event import Cancelled, ClientGone, ControlReceived, DrainAsked, Finished, LinkClosed, Tick
 from palm.core.message import Cancel, Header, Ping, Status, Welcome
 from palm.core.route import parse_route
 from palm.testing.harness import Item
@@ -52,7 +52,7 @@ def test_a_message_that_is_given_up_need_not_run() -> None:
     """If it does, its result goes nowhere; a late copy of it is not run."""
     server = Server()
     server.receive(0, 1)
-    server.post(Heard(CLIENT, Cancel(JOB, (1,))))
+    server.post(ControlReceived(CLIENT, Cancel(JOB, (1,))))
     assert server.of(Abandon) == [Abandon(JOB, frozenset({1}))]
     server.finish()
     assert server.sent_to(CLIENT) == [Item(0, b"<0>")] and server.node.in_flight == 0
@@ -67,7 +67,7 @@ def test_the_word_follows_a_message_to_the_next_stage() -> None:
     two = server.up("two")
     server.receive(0, 1, header=Header(JOB, BOTH, 0))
     server.finish(0)
-    server.post(Heard(CLIENT, Cancel(JOB, (0, 1))))
+    server.post(ControlReceived(CLIENT, Cancel(JOB, (0, 1))))
     assert server.told(two)[-1] == Cancel(JOB, (0,))
 
 
@@ -80,7 +80,7 @@ def test_the_word_goes_along_a_route_once() -> None:
     server.greet(two)
     server.receive(0, header=Header(JOB, parse_route(["one.f", "two.f", "one.g"]), 2), peer=two)
     for _ in range(3):
-        server.post(Heard(two, Cancel(JOB, (0,))))
+        server.post(ControlReceived(two, Cancel(JOB, (0,))))
     assert server.told(two).count(Cancel(JOB, (0,))) == 1
 
 
@@ -88,7 +88,7 @@ def test_a_stranger_gives_up_nothing() -> None:
     """Who never said Hello has no word here."""
     server = Server()
     server.receive(0)
-    server.post(Heard(OTHER_CLIENT, Cancel(JOB, (0,))))
+    server.post(ControlReceived(OTHER_CLIENT, Cancel(JOB, (0,))))
     assert server.of(Abandon) == []
 
 
@@ -156,7 +156,7 @@ def test_clients_that_are_heard_are_not_asked() -> None:
     server.receive(0)
     for _ in range(10):
         server.advance(0.5)
-        server.post(Heard(CLIENT, Ping(1)))
+        server.post(ControlReceived(CLIENT, Ping(1)))
     server.finish()
     server.forget()
     server.advance(10)

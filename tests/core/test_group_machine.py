@@ -16,11 +16,11 @@ from hypothesis import strategies as st
 from hypothesis.stateful import precondition, rule
 
 from palm.core.delivery.lost_messages import MAX_DEATHS
-from palm.core.effect import Effect, Send, Stand
+from palm.core.effect import Effect, PublishRole, Send
 from palm.core.event import Deposed, Elected, InstanceDown, InstanceUp, InTouch, Listed
 from palm.core.message import Instance, Leg, Peer
 from palm.core.parallel.butterfly import ButterflyNode
-from palm.core.peers.terms import MARGIN
+from palm.core.peers.terms import LEASE_MARGIN_NS
 from palm.testing.harness import NS
 from tests.core.test_system_machine import SERVERS, System
 from tests.support.examples import drawn
@@ -65,7 +65,7 @@ class Groups(System):
     def perform(self, at: Peer, effects: list[Effect]) -> None:
         for effect in effects:
             match effect:
-                case Stand(role, term):
+                case PublishRole(role, term):
                     here = self.alive[at] = replace(self.alive[at], role=role, term=term)
                     if at not in self.adrift:
                         self.tell(here.server, InstanceUp(here))
@@ -106,7 +106,7 @@ class Groups(System):
         if key.holder in self.adrift:
             return
         self.keys[server] = key._replace(until=self.now + LEASE)
-        self.leads_until[key.term] = self.now + LEASE - MARGIN
+        self.leads_until[key.term] = self.now + LEASE - LEASE_MARGIN_NS
         self.places[key.holder].news.append(Elected(key.term, self.leads_until[key.term]))
 
     @precondition(lambda self: self.keys)

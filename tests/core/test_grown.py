@@ -9,7 +9,7 @@ from palm.core.store.change_log import HISTORY_BYTES, ROW_BYTES
 from palm.core.store.key_value import StoreCopy
 from palm.core.store.replica import Append
 from palm.core.store.snapshot import SnapshotDifference
-from palm.core.store_data.append_buffer import BLOCK_BYTES, Grown
+from palm.core.store_data.append_buffer import BLOCK_BYTES, AppendBuffer
 from palm.core.store_data.items import StoreItem
 from palm.core.store_data.protocol import Op, Request
 from palm.core.store_data.rows import Held, LogEntry, Position
@@ -43,7 +43,7 @@ def test_an_append_costs_what_is_appended_whatever_is_there(size: int) -> None:
 
 def test_values_share_the_bytes_that_they_begin_with() -> None:
     """Ten thousand states of a value are one buffer; one that was taken back leaves no trace in the next."""
-    first = Grown(bytearray(b"a" * 1_000))
+    first = AppendBuffer(bytearray(b"a" * 1_000))
     states = [first]
     for _ in range(10_000):
         states.append(states[-1].plus(b"b"))
@@ -58,7 +58,7 @@ def test_a_copy_in_place_of_another_writes_only_the_values_that_differ() -> None
     for store, end in zip(stores, (b"a", b"a", b"b"), strict=True):
         append(store, bytes(BLOCK_BYTES))
         append(store, end)
-        assert isinstance(store.items.get("book").value, Grown)  # type: ignore[union-attr]  # it was just written
+        assert isinstance(store.items.get("book").value, AppendBuffer)  # type: ignore[union-attr]  # it was just written
     assert list(SnapshotDifference(one, same)) == []
     written = [row.item for row in SnapshotDifference(one, other) if isinstance(row, Held)]
     assert written[-1] is other.get("book")
@@ -90,7 +90,7 @@ def test_a_long_value_weighs_on_the_past_once_it_has_gone(last: Op) -> None:
 def test_a_short_value_is_written_whole() -> None:
     """Up to the size of a block."""
     store = StoreCopy.anew(9)
-    for size, form in ((BLOCK_BYTES - 1, bytes), (1, bytes), (1, Grown)):
+    for size, form in ((BLOCK_BYTES - 1, bytes), (1, bytes), (1, AppendBuffer)):
         append(store, bytes(size))
         item = store.get("book")
         assert item is not None and type(item.value) is form
@@ -98,7 +98,7 @@ def test_a_short_value_is_written_whole() -> None:
 
 def test_a_grown_value_in_place_of_another_leaves_no_block_of_it() -> None:
     """Whatever stood there, in whichever form."""
-    short, long = Grown(bytearray(b"s" * (BLOCK_BYTES + 1))), Grown(bytearray(b"l" * (3 * BLOCK_BYTES)))
+    short, long = AppendBuffer(bytearray(b"s" * (BLOCK_BYTES + 1))), AppendBuffer(bytearray(b"l" * (3 * BLOCK_BYTES)))
     disk = dict(disk_changes([Held("k", StoreItem(long, 1))]))
     disk |= disk_changes([Held("k", None, len(long)), Held("k", StoreItem(short, 2))])
     there = {key: value for key, value in disk.items() if value is not None}

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from palm.core.client.jobs import RETRY_AFTER, Flight, JobState, Waiting
+from palm.core.client.jobs import RETRY_AFTER_NS, Flight, JobState, Waiting
 from palm.core.client.window import Window
 from palm.core.peers.links import Link
 from tests.core.cast import CLIENT, FIRST, JOB, instance_of
@@ -36,7 +36,7 @@ def test_an_overdue_flight_is_named_once() -> None:
     """Who asks again at the same moment hears of it no more."""
     job, link = job_with(2)
     flight = fly(job, link, 0, 1)
-    assert job.overdue(RETRY_AFTER) == [flight] and job.overdue(RETRY_AFTER) == []
+    assert job.overdue(RETRY_AFTER_NS) == [flight] and job.overdue(RETRY_AFTER_NS) == []
 
 
 def test_a_flight_that_has_all_its_answers_is_never_due() -> None:
@@ -44,9 +44,9 @@ def test_a_flight_that_has_all_its_answers_is_never_due() -> None:
     job, link = job_with(3)
     fly(job, link, 0, 1, 2)
     job.end([0, 1])
-    assert job.due() == RETRY_AFTER - S and link.outstanding == 1
+    assert job.due() == RETRY_AFTER_NS - S and link.outstanding == 1
     job.end([2])
-    assert job.due() is None and job.overdue(RETRY_AFTER) == [] and link.outstanding == 0
+    assert job.due() is None and job.overdue(RETRY_AFTER_NS) == [] and link.outstanding == 0
 
 
 def test_flights_whose_messages_end_among_each_other_are_both_over() -> None:
@@ -57,7 +57,7 @@ def test_flights_whose_messages_end_among_each_other_are_both_over() -> None:
     fly(job, other, 2)
     job.end([0, 1, 2, 3])
     assert (link.outstanding, other.outstanding) == (1, 0)
-    assert job.due() == RETRY_AFTER - S and job.overdue(RETRY_AFTER) == [flight]
+    assert job.due() == RETRY_AFTER_NS - S and job.overdue(RETRY_AFTER_NS) == [flight]
     job.end([4])
     assert job.due() is None
 
@@ -68,7 +68,7 @@ def test_recall_takes_back_what_has_not_ended() -> None:
     flight = fly(job, link, 0, 1, 2)
     job.end([1])
     assert job.recall(flight) == [0, 2] and job.recall(flight) == []
-    assert link.outstanding == 0 and job.flights() == [] and len(job.rows) == 2
+    assert link.outstanding == 0 and job.flights() == [] and len(job.open_messages) == 2
 
 
 def test_a_message_that_flew_again_is_not_recalled_with_its_first_flight() -> None:
@@ -132,7 +132,7 @@ def test_held_bytes_follow_the_payloads() -> None:
     assert job.held_bytes == 3
     fly(job, link, 0, 1, 2)
     job.end([0, 2])
-    assert job.held_bytes == 1 and list(job.rows) == [1] and job.rows.payload(1) == b"x"
+    assert job.held_bytes == 1 and list(job.open_messages) == [1] and job.open_messages.payload(1) == b"x"
 
 
 def test_an_instance_that_has_a_message_gives_it_more_time_once_it_was_asked() -> None:
@@ -141,24 +141,24 @@ def test_an_instance_that_has_a_message_gives_it_more_time_once_it_was_asked() -
     flight = fly(job, link, 0)
     due = job.due()
     job.held([0], S)
-    assert job.due() == due and job.overdue(RETRY_AFTER) == [flight]
-    job.ask_for(flight, RETRY_AFTER)
-    for now in (RETRY_AFTER, RETRY_AFTER + S):
+    assert job.due() == due and job.overdue(RETRY_AFTER_NS) == [flight]
+    job.ask_for(flight, RETRY_AFTER_NS)
+    for now in (RETRY_AFTER_NS, RETRY_AFTER_NS + S):
         job.held([0], now)
-        assert job.due() == 3 * RETRY_AFTER - S
-    [flight] = job.overdue(3 * RETRY_AFTER)
-    job.ask_for(flight, 3 * RETRY_AFTER)
-    job.held([0], 3 * RETRY_AFTER)
-    assert job.due() == 7 * RETRY_AFTER - S
+        assert job.due() == 3 * RETRY_AFTER_NS - S
+    [flight] = job.overdue(3 * RETRY_AFTER_NS)
+    job.ask_for(flight, 3 * RETRY_AFTER_NS)
+    job.held([0], 3 * RETRY_AFTER_NS)
+    assert job.due() == 7 * RETRY_AFTER_NS - S
 
 
 def test_waiting_on_gives_a_flight_its_time_once_more() -> None:
     """The same flight, due again one interval later."""
     job, link = job_with(1)
     flight = fly(job, link, 0)
-    assert job.overdue(RETRY_AFTER) == [flight]
-    job.wait_on(flight, RETRY_AFTER)
-    assert job.due() == 2 * RETRY_AFTER and job.overdue(2 * RETRY_AFTER) == [flight]
+    assert job.overdue(RETRY_AFTER_NS) == [flight]
+    job.wait_on(flight, RETRY_AFTER_NS)
+    assert job.due() == 2 * RETRY_AFTER_NS and job.overdue(2 * RETRY_AFTER_NS) == [flight]
 
 
 def test_what_a_silent_instance_may_have_is_known_until_it_ends() -> None:

@@ -6,8 +6,8 @@ from dataclasses import replace
 
 import pytest
 
-from palm.core.delivery.dedup import Memory
-from palm.core.delivery.joins import JoinInOrder, Zip, meeting_place, objection, unfit
+from palm.core.delivery.dedup import DedupTable
+from palm.core.delivery.joins import JoinInOrder, Zip, denial_reason, sink_instance_for, unfit
 from palm.core.delivery.parts import FanOut, Part, divide
 from palm.core.message import Header
 from palm.core.peers.links import Link
@@ -22,23 +22,23 @@ HEADER = Header(JOB, BOTH, 1)
 def test_a_job_meets_at_an_instance_that_stays_and_has_the_function() -> None:
     """Else another one is next."""
     links = [Link(instance_of("one", index), 0) for index in range(3)]
-    first = meeting_place(JOB, links, "g")
+    first = sink_instance_for(JOB, links, "g")
     assert first is not None
     first.leaving = True
-    second = meeting_place(JOB, links, "g")
+    second = sink_instance_for(JOB, links, "g")
     assert second is not None and second is not first
     second.instance = instance_of("one", links.index(second), functions=("f",))
-    third = meeting_place(JOB, links, "g")
+    third = sink_instance_for(JOB, links, "g")
     assert third is not None and third not in (first, second)
     third.leaving = True
-    assert meeting_place(JOB, links, "g") is None
+    assert sink_instance_for(JOB, links, "g") is None
 
 
 def test_order_is_that_of_all_messages_and_no_branch_has_them_all() -> None:
     """Who joins by the parts of each message may stand there."""
     for join, stage, wrong in (("order", 1, True), ("order", 4, False), ("zip", 1, False)):
         declared = replace(instance_of("two"), join=join)
-        for text in (objection(join, Header(JOB, FORK, stage)), unfit(FORK, stage, declared)):  # type: ignore[arg-type]
+        for text in (denial_reason(join, Header(JOB, FORK, stage)), unfit(FORK, stage, declared)):  # type: ignore[arg-type]
             assert ("stands in a branch" in text) == wrong
 
 
@@ -66,14 +66,14 @@ def test_a_zip_in_a_branch_joins_what_came_into_the_branch() -> None:
     header = Header(JOB, FORK, 2, parts=True)
     assert Zip().base(header, Part(7, (into, within))) == (Part(7, (into,)), (within,))
     parts = [Part(7, (into, within._replace(place=place))) for place in range(3)]
-    [ready] = Zip().take(header, Memory(header), batch_of(*parts, header=header), 0).ready
+    [ready] = Zip().take(header, DedupTable(header), batch_of(*parts, header=header), 0).ready
     assert ready.sequences == [Part(7, (into,))] and ready.header.parts
 
 
 def test_what_has_ended_is_joined_no_more() -> None:
     """Its client has all of it."""
     for join in (Zip(), JoinInOrder()):
-        memory = Memory(HEADER)
+        memory = DedupTable(HEADER)
         memory.advance(1)
         taken = join.take(HEADER, memory, batch_of(0, watermark=1, header=HEADER), 0)
         assert taken.stale == 1 and taken.ready == [] and not memory.knows(0)
@@ -81,7 +81,7 @@ def test_what_has_ended_is_joined_no_more() -> None:
 
 def test_another_attempt_at_what_had_its_turn_goes_through_at_once() -> None:
     """It was split anew on its way here."""
-    join, memory = JoinInOrder(), Memory(HEADER)
+    join, memory = JoinInOrder(), DedupTable(HEADER)
     assert [ready.sequences for ready in join.take(HEADER, memory, batch_of(0), 0).ready] == [[0]]
     part = divide(0, 0, 9, 2)[0]
     taken = join.take(HEADER.of(part), memory, batch_of(part), 0)
@@ -90,7 +90,7 @@ def test_another_attempt_at_what_had_its_turn_goes_through_at_once() -> None:
 
 def test_messages_and_parts_that_had_to_wait_go_through_as_what_they_are() -> None:
     """Whichever of them came last."""
-    join, memory, parts = JoinInOrder(), Memory(HEADER), divide(0, 0, 9, 2)
+    join, memory, parts = JoinInOrder(), DedupTable(HEADER), divide(0, 0, 9, 2)
     assert join.take(HEADER, memory, batch_of(1), 0).ready == []
     taken = join.take(HEADER.of(parts[0]), memory, batch_of(*parts), 0)
     assert [(ready.sequences, ready.header.parts) for ready in taken.ready] == [(parts, True), ([1], False)]

@@ -6,9 +6,15 @@ import pytest
 
 from palm.core.effect import Invoke, Send
 from palm.core.message import Death, Header, Peer, Pull, Status
-from palm.core.parallel.leader import COMPANY, GONE, LONELY, REPEAT_AFTER, Lead
-from palm.core.peers.links import BEAT, SUSPECT
-from palm.core.peers.terms import AWAKE, Doubt
+from palm.core.parallel.leader import (
+    REPEAT_AFTER_NS,
+    SUSPECT_WORKER_WAIT_NS,
+    WORKER_LOST_AFTER_NS,
+    WORKER_WAIT_NS,
+    Lead,
+)
+from palm.core.peers.links import HEARTBEAT_INTERVAL_NS, SUSPECT_AFTER_NS
+from palm.core.peers.terms import WAKE_UP_GRACE_NS, StepDownPolicy
 from tests.core.cast import BEGIN, FIRST, JOB, batch_of, peer_of
 
 ME, WORKER, OTHER = peer_of("one"), peer_of("one", 1), peer_of("one", 2)
@@ -30,7 +36,7 @@ def takers(lead: Lead, now: int) -> list[Peer]:
     return [effect.peer if isinstance(effect, Send) else ME for effect in effects]
 
 
-@pytest.mark.parametrize(("waits", "deaths"), [(COMPANY, ()), (LONELY, (Death("one", WORKER),))])
+@pytest.mark.parametrize(("waits", "deaths"), [(WORKER_WAIT_NS, ()), (SUSPECT_WORKER_WAIT_NS, (Death("one", WORKER),))])
 def test_a_leader_waits_for_a_registered_worker_and_then_works_itself(waits: int, deaths: tuple[Death, ...]) -> None:
     """Longer with what a worker died with."""
     assert takers(leading(expects=True, deaths=deaths), BEGIN + waits - 1) == []
@@ -43,28 +49,33 @@ def test_a_silent_worker_gets_nothing_and_is_lost_after_a_lease() -> None:
     for late, expected in ((0, [WORKER]), (1, [])):
         lead = leading()
         lead.wants(WORKER, Pull(5, 4), BEGIN)
-        lead.tick(BEGIN + BEAT), lead.tick(BEGIN + 2 * BEAT)
-        assert takers(lead, BEGIN + SUSPECT + late) == expected
-    assert lead.silent(BEGIN + GONE) == [] and lead.silent(BEGIN + GONE + 1) == [WORKER]
-    lead.heard(WORKER, BEGIN + SUSPECT + 1)
-    assert takers(lead, BEGIN + SUSPECT + 1) == [WORKER]
+        lead.tick(BEGIN + HEARTBEAT_INTERVAL_NS), lead.tick(BEGIN + 2 * HEARTBEAT_INTERVAL_NS)
+        assert takers(lead, BEGIN + SUSPECT_AFTER_NS + late) == expected
+    assert lead.silent(BEGIN + WORKER_LOST_AFTER_NS) == [] and lead.silent(BEGIN + WORKER_LOST_AFTER_NS + 1) == [WORKER]
+    lead.heard(WORKER, BEGIN + SUSPECT_AFTER_NS + 1)
+    assert takers(lead, BEGIN + SUSPECT_AFTER_NS + 1) == [WORKER]
 
 
 def test_what_a_leader_has_slept_through_is_no_silence_of_its_workers() -> None:
     """More than a beat late, it counts one beat."""
-    for slept, heard_at in ((BEAT, BEGIN), (BEAT + 1, BEGIN + BEAT + 1)):
+    for slept, heard_at in (
+        (HEARTBEAT_INTERVAL_NS, BEGIN),
+        (HEARTBEAT_INTERVAL_NS + 1, BEGIN + HEARTBEAT_INTERVAL_NS + 1),
+    ):
         lead = leading()
         lead.wants(WORKER, Pull(5, 4), BEGIN)
-        lead.tick(BEGIN + BEAT + slept)
-        assert lead.silent(heard_at + GONE) == [] and lead.silent(heard_at + GONE + 1) == [WORKER]
+        lead.tick(BEGIN + HEARTBEAT_INTERVAL_NS + slept)
+        assert lead.silent(heard_at + WORKER_LOST_AFTER_NS) == [] and lead.silent(
+            heard_at + WORKER_LOST_AFTER_NS + 1
+        ) == [WORKER]
 
 
 def test_a_worker_that_was_heard_a_moment_ago_has_not_died_with_anything() -> None:
     """It has lost its lease, unless its host says otherwise."""
     for silent, proven, marked in (
-        (2 * BEAT, False, []),
-        (2 * BEAT, True, [(JOB, 0)]),
-        (2 * BEAT + 1, False, [(JOB, 0)]),
+        (2 * HEARTBEAT_INTERVAL_NS, False, []),
+        (2 * HEARTBEAT_INTERVAL_NS, True, [(JOB, 0)]),
+        (2 * HEARTBEAT_INTERVAL_NS + 1, False, [(JOB, 0)]),
     ):
         lead = leading()
         lead.wants(WORKER, Pull(5, 4), BEGIN)
@@ -135,13 +146,13 @@ def test_an_idle_worker_has_nothing_of_what_was_cancelled() -> None:
     assert takers(lead, BEGIN) == [WORKER]
     lead.cancel(JOB, {0})
     for late, has in ((0, 1), (1, 0)):
-        lead.wants(WORKER, Pull(5, 4), BEGIN + REPEAT_AFTER + late)
+        lead.wants(WORKER, Pull(5, 4), BEGIN + REPEAT_AFTER_NS + late)
         assert lead.dispatch.workers[WORKER].has == has
 
 
 def test_a_leader_that_is_not_heard_steps_aside_unless_it_has_slept() -> None:
     """What others sent it meanwhile may still be on its way."""
     for slept, steps_aside in ((0, True), (1, False)):
-        doubt = Doubt()
+        doubt = StepDownPolicy()
         assert not doubt.lasts(False, BEGIN)
-        assert doubt.lasts(True, BEGIN + AWAKE + slept) == steps_aside
+        assert doubt.lasts(True, BEGIN + WAKE_UP_GRACE_NS + slept) == steps_aside

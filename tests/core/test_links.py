@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from palm.core.effect import Dial, HangUp, Tell
+from palm.core.effect import Dial, HangUp, SendControl
 from palm.core.message import PROTOCOL_VERSION, Hello, Ping, Pong, Refused, Welcome
-from palm.core.peers.links import AHEAD_BYTES, BEAT, LATE, ROUTES, SOON, SUSPECT, Links
+from palm.core.peers.links import AHEAD_BYTES, HEARTBEAT_INTERVAL_NS, LATE, ROUTES, SOON, SUSPECT_AFTER_NS, Links
 from palm.core.route import parse_route
 from tests.core.cast import instance_of, peer_of
 
@@ -44,7 +44,7 @@ def test_an_instance_is_dialed_and_greeted_by_the_name_of_its_life() -> None:
     links = Links(cluster="palm", name="me")
     assert links.add(instance_of("one"), 0) == [
         Dial(ONE, instance_of("one").address),
-        Tell(ONE, Hello(PROTOCOL_VERSION, ONE, "palm", "me")),
+        SendControl(ONE, Hello(PROTOCOL_VERSION, ONE, "palm", "me")),
     ]
     assert links.add(replace(instance_of("one"), role="keeper", term=7), 5) == []
     moved = replace(instance_of("one"), address="sim://elsewhere:1")
@@ -52,36 +52,36 @@ def test_an_instance_is_dialed_and_greeted_by_the_name_of_its_life() -> None:
     links.remove(ONE, "one")
     next_one = instance_of("one", 2)
     hello = Hello(PROTOCOL_VERSION, next_one.peer, "palm", "me", 7)
-    assert links.add(next_one, 7)[1] == Tell(next_one.peer, hello), "it may not know of that term"
+    assert links.add(next_one, 7)[1] == SendControl(next_one.peer, hello), "it may not know of that term"
 
 
 def test_pings_say_where_results_go_from_there() -> None:
     """To the servers after it on the routes of open jobs; branches are followed, and the last server hears of none."""
     links = links_to("one", "two", "three", "four")
     routes = [parse_route(["one.f", "two.f"]), parse_route(["one.f", [["three.f"], ["four.f"]], "two.f"])]
-    told = links.tick(BEAT, routes=routes)
+    told = links.tick(HEARTBEAT_INTERVAL_NS, routes=routes)
     onward = [("two", "three", "four"), (), ("two",), ("two",)]
-    assert [tell.control.onward for tell in told if isinstance(tell, Tell)] == onward  # type: ignore[union-attr]
+    assert [tell.control.onward for tell in told if isinstance(tell, SendControl)] == onward  # type: ignore[union-attr]
 
 
 def test_every_link_gets_a_ping_with_each_beat() -> None:
     """One beat serves all; numbers go up."""
     links = links_to("one", "two")
-    assert links.deadline == BEAT
-    assert links.tick(BEAT - 1) == []
-    assert links.tick(BEAT) == [Tell(ONE, Ping(1)), Tell(TWO, Ping(1))]
-    assert links.tick(2 * BEAT) == [Tell(ONE, Ping(2)), Tell(TWO, Ping(2))]
+    assert links.deadline == HEARTBEAT_INTERVAL_NS
+    assert links.tick(HEARTBEAT_INTERVAL_NS - 1) == []
+    assert links.tick(HEARTBEAT_INTERVAL_NS) == [SendControl(ONE, Ping(1)), SendControl(TWO, Ping(1))]
+    assert links.tick(2 * HEARTBEAT_INTERVAL_NS) == [SendControl(ONE, Ping(2)), SendControl(TWO, Ping(2))]
 
 
 def test_without_links_there_is_no_beat() -> None:
     """Nobody to ping: no deadline, before the first link and after the last. Later ones do not put it off."""
     links = links_to()
     assert links.deadline is None
-    for start in (7, 100 * BEAT):
+    for start in (7, 100 * HEARTBEAT_INTERVAL_NS):
         links.add(instance_of("one"), start)
         links.add(instance_of("two"), start + 1)
-        assert links.deadline == start + BEAT
-        assert links.remove(ONE, "one") == [HangUp(ONE)] and links.deadline == start + BEAT
+        assert links.deadline == start + HEARTBEAT_INTERVAL_NS
+        assert links.remove(ONE, "one") == [HangUp(ONE)] and links.deadline == start + HEARTBEAT_INTERVAL_NS
         assert links.remove(TWO, "two") == [HangUp(TWO)]
         assert links.deadline is None and links.remove(ONE, "one") == []
 
@@ -91,20 +91,20 @@ def test_a_silent_peer_is_suspected_after_its_time_and_not_before() -> None:
     links = links_to("one")
     link = links.get(ONE)
     assert link is not None
-    beats(links, SUSPECT)
+    beats(links, SUSPECT_AFTER_NS)
     assert link.usable
-    beats(links, SUSPECT + BEAT)
+    beats(links, SUSPECT_AFTER_NS + HEARTBEAT_INTERVAL_NS)
     assert link.suspected and not link.usable
 
 
 def test_whoever_is_heard_is_not_suspected() -> None:
     """Anything that arrives counts; hearing a suspect clears it, and says so once."""
     links = links_to("one", "two")
-    assert beats(links, 4 * SUSPECT, heard=("two",)) == [BEAT * n for n in range(1, 13)]
+    assert beats(links, 4 * SUSPECT_AFTER_NS, heard=("two",)) == [HEARTBEAT_INTERVAL_NS * n for n in range(1, 13)]
     one, two = links.get(ONE), links.get(TWO)
     assert one is not None and two is not None and one.suspected and not two.suspected
-    assert links.heard(ONE, 4 * SUSPECT) and one.usable
-    assert not links.heard(ONE, 4 * SUSPECT)
+    assert links.heard(ONE, 4 * SUSPECT_AFTER_NS) and one.usable
+    assert not links.heard(ONE, 4 * SUSPECT_AFTER_NS)
     assert not links.heard(peer_of("nobody"), 0)
 
 
@@ -113,10 +113,10 @@ def test_silence_while_we_slept_is_our_own() -> None:
     links = links_to("one")
     link = links.get(ONE)
     assert link is not None
-    links.tick(BEAT)
-    links.tick(20 * BEAT)
+    links.tick(HEARTBEAT_INTERVAL_NS)
+    links.tick(20 * HEARTBEAT_INTERVAL_NS)
     assert not link.suspected
-    beats(links, 20 * BEAT + SUSPECT)
+    beats(links, 20 * HEARTBEAT_INTERVAL_NS + SUSPECT_AFTER_NS)
     assert link.suspected
 
 
@@ -125,7 +125,7 @@ def test_a_stranger_greets_again_and_a_refusal_is_kept() -> None:
     links = links_to("one")
     link = links.get(ONE)
     assert link is not None
-    assert links.told(ONE, Refused("STRANGER", "")) == [Tell(ONE, Hello(PROTOCOL_VERSION, ONE, "palm", "me"))]
+    assert links.told(ONE, Refused("STRANGER", "")) == [SendControl(ONE, Hello(PROTOCOL_VERSION, ONE, "palm", "me"))]
     assert link.usable
     assert links.told(ONE, Refused("NOT_ME", "somebody else")) == []
     assert not link.usable and link.refused is not None and link.refused.text == "somebody else"
@@ -163,20 +163,20 @@ def test_a_silent_leader_that_the_owner_waits_for_is_named_to_those_of_its_serve
         links.add(instance, 0)
     for number in range(1, 6):
         for other in others:
-            links.heard(other.peer, number * BEAT)
-        told = links.tick(number * BEAT, waits_for=lambda one: one == leader)
-    assert [tell.control.unheard for tell in told if isinstance(tell, Tell)] == ["", ONE, ""]  # type: ignore[union-attr]
-    assert not any(tell.control.unheard for tell in links.tick(6 * BEAT))  # type: ignore[union-attr]
+            links.heard(other.peer, number * HEARTBEAT_INTERVAL_NS)
+        told = links.tick(number * HEARTBEAT_INTERVAL_NS, waits_for=lambda one: one == leader)
+    assert [tell.control.unheard for tell in told if isinstance(tell, SendControl)] == ["", ONE, ""]  # type: ignore[union-attr]
+    assert not any(tell.control.unheard for tell in links.tick(6 * HEARTBEAT_INTERVAL_NS))  # type: ignore[union-attr]
 
 
 def test_a_leader_is_silenced_by_the_next_one_and_an_equal_by_nobody() -> None:
     """Each is named once. Who keeps the store of equal instances leads none of them."""
     links = links_to("one")
-    beats(links, 5 * BEAT)
+    beats(links, 5 * HEARTBEAT_INTERVAL_NS)
     next = replace(instance_of("one", 1), role="leader", term=9)
     assert links.silenced_by(replace(next, role="keeper")) == []
     assert [link.instance.peer for link in links.silenced_by(next)] == [ONE]
-    links.add(next, 5 * BEAT)
+    links.add(next, 5 * HEARTBEAT_INTERVAL_NS)
     assert links.silenced_by(replace(next, functions=())) == []
 
 

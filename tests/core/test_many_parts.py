@@ -6,7 +6,7 @@ import pytest
 
 from palm.core.delivery.parts import Part, divide
 from palm.core.effect import Effect, Invoke, Send
-from palm.core.event import BatchReceived, Event, Finished, Heard, Tick
+from palm.core.event import BatchReceived, ControlReceived, Event, Finished, Tick
 from palm.core.message import Header, Pong, Split, Status, TaskKind
 from palm.core.parallel.dispatch import Dispatch
 from palm.core.route import parse_route
@@ -66,7 +66,7 @@ def test_results_wait_for_room_at_the_next_stage() -> None:
     server.advance(0.05)
     assert len(server.sent_to(two)) == 2 * AT_ONCE
     assert latest_ping(server, two) > before, "it is asked how much it has, and not only with each heartbeat"
-    server.post(Heard(two, Pong(latest_ping(server, two))))
+    server.post(ControlReceived(two, Pong(latest_ping(server, two))))
     server.advance(1)
     assert len(server.sent_to(two)) == 4 * AT_ONCE
     left = [send.batch.remaining for send in server.of(Send)]
@@ -88,14 +88,14 @@ def test_what_waits_for_room_may_have_something_for_the_caller_beside_it() -> No
     """Where branches end in the caller, a message without a result goes there at once."""
     server = Server(max_in_flight=AT_ONCE)
     two = server.up("two")
-    server.post(Heard(two, Pong(1, in_flight=AT_ONCE)))
+    server.post(ControlReceived(two, Pong(1, in_flight=AT_ONCE)))
     server.receive(0, 1, header=Header(JOB, parse_route(["one.f", [["two.g"], ["two.f"]]]), 0))
     [invoke] = server.of(Invoke)
     split = Split(9, tuple((1, b"") for _ in range(AT_ONCE)))
     server.post(Finished(invoke.ticket, [0, 1], [b"", split], [Status.EMPTY, Status.MANY]))
     server.advance(0.1)
     assert server.sent() == []
-    server.post(Heard(two, Pong(latest_ping(server, two))))
+    server.post(ControlReceived(two, Pong(latest_ping(server, two))))
     server.advance(0.1)
     assert len(server.sent_to(two)) == AT_ONCE and [item.sequence for item in server.sent_to(CLIENT)] == [0]
 

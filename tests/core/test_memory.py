@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from palm.core.delivery.dedup import Answer, Memory
+from palm.core.delivery.dedup import Answer, DedupTable
 from palm.core.delivery.parts import divide
 from palm.core.message import Failure, Status
 from tests.core.cast import HEADER, peer_of
@@ -13,7 +13,7 @@ from tests.core.cast import HEADER, peer_of
 
 def test_a_sequence_is_taken_once() -> None:
     """A second copy is not new: neither while it runs nor once it has its answer."""
-    memory = Memory(HEADER)
+    memory = DedupTable(HEADER)
     assert memory.take(3) and not memory.take(3)
     assert memory.runs(3) and memory.recall(3) is None
     assert memory.answer(3, b"r", Status.OK)
@@ -22,7 +22,7 @@ def test_a_sequence_is_taken_once() -> None:
 
 def test_an_answer_is_kept_once() -> None:
     """Only what runs can be answered: a second end, and the end of what was forgotten, are not kept."""
-    memory = Memory(HEADER)
+    memory = DedupTable(HEADER)
     memory.take(1)
     assert memory.answer(1, b"first", Status.OK)
     assert not memory.answer(1, b"second", Status.OK)
@@ -32,7 +32,7 @@ def test_an_answer_is_kept_once() -> None:
 
 def test_failures_are_remembered_as_such() -> None:
     """How it ended stands beside what it carries."""
-    memory, failure = Memory(HEADER), Failure("HANDLER_RAISED", "ValueError", "no")
+    memory, failure = DedupTable(HEADER), Failure("HANDLER_RAISED", "ValueError", "no")
     memory.take(1)
     memory.answer(1, failure, Status.FAILED)
     memory.take(2)
@@ -42,7 +42,7 @@ def test_failures_are_remembered_as_such() -> None:
 
 def test_below_the_watermark_nothing_is_kept_and_nothing_is_new() -> None:
     """The watermark frees memory, and what is below it has ended for good."""
-    memory = Memory(HEADER)
+    memory = DedupTable(HEADER)
     for sequence in range(10):
         memory.take(sequence)
         memory.answer(sequence, b"", Status.OK)
@@ -56,7 +56,7 @@ def test_below_the_watermark_nothing_is_kept_and_nothing_is_new() -> None:
 
 def test_the_watermark_never_goes_back() -> None:
     """A late batch with an old watermark opens nothing again."""
-    memory = Memory(HEADER)
+    memory = DedupTable(HEADER)
     memory.advance(100)
     memory.advance(50)
     assert memory.floor == 100 and not memory.take(60) and memory.take(100)
@@ -64,7 +64,7 @@ def test_the_watermark_never_goes_back() -> None:
 
 def test_what_was_turned_away_is_new_when_it_comes_again() -> None:
     """`untake` undoes `take`, and nothing else: an answer stays."""
-    memory = Memory(HEADER)
+    memory = DedupTable(HEADER)
     memory.take(1)
     memory.untake(1)
     assert memory.take(1)
@@ -84,7 +84,7 @@ def test_what_was_turned_away_is_new_when_it_comes_again() -> None:
 )
 def test_memory_is_a_table_of_what_is_at_or_above_the_watermark(operations: list[tuple[str, int]]) -> None:
     """It agrees with a model at each step, and holds no row below the watermark."""
-    memory, floor = Memory(HEADER), 0
+    memory, floor = DedupTable(HEADER), 0
     model: dict[int, bytes | None] = {}
     for operation, sequence in operations:
         if operation == "take":
@@ -114,7 +114,7 @@ def test_memory_is_a_table_of_what_is_at_or_above_the_watermark(operations: list
 
 def test_parts_are_known_for_as_long_as_their_message() -> None:
     """Which the watermark names alone, and is the first that has not ended."""
-    memory = Memory(HEADER)
+    memory = DedupTable(HEADER)
     over, open_ = divide(0, 0, 9, 2), divide(1, 0, 9, 2)
     memory.take_all([*over, *open_])
     memory.note_parts([*over, *open_])
@@ -126,7 +126,7 @@ def test_parts_are_known_for_as_long_as_their_message() -> None:
 
 def test_parts_that_were_made_here_are_forgotten_with_their_message() -> None:
     """They were never taken: the message came whole."""
-    memory, parts = Memory(HEADER), divide(0, 0, 9, 2)
+    memory, parts = DedupTable(HEADER), divide(0, 0, 9, 2)
     memory.take_all([0])
     memory.note_parts_sent(parts, peer_of("two"))
     assert memory.messages_at(peer_of("two")) == [0]
@@ -136,7 +136,7 @@ def test_parts_that_were_made_here_are_forgotten_with_their_message() -> None:
 
 def test_attempts_are_known_until_their_message_ends() -> None:
     """The first that is open is at the watermark."""
-    memory = Memory(HEADER)
+    memory = DedupTable(HEADER)
     memory.asked([4, 5], [3, 3])
     memory.refuse([4, 5])
     memory.advance(5)
@@ -146,7 +146,7 @@ def test_attempts_are_known_until_their_message_ends() -> None:
 
 def test_who_had_a_message_is_known_until_it_ends() -> None:
     """Of a long job no more is kept than of a short one."""
-    memory, before = Memory(HEADER), peer_of("two")
+    memory, before = DedupTable(HEADER), peer_of("two")
     memory.take_all([1, 2])
     memory.note_sent_before([1, 2], before)
     memory.advance(2)

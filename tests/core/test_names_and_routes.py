@@ -7,12 +7,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from palm.core.peers.address import is_key, is_loopback, with_key, without_key
-from palm.core.route import LONGEST as LONGEST_ROUTE
+from palm.core.route import MAX_NAME_LENGTH as MAX_STAGES
 from palm.core.route import Stage, parse_route, parse_stage
-from palm.core.text.names import LONGEST, check_name, is_name
+from palm.core.text.names import MAX_NAME_LENGTH, check_name, is_name
 from palm.errors import BadName, BadRequest
 
-NAMES = st.text("abcXYZ019_-", min_size=1, max_size=LONGEST)
+NAMES = st.text("abcXYZ019_-", min_size=1, max_size=MAX_NAME_LENGTH)
 HOSTILE = ["", "..", "a/b", "a.b", "a\0", "a\n", "a" * 129, "\u202eabc", "caf\u00e9", "cafe\u0301", " a", "\ud800"]
 
 
@@ -49,12 +49,12 @@ def test_a_stage_is_two_names_or_a_bad_request(text: str) -> None:
             parse_stage(text)
 
 
-@pytest.mark.parametrize("length", [0, LONGEST_ROUTE + 1])
+@pytest.mark.parametrize("length", [0, MAX_STAGES + 1])
 def test_a_route_has_1_to_256_stages(length: int) -> None:
     """No stage, and one too many, are refused with both figures."""
     with pytest.raises(BadRequest, match=f"256 stages, this one has {length}"):
         parse_route(["a.b"] * length)
-    assert len(parse_route(["a.b"] * LONGEST_ROUTE)) == LONGEST_ROUTE
+    assert len(parse_route(["a.b"] * MAX_STAGES)) == MAX_STAGES
 
 
 def test_a_single_stage_may_be_written_as_a_text() -> None:

@@ -6,8 +6,8 @@ import pytest
 
 from palm.core.message import JobId
 from palm.core.store.key_value import StoreCopy
-from palm.core.store.other_copies import AGAIN, LOST, OtherCopies
-from palm.core.store.replica import IMAGE_BYTES, Append, Copy, Image, State, TermRequest, batch_of
+from palm.core.store.other_copies import REPLICA_LOST_AFTER_NS, RESEND_AFTER_NS, OtherCopies
+from palm.core.store.replica import IMAGE_BYTES, Append, Image, Replica, State, TermRequest, batch_of
 from palm.core.store_data.protocol import Op, Request
 from palm.core.store_data.rows import LogEntry, Position
 from tests.core.cast import BEGIN, instance_of
@@ -18,7 +18,7 @@ PEER = SHELF.peer
 
 def asked() -> OtherCopies:
     """The one other copy was asked how far it is."""
-    others = OtherCopies(Copy("mine", StoreCopy(), durable=False), 5, cluster="palm", server="shelf", last_number=0)
+    others = OtherCopies(Replica("mine", StoreCopy(), durable=False), 5, cluster="palm", server="shelf", last_number=0)
     others.link_to([PEER], {PEER: SHELF}, BEGIN)
     others.say(BEGIN, fetched=(None, 0), has_data=True)
     return others
@@ -27,7 +27,7 @@ def asked() -> OtherCopies:
 def test_a_copy_is_asked_again_when_a_later_word_has_arrived_and_its_answer_has_not() -> None:
     """The same under the same number: it may have had the first."""
     others = asked()
-    for arrived_to, times in ((BEGIN + AGAIN - 1, 1), (BEGIN + AGAIN, 2)):
+    for arrived_to, times in ((BEGIN + RESEND_AFTER_NS - 1, 1), (BEGIN + RESEND_AFTER_NS, 2)):
         others.by_peer[PEER].link.arrived_to = arrived_to
         others.say(arrived_to, fetched=(None, 0), has_data=True)
         assert others.words == [(PEER, 1, TermRequest(5))] * times
@@ -36,14 +36,16 @@ def test_a_copy_is_asked_again_when_a_later_word_has_arrived_and_its_answer_has_
 def test_a_copy_that_says_nothing_is_not_waited_for() -> None:
     """Nobody can know how far it is."""
     others = asked()
-    assert not others.has_said(PEER, BEGIN + LOST - 1) and others.has_said(PEER, BEGIN + LOST)
+    assert not others.has_said(PEER, BEGIN + REPLICA_LOST_AFTER_NS - 1) and others.has_said(
+        PEER, BEGIN + REPLICA_LOST_AFTER_NS
+    )
 
 
 def test_a_copy_whose_disk_is_full_gets_nothing_for_a_while() -> None:
     """It would only refuse it once more."""
     others = asked()
     others.answered(PEER, 1, State(5, "theirs", True, Position(4, 9), 0, "no space"), BEGIN)
-    for now, count in ((BEGIN + LOST - 1, 1), (BEGIN + LOST, 2)):
+    for now, count in ((BEGIN + REPLICA_LOST_AFTER_NS - 1, 1), (BEGIN + REPLICA_LOST_AFTER_NS, 2)):
         others.say(now, fetched=(None, 0), has_data=True)
         assert len(others.words) == count and others.by_peer[PEER].is_silent(now) == (count == 1)
     assert isinstance(others.words[1].word, Image)
@@ -77,7 +79,7 @@ def test_only_the_answer_to_the_latest_command_says_how_far_a_copy_is() -> None:
 def test_a_copy_that_lacks_too_much_gets_all_of_it_piece_by_piece(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each once, and of one moment; then what was written meanwhile."""
     monkeypatch.setattr("palm.core.store.snapshot.PIECE_ROWS", 3)
-    copy, other = (Copy(name, StoreCopy.anew(epoch), durable=False) for name, epoch in (("mine", 5), ("theirs", 4)))
+    copy, other = (Replica(name, StoreCopy.anew(epoch), durable=False) for name, epoch in (("mine", 5), ("theirs", 4)))
     others = OtherCopies(copy, 5, cluster="palm", server="shelf", last_number=0)
     others.link_to([PEER], {PEER: SHELF}, BEGIN)
     sent = []
@@ -108,7 +110,7 @@ def test_entries_travel_together_up_to_a_mebibyte_or_256() -> None:
 def test_a_copy_takes_each_entry_and_each_piece_once_and_in_order() -> None:
     """Whatever comes again, or too early."""
     entries = [LogEntry(Position(5, v), Request(Op.APPEND, "a", b"%d" % v), JobId(PEER, 1, 1), v) for v in range(1, 6)]
-    copy, source = (Copy(name, StoreCopy.anew(5), durable=False) for name in ("theirs", "mine"))
+    copy, source = (Replica(name, StoreCopy.anew(5), durable=False) for name in ("theirs", "mine"))
     for first, last, there in ((0, 2, b"12"), (3, 5, b"12"), (0, 4, b"1234"), (1, 3, b"1234"), (4, 5, b"12345")):
         copy.follow(Append(5, Position(5, first), tuple(entries[first:last])))
         item = copy.store.get("a")
@@ -123,7 +125,7 @@ def test_a_copy_takes_each_entry_and_each_piece_once_and_in_order() -> None:
 
 def test_a_copy_gets_only_what_is_on_the_primarys_own_disk() -> None:
     """What that may still refuse is nobody else's business. A copy at the same position of other data has nothing."""
-    copy = Copy("mine", StoreCopy.anew(5), durable=True)
+    copy = Replica("mine", StoreCopy.anew(5), durable=True)
     others = OtherCopies(copy, 5, cluster="palm", server="shelf", last_number=0)
     others.link_to([PEER], {PEER: SHELF}, BEGIN)
     others.say(BEGIN, fetched=(None, 0), has_data=True)
@@ -147,10 +149,10 @@ def test_a_copy_gets_only_what_is_on_the_primarys_own_disk() -> None:
 def test_who_fetches_a_copy_anew_gets_it_as_it_is_by_then(monkeypatch: pytest.MonkeyPatch) -> None:
     """All pieces are of the moment of the first one."""
     monkeypatch.setattr("palm.core.store.snapshot.PIECE_ROWS", 2)
-    source = Copy("mine", StoreCopy.anew(5), durable=False)
+    source = Replica("mine", StoreCopy.anew(5), durable=False)
     for version in range(1, 4):
         source.apply(LogEntry(Position(5, version), Request(Op.SET, f"k{version}", b""), JobId(PEER, 1, 1), version))
-        fetched, number, last = Copy("theirs", StoreCopy(), durable=False), 0, False
+        fetched, number, last = Replica("theirs", StoreCopy(), durable=False), 0, False
         while not last and (version == 3 or not number):
             piece = source.piece(5, number)
             fetched.follow(piece)

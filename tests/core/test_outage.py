@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from palm.core.event import BatchReceived, Deposed, Elected, Heard, InTouch
+from palm.core.event import BatchReceived, ControlReceived, Deposed, Elected, InTouch
 from palm.core.message import Leg, Pull, Status
-from palm.core.peers.terms import AWAKE, Outage
+from palm.core.peers.terms import WAKE_UP_GRACE_NS, Outage
 from palm.testing.harness import NS
 from tests.core.butterfly_instance import LEADER, PLAIN, WORKER, Instanced
 from tests.core.cast import batch_of
@@ -30,7 +30,7 @@ class Cut(Instanced):
             self.advance(0.5)
             self.post(InTouch(0))
             if not silent:
-                self.post(Heard(WORKER, Pull(5, 2, 0, HALF_MS if in_touch else 0)))
+                self.post(ControlReceived(WORKER, Pull(5, 2, 0, HALF_MS if in_touch else 0)))
 
     def hands_out(self, sequence: int) -> bool:
         self.forget()
@@ -131,7 +131,7 @@ def test_a_leader_takes_a_second_without_a_look_for_sleep(late: int, leads: bool
     """Before that it has only been busy."""
     node = Cut()
     node.live(20)
-    node.now = node.node.leadership.until + AWAKE + late
+    node.now = node.node.leadership.until + WAKE_UP_GRACE_NS + late
     assert node.hands_out(0) == leads
 
 

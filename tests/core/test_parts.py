@@ -4,10 +4,19 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from palm.core.delivery.joins import meeting_place
+from palm.core.delivery.joins import sink_instance_for
 from palm.core.delivery.parts import divide, path_of
 from palm.core.effect import Abandon, Dial, Drained, Follow, Invoke, Send
-from palm.core.event import BatchReceived, DrainAsked, Finished, Heard, InstanceDown, InstanceUp, Listed, Taken
+from palm.core.event import (
+    BatchReceived,
+    ControlReceived,
+    DrainAsked,
+    Finished,
+    InstanceDown,
+    InstanceUp,
+    Listed,
+    Taken,
+)
 from palm.core.message import Batch, GiveBack, Header, Instance, Over, Payload, Ping, Split, Status
 from palm.core.peers.links import Link
 from palm.core.route import parse_route
@@ -256,14 +265,14 @@ def successor() -> Instance:
     """Another instance of its server, which takes the job over: the first of some."""
     here = Link(instance_of("two"), 0)
     others = [replace(instance_of("two", index), kind="SinkServer") for index in range(1, 20)]
-    return next(one for one in others if meeting_place(JOB, [here, Link(one, 0)], "g") is not here)
+    return next(one for one in others if sink_instance_for(JOB, [here, Link(one, 0)], "g") is not here)
 
 
 def test_an_ordered_sink_hands_back_what_waits_where_another_instance_takes_the_job() -> None:
     """Once it knows all of them, and nothing of the job runs here."""
     sink = Sink("order")
     sink.receive(0, 2)
-    sink.post(Heard(CLIENT, GiveBack(JOB.incarnation, JOB.number, (2,))))
+    sink.post(ControlReceived(CLIENT, GiveBack(JOB.incarnation, JOB.number, (2,))))
     assert sink.of(Abandon) == [], "what has had its turn runs"
     sink.post(InstanceDown("two", peer_of("two", 30)), InstanceUp(instance_of("two")), InstanceUp(successor()))
     assert sink.of(Dial) == [], "it sends them nothing"
@@ -297,7 +306,7 @@ def test_a_job_that_ends_while_it_moves_leaves_nothing_in_its_sink() -> None:
     sink.receive(1)
     sink.post(InstanceUp(successor()))
     assert sink.ran() == [b"0/", b"1/"] and sink.node._joining.moved
-    sink.post(Heard(CLIENT, Over(JOB.incarnation, JOB.number)))
+    sink.post(ControlReceived(CLIENT, Over(JOB.incarnation, JOB.number)))
     assert not sink.node._joining.moved
 
 
@@ -314,7 +323,7 @@ def test_an_ordered_sink_hears_from_the_client_what_has_ended_elsewhere() -> Non
     """Its heartbeat says so, where no message follows."""
     sink = Sink("order")
     sink.receive(1)
-    sink.post(Heard(CLIENT, Ping(1, open_jobs=(1,), next_job=2, watermark=(1,))))
+    sink.post(ControlReceived(CLIENT, Ping(1, open_jobs=(1,), next_job=2, watermark=(1,))))
     assert sink.ran() == [b"1/"]
 
 

@@ -8,9 +8,9 @@ from dataclasses import replace
 import pytest
 
 from palm.core.client.node import ClientNode
-from palm.core.client.resending import BUSY_PAUSE
+from palm.core.client.resending import BUSY_PAUSE_NS
 from palm.core.effect import Absorbed, Deliver, Demand, Ended, Send, Settled
-from palm.core.event import BatchReceived, Cancelled, Heard, InstanceUp, Listed, Opened, SourceEnded, Taken
+from palm.core.event import BatchReceived, Cancelled, ControlReceived, InstanceUp, Listed, Opened, SourceEnded, Taken
 from palm.core.message import Batch, Failure, Payload, Status, Welcome
 from palm.core.reduction.folding import FoldEntry, Span
 from palm.core.route import parse_route
@@ -34,7 +34,7 @@ class Reducing(Client):
 
     def reducer(self, index: int) -> None:
         self.post(InstanceUp(replace(instance_of("one", index), kind="ReduceServer", every=2)))
-        self.post(Heard(peer_of("one", index), Welcome(1)), Listed("one"))
+        self.post(ControlReceived(peer_of("one", index), Welcome(1)), Listed("one"))
 
     def fold(self, first: int, *values: bytes, count: int = 2) -> None:
         """A table of so many messages comes, with these values."""
@@ -88,7 +88,7 @@ def test_what_the_next_stage_has_refused_is_sent_again_after_a_pause() -> None:
     client.fold(0, b"x")
     [behind] = {send.batch.header.job.number for send in client.of(Send) if send.peer == peer_of("two")}
     client.outcome(behind, 0, b"", Status.BUSY)
-    client.advance(BUSY_PAUSE / NS)
+    client.advance(BUSY_PAUSE_NS / NS)
     assert [item.attempt for item in client.sent_to(peer_of("two"))] == [1, 1]
 
 

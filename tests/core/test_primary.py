@@ -4,15 +4,15 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from palm.core.effect import Enlist, LookUp
+from palm.core.effect import LookUp, WriteReplicaSet
 from palm.core.event import Elected, Enlisted, InstanceDown, InstanceUp, Listed, StoreFound, Tick
 from palm.core.message import Refused
-from palm.core.peers.links import BEAT
+from palm.core.peers.links import HEARTBEAT_INTERVAL_NS
 from palm.core.store.key_value import StoreCopy
-from palm.core.store.other_copies import LOST
-from palm.core.store.recovery import GRACE, RETURN
+from palm.core.store.other_copies import REPLICA_LOST_AFTER_NS
+from palm.core.store.recovery import REPLICA_WAIT_NS, RESET_GRACE_NS
 from palm.core.store.replica import Fetch, State
-from palm.core.store.requests import HOLD
+from palm.core.store.requests import HOLD_TIMEOUT_NS
 from palm.core.store_data.rows import Position, StoreRecord
 from palm.testing.harness import NS
 from tests.core.cast import BEGIN, instance_of
@@ -61,16 +61,16 @@ def test_who_leads_again_in_its_term_remembers_what_it_was_writing() -> None:
     post(InstanceUp(NEAR), Listed(SERVER), Elected(TERM, BEGIN + NS), StoreFound(TERM, alone, 9))
     assert (primary := place.node.primary) is not None
     primary.answered(NEAR.peer, primary.others.number, State(TERM, NEAR.peer, False, Position(), 0), BEGIN)
-    [both] = [effect for effect in post(Tick()) if isinstance(effect, Enlist)]
+    [both] = [effect for effect in post(Tick()) if isinstance(effect, WriteReplicaSet)]
     assert len(both.record.members) == 2
     place.harness.advance(ns=2 * NS)
     assert place.node.primary is None
     effects = post(InstanceDown(SERVER, NEAR.peer), Elected(TERM, BEGIN + 9 * NS), StoreFound(TERM, alone, 9))
-    assert [effect for effect in effects if isinstance(effect, Enlist)] == [Enlist(TERM, alone, 9)]
+    assert [effect for effect in effects if isinstance(effect, WriteReplicaSet)] == [WriteReplicaSet(TERM, alone, 9)]
     post(Enlisted(TERM, alone, 10))
     place.harness.advance(ns=9 * NS)
     effects = post(Elected(TERM, BEGIN + 99 * NS), StoreFound(TERM, alone, 10))
-    assert not [effect for effect in effects if isinstance(effect, Enlist)], "all is known"
+    assert not [effect for effect in effects if isinstance(effect, WriteReplicaSet)], "all is known"
 
 
 # -- which copies count ------------------------------------------------------------------------------------------------
@@ -121,8 +121,8 @@ def test_a_copy_that_is_heard_and_does_not_answer_is_struck_off() -> None:
     shelf = in_service(NEAR, FAR)
     shelf.ask()
     assert shelf.say(FAR, 3) == []
-    for moment in range(0, LOST, BEAT):
-        assert shelf.wants(min(BEAT, LOST - 1 - moment)) == []
+    for moment in range(0, REPLICA_LOST_AFTER_NS, HEARTBEAT_INTERVAL_NS):
+        assert shelf.wants(min(HEARTBEAT_INTERVAL_NS, REPLICA_LOST_AFTER_NS - 1 - moment)) == []
         for one in (NEAR, FAR):
             shelf.primary.others.links.heard(one.peer, shelf.now)
     assert shelf.wants(1) == [counting(ME, FAR)] and shelf.answers == 0
@@ -148,7 +148,7 @@ def test_a_copy_on_a_disk_may_be_back_at_another_address() -> None:
         if says:
             assert shelf.say(NEAR, version=1) == [counting(ME)]
         else:
-            assert shelf.wants(LOST - 1) == [] and shelf.wants(1) == [counting(ME)]
+            assert shelf.wants(REPLICA_LOST_AFTER_NS - 1) == [] and shelf.wants(1) == [counting(ME)]
     assert Shelf(NEAR).find(counting(ME, LAST)) == [counting(ME)]
 
 
@@ -162,11 +162,11 @@ def test_who_may_be_cut_off_strikes_nobody_off_unless_a_client_waits() -> None:
     """Else the next leader had to wait for this one."""
     shelf = in_service(NEAR)
     shelf.primary.bounced(NEAR.peer)
-    assert shelf.wants(LOST - 1) == [] and shelf.wants(1) == []
+    assert shelf.wants(REPLICA_LOST_AFTER_NS - 1) == [] and shelf.wants(1) == []
     shelf = in_service(NEAR)
     shelf.ask()
     shelf.primary.bounced(NEAR.peer)
-    assert shelf.wants(LOST - 1) == []
+    assert shelf.wants(REPLICA_LOST_AFTER_NS - 1) == []
     shelf.primary.is_unheard = True
     assert shelf.wants(1) == []
     shelf.primary.is_unheard = False
@@ -176,7 +176,11 @@ def test_who_may_be_cut_off_strikes_nobody_off_unless_a_client_waits() -> None:
 def test_a_store_that_the_registry_does_not_know_waits_for_copies() -> None:
     """A young registry may have lost its data: then those that have copies are back in a moment. Where callers know of
     a later term it has, and ten seconds are waited."""
-    for greeted_with, is_young, wait in ((0, True, RETURN), (TERM, True, RETURN), (TERM + 1, False, GRACE)):
+    for greeted_with, is_young, wait in (
+        (0, True, REPLICA_WAIT_NS),
+        (TERM, True, REPLICA_WAIT_NS),
+        (TERM + 1, False, RESET_GRACE_NS),
+    ):
         shelf = Shelf()
         shelf.primary.greeted_with = greeted_with
         shelf.ask()
@@ -214,7 +218,7 @@ def test_a_store_that_the_registry_does_not_know_goes_on_from_any_copy() -> None
 def test_a_store_that_nobody_uses_costs_one_question() -> None:
     """No link, no record and no look at the clock, until a client comes."""
     shelf = Shelf(NEAR, writes=0)
-    assert shelf.turn() == [LookUp(TERM)] and shelf.primary.deadline == BEGIN + HOLD // 4
+    assert shelf.turn() == [LookUp(TERM)] and shelf.primary.deadline == BEGIN + HOLD_TIMEOUT_NS // 4
     shelf.primary.found(TERM, None, 0)
     assert shelf.turn() == [] and shelf.primary.deadline is None and not shelf.primary.is_active
     shelf.ask()
@@ -228,7 +232,7 @@ def test_a_store_that_nobody_uses_is_not_begun_because_the_registry_lost_its_dat
     assert shelf.find(None, is_old=True) == []
     state = State(TERM, NEAR.peer, False, Position(), 0)
     shelf.primary.answered(NEAR.peer, shelf.primary.others.by_peer[NEAR.peer].number, state, shelf.now)
-    assert shelf.wants(LOST) == shelf.wants() == []
+    assert shelf.wants(REPLICA_LOST_AFTER_NS) == shelf.wants() == []
     assert not shelf.primary.is_active and not shelf.primary.others.by_peer
 
 

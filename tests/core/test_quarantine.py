@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from palm.core.delivery.quarantine import FEW, Quarantine
+from palm.core.delivery.quarantine import MAX_SUSPECTS, Quarantine
 
 
 def let_go(trials: Quarantine[int], living: set[int]) -> list[int]:
@@ -20,9 +20,9 @@ def test_those_with_one_death_go_few_at_a_time() -> None:
     trials, living = Quarantine[int](), set(range(20))
     for sequence in living:
         trials.add(sequence, sequence, 1)
-    assert let_go(trials, living) == list(range(FEW))
+    assert let_go(trials, living) == list(range(MAX_SUSPECTS))
     living -= {3, 5}
-    assert let_go(trials, living) == [FEW, FEW + 1]
+    assert let_go(trials, living) == [MAX_SUSPECTS, MAX_SUSPECTS + 1]
 
 
 def test_who_died_twice_goes_alone() -> None:
@@ -50,10 +50,10 @@ def test_what_nobody_died_with_after_all_waits_no_more() -> None:
 
 def test_who_comes_late_passes_those_that_wait_for_it() -> None:
     """Another instance of the stage before says later what it had sent to the sink. Nothing there runs before it."""
-    trials, living = Quarantine[int](), set(range(2 * FEW))
-    for sequence in range(FEW, 2 * FEW):
+    trials, living = Quarantine[int](), set(range(2 * MAX_SUSPECTS))
+    for sequence in range(MAX_SUSPECTS, 2 * MAX_SUSPECTS):
         trials.add(sequence, sequence, 1)
-    assert len(let_go(trials, living)) == FEW
+    assert len(let_go(trials, living)) == MAX_SUSPECTS
     trials.add(0, 0, 2)
     assert trials.next(living) is None
     assert trials.next(living, in_order=True) == 0

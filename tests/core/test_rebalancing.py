@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from palm.core.effect import Abandon, Tell
-from palm.core.event import Finished, Heard, InstanceUp
+from palm.core.effect import Abandon, SendControl
+from palm.core.event import ControlReceived, Finished, InstanceUp
 from palm.core.message import GiveBack, Peer, Pong, Status
 from tests.core.cast import CLIENT, JOB, OTHER_CLIENT, Client, Server, instance_of, latest_ping, peer_of
 from tests.core.client_jobs import ONE, ready, sent_by_peer
@@ -16,7 +16,7 @@ IDLE = peer_of("one", 1)
 def beat(client: Client, peer: Peer, *, in_flight: int = 0, busy_us: int = 0) -> None:
     busy_in = "f" if busy_us else ""
     pong = Pong(latest_ping(client, peer), in_flight=in_flight, busy_us=busy_us, busy_in=busy_in)
-    client.post(Heard(peer, pong))
+    client.post(ControlReceived(peer, pong))
 
 
 def asked(
@@ -30,7 +30,7 @@ def asked(
             beat(client, link.instance.peer, in_flight=idle)
     client.forget()
     client.advance(0.5)
-    words = [(tell.peer, tell.control) for tell in client.of(Tell) if isinstance(tell.control, GiveBack)]
+    words = [(tell.peer, tell.control) for tell in client.of(SendControl) if isinstance(tell.control, GiveBack)]
     assert {peer for peer, _ in words} <= {at}
     return [word.sequences for _, word in words]
 
@@ -81,7 +81,7 @@ def test_nothing_is_asked_for_without_need() -> None:
     beat(client, IDLE, in_flight=2, busy_us=1_000_000)
     beat(client, ONE, in_flight=5, busy_us=1_000_000)
     client.advance(0.5)
-    assert not [tell for tell in client.of(Tell) if isinstance(tell.control, GiveBack)], "both are busy"
+    assert not [tell for tell in client.of(SendControl) if isinstance(tell.control, GiveBack)], "both are busy"
 
 
 def test_a_sink_keeps_what_it_has() -> None:
@@ -103,9 +103,9 @@ def test_an_instance_gives_back_what_has_not_begun() -> None:
     """It answers BUSY for that. Messages that nobody but their client may ask for stay."""
     server = Server()
     server.receive(0, 1, 2)
-    server.post(Heard(OTHER_CLIENT, GiveBack(7, 1, (1, 2))))
+    server.post(ControlReceived(OTHER_CLIENT, GiveBack(7, 1, (1, 2))))
     assert server.of(Abandon) == []
-    server.post(Heard(CLIENT, GiveBack(7, 1, (1, 2))))
+    server.post(ControlReceived(CLIENT, GiveBack(7, 1, (1, 2))))
     assert server.of(Abandon) == [Abandon(JOB, frozenset({1, 2}), is_over=False)]
     server.advance(2)
     server.post(Finished(0, [2], [b""], [Status.CANCELLED]))

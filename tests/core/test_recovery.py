@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from palm.core.effect import Remark
+from palm.core.effect import LogWarning
 from palm.core.message import Instance
 from palm.core.store.key_value import StoreCopy
-from palm.core.store.other_copies import AGAIN, LOST
-from palm.core.store.recovery import GRACE
+from palm.core.store.other_copies import REPLICA_LOST_AFTER_NS, RESEND_AFTER_NS
+from palm.core.store.recovery import RESET_GRACE_NS
 from palm.core.store.replica import Fetch, Image, State
 from palm.core.store_data.protocol import Op, Request
 from palm.core.store_data.rows import LogEntry, Position, StoreRecord
@@ -87,8 +87,8 @@ def test_a_registry_that_lost_data_is_no_witness_so_the_furthest_copy_is_taken(k
             State(TERM, one.peer, False, Position(EPOCH, version), EPOCH),
             shelf.now,
         )
-    for moment in range(0, LOST, LOST // 6):
-        shelf.turn(min(LOST // 6, LOST - 1 - moment))
+    for moment in range(0, REPLICA_LOST_AFTER_NS, REPLICA_LOST_AFTER_NS // 6):
+        shelf.turn(min(REPLICA_LOST_AFTER_NS // 6, REPLICA_LOST_AFTER_NS - 1 - moment))
         assert fetches(shelf) == []
         for one in (NEAR, FAR):
             shelf.primary.others.links.heard(one.peer, shelf.now)
@@ -108,7 +108,7 @@ def test_an_empty_store_that_a_newcomer_began_does_not_replace_the_old_one() -> 
     shelf.find(counting(ME), is_old=True)
     written = State(TERM, NEAR.peer, False, Position(EPOCH + 1, 4), EPOCH - 1)
     shelf.primary.answered(NEAR.peer, shelf.primary.others.by_peer[NEAR.peer].number, written, shelf.now)
-    [warning] = [one.text for one in shelf.turn(LOST) if isinstance(one, Remark)]
+    [warning] = [one.text for one in shelf.turn(REPLICA_LOST_AFTER_NS) if isinstance(one, LogWarning)]
     assert f"goes on from the copy of {NEAR.peer}" in warning and f"that of {ME.peer} is lost" in warning
     assert fetches(shelf) == [(NEAR, 0)]
 
@@ -118,7 +118,7 @@ def test_the_own_copy_is_taken_where_no_other_one_is_further() -> None:
     shelf = Shelf(NEAR)
     shelf.find(counting(ME), is_old=True)
     assert shelf.say(NEAR) == []
-    assert shelf.wants(LOST - 1) == [] and shelf.wants(1) == [counting(ME)]
+    assert shelf.wants(REPLICA_LOST_AFTER_NS - 1) == [] and shelf.wants(1) == [counting(ME)]
 
 
 def test_who_comes_at_the_last_moment_is_asked_for_its_copy_too() -> None:
@@ -126,7 +126,7 @@ def test_who_comes_at_the_last_moment_is_asked_for_its_copy_too() -> None:
     shelf = Shelf(NEAR)
     shelf.find(counting(ME), is_old=True)
     shelf.say(NEAR)
-    assert shelf.wants(LOST - 1) == []
+    assert shelf.wants(REPLICA_LOST_AFTER_NS - 1) == []
     shelf.siblings[FAR.peer] = FAR
     assert shelf.wants(1) == []
     assert shelf.say(FAR, 4) == [] and fetches(shelf) == [(FAR, 0)]
@@ -139,7 +139,7 @@ def test_a_record_that_no_copy_comes_up_to_is_valid_after_all(closed: bool) -> N
     shelf = Shelf()
     record = StoreRecord(EPOCH + (not closed), () if closed else (member(LAST, disk="disk-1"),), closed)
     shelf.find(record, is_old=True)
-    shelf.turn(LOST)
+    shelf.turn(REPLICA_LOST_AFTER_NS)
     shelf.turn()
     assert shelf.copy.store.epoch == (TERM if closed else EPOCH) and not shelf.primary.is_serving
 
@@ -155,9 +155,9 @@ def test_a_disk_that_refuses_what_was_fetched_is_asked_again_after_a_second() ->
     assert shelf.wants() == [], "it is on no disk yet"
     assert not shelf.copy.written(persist.ticket, "it is full")
     shelf.primary.refused("it is full", shelf.now)
-    shelf.turn(AGAIN // 2)
+    shelf.turn(RESEND_AFTER_NS // 2)
     shelf.primary.others.links.heard(NEAR.peer, shelf.now)
-    shelf.turn(AGAIN // 2 - 1)
+    shelf.turn(RESEND_AFTER_NS // 2 - 1)
     assert fetches(shelf) == []
     shelf.turn(1)
     assert fetches(shelf) == [(NEAR, 0)]
@@ -168,16 +168,16 @@ def test_a_store_in_memory_is_not_given_up_while_its_instances_may_be_there() ->
     shelf = Shelf()
     shelf.listed = False
     shelf.find(counting(FAR))
-    shelf.turn(GRACE)
+    shelf.turn(RESET_GRACE_NS)
     shelf.listed = True
-    shelf.turn(GRACE - 1)
+    shelf.turn(RESET_GRACE_NS - 1)
     shelf.siblings[FAR.peer] = FAR
     shelf.turn()
     del shelf.siblings[FAR.peer]
     shelf.turn()
-    shelf.turn(GRACE - 1)
+    shelf.turn(RESET_GRACE_NS - 1)
     assert shelf.copy.store.epoch == EPOCH
-    assert "every copy of it is gone" in "".join(one.text for one in shelf.turn(1) if isinstance(one, Remark))
+    assert "every copy of it is gone" in "".join(one.text for one in shelf.turn(1) if isinstance(one, LogWarning))
     assert shelf.copy.store.epoch == TERM and len(shelf.copy.store) == 0
 
 
@@ -198,5 +198,5 @@ def test_a_store_that_ended_on_purpose_begins_empty_and_says_so() -> None:
     shelf = Shelf()
     shelf.turn()
     shelf.primary.found(TERM, StoreRecord(EPOCH, (), closed=True), 9)
-    assert "its last server ended" in "".join(one.text for one in shelf.turn() if isinstance(one, Remark))
+    assert "its last server ended" in "".join(one.text for one in shelf.turn() if isinstance(one, LogWarning))
     assert shelf.copy.store.epoch == TERM and len(shelf.copy.store) == 0

@@ -133,7 +133,7 @@ class Reductions(System):
             job = node.jobs[1]
             counts = Ledger(job.sent, job.ends.delivered, 0, 0, 0, job.in_flight)
             assert counts.adds_up and job.sent == self.offered, counts
-            assert len(job.rows) + job.demanded <= WINDOW
+            assert len(job.open_messages) + job.demanded <= WINDOW
 
     @rule(data=st.data())
     def answer_late(self, data: st.DataObject) -> None:

@@ -7,7 +7,7 @@ from typing import Sequence
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from palm.core.delivery.dedup import Memory
+from palm.core.delivery.dedup import DedupTable
 from palm.core.message import Status
 from tests.core.cast import HEADER, peer_of
 from tests.support.examples import drawn
@@ -26,7 +26,7 @@ _steps = st.lists(
 )
 
 
-def _does(memory: Memory, word: str, what: Sequence[int] | int, *, in_runs: bool) -> object:
+def _does(memory: DedupTable, word: str, what: Sequence[int] | int, *, in_runs: bool) -> object:
     if isinstance(what, int):
         if word == "advance":
             return memory.advance(what)
@@ -52,7 +52,7 @@ def _does(memory: Memory, word: str, what: Sequence[int] | int, *, in_runs: bool
 @settings(max_examples=drawn(300))
 def test_runs_are_remembered_like_single_messages(steps: list[tuple[str, Sequence[int] | int]]) -> None:
     """Whatever happens to messages, a memory that was given ranges says the same as one that was given lists."""
-    together, apart = Memory(HEADER), Memory(HEADER)
+    together, apart = DedupTable(HEADER), DedupTable(HEADER)
     for word, what in [*steps, ("look", range(12))]:
         assert _does(together, word, what, in_runs=True) == _does(apart, word, what, in_runs=False), word
         edges = [edge for run in together._runs._runs for edge in (run.start, run.stop - 1)]
@@ -61,12 +61,12 @@ def test_runs_are_remembered_like_single_messages(steps: list[tuple[str, Sequenc
 
 def test_a_message_that_is_treated_alone_parts_no_run_but_its_own() -> None:
     for one in range(12):
-        memory = Memory(HEADER)
+        memory = DedupTable(HEADER)
         for start in (0, 4, 8):
             memory.take_all(range(start, start + 4))
         memory.answer_all([one], [b""], None)
         assert [run.start for run in memory._runs._runs] == [start for start in (0, 4, 8) if start != one // 4 * 4]
-    memory = Memory(HEADER)
+    memory = DedupTable(HEADER)
     memory.take_all(range(4)), memory.take_all(range(8, 12))
     for one in range(4, 8):
         memory.take_all([one])
@@ -76,7 +76,7 @@ def test_a_message_that_is_treated_alone_parts_no_run_but_its_own() -> None:
 def test_a_run_stays_one_entry_while_all_goes_well() -> None:
     """Taken, answered in two pieces, sent on and forgotten: no message of it gets an entry of its own, whatever comes
     before and behind it."""
-    memory = Memory(HEADER)
+    memory = DedupTable(HEADER)
     for batch in (range(100, 400), range(400, 500), range(50, 100)):
         assert len(memory.take_all(batch)) == len(batch)
     assert len(memory._runs) == 3

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from palm.core.effect import Drained, Follow, Invoke, Send
-from palm.core.event import DrainAsked, Finished, Heard, Malformed, Unable
+from palm.core.event import ControlReceived, DrainAsked, Finished, Malformed, Unable
 from palm.core.message import (
     Failure,
     Has,
@@ -65,10 +65,10 @@ def test_who_is_asked_names_what_runs_here_and_nothing_else() -> None:
     server = Server()
     server.receive(0, 1, 2)
     server.finish(1)
-    server.post(Heard(CLIENT, WhoHas(7, 1, (0, 1, 2, 3))), Heard(CLIENT, WhoHas(7, 2, (0,))))
+    server.post(ControlReceived(CLIENT, WhoHas(7, 1, (0, 1, 2, 3))), ControlReceived(CLIENT, WhoHas(7, 2, (0,))))
     assert [said for said in server.told(CLIENT) if isinstance(said, Has)] == [Has(7, 1, (0, 2))]
     server.greet(OTHER_CLIENT)
-    server.post(Heard(OTHER_CLIENT, WhoHas(7, 1, (0, 1, 2, 3))))
+    server.post(ControlReceived(OTHER_CLIENT, WhoHas(7, 1, (0, 1, 2, 3))))
     assert not any(isinstance(said, Has) for said in server.told(OTHER_CLIENT))
 
 
@@ -77,10 +77,10 @@ def test_results_that_wait_for_the_next_server_are_here() -> None:
     server = Server()
     server.receive(0, header=CHAINED)
     server.finish()
-    server.post(Heard(CLIENT, WhoHas(7, 1, (0,))))
+    server.post(ControlReceived(CLIENT, WhoHas(7, 1, (0,))))
     assert server.told(CLIENT)[-1] == Has(7, 1, (0,))
     server.up("two")
-    server.post(Heard(CLIENT, WhoHas(7, 1, (0,))))
+    server.post(ControlReceived(CLIENT, WhoHas(7, 1, (0,))))
     assert len([said for said in server.told(CLIENT) if isinstance(said, Has)]) == 1
 
 

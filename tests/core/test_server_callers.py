@@ -10,9 +10,9 @@ from palm.core.effect import Abandon, ActivityReport, Dial, Drained, Follow, Han
 from palm.core.event import (
     BatchReceived,
     Bounced,
+    ControlReceived,
     DrainAsked,
     Finished,
-    Heard,
     InstanceDown,
     LinkClosed,
     Occupied,
@@ -48,7 +48,7 @@ def test_a_stranger_is_told_to_greet_and_nothing_of_it_is_run() -> None:
     """Before Hello there is nobody to answer."""
     server = Server(linked=False)
     server.receive(0)
-    server.post(Heard(CLIENT, Ping(1)), LinkClosed(CLIENT))
+    server.post(ControlReceived(CLIENT, Ping(1)), LinkClosed(CLIENT))
     assert server.told(CLIENT) == [Refused("STRANGER", "say Hello first")] * 2 and server.invoked() == []
 
 
@@ -63,7 +63,7 @@ def test_a_stranger_is_told_to_greet_and_nothing_of_it_is_run() -> None:
 def test_who_cannot_be_served_gets_a_reason(hello: Control, why: str, said: str) -> None:
     """Another life's address, another version, another namespace: mine, yours, what to do."""
     server = Server(linked=False)
-    server.post(Heard(CLIENT, hello))
+    server.post(ControlReceived(CLIENT, hello))
     [refused] = server.told(CLIENT)
     assert isinstance(refused, Refused) and refused.why == why and said in refused.text
     server.receive(0)
@@ -75,21 +75,21 @@ def test_a_ping_is_answered_with_how_the_instance_stands() -> None:
     server = Server()
     server.receive(0, 1)
     server.advance(2)
-    server.post(Heard(CLIENT, Ping(9)))
+    server.post(ControlReceived(CLIENT, Ping(9)))
     pong = server.told(CLIENT)[-1]
     assert pong == Pong(9, in_flight=2, busy_us=2_000_000, busy_in="f", uptime_us=2_000_000)
     failure = Failure("HANDLER_RAISED", "E", "e")
     server.post(Finished(0, [0, 1], [b"", failure], [Status.OK, Status.FAILED]))
     server.receive(0)
-    server.post(Heard(CLIENT, Ping(10)))
+    server.post(ControlReceived(CLIENT, Ping(10)))
     assert server.told(CLIENT)[-1] == Pong(10, handled=2, failed=1, duplicates=1, uptime_us=2_000_000)
     server.advance(3)
     server.receive(2)
     server.advance(1)
-    server.post(Heard(CLIENT, Ping(11)))
+    server.post(ControlReceived(CLIENT, Ping(11)))
     pong = server.told(CLIENT)[-1]
     assert isinstance(pong, Pong) and pong.busy_us == 1_000_000, "not since it had nothing to do"
-    server.post(Occupied("g", server.now - 5 * NS), Heard(CLIENT, Ping(12)))
+    server.post(Occupied("g", server.now - 5 * NS), ControlReceived(CLIENT, Ping(12)))
     pong = server.told(CLIENT)[-1]
     assert isinstance(pong, Pong) and (pong.busy_in, pong.busy_us) == ("g", 5_000_000), "in a process of its own"
 
@@ -101,7 +101,7 @@ def test_a_call_is_as_old_as_the_last_one_before_it_that_ended() -> None:
     server.advance(2)
     server.finish(0)
     server.advance(1)
-    server.post(Heard(CLIENT, Ping(1)))
+    server.post(ControlReceived(CLIENT, Ping(1)))
     pong = server.told(CLIENT)[-1]
     assert isinstance(pong, Pong) and pong.busy_us == 1_000_000
 
@@ -111,7 +111,11 @@ def test_who_is_linked_may_ask_for_counts_for_messages_back_and_for_the_end() ->
     server = Server()
     server.receive(0)
     for peer in (CLIENT, OTHER_CLIENT):
-        server.post(Heard(peer, Ping(0, counts=True)), Heard(peer, GiveBack(7, 1, (0,))), Heard(peer, Leave()))
+        server.post(
+            ControlReceived(peer, Ping(0, counts=True)),
+            ControlReceived(peer, GiveBack(7, 1, (0,))),
+            ControlReceived(peer, Leave()),
+        )
     assert [report.peer for report in server.of(ActivityReport)] == [CLIENT]
     assert server.of(Abandon) == [Abandon(JOB, frozenset({0}), is_over=False)]
     assert server.of(Retire) == [Retire()]
@@ -135,7 +139,7 @@ def test_a_ping_is_answered_with_how_long_no_child_process_has_started() -> None
     for why in ("ended with 1", "ended with 2", "", "ended with 3"):
         server.post(Unable(frozenset({"f"} if why else ()), why))
         server.advance(1)
-        server.post(Heard(CLIENT, Ping(1)))
+        server.post(ControlReceived(CLIENT, Ping(1)))
     said = [(pong.busy_in[-13:], pong.busy_us, pong.unable) for pong in server.told(CLIENT) if isinstance(pong, Pong)]
     first, second, able, third = said
     assert first == ("ended with 1)", 1_000_000, ("f",)) and second == ("ended with 2)", 2_000_000, ("f",))
@@ -176,12 +180,12 @@ def test_over_drops_the_jobs_memory_and_what_waits() -> None:
     server.receive(0, header=other)
     server.finish(0)
     server.forget()
-    server.post(Heard(CLIENT, Over(JOB.incarnation, JOB.number)))
+    server.post(ControlReceived(CLIENT, Over(JOB.incarnation, JOB.number)))
     assert server.of(Abandon) == [Abandon(JOB)]
     assert server.node.held() == ["remembers 1 messages of job 2", "holds 1 answers back"]
     two = server.up("two")
     assert len(server.sent_to(two)) == 1
-    server.post(Heard(CLIENT, Over(JOB.incarnation, 2)))
+    server.post(ControlReceived(CLIENT, Over(JOB.incarnation, 2)))
     assert server.node._memories.jobs_of == {}, "who has no job here is not asked whether it is there"
 
 
@@ -190,7 +194,7 @@ def test_a_late_copy_after_over_is_not_run() -> None:
     server = Server()
     server.receive(0)
     server.finish()
-    server.post(Heard(CLIENT, Over(JOB.incarnation, JOB.number)))
+    server.post(ControlReceived(CLIENT, Over(JOB.incarnation, JOB.number)))
     server.forget()
     server.receive(0, 1, attempts=[2, 2])
     assert server.effects == [] and server.node.counters.stale == 2 and server.node.held() == []
@@ -200,7 +204,7 @@ def test_a_result_after_over_goes_nowhere() -> None:
     """What ran on ends here, and frees its place."""
     server = Server()
     server.receive(0)
-    server.post(Heard(CLIENT, Over(JOB.incarnation, JOB.number)))
+    server.post(ControlReceived(CLIENT, Over(JOB.incarnation, JOB.number)))
     server.finish()
     assert server.sent() == [] and server.node.in_flight == 0 and server.node.held() == []
 
@@ -210,7 +214,7 @@ def test_nobody_ends_the_job_of_another() -> None:
     server = Server()
     server.greet(OTHER_CLIENT)
     server.receive(0)
-    server.post(Heard(OTHER_CLIENT, Over(JOB.incarnation, JOB.number)))
+    server.post(ControlReceived(OTHER_CLIENT, Over(JOB.incarnation, JOB.number)))
     server.finish()
     assert server.sent_to(CLIENT) == [Item(0, b"<0>")]
 
@@ -227,7 +231,7 @@ def test_a_caller_that_is_silent_for_30_seconds_is_forgotten_with_its_jobs() -> 
     assert len(server.node.held()) == 2
     talk(server, 32, silent=True)
     assert server.node.held() == [] and server.of(Abandon) == [Abandon(JOB)]
-    server.post(Heard(CLIENT, Ping(1)))
+    server.post(ControlReceived(CLIENT, Ping(1)))
     assert server.told(CLIENT)[-1] == Refused("STRANGER", "say Hello first")
 
 
@@ -241,9 +245,9 @@ def test_a_leader_whose_only_callers_are_its_siblings_is_not_cut_off_from_client
 
 def test_who_has_gone_misses_no_leader() -> None:
     """What it said counts for as long as it is linked and heard."""
-    for word in (LinkClosed(CLIENT), Heard(CLIENT, Hello(1, "another", "palm", "x")), None):
+    for word in (LinkClosed(CLIENT), ControlReceived(CLIENT, Hello(1, "another", "palm", "x")), None):
         server = Server()
-        server.post(Heard(CLIENT, Ping(1, unheard=ONE)))
+        server.post(ControlReceived(CLIENT, Ping(1, unheard=ONE)))
         assert server.node.missed(server.now) == ONE
         if word is not None:
             server.post(word)
@@ -309,7 +313,7 @@ def test_a_client_that_never_linked_is_forgotten_too() -> None:
     server.post(DrainAsked())
     for _ in range(2 * MINUTE):
         server.advance(1)
-        server.post(Heard(peer_of("one"), Ping(1)))
+        server.post(ControlReceived(peer_of("one"), Ping(1)))
     assert server.node.held() == [] and server.of(Drained) == [Drained()]
 
 
@@ -322,7 +326,7 @@ def test_a_refusal_for_a_client_that_never_comes_is_forgotten_too() -> None:
     assert server.node.held() == ["holds 1 answers back"]
     for _ in range(2 * MINUTE):
         server.advance(1)
-        server.post(Heard(one, Ping(1)))
+        server.post(ControlReceived(one, Ping(1)))
     assert server.node.held() == []
 
 
@@ -364,7 +368,7 @@ def test_a_heartbeat_that_no_longer_names_a_job_ends_it() -> None:
     server = Server()
     for number in (1, 2, 3):
         server.receive(0, header=Header(JOB._replace(number=number), FIRST, 0))
-    server.post(Heard(CLIENT, Ping(1, open_jobs=(2,), next_job=3)))
+    server.post(ControlReceived(CLIENT, Ping(1, open_jobs=(2,), next_job=3)))
     assert server.of(Abandon) == [Abandon(JOB)]
     assert server.node.held() == ["remembers 1 messages of job 2", "remembers 1 messages of job 3"]
     server.receive(0, attempts=[2])

@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
 from palm.core.effect import Drained, Effect, Invoke, Send
-from palm.core.event import BatchReceived, Bounced, DrainAsked, Finished, Heard, InstanceDown, InstanceUp
+from palm.core.event import BatchReceived, Bounced, ControlReceived, DrainAsked, Finished, InstanceDown, InstanceUp
 from palm.core.message import Batch, Header, JobId, Over, Ping, Pong, Status
 from palm.testing.harness import items
 from tests.core.cast import BOTH, CLIENT, JOB, Server, instance_of, peer_of, upper
@@ -113,7 +113,7 @@ class ServerMachine(RuleBasedStateMachine):
 
     @rule(index=st.integers(0, 1), in_flight=st.integers(0, 50))
     def next_instance_beats(self, index: int, in_flight: int) -> None:
-        self.take(self.server.post(Heard(peer_of("two", index), Pong(1, in_flight=in_flight))))
+        self.take(self.server.post(ControlReceived(peer_of("two", index), Pong(1, in_flight=in_flight))))
 
     @precondition(lambda self: self.sent)
     @rule(data=st.data())
@@ -139,7 +139,7 @@ class ServerMachine(RuleBasedStateMachine):
         self.take(self.server.advance(seconds))
         if self.linked:
             open_jobs = tuple(number for number in NUMBERS if number not in self.ended)
-            self.take(self.server.post(Heard(CLIENT, Ping(1, open_jobs, 3))))
+            self.take(self.server.post(ControlReceived(CLIENT, Ping(1, open_jobs, 3))))
 
     @rule(number=st.sampled_from(NUMBERS), sure=st.integers(0, 4))
     def over(self, number: int, sure: int) -> None:
@@ -148,7 +148,7 @@ class ServerMachine(RuleBasedStateMachine):
 
     def end(self, number: int) -> None:
         self.ended.add(number)
-        self.take(self.server.post(Heard(CLIENT, Over(JOB.incarnation, number))))
+        self.take(self.server.post(ControlReceived(CLIENT, Over(JOB.incarnation, number))))
 
     @rule(sure=st.integers(0, 9))
     def drain(self, sure: int) -> None:

@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from palm.core.effect import Abandon, Follow, Send
-from palm.core.event import Bounced, Heard, InstanceDown, InstanceUp
+from palm.core.event import Bounced, ControlReceived, InstanceDown, InstanceUp
 from palm.core.limits import QUEUED_BYTES
 from palm.core.message import (
     Batch,
@@ -45,10 +45,12 @@ def test_answers_wait_for_an_instance_of_the_next_server() -> None:
 def test_the_next_server_is_looked_for_before_there_is_something_for_it() -> None:
     """The registry may be away when there is. Callers may name any server, so their word counts only so often."""
     server = Server()
-    server.post(Heard(CLIENT, Ping(1, onward=("two",))), Heard(CLIENT, Ping(2, onward=("two", "three"))))
+    server.post(
+        ControlReceived(CLIENT, Ping(1, onward=("two",))), ControlReceived(CLIENT, Ping(2, onward=("two", "three")))
+    )
     assert server.of(Follow) == [Follow("two"), Follow("three")]
     names = tuple(f"made-up-{number}" for number in range(100))
-    server.post(Heard(CLIENT, Ping(3, onward=names)))
+    server.post(ControlReceived(CLIENT, Ping(3, onward=names)))
     assert len(server.of(Follow)) == MOST_EXPECTED
     server.receive(0, header=Header(JOB, parse_route(["one.f", "late.f"]), 0))
     server.finish()
@@ -63,7 +65,7 @@ def test_answers_wait_while_every_next_instance_is_suspected() -> None:
     server.receive(0, header=CHAINED)
     server.finish()
     assert server.sent() == []
-    server.post(Heard(two, Pong(1)))
+    server.post(ControlReceived(two, Pong(1)))
     assert server.sent_to(two) == [Item(0, b"<0>")]
 
 
@@ -103,7 +105,7 @@ def test_the_least_loaded_instance_is_next() -> None:
     """By its own last word, and what was sent since."""
     server = Server()
     busy, idle = server.up("two", 0), server.up("two", 1)
-    server.post(Heard(busy, Pong(1, in_flight=3)), Heard(idle, Pong(1)))
+    server.post(ControlReceived(busy, Pong(1, in_flight=3)), ControlReceived(idle, Pong(1)))
     for sequence in range(4):
         server.receive(sequence, header=CHAINED)
         server.finish(sequence)
@@ -124,7 +126,7 @@ def test_a_repeat_goes_to_the_same_next_instance() -> None:
     server.receive(0, header=CHAINED)
     server.finish()
     [took] = [peer for peer in (first, second) if server.sent_to(peer)]
-    server.post(Heard(took, Pong(1, in_flight=100)))
+    server.post(ControlReceived(took, Pong(1, in_flight=100)))
     server.forget()
     server.receive(0, header=CHAINED, attempts=[2])
     assert server.sent_to(took) == [Item(0, b"<0>")] and server.invoked() == []
@@ -180,7 +182,7 @@ def test_what_bounces_off_the_only_instance_waits_until_it_is_heard() -> None:
     server.forget()
     server.post(Bounced(two, send.batch, "full"))
     assert server.sent() == []
-    server.post(Heard(two, Pong(1)))
+    server.post(ControlReceived(two, Pong(1)))
     assert server.sent_to(two) == [Item(0, b"<0>")]
 
 
@@ -217,7 +219,7 @@ def test_what_bounces_off_the_client_waits_for_its_greeting() -> None:
     server.finish()
     [send] = server.of(Send)
     server.forget()
-    server.post(Bounced(CLIENT, send.batch, "unreachable"), Heard(CLIENT, Ping(1)))
+    server.post(Bounced(CLIENT, send.batch, "unreachable"), ControlReceived(CLIENT, Ping(1)))
     assert server.sent() == []
     server.greet(CLIENT)
     assert server.sent_to(CLIENT) == [Item(0, b"<0>")]
@@ -248,7 +250,7 @@ def test_a_caller_that_is_slow_to_read_gets_the_rest_whenever_it_speaks() -> Non
     server.finish(1)
     server.receive(2)
     assert server.sent() == [] and server.invoked() == [2]
-    server.post(Heard(CLIENT, Ping(1)))
+    server.post(ControlReceived(CLIENT, Ping(1)))
     assert server.sent_to(CLIENT) == [Item(0, b"<0>"), Item(1, b"<1>")]
     server.forget()
     server.finish(2)
@@ -269,7 +271,7 @@ def test_nothing_more_is_run_for_a_caller_that_has_much_to_read(monkeypatch: pyt
     server.forget()
     server.receive(3)
     assert server.invoked() == [] and server.sent() == []
-    server.post(Heard(CLIENT, Ping(1)))
+    server.post(ControlReceived(CLIENT, Ping(1)))
     assert server.sent_to(CLIENT) == [Item(0, b"<0>"), Item(1, b"<1>"), Item(3, b"", Status.BUSY)]
     server.receive(3)
     assert server.invoked() == [3]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from palm.core.effect import Invoke
-from palm.core.event import Finished, Heard
+from palm.core.event import ControlReceived, Finished
 from palm.core.message import (
     Header,
     Over,
@@ -75,5 +75,5 @@ def test_of_large_results_the_latest_are_kept_for_a_client(at_most_once: bool, m
     server.receive(0, 4, header=header)
     assert server.invoked() == ([] if at_most_once else [0])
     assert [item.sequence for item in server.sent_to(CLIENT)] == ([0, 4] if at_most_once else [4])
-    server.post(Heard(CLIENT, Over(JOB.incarnation, JOB.number)))
+    server.post(ControlReceived(CLIENT, Over(JOB.incarnation, JOB.number)))
     assert not server.node._memories._large

@@ -9,7 +9,7 @@ from functools import partial
 import pytest
 
 from palm.core.store.key_value import MAX_STORE_BYTES, StoreCopy
-from palm.core.store.replica import FREED_BLOCKS, Copy, Image
+from palm.core.store.replica import FREED_BLOCKS, Image, Replica
 from palm.core.store.snapshot import PIECE_ROWS, Snapshot, SnapshotDifference
 from palm.core.store_data.items import BLOCK_BYTES, StoreItem
 from palm.core.store_data.protocol import Op, Request
@@ -31,8 +31,8 @@ def test_a_copy_in_pieces_is_the_same_copy(make: Callable[[], StoreCopy]) -> Non
     """Keys, callers, answers and position; no piece is larger than what one turn of a host can handle."""
     store = make()
     source, target = (
-        Copy("source-of-a-test-0", store, durable=False),
-        Copy("target-of-a-test-0", StoreCopy(), durable=False),
+        Replica("source-of-a-test-0", store, durable=False),
+        Replica("target-of-a-test-0", StoreCopy(), durable=False),
     )
     whole, number = None, 0
     while whole is None:
@@ -100,7 +100,7 @@ def test_keys_that_are_gone_are_freed_in_steps(monkeypatch: pytest.MonkeyPatch) 
     for end in ("dropped", "replaced", "dropped on a disk", "fetched anew"):
         Key.freed = 0
         store = StoreCopy.of([Mark(7, Position(7, 0)), *(Held(Key(f"{n:03}"), StoreItem(b"", 1)) for n in range(300))])
-        copy = Copy("copy-of-a-test-0", StoreCopy() if end == "fetched anew" else store, durable="disk" in end)
+        copy = Replica("copy-of-a-test-0", StoreCopy() if end == "fetched anew" else store, durable="disk" in end)
         if end == "fetched anew":
             for rows in (tuple(Held(key, item) for key, item in store.items), ()):
                 copy.assemble(Image(7, 0, False, rows))

@@ -9,14 +9,14 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
-from palm.core.effect import Drained, Remark, Send, Stand
+from palm.core.effect import Drained, LogWarning, PublishRole, Send
 from palm.core.event import (
     BatchReceived,
     Bounced,
+    ControlReceived,
     Deposed,
     DrainAsked,
     Elected,
-    Heard,
     InstanceDown,
     InstanceUp,
     Listed,
@@ -30,10 +30,10 @@ from palm.core.store import key_value as rules
 from palm.core.store.key_value import StoreCopy
 from palm.core.store.node import StoreNode
 from palm.core.store.primary import Primary
-from palm.core.store.replica import Answer, Copy, Fetch, State, TermRequest
+from palm.core.store.replica import Answer, Fetch, Replica, State, TermRequest
 from palm.core.store.requests import Asked, Requests
 from palm.core.store_data.items import StoreItem, StoreItems
-from palm.core.store_data.protocol import Code, Op, Reply, Request, WriteResult, objection
+from palm.core.store_data.protocol import Code, Op, Reply, Request, WriteResult, denial_reason
 from palm.core.store_data.rows import Held, LogEntry, Mark, Position, StoreMember, StoreRecord
 from palm.testing.harness import NS, Harness
 from palm.wire import store as words
@@ -207,13 +207,13 @@ def test_an_answer_says_of_which_version_of_which_store_it_is(monkeypatch: pytes
 
 def test_what_is_over_a_limit_is_named_with_the_limit_and_a_way_out(monkeypatch: pytest.MonkeyPatch) -> None:
     """Keys, values, what is appended, and the whole store."""
-    assert "513 bytes exceeds 512" in objection(Request(Op.GET, "x" * 513))
-    assert not objection(Request(Op.GET, "x" * 512))
-    assert "is empty" in objection(Request(Op.GET, ""))
-    assert "cannot be shown" in objection(Request(Op.SET, "a\nb", b""))
+    assert "513 bytes exceeds 512" in denial_reason(Request(Op.GET, "x" * 513))
+    assert not denial_reason(Request(Op.GET, "x" * 512))
+    assert "is empty" in denial_reason(Request(Op.GET, ""))
+    assert "cannot be shown" in denial_reason(Request(Op.SET, "a\nb", b""))
     big = bytes(rules.MAX_VALUE_BYTES + 1)
-    assert "16777217 bytes for 'a' exceeds 16777216 (split it" in objection(Request(Op.SET, "a", big))
-    assert objection(Request(Op.SET, "a", big[1:])) == ""
+    assert "16777217 bytes for 'a' exceeds 16777216 (split it" in denial_reason(Request(Op.SET, "a", big))
+    assert denial_reason(Request(Op.SET, "a", big[1:])) == ""
     store = StoreCopy.anew(9)
     store.apply(LogEntry(position(1), Request(Op.SET, "a", big[2:]), CALLERS[0], 0))
     assert store.refusal(last := Request(Op.APPEND, "a", b"x")) == ""
@@ -260,7 +260,7 @@ def test_thousands_of_keys_are_dropped_in_one_row_and_come_back() -> None:
 
 def test_a_disk_that_refuses_leaves_the_copy_as_it_was() -> None:
     """What it had refused, and what came meanwhile, is taken back."""
-    copy = Copy("copy-of-a-test-00", StoreCopy.anew(9), durable=True)
+    copy = Replica("copy-of-a-test-00", StoreCopy.anew(9), durable=True)
     copy.apply(LogEntry(position(1), Request(Op.SET, "a", b"1"), CALLERS[0], 0))
     [first] = copy.write()
     assert copy.written(first.ticket, "") and copy.kept == position(1) and copy.is_kept
@@ -278,7 +278,7 @@ def test_a_disk_that_refuses_leaves_the_copy_as_it_was() -> None:
 
 def test_what_a_disk_was_given_is_the_copy() -> None:
     """Writes, and a whole copy that took the place of another one. A late answer says nothing of what came after."""
-    disk, copy = Disk(0), Copy("disk-0", StoreCopy.anew(9), durable=True)
+    disk, copy = Disk(0), Replica("disk-0", StoreCopy.anew(9), durable=True)
     for change, keys in enumerate((1, 4, 5)):
         if change == 1:
             copy.replace(written(4))
@@ -306,7 +306,7 @@ def test_a_copy_that_is_a_little_behind_gets_what_it_lacks() -> None:
 def test_a_write_over_a_limit_is_refused_for_good(monkeypatch: pytest.MonkeyPatch) -> None:
     """A copy of it that comes when there is room again hears the same."""
     store = written(1)
-    requests = Requests(Copy("copy-of-a-test-00", store, durable=False), SERVER, 9)
+    requests = Requests(Replica("copy-of-a-test-00", store, durable=False), SERVER, 9)
     asked = Asked(Header(CALLERS[1], parse_route(f"{SERVER}._store"), 0), 0, 0, Request(Op.SET, "a", b"x"), 0)
     for most in (store.bytes, rules.MAX_STORE_BYTES):
         monkeypatch.setattr(rules, "MAX_STORE_BYTES", most)
@@ -320,7 +320,7 @@ def test_a_store_in_memory_begins_anew_only_when_no_copy_of_it_comes_back() -> N
     """Its processes may only have lost their leases."""
     me = instance_of(SERVER, 1)
     primary = Primary(
-        Copy(me.peer, StoreCopy(), durable=False), me=me, cluster="palm", key="stores/shelf", term=5, now=BEGIN
+        Replica(me.peer, StoreCopy(), durable=False), me=me, cluster="palm", key="stores/shelf", term=5, now=BEGIN
     )
     primary.found(5, StoreRecord(3, (StoreMember("copy-1", False, peer_of(SERVER, 2), "far"),)), 1)
     said = [len(primary.advance({}, True, BEGIN + second * NS)) for second in (20, 29)]
@@ -367,16 +367,16 @@ def test_a_node_that_says_what_it_is_has_no_store_that_says_otherwise(stands: bo
     """A leader of workers does so itself."""
     me = instance_of(SERVER, 1)
     inner = ServerNode(peer=me.peer, server=SERVER, functions=("f",))
-    copy = Copy(me.peer, StoreCopy(), durable=False)
+    copy = Replica(me.peer, StoreCopy(), durable=False)
     node = StoreNode(inner, copy, words, me=me, complaints=inner, cluster="palm", key="stores/shelf", stands=stands)
     harness = Harness(node)
     harness.post(Elected(5, 1_000 * NS), Deposed())
-    assert harness.of(Stand) == ([] if stands else [Stand("keeper", 5), Stand("", 0)])
+    assert harness.of(PublishRole) == ([] if stands else [PublishRole("keeper", 5), PublishRole("", 0)])
 
 
 def test_a_copy_that_was_fetched_is_there_once() -> None:
     """The picture of it that was sent piece by piece is no more."""
-    copy = Copy("copy-of-a-test-00", written(3), durable=False)
+    copy = Replica("copy-of-a-test-00", written(3), durable=False)
     pieces = iter(range(10))
     while not copy.piece(9, next(pieces)).last:
         assert copy._image is not None
@@ -387,7 +387,7 @@ def test_a_copy_is_fetched_piece_by_piece_whatever_happens_meanwhile() -> None:
     """Each event is a reason to look at who is there, and none to begin again."""
     other = instance_of(SERVER, 2)
     place = Place(instance_of(SERVER, 1), None, 0)
-    source = Copy("copy-of-a-test-02", written(3), durable=True)
+    source = Replica("copy-of-a-test-02", written(3), durable=True)
     record = StoreRecord(9, (StoreMember(source.name, True, other.peer, "far"),))
     effects = place.harness.post(InstanceUp(other), Listed(SERVER), Elected(12, 1_000 * NS), StoreFound(12, record, 1))
     fetched = []
@@ -412,7 +412,7 @@ def test_an_answer_to_a_leader_that_is_gone_holds_up_no_drain() -> None:
     ask = Batch(
         Header(JobId(leader, 3, 0), parse_route(f"{SERVER}._copy"), 0), 0, [1], [words.write_word(TermRequest(3))]
     )
-    place.harness.post(Heard(leader, Hello(1, leader, "palm", SERVER)))
+    place.harness.post(ControlReceived(leader, Hello(1, leader, "palm", SERVER)))
     [answer] = place.harness.post(BatchReceived(leader, ask))
     assert isinstance(answer, Send)
     assert place.harness.post(Bounced(leader, answer.batch, "gone"), DrainAsked()) == [Drained()]
@@ -420,7 +420,7 @@ def test_an_answer_to_a_leader_that_is_gone_holds_up_no_drain() -> None:
 
 def test_a_copy_that_takes_the_place_of_one_like_it_is_kept_too() -> None:
     """Who was struck off while nobody wrote fetches what it has; a leader serves only what its disk has."""
-    copy = Copy("copy-of-a-test-00", written(3), durable=True)
+    copy = Replica("copy-of-a-test-00", written(3), durable=True)
     copy.replace(StoreCopy.of(list(copy.store.rows())))
     [persist] = copy.write()
     assert list(persist.rows) == [] and copy.written(persist.ticket, "") and copy.is_kept
@@ -430,7 +430,7 @@ def test_a_leader_that_has_no_data_says_since_when_and_what_it_waits_for() -> No
     """Once, and once more when the store serves again."""
     me, other = instance_of(SERVER, 1), instance_of(SERVER, 2)
     primary = Primary(
-        Copy(me.peer, StoreCopy(), durable=False), me=me, cluster="palm", key="stores/shelf", term=5, now=BEGIN
+        Replica(me.peer, StoreCopy(), durable=False), me=me, cluster="palm", key="stores/shelf", term=5, now=BEGIN
     )
     away = StoreMember("disk-2", True, other.peer, "far")
     primary.found(5, StoreRecord(3, (away,)), 1)
@@ -438,7 +438,7 @@ def test_a_leader_that_has_no_data_says_since_when_and_what_it_waits_for() -> No
         effect.text
         for second in range(30)
         for effect in primary.advance({}, True, BEGIN + second * NS)
-        if isinstance(effect, Remark)
+        if isinstance(effect, LogWarning)
     ]
     assert len(remarks) == 1
     assert (
@@ -447,7 +447,7 @@ def test_a_leader_that_has_no_data_says_since_when_and_what_it_waits_for() -> No
     assert "on far" in remarks[0]
 
     primary.found(5, StoreRecord(0, (StoreMember(me.peer, False, me.peer, me.host),)), 2)
-    [remark] = [effect for effect in primary.advance({}, True, BEGIN + 31 * NS) if isinstance(effect, Remark)]
+    [remark] = [effect for effect in primary.advance({}, True, BEGIN + 31 * NS) if isinstance(effect, LogWarning)]
     assert "serves again, after 31 s" in remark.text
 
 

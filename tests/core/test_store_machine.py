@@ -15,7 +15,7 @@ from hypothesis import HealthCheck, Phase, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition, rule, run_state_machine_as_test
 
-from palm.core.effect import Enlist
+from palm.core.effect import WriteReplicaSet
 from palm.core.event import Enlisted, InstanceDown
 from palm.core.message import Batch, Header, JobId, Peer
 from palm.core.route import parse_route
@@ -170,7 +170,7 @@ class Stores(RuleBasedStateMachine):
         places = self.world.places
         at = data.draw(st.sampled_from(sorted(peer for peer, place in places.items() if place.asks)))
         ask = places[at].asks[0]
-        if fate == "done" or not isinstance(ask, Enlist):
+        if fate == "done" or not isinstance(ask, WriteReplicaSet):
             self.world.grant(at)
             return
         places[at].asks.pop(0)
@@ -216,7 +216,7 @@ class Stores(RuleBasedStateMachine):
         del world.alive[peer]
         if synced and place.disk is not None and place.persists:
             place.disk.write(place.persists[0])
-        world.undead += [ask for ask in place.asks if isinstance(ask, Enlist)]
+        world.undead += [ask for ask in place.asks if isinstance(ask, WriteReplicaSet)]
         world.wires = {ends: frames for ends, frames in world.wires.items() if peer not in ends}
         world.tell(InstanceDown(SERVER, peer))
         if again:
@@ -225,7 +225,7 @@ class Stores(RuleBasedStateMachine):
     def is_needed(self, peer: Peer) -> bool:
         """Without it no copy is left of those that count, or will count once a write comes true."""
         asks = [ask for place in self.world.places.values() for ask in place.asks] + self.world.undead
-        records = [self.world.record, *(ask.record for ask in asks if isinstance(ask, Enlist))]
+        records = [self.world.record, *(ask.record for ask in asks if isinstance(ask, WriteReplicaSet))]
         left = {disk.name for disk in self.disks} | self.world.alive.keys() - {peer}
         return any(record is not None and not left & {one.copy for one in record.members} for record in records)
 

@@ -6,14 +6,14 @@ from dataclasses import replace
 
 import pytest
 
-from palm.core.effect import Dial, Effect, Follow, HangUp, Invoke, Persist, Send, Stand, StepAside
+from palm.core.effect import Dial, Effect, Follow, HangUp, Invoke, Persist, PublishRole, Send, StepAside
 from palm.core.event import (
     BatchReceived,
+    ControlReceived,
     Deposed,
     Elected,
     Enlisted,
     Event,
-    Heard,
     InstanceDown,
     InstanceUp,
     Listed,
@@ -81,7 +81,7 @@ def test_a_store_is_no_stage_of_a_route_and_serves_only_who_asks_for_himself() -
     [refusal] = asks(place, payload=b"\xff")
     assert isinstance(refusal, Send) and isinstance(failure := refusal.batch.payloads[0], Failure)
     assert failure.reason == "BAD_REQUEST" and failure.instance == ME.peer
-    place.node.objection = lambda header: "not for you"
+    place.node.denial_reason = lambda header: "not for you"
     assert statuses(asks(place)) == [Status.FAILED]
 
 
@@ -111,7 +111,7 @@ def test_a_store_that_only_callers_know_of_waits_for_its_copies(is_known: str) -
     After 10 s nobody has one."""
     place = Place(ME, None, BEGIN)
     place.harness.post(Listed(SERVER), Elected(TERM, BEGIN + 99 * NS), StoreFound(TERM, None, 0))
-    hello = Heard(CALLER, Hello(1, ME.peer, "palm", "x", TERM + 1))
+    hello = ControlReceived(CALLER, Hello(1, ME.peer, "palm", "x", TERM + 1))
     alone = StoreRecord(TERM, (member(ME),))
     if is_known == "first":
         place.harness.post(hello)
@@ -154,7 +154,7 @@ def test_data_in_memory_end_with_the_last_instance_that_has_them() -> None:
 def test_a_leader_sleeps_until_something_is_due() -> None:
     """Not until its lease ends. Who does not lead has its callers to look after."""
     place = Place(ME, None, BEGIN)
-    place.harness.post(Heard(CALLER, Hello(1, ME.peer, "palm", "x")))
+    place.harness.post(ControlReceived(CALLER, Hello(1, ME.peer, "palm", "x")))
     assert place.node.deadline == place.node.inner.deadline is not None
     place = leading()
     assert place.node.primary is not None and place.node.deadline == place.node.primary.deadline
@@ -179,7 +179,7 @@ def links(effects: list[Effect]) -> list[type[Effect]]:
 def test_a_link_lasts_while_the_store_or_its_server_needs_it(first: str) -> None:
     """A function may send its results to other instances of its own server, which hold copies, too."""
     place = Place(ME, None, BEGIN)
-    place.harness.post(Heard(CALLER, Hello(1, ME.peer, "palm", "x")), InstanceUp(NEAR), Listed(SERVER))
+    place.harness.post(ControlReceived(CALLER, Hello(1, ME.peer, "palm", "x")), InstanceUp(NEAR), Listed(SERVER))
     header = Header(JobId(CALLER, 7, 1), parse_route([f"{SERVER}.f", f"{SERVER}.f"]), 0)
 
     def leads() -> list[Effect]:
@@ -206,7 +206,7 @@ def test_a_link_lasts_while_the_store_or_its_server_needs_it(first: str) -> None
 def test_the_servers_node_hears_of_those_that_it_asks_for() -> None:
     """Of other servers, and of its own, whose instances the store has known for long."""
     place = Place(ME, None, BEGIN, join="order")
-    place.harness.post(Heard(CALLER, Hello(1, ME.peer, "palm", "x")))
+    place.harness.post(ControlReceived(CALLER, Hello(1, ME.peer, "palm", "x")))
     place.harness.post(InstanceUp(ME), InstanceUp(NEAR), Listed(SERVER), Elected(TERM, BEGIN + 99 * NS))
 
     def sends(job: int, sequence: int) -> list[Effect]:
@@ -226,17 +226,17 @@ def test_the_servers_node_hears_of_those_that_it_asks_for() -> None:
 def test_callers_decide_whether_a_primary_that_they_do_not_hear_goes_on() -> None:
     """The others write into the registry whom their callers miss; who is missed by most steps aside."""
 
-    def stands(*events: Event) -> list[Stand]:
-        return [effect for effect in place.harness.post(*events) if isinstance(effect, Stand)]
+    def stands(*events: Event) -> list[PublishRole]:
+        return [effect for effect in place.harness.post(*events) if isinstance(effect, PublishRole)]
 
     hello, missing, content = (
-        Heard(CALLER, said) for said in (Hello(1, ME.peer, "palm", "x"), Ping(1, unheard=NEAR.peer), Ping(1))
+        ControlReceived(CALLER, said) for said in (Hello(1, ME.peer, "palm", "x"), Ping(1, unheard=NEAR.peer), Ping(1))
     )
     place = Place(ME, None, BEGIN)
-    assert stands(hello, missing, missing) == [Stand("", 0, missed=NEAR.peer)]
-    assert stands(content) == [Stand("", 0)] and len(stands(missing)) == 1
-    assert stands(Elected(TERM, BEGIN + 99 * NS), content, missing) == [Stand("keeper", TERM)]
-    assert stands(Deposed(), missing) == [Stand("", 0), Stand("", 0, missed=NEAR.peer)]
+    assert stands(hello, missing, missing) == [PublishRole("", 0, missed=NEAR.peer)]
+    assert stands(content) == [PublishRole("", 0)] and len(stands(missing)) == 1
+    assert stands(Elected(TERM, BEGIN + 99 * NS), content, missing) == [PublishRole("keeper", TERM)]
+    assert stands(Deposed(), missing) == [PublishRole("", 0), PublishRole("", 0, missed=NEAR.peer)]
 
     place = leading()
     assert StepAside() not in place.harness.advance(3)

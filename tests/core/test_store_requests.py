@@ -6,7 +6,7 @@ import pytest
 
 from palm.core.message import Status
 from palm.core.store import key_value, requests
-from palm.core.store.requests import HOLD
+from palm.core.store.requests import HOLD_TIMEOUT_NS
 from palm.core.store_data.protocol import Code, Op, Request
 from palm.core.store_data.rows import Position
 from tests.core.shelf import EPOCH, ME, NEAR, Shelf, counting, in_service, member
@@ -43,11 +43,11 @@ def test_a_watch_without_news_is_answered_once_after_its_time() -> None:
     """So that its client knows that the store is there."""
     shelf = in_service()
     shelf.ask(WATCH)
-    shelf.turn(HOLD - 1)
+    shelf.turn(HOLD_TIMEOUT_NS - 1)
     assert codes(shelf) == []
     shelf.turn(1)
     assert codes(shelf) == [Code.OK]
-    shelf.turn(HOLD)
+    shelf.turn(HOLD_TIMEOUT_NS)
     assert codes(shelf) == []
 
 

@@ -8,8 +8,8 @@ from palm.core.message import Header, JobId, Peer, Status
 from palm.core.route import parse_route
 from palm.core.store import change_log
 from palm.core.store.key_value import StoreCopy
-from palm.core.store.replica import Copy
-from palm.core.store.requests import HOLD, Asked, Requests
+from palm.core.store.replica import Replica
+from palm.core.store.requests import HOLD_TIMEOUT_NS, Asked, Requests
 from palm.core.store_data.protocol import Code, Op, Request
 from palm.core.store_data.rows import LogEntry, Position
 from tests.core.cast import BEGIN, peer_of
@@ -21,7 +21,7 @@ class Desk:
     """The requests of a store without other copies: what is written is safe at once."""
 
     def __init__(self) -> None:
-        self.copy = Copy("copy-of-a-test-00", StoreCopy.anew(9), durable=False)
+        self.copy = Replica("copy-of-a-test-00", StoreCopy.anew(9), durable=False)
         self.requests = Requests(self.copy, "shelf", 9)
         self.sequence = 0
 
@@ -109,7 +109,7 @@ def test_of_the_past_only_the_latest_changes_are_kept(monkeypatch: pytest.Monkey
 
 def test_a_disk_that_refuses_a_write_takes_no_answer_from_the_one_before(monkeypatch: pytest.MonkeyPatch) -> None:
     """That one is on it, and waits for other copies only."""
-    requests = Requests(copy := Copy("copy-of-a-test-00", StoreCopy.anew(9), durable=True), "shelf", 9)
+    requests = Requests(copy := Replica("copy-of-a-test-00", StoreCopy.anew(9), durable=True), "shelf", 9)
     for sequence in range(2):
         requests.ask(Asked(CALLER, sequence, 0, Request(Op.SET, "a", b"%d" % sequence), 0), is_serving=True)
         [persist] = copy.write()
@@ -137,8 +137,8 @@ def test_nobody_waits_long_without_a_word() -> None:
     asked = [Request(Op.GET, "a"), Request(Op.SET, "a"), Request(Op.WATCH, "a", epoch=9)]
     for sequence, request in enumerate(asked):
         requests.ask(Asked(CALLER, sequence, 0, request, BEGIN), is_serving=request.op == Op.WATCH)
-    requests.turn_away(BEGIN + HOLD - 1, 0, "it waits")
+    requests.turn_away(BEGIN + HOLD_TIMEOUT_NS - 1, 0, "it waits")
     assert requests.responses == []
-    requests.turn_away(BEGIN + HOLD, 0, "it waits")
+    requests.turn_away(BEGIN + HOLD_TIMEOUT_NS, 0, "it waits")
     said = [(one.reply and one.reply.code, one.status) for one in requests.responses]
     assert said == [(Code.WAITING, Status.OK), (None, Status.BUSY), (Code.OK, Status.OK)]

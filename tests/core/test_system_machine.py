@@ -11,13 +11,13 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 
 from palm.core.client.node import ClientNode
 from palm.core.delivery.lost_messages import MAX_DEATHS
-from palm.core.effect import Abandon, Deliver, Demand, Dial, Effect, Ended, Follow, HangUp, Invoke, Send, Tell
+from palm.core.effect import Abandon, Deliver, Demand, Dial, Effect, Ended, Follow, HangUp, Invoke, Send, SendControl
 from palm.core.event import (
     BatchReceived,
     Bounced,
+    ControlReceived,
     Event,
     Finished,
-    Heard,
     InstanceDown,
     InstanceUp,
     Listed,
@@ -106,7 +106,7 @@ class System(RuleBasedStateMachine):
             match effect:
                 case Send(peer, batch):
                     self.wires.setdefault((at, peer), []).extend(place.codec.encode([batch]))
-                case Tell(peer, control):
+                case SendControl(peer, control):
                     self.wires.setdefault((at, peer), []).append((encode_control(control),))
                 case HangUp(peer):
                     self.wires.pop((at, peer), None)
@@ -147,7 +147,7 @@ class System(RuleBasedStateMachine):
             for batch in said:
                 self.post(dst, BatchReceived(src, batch))
         else:
-            self.post(dst, Heard(src, said))
+            self.post(dst, ControlReceived(src, said))
 
     def run(self, at: Peer, invoke: Invoke, only: list[int]) -> None:
         """User code ends for some items of an invocation."""
@@ -241,9 +241,9 @@ class System(RuleBasedStateMachine):
         assert isinstance(node, ClientNode)
         if 1 in node.jobs:
             job = node.jobs[1]
-            assert job.sent == self.offered and len(job.rows) + len(self.results) == self.offered
+            assert job.sent == self.offered and len(job.open_messages) + len(self.results) == self.offered
             counts = Ledger(job.sent, job.ends.delivered, 0, 0, 0, job.in_flight)
-            assert counts.adds_up and len(job.rows) + job.untaken + job.demanded <= WINDOW
+            assert counts.adds_up and len(job.open_messages) + job.untaken + job.demanded <= WINDOW
 
     # -- healed -------------------------------------------------------------------------------------------------------
 

@@ -11,7 +11,7 @@ import pytest
 
 from palm.core.delivery.parts import divide
 from palm.core.effect import Invoke, Send
-from palm.core.event import Bounced, Cancelled, Finished, Heard, LinkClosed, Offered, SourceEnded, Taken
+from palm.core.event import Bounced, Cancelled, ControlReceived, Finished, LinkClosed, Offered, SourceEnded, Taken
 from palm.core.kinds import Policy
 from palm.core.message import Header, JobId, Leg, Over, Ping, Split, Status
 from palm.core.node import Node
@@ -67,7 +67,7 @@ def test_a_server_keeps_nothing_of_jobs_that_are_over(said: str, once: bool) -> 
         server.receive(3, header=Header(identity, parse_route("one.f"), 0))
         server.post(Finished(ticket + 1, [3], [b""], None))
         word = Over(JOB.incarnation, number) if said == "over" else Ping(number, next_job=number + 1)
-        server.post(Heard(CLIENT, word), Finished(ticket, [2], [b""], None))
+        server.post(ControlReceived(CLIENT, word), Finished(ticket, [2], [b""], None))
 
     assert grows(server.node, job) == 0
 
@@ -95,7 +95,7 @@ def test_a_sink_keeps_nothing_of_jobs_that_are_over(join: str) -> None:
     def job(number: int) -> None:
         sink.header = Header(JOB._replace(number=number), sink.header.route, 1)
         sink.receive(divide(1, 0, 9, 2)[0])
-        sink.post(Heard(CLIENT, Over(JOB.incarnation, number)))
+        sink.post(ControlReceived(CLIENT, Over(JOB.incarnation, number)))
 
     def message(number: int) -> None:
         sink.receive(divide(number, 0, 9, 2)[0], watermark=number)
@@ -115,11 +115,11 @@ def test_a_leader_keeps_nothing_of_jobs_that_are_over(scatter: Policy | None) ->
         node.receive(0, 1, header=Header(JOB._replace(number=number), parse_route("one.f"), 0))
         node.receive(2, header=Header(JOB._replace(number=number), parse_route("one._stats"), 0))
         if number % 2:
-            node.post(Heard(CLIENT, Over(JOB.incarnation, number)))
+            node.post(ControlReceived(CLIENT, Over(JOB.incarnation, number)))
         for invoke in node.of(Invoke):
             for item in invoke.batch.sequences:
                 node.post(finished(invoke, upper, [item]))
-        node.post(Heard(CLIENT, Over(JOB.incarnation, number)))
+        node.post(ControlReceived(CLIENT, Over(JOB.incarnation, number)))
         node.forget()
 
     assert grows(node.node, job) == 0
@@ -137,7 +137,7 @@ def test_a_leader_keeps_nothing_of_what_its_workers_have_answered() -> None:
         node.receive(1, header=header)
         node.receive(0, 1, header=header.on(Leg.FROM_WORKER, 5), peer=WORKER)
         assert node.answers() == [(0, Status.OK), (1, Status.OK)]
-        node.post(Heard(CLIENT, Over(JOB.incarnation, number)))
+        node.post(ControlReceived(CLIENT, Over(JOB.incarnation, number)))
         node.forget()
 
     assert grows(node.node, job) == 0

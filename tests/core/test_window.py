@@ -5,7 +5,15 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from palm.core.client.window import LEAST, MOST, PATIENCE, SOON, WINDOW, Unset, Window
+from palm.core.client.window import (
+    FAST_WINDOW_NS,
+    MAX_WINDOW,
+    MIN_WINDOW,
+    SLOW_START_INTERVAL_NS,
+    WINDOW,
+    Unset,
+    Window,
+)
 
 COUNTS = st.integers(0, 2_000)
 
@@ -13,7 +21,7 @@ COUNTS = st.integers(0, 2_000)
 @given(
     st.integers(1, 500),
     st.integers(1, 10_000),
-    st.lists(st.one_of(st.tuples(st.just("saw"), st.integers(1, 9), COUNTS), COUNTS)),
+    st.lists(st.one_of(st.tuples(st.just("record_payloads"), st.integers(1, 9), COUNTS), COUNTS)),
     COUNTS,
     st.integers(-10, 20_000),
 )
@@ -24,7 +32,7 @@ def test_there_is_never_more_room_than_the_limit(
     window = Window(limit, limit_bytes)
     for event in history:
         if isinstance(event, tuple):
-            window.saw(event[1], event[2])
+            window.record_payloads(event[1], event[2])
         else:
             window.passed(event, event)
         assert window.size == limit
@@ -37,7 +45,7 @@ def test_there_is_never_more_room_than_the_limit(
 def test_bytes_bound_the_room_by_the_size_of_late() -> None:
     """Payloads of 100 bytes in a window of 1,000 bytes: ten, of which what is held already takes its part."""
     window = Window(128, 1_000)
-    window.saw(4, 400)
+    window.record_payloads(4, 400)
     assert window.room(0, 0) == 10
     assert window.room(4, 400) == 6
     assert window.room(10, 1_000) == 0
@@ -46,7 +54,7 @@ def test_bytes_bound_the_room_by_the_size_of_late() -> None:
 def test_what_was_demanded_and_has_not_come_counts_in_bytes_too() -> None:
     """Payloads on their way from the source are expected to be as large as the others."""
     window = Window(128, 1_000)
-    window.saw(4, 400)
+    window.record_payloads(4, 400)
     assert window.room(10, 400, demanded=6) == 0
     assert window.room(6, 400, demanded=2) == 4
 
@@ -54,15 +62,15 @@ def test_what_was_demanded_and_has_not_come_counts_in_bytes_too() -> None:
 def test_a_window_that_has_seen_no_payload_asks_for_few() -> None:
     """Sizes are not known before the first payloads: a thousand of them could be of any size."""
     window = Window(1_024, 1 << 20)
-    assert window.room(0, 0) == LEAST
-    window.saw(1, 0)
+    assert window.room(0, 0) == MIN_WINDOW
+    window.record_payloads(1, 0)
     assert window.room(1, 0) == 1_023
 
 
 def test_a_payload_larger_than_the_window_still_passes() -> None:
     """Soft in bytes: an empty window always has room for one."""
     window = Window(128, 1_000)
-    window.saw(1, 5_000)
+    window.record_payloads(1, 5_000)
     assert window.room(0, 0) == 1
     assert window.room(1, 5_000) == 0
 
@@ -81,7 +89,7 @@ def piped(window: Window, work_ns: int, seconds: float) -> int:
 
 def test_a_window_that_nobody_has_set_grows_where_messages_are_quick() -> None:
     """At 2 us each up to the most; at 100 us there is nothing to gain, and what waits could go to somebody else."""
-    assert piped(Window(WINDOW, 1 << 26), 2_000, 1) == MOST
+    assert piped(Window(WINDOW, 1 << 26), 2_000, 1) == MAX_WINDOW
     assert piped(Window(WINDOW, 1 << 26), 100_000, 10) == WINDOW
 
 
@@ -110,25 +118,34 @@ def test_a_grown_window_is_as_at_first_once_its_messages_are_slow() -> None:
 def test_more_may_be_under_way_the_longer_no_result_has_come() -> None:
     """Twice as many after each pause, since the first payload; all once a result was seen."""
     window, begin = Window(1_000, 1 << 20), 10**12 + 7
-    window.saw(1, 1, begin)
-    assert [window.unseen(begin + pauses * PATIENCE) for pauses in range(3)] == [LEAST, 2 * LEAST, 4 * LEAST]
-    assert window.grows_at(begin + 1) == begin + PATIENCE
+    window.record_payloads(1, 1, begin)
+    assert [window.slow_start_limit(begin + pauses * SLOW_START_INTERVAL_NS) for pauses in range(3)] == [
+        MIN_WINDOW,
+        2 * MIN_WINDOW,
+        4 * MIN_WINDOW,
+    ]
+    assert window.grows_at(begin + 1) == begin + SLOW_START_INTERVAL_NS
     window.saw_results(1, 1)
-    assert window.unseen(begin) == 1_000 and window.grows_at(begin) is None
+    assert window.slow_start_limit(begin) == 1_000 and window.grows_at(begin) is None
 
 
 def test_smaller_payloads_are_believed_slowly() -> None:
     """The next one may be large again: a quarter of the way with each."""
     window = Window(128, 1_000)
-    window.saw(1, 100)
-    window.saw(1, 20)
+    window.record_payloads(1, 100)
+    window.record_payloads(1, 20)
     assert window.room(0, 0) == 1_000 // 80
 
 
 def test_a_window_doubles_where_it_passes_soon_and_is_the_first_again_where_that_takes_long() -> None:
     """Between the two it stays."""
-    for took, size in ((SOON - 1, 16), (SOON, 8), (4 * SOON - 1, 8), (4 * SOON, 4)):
-        window, now = Window(Unset(4), 1 << 20), 1_000 * SOON
+    for took, size in (
+        (FAST_WINDOW_NS - 1, 16),
+        (FAST_WINDOW_NS, 8),
+        (4 * FAST_WINDOW_NS - 1, 8),
+        (4 * FAST_WINDOW_NS, 4),
+    ):
+        window, now = Window(Unset(4), 1 << 20), 1_000 * FAST_WINDOW_NS
         for through, later in ((0, 0), (4, 1), (12, took)):
             now += later
             window.passed(through, now)

@@ -8,7 +8,7 @@ from typing import Any
 
 from google.protobuf.message import DecodeError
 
-from palm.core.event import BatchReceived, Heard
+from palm.core.event import BatchReceived, ControlReceived
 from palm.core.message import Hello
 from palm.core.peers.address import is_key, without_key
 from palm.core.server.node import ServerNode
@@ -36,13 +36,13 @@ def wire_message(data: bytes) -> None:
     codec, me = Codec(), peer_of("one")
     said = codec.decode((frame, payload) if kind and kind[0] > 127 else (frame,))
     node = ServerNode(peer=me, server="one", functions=("f", "g"))
-    node.handle(Heard(CLIENT, Hello(1, me, "palm", "x")), 0)
+    node.handle(ControlReceived(CLIENT, Hello(1, me, "palm", "x")), 0)
     if isinstance(said, list):
         for batch in said:
             node.handle(BatchReceived(CLIENT, batch), 1)
         list(codec.encode(said))
     else:
-        node.handle(Heard(CLIENT, said), 1)
+        node.handle(ControlReceived(CLIENT, said), 1)
         encode_control(said)
 
 
@@ -56,7 +56,7 @@ def handshake(data: bytes) -> None:
     while data:
         length, data = data[0], data[1:]
         word, data = codec.decode((pack(Body.CONTROL, data[:length]),)), data[length:]
-        node.handle(Heard(CLIENT, word), 1)  # type: ignore[arg-type]  # of such a body it is a word
+        node.handle(ControlReceived(CLIENT, word), 1)  # type: ignore[arg-type]  # of such a body it is a word
 
 
 def registry_record(data: bytes) -> None:

@@ -14,7 +14,7 @@ import pytest
 
 from palm import AsyncClient
 from palm.core.message import FunctionCounts
-from palm.gateway.history import MINUTES, Hour
+from palm.gateway.history import MINUTES, History
 from palm.gateway.watch import ClusterWatch
 from tests.gateway.conftest import Served, gateway
 from tests.support.aio import in_loop
@@ -27,15 +27,15 @@ def totals(ended: int, failed: int = 0) -> dict[tuple[str, str], FunctionCounts]
     return {("letters", "f"): FunctionCounts("f", ended, failed, 0, 0, 0, ())}
 
 
-def minutes(hour: Hour, now_s: float) -> dict[int, Any]:
+def minutes(hour: History, now_s: float) -> dict[int, Any]:
     return {int(at) - int(NOON // 60): one for at, one in json.loads(hour.as_json(now_s)).items()}
 
 
 def test_a_minute_says_how_much_of_it_was_watched(tmp_path: Path) -> None:
     """So a gateway that begins in the middle of one shows the right rates; what is an hour old is gone."""
-    hour = Hour(tmp_path / "hour")
+    hour = History(tmp_path / "hour")
     for at_s, ended, failed in ((50, 1000, 9), (55, 1010, 9), (70, 1010, 9), (80, 1025, 12)):
-        hour.saw(totals(ended, failed), NOON + at_s)
+        hour.record(totals(ended, failed), NOON + at_s)
     first, second = minutes(hour, NOON + 80).values()
     assert first == {"seen_s": 5.0, "functions": {"letters.f": [10, 0]}}
     assert second == {"seen_s": 25.0, "functions": {"letters.f": [15, 3]}}
@@ -45,17 +45,17 @@ def test_a_minute_says_how_much_of_it_was_watched(tmp_path: Path) -> None:
 def test_a_gateway_goes_on_with_the_hour_of_the_last(tmp_path: Path) -> None:
     """It does not know what was meanwhile; and a file that is none costs only what was in it."""
     path = tmp_path / "new/hour"
-    before = Hour(path)
+    before = History(path)
     for at_s, ended in ((0, 0), (10, 7)):
-        before.saw(totals(ended), NOON + at_s)
+        before.record(totals(ended), NOON + at_s)
     before.keep(before.as_json(NOON + 10))
-    after = Hour(path)
+    after = History(path)
     for at_s, ended in ((30, 0), (40, 2)):
-        after.saw(totals(ended), NOON + at_s)
+        after.record(totals(ended), NOON + at_s)
     assert minutes(after, NOON + 40) == {0: {"seen_s": 20.0, "functions": {"letters.f": [9, 0]}}}
     for damaged in (b"", b"{", b'{"1": 5}', b"\xff"):
         path.write_bytes(damaged)
-        assert minutes(Hour(path), NOON) == {}
+        assert minutes(History(path), NOON) == {}
 
 
 def test_the_hour_outlasts_gateways(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
@@ -92,7 +92,7 @@ async def test_a_write_that_was_cancelled_is_over_before_the_next(tmp_path: Path
     """Its thread goes on, and would take the file from a gateway that ends in this moment."""
     path = tmp_path / "hour"
     os.mkfifo(path.with_suffix(f".{os.getpid()}"))  # a write waits for its reader
-    watch = ClusterWatch(AsyncClient("127.0.0.1:1"), Hour(path))
+    watch = ClusterWatch(AsyncClient("127.0.0.1:1"), History(path))
     first = asyncio.create_task(watch.keep())
     await asyncio.sleep(0)
     first.cancel()

@@ -12,7 +12,7 @@ import pytest
 from palm.core.message import FunctionCounts, Instance, Peer, Pong
 from palm.gateway.metrics import exposition
 from palm.runtime.client.activity import ActivityTotals
-from palm.runtime.client.survey import Standing
+from palm.runtime.client.survey import InstanceStatus
 from tests.gateway.conftest import Served
 
 BOARD = Path(__file__).parents[2] / "deploy/grafana.json"
@@ -62,11 +62,11 @@ def test_the_grafana_board_asks_for_what_there_is(served: Served) -> None:
         assert labels and labels <= set(re.findall(r'(\w+)="', given[1])), query
 
 
-def standing(life: str, ended: int, *, old: bool = False) -> Standing:
+def standing(life: str, ended: int, *, old: bool = False) -> InstanceStatus:
     counts = FunctionCounts("f", ended, 0, 1, 10 * ended, 5 * ended, (0, ended))
     instance = Instance(server="letters", peer=Peer(life), address="", functions=("f",))
     pong = Pong(1, in_flight=1, handled=ended)
-    return Standing(instance, pong, functions=() if old else (counts,))
+    return InstanceStatus(instance, pong, functions=() if old else (counts,))
 
 
 def test_totals_do_not_shrink_when_instances_go() -> None:
@@ -82,7 +82,7 @@ def test_totals_do_not_shrink_when_instances_go() -> None:
         [standing("two", 8)],
         [],
     ):
-        totals.saw(standings)
+        totals.record(standings)
         seen.append((totals.of["letters", "f"].ended, totals.of["letters", "f"].in_flight))
     assert seen == [(0, 1), (10, 1), (15, 2), (16, 1), (16, 0), (18, 1), (18, 0)]
     assert totals.of["letters", "f"].by_length == (0, 18)
@@ -92,7 +92,7 @@ def test_an_instance_of_an_earlier_release_is_counted_as_a_whole() -> None:
     """It says nothing of its functions."""
     totals = ActivityTotals()
     for ended in (3, 7):
-        totals.saw([standing("old", ended, old=True)])
+        totals.record([standing("old", ended, old=True)])
     text = exposition([standing("old", 7, old=True)], totals.of)
     assert read(text, "palm_messages_total", "") == 4
     assert "palm_message_seconds_count" not in text

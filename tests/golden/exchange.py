@@ -11,12 +11,12 @@ from heapq import heappop, heappush
 from typing import Callable
 
 from palm.core.client.node import ClientNode
-from palm.core.effect import Abandon, Deliver, Demand, Dial, Effect, Ended, Follow, Invoke, Ready, Send, Tell
+from palm.core.effect import Abandon, Deliver, Demand, Dial, Effect, Ended, Follow, Invoke, Ready, Send, SendControl
 from palm.core.event import (
     BatchReceived,
+    ControlReceived,
     Event,
     Finished,
-    Heard,
     InstanceUp,
     Listed,
     Offered,
@@ -107,10 +107,10 @@ class Exchange:
                     said = self._codec.decode(frame)
                     assert isinstance(said, list)
                     self._carry(at, peer, said)
-            case Tell(peer, control):
+            case SendControl(peer, control):
                 heard = self._codec.decode((encode_control(control),))
                 assert not isinstance(heard, list)
-                self._later(MS, lambda: self._post(peer, Heard(at, heard)))
+                self._later(MS, lambda: self._post(peer, ControlReceived(at, heard)))
             case Follow(server):
                 self._later(MS, lambda: self._list(at, server))
             case Invoke():
@@ -171,7 +171,7 @@ def shown_event(event: Event) -> str | None:
     match event:
         case BatchReceived(peer, batch):
             return f"received from {NAMES[peer]}: {shown_batch(batch)}"
-        case Heard(peer, control):
+        case ControlReceived(peer, control):
             said = shown_control(control)
             return None if said is None else f"heard from {NAMES[peer]}: {said}"
         case Tick():
@@ -197,7 +197,7 @@ def shown_effect(effect: Effect) -> str | None:
     match effect:
         case Send(peer, batch):
             return f"send to {NAMES[peer]}: {shown_batch(batch)}"
-        case Tell(peer, control):
+        case SendControl(peer, control):
             said = shown_control(control)
             return None if said is None else f"tell {NAMES[peer]}: {said}"
         case Dial(peer, address):

@@ -78,11 +78,15 @@ def test_properties_and_what_is_wrapped_can_be_mutated() -> None:
 @pytest.mark.parametrize(
     ("where", "mutation", "why"),
     [
-        ("core.delivery.dedup:Memory.took", first("pass"), "palm.core.delivery.dedup:Memory.took is no function"),
-        ("core.delivery.dedup:Memory.take", without("frobnicate"), "nothing mentions frobnicate there"),
-        ("core.delivery.dedup:Memory.take", without("sequence"), "nothing mentions sequence there"),
-        ("core.delivery.dedup:Memory.take", caught("KeyError", "pass"), "there is nothing of that kind"),
-        ("core.delivery.dedup:Memory.take", first("return number > 3"), "there is no number"),
+        (
+            "core.delivery.dedup:DedupTable.took",
+            first("pass"),
+            "palm.core.delivery.dedup:DedupTable.took is no function",
+        ),
+        ("core.delivery.dedup:DedupTable.take", without("frobnicate"), "nothing mentions frobnicate there"),
+        ("core.delivery.dedup:DedupTable.take", without("sequence"), "nothing mentions sequence there"),
+        ("core.delivery.dedup:DedupTable.take", caught("KeyError", "pass"), "there is nothing of that kind"),
+        ("core.delivery.dedup:DedupTable.take", first("return number > 3"), "there is no number"),
     ],
     ids=["no function", "no such name", "a local variable", "no such handler", "what it does not know"],
 )

@@ -22,10 +22,10 @@ import pytest
 from palm import Client, DeadLettered, FateUnknown, HandlerFailed
 from palm.core.message import Header, JobId, Peer
 from palm.core.route import Stage
-from palm.net.children.external import START_S, Foreign, begun
+from palm.net.children.external import START_S, ExternalAdapter, begun
 from palm.net.children.process import LanguageAdapter, Process
 from palm.net.children.python import Python
-from palm.ports.child import ChildMessages, Duty
+from palm.ports.child import ChildConfig, ChildMessages
 from palm.wire import worker
 from tests.support.cluster import Cluster, Running, cluster, palm, wait_gone, wait_until
 
@@ -304,7 +304,7 @@ ChildLife(ChildPipes(*map(int, sys.argv[1:]))).serve(Odd)
 
 def test_small_results_are_read_many_at_a_time(language: Language) -> None:
     """Also where they are more than the pipe holds: only a large one is read while it is written."""
-    duty = Duty("odd", Peer("odd"), ("echo",), False, 1 << 20, 1 << 20, False)
+    duty = ChildConfig("odd", Peer("odd"), ("echo",), False, 1 << 20, 1 << 20, False)
     adapter: LanguageAdapter
     if language.process == "python":
         adapter = Python((duty, logging.WARNING, None))
@@ -315,7 +315,7 @@ def test_small_results_are_read_many_at_a_time(language: Language) -> None:
     else:
         command = language.odd.removeprefix("exec: ").split()
         there = begun(command if len(command) > 1 else ["node", *command], os.environ)
-        adapter, process = Foreign(duty, _answers_nothing, "", there), there.process
+        adapter, process = ExternalAdapter(duty, _answers_nothing, "", there), there.process
         connection = adapter.join()
     payloads = [*[b"x" * 20_000] * 60, b"x" * 40_000, *[b"x" * 20_000] * 60]
     header = Header(JobId(Peer("client"), 1, 1), (Stage("odd", "echo"),), 0)

@@ -12,7 +12,7 @@ import pytest
 from palm import DeadLettered, HandlerFailed
 from palm.core.kinds import traits_of
 from palm.errors import BadRequest
-from palm.net.children.blocking_worker import OneCall
+from palm.net.children.blocking_worker import BlockingWorker
 from palm.process.in_simulator import simulated
 from palm.process.palm_command import environment
 from palm.real.run import run_real
@@ -82,7 +82,7 @@ def test_servers_of_all_kinds_do_there_what_they_do_on_real_processes(programs: 
 
 def test_a_program_says_all_that_a_class_in_python_can_say(programs: dict[str, list[str]]) -> None:
     """Whether that goes together is judged as it is there."""
-    process = OneCall(programs[TOLD], environment())
+    process = BlockingWorker(programs[TOLD], environment())
     process.kill()
     assert process.offers == Offers(
         kind="SinkServer",

@@ -14,7 +14,7 @@ from zmq.utils.monitor import parse_monitor_message
 from palm.net.zmq import backpressure, tcp
 from palm.net.zmq.backpressure import WAITING_BYTES, Backpressure
 from palm.net.zmq.reader import FrameReader
-from palm.net.zmq.receive_throttle import Newcomers
+from palm.net.zmq.receive_throttle import ReceiveThrottle
 from palm.ports.transport import Arrival, Arrived, TransportCounters
 from palm.wire.frame import MOST_ENVELOPE_BYTES, Body, pack
 
@@ -117,7 +117,7 @@ def test_a_connection_is_touched_only_where_it_is_ours() -> None:
 
 def test_after_a_huge_part_newcomers_have_a_small_buffer_until_they_speak_as_palm_does() -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener, connected(listener) as (_, near):
-        newcomers, usual, one = Newcomers(listener.getsockname()[1]), room(near), near.fileno()
+        newcomers, usual, one = ReceiveThrottle(listener.getsockname()[1]), room(near), near.fileno()
         newcomers.came(one)
         assert room(near) == usual
         newcomers.beware_of(one)
@@ -136,7 +136,7 @@ def test_who_sends_what_no_release_does_is_slowed_until_it_speaks_as_palm_does()
     greeting, arrivals, wide = pack(Body.CONTROL, b"hello"), list[Arrival](), 1 << 16
     with zmq.Context() as context, context.socket(zmq.ROUTER) as router, context.socket(zmq.DEALER) as dealer:
         port = router.bind_to_random_port("tcp://127.0.0.1")
-        counters, newcomers = TransportCounters(), Newcomers(port)
+        counters, newcomers = TransportCounters(), ReceiveThrottle(port)
         reader = FrameReader(router, counters, 1 << 26, newcomers=newcomers)
         dealer.routing_id = b"a-peer-with-an-id"
         with router.get_monitor_socket(zmq.EVENT_ACCEPTED) as monitor:

@@ -19,12 +19,12 @@ from palm.core.route import Stage
 from palm.errors import BadRequest
 from palm.net.children import external as other_languages
 from palm.net.children import process as children
-from palm.net.children.external import SOCKET, Foreign, begun, start_process
+from palm.net.children.external import SOCKET, ExternalAdapter, begun, start_process
 from palm.net.children.process import ChildProcess, Process
-from palm.ports.child import ChildMessages, Duty
+from palm.ports.child import ChildConfig, ChildMessages
 from palm.wire import worker
 
-DUTY = Duty("odd", Peer("odd"), ("echo",), False, 1 << 20, 1 << 20, False)
+DUTY = ChildConfig("odd", Peer("odd"), ("echo",), False, 1 << 20, 1 << 20, False)
 GIVEN = ChildMessages(1, Header(JobId(Peer("client"), 1, 1), (Stage("odd", "echo"),), 0), [0], [b"x"], None, 1, None)
 
 
@@ -65,7 +65,7 @@ async def _answer(_: worker.FunctionRequest) -> bytes:
 
 def start(*command: str) -> tuple[ChildProcess, asyncio.Queue[str]]:
     heard = Heard()
-    return ChildProcess(command, os.environ, Foreign(DUTY, _answer, "", None), heard), heard.words
+    return ChildProcess(command, os.environ, ExternalAdapter(DUTY, _answer, "", None), heard), heard.words
 
 
 def test_a_program_that_connects_and_says_nothing_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:

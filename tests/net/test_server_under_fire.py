@@ -23,7 +23,7 @@ from palm.net.etcd.settings import EtcdSettings
 from palm.net.host import NetHost
 from palm.net.zmq.peer_id import new_peer
 from palm.net.zmq.transport import ZmqTransport
-from palm.runtime.server_instance import Serving
+from palm.runtime.server_instance import ServerInstance
 from palm.wire.codec import Codec
 from palm.wire.control import encode_control
 from palm.wire.frame import Body, pack
@@ -34,7 +34,7 @@ from tests.support.examples import drawn
 class Running:
     """A server in a thread of this process, and its registry."""
 
-    serving: Serving
+    serving: ServerInstance
     address: str
     etcd: str
 
@@ -50,7 +50,7 @@ def running_server() -> Iterator[Running]:
         port = await registry.start("127.0.0.1", 0)
         etcd = f"127.0.0.1:{port}"
         host = NetHost("here", ZmqTransport(new_peer()), EtcdRegistry(EtcdSettings(endpoints=(etcd,))))
-        serving = Serving(host, "target", {"echo": lambda message: message})
+        serving = ServerInstance(host, "target", {"echo": lambda message: message})
         address = await serving.start()
         found.append(Running(serving, address, etcd))
         end = asyncio.Event()

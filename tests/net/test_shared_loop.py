@@ -69,7 +69,7 @@ def thread_of_a_turn(shared: SharedLoop) -> int:
 
         def later() -> None:
             seen.append(threading.get_ident())
-            turn.open()
+            turn.set()
 
         shared.submit(lambda: seen.append(threading.get_ident()))
         shared.submit(lambda: None if shared.loop.call_later(0.001, later) else None)
@@ -129,7 +129,7 @@ def test_who_waits_during_a_turn_is_not_stranded_by_its_end(monkeypatch: pytest.
 
         def other() -> None:
             with Turn(shared) as gate:
-                shared.submit(lambda: None if shared.loop.call_later(0.1, gate.open) else None)
+                shared.submit(lambda: None if shared.loop.call_later(0.1, gate.set) else None)
                 shared.submit(ended.set)
                 answers.append(gate.wait(LONG_S))
 
@@ -186,7 +186,7 @@ def test_a_handler_that_does_not_raise_lets_the_wait_go_on() -> None:
     before = signal.signal(signal.SIGINT, lambda number, frame: called.append(number))
     try:
         with running() as shared, Turn(shared) as turn:
-            shared.submit(lambda: None if shared.loop.call_later(0.05, turn.open) else None)
+            shared.submit(lambda: None if shared.loop.call_later(0.05, turn.set) else None)
             shared.loop.call_soon(signal.raise_signal, signal.SIGINT)
             assert turn.wait(LONG_S)
         assert called == [signal.SIGINT]
@@ -200,7 +200,7 @@ def test_a_wait_in_somebody_elses_loop_does_not_run_ours() -> None:
 
         async def call() -> bool:
             with Turn(shared) as gate:
-                shared.submit(gate.open)
+                shared.submit(gate.set)
                 return gate.wait(LONG_S)
 
         assert asyncio.run(call())
@@ -238,7 +238,7 @@ def test_many_callers_all_get_their_answers(monkeypatch: pytest.MonkeyPatch) -> 
                 with Turn(shared) as gate:
 
                     def soon(gate: Turn = gate) -> None:
-                        shared.loop.call_later(0.0002, gate.open)
+                        shared.loop.call_later(0.0002, gate.set)
 
                     shared.submit(soon)
                     answers.append(gate.wait(LONG_S))

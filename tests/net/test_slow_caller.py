@@ -17,7 +17,7 @@ from palm.net.zmq import unsent as zmq_unsent
 from palm.net.zmq.peer_id import new_peer
 from palm.net.zmq.transport import TransportSettings, ZmqTransport
 from palm.real.proxy import Proxy
-from palm.runtime.server_instance import Serving
+from palm.runtime.server_instance import ServerInstance
 
 COUNT = 30
 RESULT = bytes(1_000_000)
@@ -49,7 +49,7 @@ def test_a_slow_caller_gets_everything_once(monkeypatch: pytest.MonkeyPatch) -> 
         proxy.start()
         transport = ZmqTransport(new_peer(), TransportSettings(bind_port=port, advertise_host=proxy.endpoint))
         host = NetHost("here", transport, EtcdRegistry(EtcdSettings(endpoints=(etcd,))))
-        serving = Serving(host, "slow", {"large": large})
+        serving = ServerInstance(host, "slow", {"large": large})
         await serving.start()
         assert await asyncio.to_thread(call, etcd) == [RESULT] * COUNT
         assert len(ran) == COUNT and transport.counters.unread_frames > 0

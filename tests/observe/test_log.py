@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 
-from palm.observe.log_ring import LONGEST, RING, LogLine, LogRing
+from palm.observe.log_ring import MAX_TEXT_LENGTH, RING, LogLine, LogRing
 
 
 def test_a_ring_keeps_the_last_records_and_cuts_long_ones() -> None:
@@ -12,9 +12,9 @@ def test_a_ring_keeps_the_last_records_and_cuts_long_ones() -> None:
     ring = LogRing(3)
     for number in range(10):
         ring.add(LogLine(number, logging.INFO, "x", str(number)))
-    ring.add(LogLine(10, logging.INFO, "x", "long" * LONGEST))
+    ring.add(LogLine(10, logging.INFO, "x", "long" * MAX_TEXT_LENGTH))
     assert [line.at_ms for line in ring.query()] == [8, 9, 10]
-    assert len(ring.query()[-1].text) == LONGEST
+    assert len(ring.query()[-1].text) == MAX_TEXT_LENGTH
 
 
 def test_records_go_to_the_ring_at_hand() -> None:

@@ -6,7 +6,7 @@ import asyncio
 
 from palm.core.limits import MAX_PAYLOAD_BYTES
 from palm.core.message import Peer
-from palm.ports.child import Duty
+from palm.ports.child import ChildConfig
 from palm.runtime.user_code.functions import functions_of
 from palm.runtime.user_code.outcomes import Outcomes
 from palm.server.answers import answered
@@ -18,7 +18,7 @@ from palm.wire.worker import PREFIX, Function, FunctionRequest, Offers, RequestK
 def test_a_function_that_takes_too_long_is_not_said_to_be_in_a_file_of_palm() -> None:
     """That one only stands for the user's."""
     offers = Offers("RegisteredServer", "words", (Function("count", 0, None, 0.5, False, None, None, None),))
-    duty = Duty("words", Peer("p"), ("count",), False, MAX_PAYLOAD_BYTES, MAX_PAYLOAD_BYTES, False)
+    duty = ChildConfig("words", Peer("p"), ("count",), False, MAX_PAYLOAD_BYTES, MAX_PAYLOAD_BYTES, False)
     outcomes = Outcomes(duty, functions_of(server_class(offers)(), ["count"]), lambda: 0)
     text = outcomes.overdue("count", 500_000_000, 1).text
     assert "longer than its timeout of 0.5 s" in text and ".py" not in text

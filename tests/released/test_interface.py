@@ -12,7 +12,7 @@ import pytest
 
 import palm
 from palm.cli.parser import CommandParser
-from palm.cli.subcommands import VERBS
+from palm.cli.subcommands import SUBCOMMANDS
 
 LINES = Path(__file__).with_name("interface.txt").read_text().splitlines()
 NAMES = [line for line in LINES if not line.startswith("$")]
@@ -78,7 +78,7 @@ def test_commands_take_the_options_that_they_took() -> None:
     """By the same names."""
     parser = CommandParser(prog="palm")
     verbs = parser.add_subparsers()
-    for verb in VERBS:
+    for verb in SUBCOMMANDS:
         import_module(f"palm.cli.{verb}").add_parser(verbs)
     now = commands(parser)
     assert len(COMMANDS) > 20

@@ -6,15 +6,15 @@ import pytest
 
 from palm.core.message import FunctionCounts, Instance, Peer, Pong
 from palm.runtime.client.activity import PACE_S, Activity, ActivityTotals, FunctionRate, last_errors, quantile_ms
-from palm.runtime.client.survey import Standing
+from palm.runtime.client.survey import InstanceStatus
 
 
-def stands(name: str, *counts: FunctionCounts, answers: bool = True, pong: Pong = Pong(1)) -> Standing:
+def stands(name: str, *counts: FunctionCounts, answers: bool = True, pong: Pong = Pong(1)) -> InstanceStatus:
     instance = Instance(server="one", peer=Peer(name), address="", functions=("f",))
-    return Standing(instance, pong, functions=counts if answers else None)
+    return InstanceStatus(instance, pong, functions=counts if answers else None)
 
 
-def look(ended: int, failed: int) -> list[Standing]:
+def look(ended: int, failed: int) -> list[InstanceStatus]:
     """An instance whose messages take 4 to 7 ns, but for the first eight, which took none. They wait for 3 ms."""
     return [stands("a", FunctionCounts("f", ended, failed, 1, 5000 * ended, 2000 * ended, (8, 0, 0, ended - 8)))]
 
@@ -22,25 +22,25 @@ def look(ended: int, failed: int) -> list[Standing]:
 def test_rates_are_over_the_seconds_between_looks() -> None:
     """One look alone says how much is in flight; later ones let go of what was long ago."""
     activity = Activity()
-    activity.saw(look(10, 2), 100.0)
+    activity.record(look(10, 2), 100.0)
     assert activity.paces() == [FunctionRate("one", "f", 1, None, None, None, None, None)]
-    activity.saw(look(30, 6), 110.0)
+    activity.record(look(30, 6), 110.0)
     [pace] = activity.paces()
     assert (pace.rate, pace.errors, pace.queue_ms) == (2.0, 0.4, 3.0)
     assert pace.p50_ms == pytest.approx(6e-6) and pace.p99_ms == pytest.approx(8e-6, rel=0.01)
-    activity.saw(look(30, 6), 110.5)
+    activity.record(look(30, 6), 110.5)
     assert activity.paces()[0].rate == pytest.approx(20 / 10.5), "one look alone jumps"
     for second in (111.0, 121.0, 122.0):
-        activity.saw(look(30, 6), second)
+        activity.record(look(30, 6), second)
     assert [(pace.rate, pace.errors, pace.p50_ms) for pace in activity.paces()] == [(0.0, 0.0, None)]
 
     activity, begins = Activity(), {}
     for second in (0, 5, 10, 15, 16, 40):
-        activity.saw(look(8 + second**2, 0), second)
+        activity.record(look(8 + second**2, 0), second)
         begins[second] = (activity.paces()[0].rate or 0) - second  # as (b² - a²) / (b - a) is a + b
         assert activity.paces()[0].queue_ms == (3.0 if second else None)
     assert begins == {0: 0, 5: 0, 10: 0, 15: 0, 16: 5, 40: 16} and PACE_S == 10
-    activity.saw([stands("b", FunctionCounts("new", 3, by_length=(0, 3)))], 41)
+    activity.record([stands("b", FunctionCounts("new", 3, by_length=(0, 3)))], 41)
     [known, new] = activity.paces()
     assert (known.rate, new.rate, new.p50_ms) == ((40**2 - 16**2) / 25, 3 / 25, 1.5e-6)
 
@@ -52,17 +52,19 @@ def test_what_was_done_is_counted_once_whoever_comes_goes_and_is_silent() -> Non
     def f(ended: int, *by_length: int) -> FunctionCounts:
         return FunctionCounts("f", ended, 0, 2, ended * 10, ended * 5, by_length)
 
-    def saw(*standings: Standing) -> FunctionCounts:
-        totals.saw(standings)
+    def record(*standings: InstanceStatus) -> FunctionCounts:
+        totals.record(standings)
         return totals.of.get(("one", "f"), FunctionCounts("f"))
 
-    assert saw(stands("a", f(10, 10)), stands("b", answers=False)) == FunctionCounts("f", in_flight=2, by_length=(0,))
-    grown = saw(stands("a", f(15, 10, 5)), stands("b", f(1000, 1000)), stands("c", f(4, 1, 0, 3)))
+    assert record(stands("a", f(10, 10)), stands("b", answers=False)) == FunctionCounts(
+        "f", in_flight=2, by_length=(0,)
+    )
+    grown = record(stands("a", f(15, 10, 5)), stands("b", f(1000, 1000)), stands("c", f(4, 1, 0, 3)))
     assert grown == FunctionCounts("f", 9, 0, 6, 90, 45, (1, 5, 3))
-    assert saw(stands("a", answers=False)) == grown._replace(in_flight=0)
-    assert saw(stands("a", f(16, 10, 6))).ended == 10
+    assert record(stands("a", answers=False)) == grown._replace(in_flight=0)
+    assert record(stands("a", f(16, 10, 6))).ended == 10
     for handled in (7, 9):
-        saw(stands("old", pong=Pong(1, handled=handled, failed=handled - 6, in_flight=3)))
+        record(stands("old", pong=Pong(1, handled=handled, failed=handled - 6, in_flight=3)))
     assert totals.of["one", ""] == FunctionCounts("", 9, 3, 3), "its release counts all functions together"
 
 

@@ -15,8 +15,8 @@ from palm.core.message import Batch, Failure, Header, JobId, Leg, Peer, Status
 from palm.core.route import parse_route
 from palm.errors import BadRequest
 from palm.observe.log_ring import LogRing
-from palm.ports.child import ChildMessages, Duty, Parent
-from palm.runtime.user_code.invoke import CHILDREN, Invoker
+from palm.ports.child import ChildConfig, ChildMessages, Parent
+from palm.runtime.user_code.invoke import CHILD_EXIT_TIMEOUT_NS, Invoker
 from palm.runtime.user_code.runner import Raised
 from palm.sim.kernel import NANOSECONDS
 from palm.sim.world import World
@@ -87,7 +87,7 @@ class Scene:
             warn=self.warned.append,
         )
 
-    def _start(self, duty: Duty, parent: Parent) -> Process:
+    def _start(self, duty: ChildConfig, parent: Parent) -> Process:
         self.children.append(Process(self, parent))
         return self.children[-1]
 
@@ -252,7 +252,7 @@ def test_children_end_with_their_instance() -> None:
     scene.host.spawn(_closed(scene.invoker), "close")
     scene.run(20)
     assert [one for one in busy.told if one[0] != "take back"] == [("kill", 0.0)]
-    assert idle.told == [("end", 0.0), ("kill", CHILDREN / NANOSECONDS)]
+    assert idle.told == [("end", 0.0), ("kill", CHILD_EXIT_TIMEOUT_NS / NANOSECONDS)]
 
 
 async def _closed(invoker: Invoker) -> None:

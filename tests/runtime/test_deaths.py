@@ -10,7 +10,7 @@ from msgspec import structs
 from palm.core.event import Event, InstanceDown, InstanceUp, Listed
 from palm.core.message import Instance
 from palm.runtime.driver import Driver
-from palm.runtime.registry.dead_instances import DOUBT, Deaths
+from palm.runtime.registry.dead_instances import PRESUMED_DEAD_NS, DeadInstances
 from palm.sim.world import World
 from palm.wire.record import instance_key, leader_key
 from tests.runtime.test_driver import Told
@@ -26,7 +26,7 @@ class Scene:
         self.driver = Driver(self.host, self.node, lambda effect: None)
         self.driver.start()
         self.far.transport.start(lambda arrivals: None)
-        self.deaths = Deaths(self.host, "palm", self.driver)
+        self.deaths = DeadInstances(self.host, "palm", self.driver)
         self.me = Instance(server="one", peer=self.host.transport.peer, address="", functions=())
         self.other = Instance(
             server=server, peer=self.far.transport.peer, address=self.far.transport.bind(), functions=(), term=5
@@ -52,11 +52,11 @@ def test_a_dead_instance_is_gone_until_the_registry_has_shown_it_for_too_long() 
     assert scene.refuses() == [] and scene.hears(up, Listed("one")) == [up, Listed("one")]
     assert scene.refuses(was_up=False) == [], "it was never reached"
     assert scene.refuses() == [structs.replace(gone, died=True)]
-    assert scene.refuses() == scene.hears(up) == scene.hears(ns=DOUBT - 1) == []
+    assert scene.refuses() == scene.hears(up) == scene.hears(ns=PRESUMED_DEAD_NS - 1) == []
     assert scene.hears(ns=1) == [up]
     assert scene.refuses() == [structs.replace(gone, died=True)]
     assert scene.hears(gone) == [], "that is known"
-    assert scene.hears(up) == [up] and scene.hears(ns=DOUBT) == [] and scene.hears(gone) == [gone]
+    assert scene.hears(up) == [up] and scene.hears(ns=PRESUMED_DEAD_NS) == [] and scene.hears(gone) == [gone]
 
 
 @pytest.mark.parametrize(("server", "held"), [("one", 0), ("two", 1)])

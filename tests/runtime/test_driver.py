@@ -7,8 +7,18 @@ from itertools import pairwise
 
 import pytest
 
-from palm.core.effect import Dial, Effect, Follow, HangUp, Invoke, Send, Tell
-from palm.core.event import BatchReceived, Bounced, DrainAsked, Event, Heard, Listed, Malformed, SourceEnded, Tick
+from palm.core.effect import Dial, Effect, Follow, HangUp, Invoke, Send, SendControl
+from palm.core.event import (
+    BatchReceived,
+    Bounced,
+    ControlReceived,
+    DrainAsked,
+    Event,
+    Listed,
+    Malformed,
+    SourceEnded,
+    Tick,
+)
 from palm.core.message import Batch, Control, Failure, Frame, Header, JobId, Over, Payload, Peer, Ping, Status, Welcome
 from palm.core.route import parse_route
 from palm.lab.planted import planted
@@ -198,7 +208,7 @@ def test_heartbeats_go_on_while_much_is_sent() -> None:
         turns.append(scene.host.transport.counters.bytes_sent - sent)
         if len(turns) < 4:
             scene.host.call_soon(lambda: scene.driver.post_now(DrainAsked()))
-        return [much] if len(turns) == 1 else [Tell(peer, Ping(len(turns)))]
+        return [much] if len(turns) == 1 else [SendControl(peer, Ping(len(turns)))]
 
     scene.node.then = then
     scene.driver.post(DrainAsked())
@@ -214,14 +224,14 @@ def test_control_words_keep_their_order_and_go_before_batches() -> None:
     """A greeting must come before what it introduces."""
     scene = Scene()
     peer = scene.near.transport.peer
-    scene.do(scene.send(0), Tell(peer, Welcome(1)), Tell(peer, Over(7, 1)), scene.send(1))
+    scene.do(scene.send(0), SendControl(peer, Welcome(1)), SendControl(peer, Over(7, 1)), scene.send(1))
     assert scene.heard[:2] == [Welcome(1), Over(7, 1)] and len(scene.heard) == 3
 
 
 def test_a_ping_goes_behind_what_was_sent_before_it() -> None:
     """Its answer says that that has arrived."""
     scene = Scene()
-    scene.do(scene.send(0), Tell(scene.near.transport.peer, Ping(1)), scene.send(1))
+    scene.do(scene.send(0), SendControl(scene.near.transport.peer, Ping(1)), scene.send(1))
     assert [type(heard) for heard in scene.heard] == [Batch, Ping, Batch]
 
 
@@ -231,7 +241,7 @@ def test_a_hung_up_peer_gets_nothing_more() -> None:
     scene.do(scene.send(0), HangUp(scene.near.transport.peer), scene.send(1, to=scene.far))
     assert scene.got(scene.near) == 0 and scene.got(scene.far) == 1
     assert scene.node.events(Bounced) == []
-    scene.do(Tell(scene.near.transport.peer, Ping(1)))
+    scene.do(SendControl(scene.near.transport.peer, Ping(1)))
     assert scene.got(scene.near) == 0
 
 
@@ -239,7 +249,7 @@ def test_what_arrives_becomes_events() -> None:
     """Batches and control words of one frame or many, from whom they came, at the host's time."""
     scene = Scene()
     me = scene.host.transport.peer
-    scene.do(Tell(scene.near.transport.peer, Ping(1)))
+    scene.do(SendControl(scene.near.transport.peer, Ping(1)))
     transport = scene.near.transport
     for frame in Codec().encode([Batch(HEADER, 0, [0, 1], [b"a", b"b"]), Batch(OTHER, 0, [2], [b"c"])]):
         transport.send(me, frame)
@@ -254,7 +264,7 @@ def test_what_arrives_becomes_events() -> None:
 def test_what_comes_of_a_large_payload_does_not_wait_for_the_next_one() -> None:
     """It goes while that is read; what comes of small ones goes together."""
     scene = Scene()
-    scene.do(Tell(scene.near.transport.peer, Ping(1)))
+    scene.do(SendControl(scene.near.transport.peer, Ping(1)))
     for size, frames in ((1, 1), (MAX_TABLE_BYTES + 1, 2)):
         scene.answers = [[scene.send(0)], [scene.send(1)]]
         before = scene.got(scene.near)
@@ -268,7 +278,7 @@ def test_what_comes_of_a_large_payload_does_not_wait_for_the_next_one() -> None:
 def test_bad_bytes_become_malformed_and_the_next_frame_is_read() -> None:
     """Counted by the node, never raised; the link goes on."""
     scene = Scene()
-    scene.do(Tell(scene.near.transport.peer, Ping(1)))
+    scene.do(SendControl(scene.near.transport.peer, Ping(1)))
     me, transport = scene.host.transport.peer, scene.near.transport
     transport.send(me, (b"garbage",))
     transport.send(me, (pack(Body.TABLE, b"\xff\xff"),))
@@ -283,9 +293,9 @@ def test_bad_bytes_become_malformed_and_the_next_frame_is_read() -> None:
 def test_what_a_peer_may_not_say_is_malformed() -> None:
     """A control word, or a frame with a batch that is not to be believed."""
     scene = Scene()
-    scene.do(*(Tell(host.transport.peer, Ping(1)) for host in (scene.near, scene.far)))
+    scene.do(*(SendControl(host.transport.peer, Ping(1)) for host in (scene.near, scene.far)))
     near, me = scene.near.transport, scene.host.transport.peer
-    scene.driver.believes = lambda peer, said: peer != near.peer or said == HEADER
+    scene.driver.may_send = lambda peer, said: peer != near.peer or said == HEADER
     for transport in (near, scene.far.transport):
         transport.send(me, (encode_control(Welcome(1)),))
         for batches in ([HEADER], [HEADER, OTHER]):
@@ -293,7 +303,7 @@ def test_what_a_peer_may_not_say_is_malformed() -> None:
                 transport.send(me, frame)
     scene.run(0.1)
     assert scene.node.events(Malformed) == [Malformed(near.peer)] * 2
-    assert scene.node.events(Heard) == [Heard(scene.far.transport.peer, Welcome(1))]
+    assert scene.node.events(ControlReceived) == [ControlReceived(scene.far.transport.peer, Welcome(1))]
     assert len(scene.node.events(BatchReceived)) == 1 + 3
 
 
@@ -303,7 +313,7 @@ def test_what_is_given_back_becomes_bounced_with_the_batch() -> None:
     nobody = Peer("nobody-000000000")
     failure = Failure("HANDLER_RAISED", "ValueError", "no")
     failed = Send(nobody, Batch(OTHER, 3, [1], [failure], 5 * S, [2], [Status.FAILED]))
-    scene.do(Send(nobody, Batch(HEADER, 0, [0], [b"a"])), failed, Tell(nobody, Welcome(1)))
+    scene.do(Send(nobody, Batch(HEADER, 0, [0], [b"a"])), failed, SendControl(nobody, Welcome(1)))
     first, second = scene.node.events(Bounced)
     assert isinstance(first, Bounced) and isinstance(second, Bounced)
     assert (first.peer, first.reason, items(first.batch)) == (nobody, "unknown", [Item(0, b"a")])
@@ -311,7 +321,7 @@ def test_what_is_given_back_becomes_bounced_with_the_batch() -> None:
     assert (item.sequence, item.status, item.attempt) == (1, Status.FAILED, 2)
     assert isinstance(item.payload, bytes) and decode_failure(item.payload) == failure
     assert (second.batch.header, second.batch.watermark, second.batch.remaining) == (OTHER, 3, 5 * S)
-    assert scene.node.events(Heard) == []
+    assert scene.node.events(ControlReceived) == []
 
 
 def test_a_tick_comes_at_the_deadline_and_not_before() -> None:
@@ -382,7 +392,7 @@ def test_effects_that_are_not_about_links_go_to_the_owner_in_order() -> None:
 def test_after_close_nothing_reaches_the_node() -> None:
     """Neither events, nor frames, nor ticks."""
     scene = Scene()
-    scene.do(Tell(scene.near.transport.peer, Ping(1)))
+    scene.do(SendControl(scene.near.transport.peer, Ping(1)))
     scene.node.deadline = scene.host.now() + S
     scene.do()
     scene.node.seen.clear()

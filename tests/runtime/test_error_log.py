@@ -131,7 +131,7 @@ def test_one_place_is_said_once_in_ten_seconds(caplog: pytest.LogCaptureFixture)
 
 def test_of_many_places_only_the_latest_are_remembered(monkeypatch: pytest.MonkeyPatch) -> None:
     """User code may raise at as many as it likes."""
-    monkeypatch.setattr("palm.runtime.user_code.error_log.MOST", 2)
+    monkeypatch.setattr("palm.runtime.user_code.error_log.MAX_LOCATIONS", 2)
     raised = ErrorLog(lambda: 0)
     for line in range(10):
         raised.tell(Failure("HANDLER_RAISED", "KeyError", "'x'", "", "shop", "price"), f"shop.py:{line}")

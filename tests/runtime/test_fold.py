@@ -16,7 +16,7 @@ from palm.core.kinds import traits_of
 from palm.core.message import Batch, Failure, Header, JobId, Payload, PayloadForm, Peer, Status
 from palm.core.reduction.folding import FoldEntry
 from palm.core.route import parse_route
-from palm.ports.child import ChildMessages, Duty, Parent
+from palm.ports.child import ChildConfig, ChildMessages, Parent
 from palm.runtime.children.server import ChildServer
 from palm.runtime.user_code.fold import Reducing
 from palm.runtime.user_code.functions import functions_of, hooks_of
@@ -70,7 +70,7 @@ class Process:
 
     name = "process"
 
-    def __init__(self, scene: Scene, duty: Duty, parent: Parent) -> None:
+    def __init__(self, scene: Scene, duty: ChildConfig, parent: Parent) -> None:
         self._scene, self._parent = scene, parent
         self._server = ChildServer(scene.server, duty, scene.host.now)
         scene.host.call_soon(parent.ready)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from palm.core.peers.address import without_key
 from palm.ports.transport import Address
-from palm.runtime.security.secure_listener import Guarding
+from palm.runtime.security.secure_listener import SecureListener
 from palm.sim.world import World
 from palm.wire.record import cluster_prefix
 from palm.wire.secure_record import State, encode_state, secure_key
@@ -18,7 +18,7 @@ def test_a_former_address_lasts_until_all_have_left_it_or_the_change_is_complete
     me, far, late = (world.host(name) for name in ("me", "far", "late"))
     complete, registry = world.kernel.complete, far.registry
     moves, warned = list[tuple[Address, bool]](), list[str]()
-    guarding = Guarding(me, me.transport, "palm", warn=warned.append)
+    guarding = SecureListener(me, me.transport, "palm", warn=warned.append)
     guarding.moved = lambda address, moving: moves.append((address, moving))
 
     def says(state: State) -> list[bool]:
@@ -50,7 +50,7 @@ def test_a_former_address_lasts_until_all_have_left_it_or_the_change_is_complete
     dials()
     assert says("on") == [True, False, False], "in one step"
 
-    complete(Guarding(late, late.transport, "palm").start())
+    complete(SecureListener(late, late.transport, "palm").start())
     assert without_key(late.transport.bind())[1]
     complete(registry.delete(secure_key("palm")))
     assert moved() == [] and len(warned) == 1

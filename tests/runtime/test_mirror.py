@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from palm.fake_etcd import values as v
-from palm.runtime.registry.mirror import COMPARE, Mirror
+from palm.runtime.registry.mirror import RESYNC_INTERVAL_NS, Mirror
 from palm.sim.world import World
 
 S = 1_000_000_000
@@ -26,7 +26,7 @@ def test_a_mirror_is_right_again_after_an_outage_and_after_an_event_that_never_c
     do(writer.put("/a/old", b"1"))
     mirror = Mirror(near, "/a/", lambda *change: changes.append(change), said.append)
     do(mirror.start())
-    do(near.sleep(COMPARE - S))
+    do(near.sleep(RESYNC_INTERVAL_NS - S))
     registry.lose_data()
     for number in range(50):  # as many revisions as before: nothing but a list tells of the loss
         registry.etcd.put(v.PutRequest(key=b"/b/%d" % number, value=b""), world.kernel.now)
@@ -41,7 +41,7 @@ def test_a_mirror_is_right_again_after_an_outage_and_after_an_event_that_never_c
         faulty.setattr(registry.etcd, "watch_take", lambda stream: [one for one in take(stream) if not one.events])
         do(writer.put("/a/new", b"2"))
     do(writer.put("/a/seen", b"3"))
-    do(near.sleep(COMPARE + 20 * S))
+    do(near.sleep(RESYNC_INTERVAL_NS + 20 * S))
     assert changes[2:] == [("/a/seen", b"3"), ("/a/new", b"2")]
     do(mirror.aclose())
     do(writer.delete("/a/new"))

@@ -9,7 +9,7 @@ import pytest
 from palm.core.event import InTouch
 from palm.errors import AuthRefused
 from palm.ports.registry import LeaseId
-from palm.runtime.registry.missing_leader import PATIENCE, MissingLeader
+from palm.runtime.registry.missing_leader import WARN_AFTER_NS, MissingLeader
 from palm.sim.registry.client import SimRegistry
 from palm.sim.world import World
 from tests.runtime.test_terms import KEY, Candidate, Scene
@@ -34,11 +34,11 @@ def test_it_is_said_after_three_seconds_and_how_long_it_lasted() -> None:
     """Once; and that it is over only to who heard of it."""
     world, said = World(1), list[str]()
     missing = MissingLeader(world.host("me"), "one", said.append)
-    world.kernel.complete(world.kernel.sleep(PATIENCE))
+    world.kernel.complete(world.kernel.sleep(WARN_AFTER_NS))
     missing.lasts("why")
     missing.ends()
     assert said == []
-    for ns in (0, PATIENCE - 1, 1, PATIENCE):
+    for ns in (0, WARN_AFTER_NS - 1, 1, WARN_AFTER_NS):
         world.kernel.complete(world.kernel.sleep(ns))
         missing.lasts("why")
     missing.ends()

@@ -9,7 +9,7 @@ import pytest
 from palm.core.effect import Invoke
 from palm.core.message import Header, Split, Status, TaskKind
 from palm.core.route import parse_route
-from palm.ports.child import Duty
+from palm.ports.child import ChildConfig
 from palm.runtime.user_code.outcomes import ForeignError, Outcomes
 from palm.runtime.user_code.results import RefusedResult
 from tests.core.cast import JOB, batch_of, peer_of
@@ -18,7 +18,7 @@ TWO = Split(1, ((1, b"a"), (1, b"b")))
 
 
 def outcomes(*, consume: bool = False, now: int = 0) -> Outcomes:
-    return Outcomes(Duty("one", peer_of("one"), ("f",), consume, 9, 99, False), {}, lambda: now)
+    return Outcomes(ChildConfig("one", peer_of("one"), ("f",), consume, 9, 99, False), {}, lambda: now)
 
 
 def invoke(task: TaskKind = TaskKind.RUN, route: Any = "one.f") -> Invoke:

@@ -6,7 +6,7 @@ import pytest
 
 from palm.core.message import Failure
 from palm.runtime.user_code.options import Options
-from palm.runtime.user_code.retries import MAX_BACKOFF, Retries
+from palm.runtime.user_code.retries import MAX_BACKOFF_NS, Retries
 from palm.sim.world import World
 
 S = 1_000_000_000
@@ -21,12 +21,12 @@ def pause(backoff_ns: int, tries: int, *, expires: int | None = None) -> int | s
     retries = Retries(host, "f", Options(retries=9, backoff_ns=backoff_ns))
     ended = retries.later(tries, FAILURE, expires, lambda: ran.append(host.now()))
     assert retries.count == (ended is None)
-    world.kernel.complete(world.kernel.sleep(2 * MAX_BACKOFF))
+    world.kernel.complete(world.kernel.sleep(2 * MAX_BACKOFF_NS))
     assert len(ran) == (ended is None)
     return ran[0] - S if ended is None else ended.text
 
 
-@pytest.mark.parametrize(("tries", "longest"), [(1, S), (2, 2 * S), (3, 4 * S), (9, MAX_BACKOFF)])
+@pytest.mark.parametrize(("tries", "longest"), [(1, S), (2, 2 * S), (3, 4 * S), (9, MAX_BACKOFF_NS)])
 def test_each_pause_is_twice_as_long_up_to_a_minute(tries: int, longest: int) -> None:
     """And up to a quarter shorter, so that not all come back together."""
     waited = pause(S, tries)

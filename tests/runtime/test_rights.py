@@ -1,4 +1,4 @@
-"""Who may ask what of a server in a secure cluster, and whom it believes."""
+"""Who may ask what of a server in a secure cluster, and whom it may_send."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def test_a_function_that_names_its_callers_is_for_them_and_operators(rights: Rig
     """A store and the log are the server's own; copies of the store ask each other, and nobody else."""
     everybody = {*STANDINGS, Peer("stranger")}
     allowed = {
-        function: {peer for peer in everybody if not rights.objection(header(peer, function))}
+        function: {peer for peer in everybody if not rights.denial_reason(header(peer, function))}
         for function in ("echo", "pay", "_store", "_log_query", "_copy")
     }
     assert allowed == {
@@ -62,7 +62,7 @@ def test_a_function_that_names_its_callers_is_for_them_and_operators(rights: Rig
     }
     assert {peer for peer in everybody if rights.may_read_logs(peer)} == {"operator"}
     for client in ("stranger", "client"):
-        why = rights.objection(header(client, "pay"))
+        why = rights.denial_reason(header(client, "pay"))
         assert "bank.pay is not for a client: it is for operators and shop, bank" in why
 
 
@@ -86,11 +86,11 @@ def test_what_is_refused_fails_as_a_whole() -> None:
 def test_only_instances_speak_for_others(rights: Rights, said: Header | Control, who: set[str]) -> None:
     """And only operators have one leave; a stranger is not heard at all, as long as the cluster is secure."""
     WARNED.clear()
-    assert {peer for peer in (*STANDINGS, Peer("stranger")) if rights.believes(peer, said)} == who
+    assert {peer for peer in (*STANDINGS, Peer("stranger")) if rights.may_send(peer, said)} == who
     assert {text.split()[0] for text in WARNED} == ({*STANDINGS} - who if isinstance(said, Leave) else set())
     rights._membership.state = "open"
     assert rights.may_read_logs(Peer("stranger"))
-    assert rights.believes(Peer("stranger"), said) and not rights.objection(header("stranger", "pay"))
+    assert rights.may_send(Peer("stranger"), said) and not rights.denial_reason(header("stranger", "pay"))
 
 
 def test_instances_without_a_key_are_passed_over_while_the_cluster_is_secure() -> None:

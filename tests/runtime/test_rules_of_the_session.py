@@ -11,7 +11,7 @@ from palm.core.event import Event, InstanceDown, InstanceUp, Listed
 from palm.core.message import Instance, Peer
 from palm.ports.registry import Listing
 from palm.runtime.registry.directory import Directory
-from palm.runtime.registry.registration import RENEW, RETURN_JITTER, Registration
+from palm.runtime.registry.registration import RECONNECT_JITTER_NS, RENEW_INTERVAL_NS, Registration
 from palm.sim.draws import Fixed
 from palm.sim.kernel import NANOSECONDS
 from palm.sim.network import Ends, Link
@@ -226,7 +226,7 @@ def test_rule_09_a_slow_answer_does_not_put_off_the_next_renewal() -> None:
     registration.on_renewed = lambda: ends.append(registration.valid_until)
     scene.run(10)
     assert len(ends) > 4
-    assert {later - earlier for earlier, later in zip(ends, ends[1:], strict=False)} == {RENEW}
+    assert {later - earlier for earlier, later in zip(ends, ends[1:], strict=False)} == {RENEW_INTERVAL_NS}
 
 
 def test_rule_09_a_lost_lease_is_one_new_registration_with_jitter() -> None:
@@ -245,8 +245,8 @@ def test_rule_09_a_lost_lease_is_one_new_registration_with_jitter() -> None:
         returned.append((scene.near.now() - began) / S)
         scene.run(5)
         assert records(scene) == 1 and registration.registrations == 2
-    assert max(returned) - min(returned) > 0.2 * RETURN_JITTER / S
-    assert max(returned) < 5 + 2 * RETURN_JITTER / S
+    assert max(returned) - min(returned) > 0.2 * RECONNECT_JITTER_NS / S
+    assert max(returned) < 5 + 2 * RECONNECT_JITTER_NS / S
 
 
 def test_rule_09_a_crash_revokes_nothing() -> None:

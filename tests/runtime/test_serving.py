@@ -16,8 +16,8 @@ from palm.core.kinds import traits_of
 from palm.core.message import Instance, Peer
 from palm.errors import MessageFailed, StartFailed
 from palm.fake_etcd.values import PutRequest, RangeRequest
-from palm.runtime.security.secure_listener import Guarding
-from palm.runtime.server_instance import STOP, Serving, ServingSettings
+from palm.runtime.security.secure_listener import SecureListener
+from palm.runtime.server_instance import ON_STOP_TIMEOUT_NS, ServerInstance, ServingSettings
 from palm.runtime.user_code.functions import functions_of, hooks_of, listed_by_default
 from palm.runtime.user_code.hooks import lifecycle_of
 from palm.runtime.user_code.process_context import ProcessContext
@@ -122,9 +122,9 @@ class One:
     def __init__(self, scene: Scene, server: object, name: str) -> None:
         self.logged, self.warned = list[str](), list[str]()
         self.host = host = scene.world.host(name)
-        self.guarding = Guarding(host, host.transport, "palm", log=self.logged.append, warn=self.warned.append)
+        self.guarding = SecureListener(host, host.transport, "palm", log=self.logged.append, warn=self.warned.append)
         self.inside = ProcessContext(lambda name: pytest.fail("nobody calls a server"))
-        self.serving = Serving(
+        self.serving = ServerInstance(
             host,
             "one",
             functions_of(server, listed_by_default(server)),
@@ -175,7 +175,11 @@ def test_on_stop_runs_last_and_holds_nobody_up(takes_s: int, warns: list[str]) -
     with sandbox.installed():
         assert scene.world.kernel.complete(one.serving.drain())
         took = scene.world.kernel.now - begin
-        assert min(takes_s * NANOSECONDS, STOP) <= took < min(takes_s * NANOSECONDS, STOP) + NANOSECONDS
+        assert (
+            min(takes_s * NANOSECONDS, ON_STOP_TIMEOUT_NS)
+            <= took
+            < min(takes_s * NANOSECONDS, ON_STOP_TIMEOUT_NS) + NANOSECONDS
+        )
         assert [line.startswith(warn) for line, warn in zip(one.warned, warns, strict=True)] == [True] * len(warns)
         assert [line.text for line in one.serving.ring.query(level=logging.WARNING)] == one.warned
         scene.world.kernel.complete(one.serving.aclose())

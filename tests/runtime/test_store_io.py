@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-from palm.core.effect import Drained, Enlist, LookUp, Persist, Remark
+from palm.core.effect import Drained, LogWarning, LookUp, Persist, WriteReplicaSet
 from palm.core.event import Enlisted, Event, Persisted, StoreFound
 from palm.core.store.key_value import StoreCopy
-from palm.core.store.replica import Copy
+from palm.core.store.replica import Replica
 from palm.core.store_data.protocol import Op, Request
 from palm.core.store_data.rows import LogEntry, Position, StoreMember, StoreRecord
 from palm.ports.registry import Compare, Delete
 from palm.ports.storage import PIECE_BYTES
-from palm.runtime.store_io import PAUSE, StoreIO
+from palm.runtime.store_io import RETRY_DELAY_NS, StoreIO
 from palm.sim.kernel import NANOSECONDS
 from palm.sim.storage import Disk, SimStorage
 from tests.core.cast import JOB
@@ -35,7 +35,7 @@ class Keeper:
         )
         self.scene = scene
 
-    def does(self, effect: LookUp | Enlist | Persist) -> Event:
+    def does(self, effect: LookUp | WriteReplicaSet | Persist) -> Event:
         assert self.store_io.perform(effect)
         self.scene.run(0.5)
         return self.said.pop()
@@ -48,17 +48,17 @@ def test_only_who_leads_says_which_copies_count_and_only_of_the_record_that_it_h
     [other] = [one for one in scene.all if not one.term]
     term, keeper = leader.term, Keeper(scene, leader)
     assert keeper.does(LookUp(term)) == StoreFound(term, None, 0)
-    written = keeper.does(Enlist(term, RECORD, 0))
+    written = keeper.does(WriteReplicaSet(term, RECORD, 0))
     assert isinstance(written, Enlisted) and written.revision
     assert keeper.does(LookUp(term)) == StoreFound(term, RECORD, written.revision)
-    assert keeper.does(Enlist(term, RECORD, 0)) == Enlisted(term, RECORD, None)
-    assert keeper.does(Enlist(term - 1, RECORD, written.revision)) == Enlisted(term - 1, RECORD, None)
+    assert keeper.does(WriteReplicaSet(term, RECORD, 0)) == Enlisted(term, RECORD, None)
+    assert keeper.does(WriteReplicaSet(term - 1, RECORD, written.revision)) == Enlisted(term - 1, RECORD, None)
 
     held = Compare(key=KEY, target="version", operator=">", value=0)
     gone = other.host.registry.transact([held], [Delete(key=KEY)])
     scene.world.kernel.complete(gone, scene.world.kernel.now + NANOSECONDS)
     assert leader.term == term, "it has not heard of its end"
-    assert keeper.does(Enlist(term, RECORD, written.revision)) == Enlisted(term, RECORD, None)
+    assert keeper.does(WriteReplicaSet(term, RECORD, written.revision)) == Enlisted(term, RECORD, None)
 
 
 def test_a_disk_gives_back_its_name_and_what_it_was_given() -> None:
@@ -70,7 +70,7 @@ def test_a_disk_gives_back_its_name_and_what_it_was_given() -> None:
         name, store = scene.world.kernel.complete(keeper.store_io.load())
         names.append(name)
         assert store.version == len(store) == version
-        copy = Copy(name, store if version else StoreCopy.anew(3), durable=True)
+        copy = Replica(name, store if version else StoreCopy.anew(3), durable=True)
         request = Request(Op.SET, f"k{version}", b"x" * PIECE_BYTES)
         copy.apply(LogEntry(Position(3, version + 1), request, JOB, version))
         assert len(list(copy.store.since(Position(3, version)) or ())) == 1, "others that are as far need only that"
@@ -86,10 +86,10 @@ def test_what_the_registry_does_not_do_is_in_the_log_and_asked_again_after_a_pau
     scene = Scene("a")
     [one], registry, complete = scene.all, scene.world.registry, scene.world.kernel.complete
     keeper = Keeper(scene, one)
-    assert keeper.store_io.perform(Remark("look here")) and keeper.warned == ["look here"]
+    assert keeper.store_io.perform(LogWarning("look here")) and keeper.warned == ["look here"]
     assert keeper.does(LookUp(one.term)) == StoreFound(one.term, None, 0) and keeper.logged == []
-    assert keeper.store_io.perform(Enlist(one.term, RECORD, 7))
-    scene.run((PAUSE - 1) / NANOSECONDS)
+    assert keeper.store_io.perform(WriteReplicaSet(one.term, RECORD, 7))
+    scene.run((RETRY_DELAY_NS - 1) / NANOSECONDS)
     assert keeper.said == []
     scene.run(0.1)
     assert keeper.said.pop() == Enlisted(one.term, RECORD, None) and keeper.logged == []
@@ -97,7 +97,7 @@ def test_what_the_registry_does_not_do_is_in_the_log_and_asked_again_after_a_pau
     assert keeper.does(LookUp(one.term)) == StoreFound(one.term, None, written)
     assert "holds no record of a store" in keeper.logged.pop()
     registry.down()
-    for effect in (Enlist(one.term, RECORD, written), LookUp(one.term)):
+    for effect in (WriteReplicaSet(one.term, RECORD, written), LookUp(one.term)):
         assert keeper.store_io.perform(effect)
         scene.run(15)
         assert keeper.logged.pop().startswith("store: ")
@@ -113,7 +113,7 @@ def test_who_ends_a_store_closes_the_record_that_it_found() -> None:
     scene = Scene("a")
     [one], complete = scene.all, scene.world.kernel.complete
     keeper = Keeper(scene, one)
-    keeper.does(Enlist(one.term, RECORD, 0))
+    keeper.does(WriteReplicaSet(one.term, RECORD, 0))
     keeper = Keeper(scene, one)
     assert isinstance(found := keeper.does(LookUp(one.term)), StoreFound) and found.record == RECORD
     complete(keeper.store_io.close_record(StoreRecord(3, (), closed=True), one.term))

@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from palm.core.message import Pong
-from palm.runtime.client.survey import BUSY_US, Standing
+from palm.runtime.client.survey import BUSY_US, InstanceStatus
 from tests.runtime.test_view_and_record import ONE
 
 QUIET = Pong(2, 0, 7, 1, 0, uptime_us=60_000_000)
@@ -16,17 +16,21 @@ QUIET = Pong(2, 0, 7, 1, 0, uptime_us=60_000_000)
 @pytest.mark.parametrize(
     ("standing", "state", "detail"),
     [
-        (Standing(ONE, QUIET), "idle", ""),
-        (Standing(ONE, QUIET._replace(in_flight=1)), "working", ""),
-        (Standing(ONE, QUIET._replace(in_flight=1, busy_us=BUSY_US, busy_in="f")), "busy", "in f for 1.0 s"),
-        (Standing(ONE, QUIET._replace(draining=True)), "draining", ""),
-        (Standing(ONE, silent_s=3), "unreachable", "registered, but silent for 3.0 s"),
-        (Standing(ONE, silent_s=3, is_linked=True), "stuck", "its process is there and has said nothing for 3.0 s"),
-        (Standing(ONE, refused="not me"), "refuses", "not me"),
+        (InstanceStatus(ONE, QUIET), "idle", ""),
+        (InstanceStatus(ONE, QUIET._replace(in_flight=1)), "working", ""),
+        (InstanceStatus(ONE, QUIET._replace(in_flight=1, busy_us=BUSY_US, busy_in="f")), "busy", "in f for 1.0 s"),
+        (InstanceStatus(ONE, QUIET._replace(draining=True)), "draining", ""),
+        (InstanceStatus(ONE, silent_s=3), "unreachable", "registered, but silent for 3.0 s"),
+        (
+            InstanceStatus(ONE, silent_s=3, is_linked=True),
+            "stuck",
+            "its process is there and has said nothing for 3.0 s",
+        ),
+        (InstanceStatus(ONE, refused="not me"), "refuses", "not me"),
     ],
     ids=lambda one: one if isinstance(one, str) else "",
 )
-def test_how_an_instance_stands(standing: Standing, state: str, detail: str) -> None:
+def test_how_an_instance_stands(standing: InstanceStatus, state: str, detail: str) -> None:
     """In JSON too, where None stands for what only the instance itself can say."""
     has_answered = standing.pong is not None
     standing = standing._replace(instance=replace(ONE, started_ms=1_500), rate=0.25 if has_answered else None)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from palm.core.event import Deposed, Elected, Event, InTouch
-from palm.core.peers.terms import MARGIN
+from palm.core.peers.terms import LEASE_MARGIN_NS
 from palm.ports.registry import Compare, Delete, Put
 from palm.runtime.registry.election import Count, Election
 from palm.runtime.registry.registration import Registration
@@ -278,7 +278,7 @@ def test_each_renewal_says_for_how_long_it_leads() -> None:
     scene.run(10)
     assert leader.events[-2:] == [
         InTouch(leader.registration.in_touch_until),
-        Elected(leader.term, leader.registration.valid_until - MARGIN),
+        Elected(leader.term, leader.registration.valid_until - LEASE_MARGIN_NS),
     ]
 
 

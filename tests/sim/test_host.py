@@ -181,10 +181,10 @@ def test_waiting_at_a_gate_from_outside_runs_the_world() -> None:
     """True once somebody opened it, and it is closed again behind the waiter; False after the simulated timeout."""
     host = host_of()
     gate = host.gate()
-    host.call_at(3 * S, gate.open)
+    host.call_at(3 * S, gate.set)
     assert gate.wait(10.0) and host.now() == 3 * S
     assert not gate.wait(2.0) and host.now() == 5 * S
-    gate.open()
+    gate.set()
     assert gate.wait(None) and host.now() == 5 * S
 
 
@@ -259,7 +259,7 @@ def test_handlers_may_block_on_each_other() -> None:
         import time
 
         time.sleep(5)
-        gate.open()
+        gate.set()
         seen.append(("opened", True, host.now()))
 
     host.executor("one").execute("f", waits, [0], lambda _: None)

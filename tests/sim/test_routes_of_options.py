@@ -11,12 +11,12 @@ from hypothesis import strategies as st
 
 import palm
 from palm import RegisteredServer
-from palm.core.peers.callers import FORGET_SILENT_CALLER
+from palm.core.peers.callers import FORGET_SILENT_CALLER_NS
 from palm.testing.simulate import simulate
 
 MESSAGES = 20
 # A server that calls another and dies is a silent caller: looked for at each end of that time, so twice it at most.
-FORGOTTEN_AFTER_S = 2 * FORGET_SILENT_CALLER / 1e9
+FORGOTTEN_AFTER_S = 2 * FORGET_SILENT_CALLER_NS / 1e9
 
 
 class Work(RegisteredServer):

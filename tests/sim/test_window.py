@@ -83,9 +83,9 @@ def test_a_window_that_grows_by_itself_harms_nobody(
     measure: Callable[[], float], holds: Callable[[float], bool], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """As it is; and not where any window may double."""
-    monkeypatch.setattr(window, "MOST", 8 * FIRST)
+    monkeypatch.setattr(window, "MAX_WINDOW", 8 * FIRST)
     as_it_is = measure()
-    monkeypatch.setattr(window, "SOON", 10**12)
+    monkeypatch.setattr(window, "FAST_WINDOW_NS", 10**12)
     too_far = measure()
     assert holds(as_it_is) and not holds(too_far), (as_it_is, too_far)
 

@@ -13,14 +13,14 @@ import threading
 from importlib import import_module
 
 from palm.cli.main import main
-from palm.cli.subcommands import VERBS
+from palm.cli.subcommands import SUBCOMMANDS
 from palm.net.children.fork_server import forked
 from palm.net.system.forks import leave
 from palm.process.palm_command import command
 from palm.process.parent import PARENT
 
 OFTEN = ("run", "call", "job", "store", "ps", "drain", "dlq", "registry", "gateway")
-assert set(OFTEN) < set(VERBS)
+assert set(OFTEN) < set(SUBCOMMANDS)
 LATER = ("palm.net.zmq.transport", "palm.wire.etcd", "palm.fake_etcd.member")
 """What they import where it is needed, but for what imports gRPC: that does not survive a fork."""
 

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from palm.core.message import Batch, Cancel, Control, Death, Failure, Frame, Header, JobId, Payload, Peer, Status
 from palm.core.reduction.folding import Span
-from palm.core.route import LONGEST, Stage, parse_route
+from palm.core.route import MAX_STAGES, Stage, parse_route
 from palm.testing.harness import Item, items
 from palm.wire import palm_pb2
 from palm.wire.codec import (
@@ -240,7 +240,7 @@ def test_interning_is_bounded() -> None:
     assert len(sender._bytes_of) == len(receiver._header_of) == HEADERS_KEPT
 
 
-@pytest.mark.parametrize("stages", [1, LONGEST])
+@pytest.mark.parametrize("stages", [1, MAX_STAGES])
 def test_the_longest_route_travels(stages: int) -> None:
     """256 stages of the longest names, in a table as in a single."""
     route = (Stage("s" * 128, "f" * 128),) * stages

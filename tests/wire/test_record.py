@@ -70,7 +70,7 @@ def test_a_record_is_json_that_a_person_can_read() -> None:
 
 
 def test_a_client_says_which_jobs_run() -> None:
-    """Who reads others' records believes nothing that is malformed."""
+    """Who reads others' records may_send nothing that is malformed."""
     record = ClientRecord("me", "here", [JobRecord(3, "a.f -> b.g", 7, "no live instance of b", 20, 3, 5, True)])
     assert decode_client(encode_client(record)) == record
     for bad in (b"", b"[]", b'{"name": "me"}', b'{"name": "me", "host": "x", "jobs": [{}]}', b"[" * 100_000):

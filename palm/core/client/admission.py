@@ -12,7 +12,7 @@ from palm.core.text.names import BUILT_IN
 from palm.errors import BadRequest, NoSuchFunction, PalmError, did_you_mean
 
 
-def objection(route: Route, links: Links) -> PalmError | None:
+def denial_reason(route: Route, links: Links) -> PalmError | None:
     """Why these instances cannot run the route; None where they can."""
     for stage in route:
         listed = sorted({name for link in links.of(stage.server).values() for name in link.instance.functions})

@@ -17,10 +17,10 @@ def new_outcomes(job: JobState, batch: Batch) -> tuple[Sequence[int], list[Paylo
     duplicates."""
     sequences, payloads, statuses = batch.sequences, batch.payloads, batch.statuses
     are_unique = isinstance(sequences, range) or len(set(sequences)) == len(sequences)
-    if not are_unique or len(job.rows.present(sequences)) < len(sequences):
+    if not are_unique or len(job.open_messages.present(sequences)) < len(sequences):
         first: dict[int, int] = {}
         for i, sequence in enumerate(sequences):
-            if sequence in job.rows:
+            if sequence in job.open_messages:
                 first.setdefault(sequence, i)
         known = list(first.values())
         job.duplicates += len(sequences) - len(known)
@@ -39,7 +39,7 @@ def of_this_attempt(
     kept = [
         i
         for i, sequence in enumerate(sequences)
-        if statuses[i] not in NOT_TAKEN or attempts[sequence] == job.rows[sequence].attempt
+        if statuses[i] not in NOT_TAKEN or attempts[sequence] == job.open_messages[sequence].attempt
     ]
     return [sequences[i] for i in kept], [payloads[i] for i in kept], [statuses[i] for i in kept]
 
@@ -51,7 +51,7 @@ def gathered(job: JobState, batch: Batch) -> tuple[list[int], list[Payload], lis
     statuses = batch.statuses or [Status.OK] * len(batch)
     for part, payload, status in zip(batch.sequences, batch.payloads, statuses, strict=True):
         sequence = int(part)
-        if sequence not in job.rows or sequence in ends or not isinstance(part, Part):
+        if sequence not in job.open_messages or sequence in ends or not isinstance(part, Part):
             job.duplicates += 1
         elif status in NOT_TAKEN:
             ends[sequence] = (payload, status)

@@ -25,9 +25,9 @@ def explain(job: JobState, links: Links, now: int, is_up: Callable[[Peer], bool]
         return f"no live instance of {', '.join(absent)}"
     if not job.in_flight and not job.source_ended:
         return "its source has given no further message"
-    if not job.rows and job.untaken:
+    if not job.open_messages and job.untaken:
         return f"{job.untaken} results are there, and its caller takes none"
-    in_flight = [f"{len(job.rows)} of {job.sent} messages in flight"] if counts else []
+    in_flight = [f"{len(job.open_messages)} of {job.sent} messages in flight"] if counts else []
     again = [f"{job.retries} sent again"] if job.retries else []
     parts = [", ".join(in_flight + again)] if in_flight or again else []
     if job.phase is not None:

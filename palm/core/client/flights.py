@@ -10,8 +10,8 @@ from collections import Counter
 from itertools import chain
 from typing import Iterator, Mapping, Sequence
 
-from palm.core.delivery.congestion_window import Allowance
-from palm.core.delivery.sequence_ranges import Run, Runs
+from palm.core.delivery.congestion_window import CongestionWindow
+from palm.core.delivery.sequence_ranges import SequenceRange, SequenceRanges
 from palm.core.message import Payload
 from palm.core.peers.links import Link
 
@@ -33,7 +33,7 @@ class Flight:
         sent_at: int,
         due: int,
         expires: int | None,
-        allowance: Allowance | None = None,
+        allowance: CongestionWindow | None = None,
     ) -> None:
         self.link = link
         self.allowance = allowance
@@ -72,7 +72,7 @@ class OpenMessages(Mapping[int, Flight]):
     """The flight of each message that has not ended."""
 
     def __init__(self) -> None:
-        self._runs: Runs[Flight] = Runs()
+        self._runs: SequenceRanges[Flight] = SequenceRanges()
         self._flight_of: dict[int, Flight] = {}
         """By message, where it is in no run."""
         self._payload_of: dict[int, bytes] = {}
@@ -120,7 +120,7 @@ class OpenMessages(Mapping[int, Flight]):
     def add(self, sequences: range, payloads: list[bytes], flight: Flight) -> None:
         self._count += len(sequences)
         if len(sequences) >= MANY:
-            self._runs.add(Run(sequences, list(payloads), flight))
+            self._runs.add(SequenceRange(sequences, list(payloads), flight))
         else:
             self._flight_of.update(dict.fromkeys(sequences, flight))
             self._payload_of.update(zip(sequences, payloads, strict=True))

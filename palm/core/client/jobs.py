@@ -21,11 +21,11 @@ from palm.core.message import Death, Header, JobId, Payload, Peer, Status
 from palm.core.peers.links import Link
 from palm.core.route import Route
 
-RETRY_AFTER = 5_000_000_000
+RETRY_AFTER_NS = 5_000_000_000
 RETRY_LEVELS = 3
 """The waits for an answer double from attempt to attempt: 5, 10, then always 20 s."""
 
-SOON = 1_000_000_000
+RECHECK_DELAY_NS = 1_000_000_000
 """How soon an overdue flight is looked at again (ns), and how long instances have to say that they have its messages
 before these are sent again."""
 
@@ -113,7 +113,7 @@ class JobState:
         """How often messages were sent again."""
         self.opened_at = now
         self.progress_at = now
-        self.rows = OpenMessages()
+        self.open_messages = OpenMessages()
         """The messages that have not ended: floor <= sequence < sent."""
         self.waiting: deque[Waiting] = deque()
         """Messages to be sent as soon as an instance can take them. Some of them may have ended meanwhile."""
@@ -156,7 +156,7 @@ class JobState:
     def in_flight(self) -> int:
         """Messages that have not ended, and results that the caller has not taken."""
         absorbed = 0 if self.phase is None else self.phase.absorbed
-        return len(self.rows) + self.untaken_ok + absorbed
+        return len(self.open_messages) + self.untaken_ok + absorbed
 
     @property
     def root(self) -> JobState:
@@ -165,25 +165,25 @@ class JobState:
 
     @property
     def watermark(self) -> int:
-        self.floor = self.rows.first(self.floor, self.sent)
+        self.floor = self.open_messages.first(self.floor, self.sent)
         return self.floor
 
     def accept(self, payloads: list[bytes], now: int, deadline: int | None = None) -> None:
         """Take new messages from the source. `deadline` overrides that of the job."""
-        if not self.rows:
+        if not self.open_messages:
             self.progress_at = now  # it moves again
-        self.window.passed(self.sent - len(self.rows) - self.untaken, now)
+        self.window.passed(self.sent - len(self.open_messages) - self.untaken, now)
         first = self.sent
         sequences = range(first, first + len(payloads))
         self.sent = sequences.stop
         if deadline is None:
             deadline = self.deadline
         expires = None if deadline is None else now + deadline
-        self.rows.add(sequences, payloads, Flight(None, sequences, 1, 0, 0, expires))
+        self.open_messages.add(sequences, payloads, Flight(None, sequences, 1, 0, 0, expires))
         size = sum(map(len, payloads))
         self.held_bytes += size
         self.source_bytes += size
-        self.window.saw(len(payloads), size, now)
+        self.window.record_payloads(len(payloads), size, now)
         self.demanded -= len(payloads)
         self.waiting.append(Waiting(sequences, 1, expires))
         if expires is not None:
@@ -192,17 +192,17 @@ class JobState:
     def depart(self, group: Waiting, sequences: Sequence[int], link: Link, now: int) -> Flight:
         """Note that these messages of the group are sent to that peer now."""
         level = min(group.attempt, RETRY_LEVELS) - 1
-        due, allowance = now + (RETRY_AFTER << level), link.allowance(self.route)
+        due, allowance = now + (RETRY_AFTER_NS << level), link.allowance(self.route)
         if not self.at_most_once:
-            due -= SOON  # asked for, before it is sent again
+            due -= RECHECK_DELAY_NS  # asked for, before it is sent again
         flight = Flight(link, sequences, group.attempt, now, due, group.expires, allowance)
-        self.rows.move(sequences, flight)
+        self.open_messages.move(sequences, flight)
         self._retries[level].append(flight)
         return flight
 
     def end(self, sequences: Sequence[int]) -> None:
         """End these messages. None of them may have ended before."""
-        self.held_bytes -= self.rows.end(sequences)
+        self.held_bytes -= self.open_messages.end(sequences)
         if self.deaths:
             for sequence in sequences:
                 self.deaths.pop(sequence, None)
@@ -239,9 +239,9 @@ class JobState:
     def recall(self, flight: Flight) -> list[int]:
         """Take back the messages that are left of a flight, and return them. They have no flight until they are sent
         again."""
-        left = self.rows.of(flight)
+        left = self.open_messages.of(flight)
         if left:
-            self.rows.move(left, Flight(None, left, flight.attempt, 0, 0, flight.expires))
+            self.open_messages.move(left, Flight(None, left, flight.attempt, 0, 0, flight.expires))
             flight.less(len(left))
         return left
 
@@ -249,7 +249,7 @@ class JobState:
         """Take back some messages, in groups that belonged to one flight."""
         groups: dict[int, Waiting] = {}
         for sequence in sequences:
-            flight = self.rows.get(sequence)
+            flight = self.open_messages.get(sequence)
             if flight is None or flight.link is None:
                 continue
             group = groups.get(id(flight))
@@ -259,7 +259,7 @@ class JobState:
             group.sequences.append(sequence)
             flight.less(1)
         for group in groups.values():
-            self.rows.move(group.sequences, Flight(None, group.sequences, group.attempt, 0, 0, group.expires))
+            self.open_messages.move(group.sequences, Flight(None, group.sequences, group.attempt, 0, 0, group.expires))
         return list(groups.values())
 
     def died_with(self, sequence: int, server: str, instance: Peer) -> list[Peer] | None:
@@ -271,7 +271,7 @@ class JobState:
         dead.append(instance)
         return dead
 
-    def lives(self, instance: Peer) -> None:
+    def clear_deaths_of(self, instance: Peer) -> None:
         """`instance` counted as dead and is heard again, so it did not die with any message. Messages that are suspects
         for no other reason are sent like all others."""
         for sequence, servers in list(self.deaths.items()):
@@ -306,7 +306,7 @@ class JobState:
     def waits(self, sequence: int) -> bool:
         """Whether a message of `waiting` or `suspects` is still to be sent from there. It may have ended, or a later
         stage lost it meanwhile: then it waits in `quarantine`, or was sent from there."""
-        flight = self.rows.get(sequence)
+        flight = self.open_messages.get(sequence)
         return flight is not None and flight.link is None and sequence not in self.quarantine
 
     def is_suspect(self, sequence: int) -> bool:
@@ -356,43 +356,43 @@ class JobState:
         """The client asks the instances for this overdue flight: return its messages, and look at it again soon."""
         flight.asked_at = now
         self.postpone(flight, now)
-        return self.rows.of(flight)
+        return self.open_messages.of(flight)
 
     def held(self, sequences: Iterable[int], now: int) -> None:
         """An instance says that it has these messages. Those that were asked for get a new flight, with a new waiting
         time."""
         theirs: dict[Flight, list[int]] = {}
         for sequence in sequences:
-            flight = self.rows.get(sequence)
+            flight = self.open_messages.get(sequence)
             if flight is not None and flight.asked_at is not None:
                 theirs.setdefault(flight, []).append(sequence)
         for flight, some in theirs.items():
             level = min(max(flight.waits, flight.attempt), RETRY_LEVELS - 1)
-            due = now + (RETRY_AFTER << level) - SOON
+            due = now + (RETRY_AFTER_NS << level) - RECHECK_DELAY_NS
             rest = Flight(flight.link, some, flight.attempt, flight.sent_at, due, flight.expires, flight.allowance)
             rest.waits = level + 1
-            self.rows.move(some, rest)
+            self.open_messages.move(some, rest)
             flight.less(len(some))
             self._retries[level].append(rest)
 
     def wait_on(self, flight: Flight, now: int) -> None:
         """Wait for an overdue flight as long as before."""
         level = min(flight.waits, RETRY_LEVELS) - 1
-        flight.due = now + (RETRY_AFTER << level)
+        flight.due = now + (RETRY_AFTER_NS << level)
         self._retries[level].append(flight)
 
     def postpone(self, flight: Flight, now: int) -> None:
         """Look at an overdue flight again soon."""
-        flight.due = now + SOON
+        flight.due = now + RECHECK_DELAY_NS
         self._retries[-1].append(flight)
 
     def expired(self, now: int) -> list[int]:
         """The messages whose deadline has passed and that have not ended."""
         late: list[int] = []
         while self._expiries and self._expiries[0][0] <= now:
-            late += self.rows.present(heappop(self._expiries)[2])
+            late += self.open_messages.present(heappop(self._expiries)[2])
         return late
 
     def _expiries_alive(self) -> bool:
         sequences = self._expiries[0][2]
-        return sequences[-1] >= self.floor and bool(self.rows.present(sequences))
+        return sequences[-1] >= self.floor and bool(self.open_messages.present(sequences))

@@ -11,8 +11,8 @@ from __future__ import annotations
 from typing import Callable, Sequence
 
 from palm.core.client.jobs import JobState, Waiting
-from palm.core.delivery.joins import meeting_place
-from palm.core.delivery.quarantine import FEW
+from palm.core.delivery.joins import sink_instance_for
+from palm.core.delivery.quarantine import MAX_SUSPECTS
 from palm.core.effect import Effect, Send
 from palm.core.kinds import kind_named
 from palm.core.message import Batch, Peer, Status
@@ -69,7 +69,7 @@ class LoadBalancer:
         effects: list[Effect] = []
         while job.waiting:
             group = job.waiting.popleft()
-            sequences = job.rows.present(group.sequences)
+            sequences = job.open_messages.present(group.sequences)
             if job.deaths:
                 sequences = list(filter(job.waits, sequences))
             if not sequences:
@@ -94,7 +94,7 @@ class LoadBalancer:
                 break
         effects += self._dispatch_suspects(job, links, now)
         in_order = self._links.keep_order(job.route)
-        while job.quarantine and (lost := job.quarantine.next(job.rows, in_order=in_order)) is not None:
+        while job.quarantine and (lost := job.quarantine.next(job.open_messages, in_order=in_order)) is not None:
             link = lost.before if lost.before in links else min(links, key=_outstanding)
             effects.append(self._depart(job, lost, lost.sequences, link, now))
         return effects
@@ -120,7 +120,7 @@ class LoadBalancer:
                 if not free:
                     self._held_back[job.id.number] = job
             if is_large and free:
-                size = len(job.rows.payload(sequences[start]))
+                size = len(job.open_messages.payload(sequences[start]))
                 free = [
                     link for link in free if not link.ahead_bytes or link.ahead_bytes + size <= link.most_ahead_bytes
                 ]
@@ -142,7 +142,7 @@ class LoadBalancer:
     def _soon_there(self, job: JobState, sequences: Sequence[int], link: Link) -> Sequence[int]:
         """The first of these messages, and as many more as may be on their way to that instance with it."""
         size, room = 0, min(link.most_ahead_bytes // 2, link.most_ahead_bytes - link.ahead_bytes)
-        for count, more in enumerate(map(len, job.rows.payloads(sequences))):
+        for count, more in enumerate(map(len, job.open_messages.payloads(sequences))):
             if count and size + more > room:
                 sequences = sequences[:count]
                 break
@@ -157,7 +157,7 @@ class LoadBalancer:
         links = self._takers(stage)
         if stage.function == STORE or not any(kind_named(link.instance.kind).meets for link in links):
             return links, None
-        meeting = meeting_place(job.id, self._links.of(stage.server).values(), stage.function)
+        meeting = sink_instance_for(job.id, self._links.of(stage.server).values(), stage.function)
         return [link for link in links if link is meeting], meeting
 
     def _takers(self, stage: Stage) -> list[Link]:
@@ -189,7 +189,7 @@ class LoadBalancer:
     def _may_try(self, link: Link, alone: bool) -> bool:
         """Whether the instance may get one more suspect."""
         has = self._quarantine.get(link.instance.peer)
-        return not has or not (alone or len(has) >= FEW or any(has.values()))
+        return not has or not (alone or len(has) >= MAX_SUSPECTS or any(has.values()))
 
     def _depart(self, job: JobState, group: Waiting, sequences: Sequence[int], link: Link, now: int) -> Send:
         job.depart(group, sequences, link, now)
@@ -200,7 +200,7 @@ class LoadBalancer:
             job.header,
             job.watermark,
             sequences if isinstance(sequences, range) else list(sequences),
-            job.rows.payloads(sequences),
+            job.open_messages.payloads(sequences),
             None if group.expires is None else max(0, group.expires - now),
             None if first else [group.attempt] * len(sequences),
             None,

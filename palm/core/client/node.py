@@ -16,16 +16,16 @@ from palm.core.client.jobs import JobState
 from palm.core.client.load_balancer import LoadBalancer
 from palm.core.client.opening import Opening
 from palm.core.client.rebalancing import rebalance
-from palm.core.client.reduction_pipeline import Chain, Unfold
+from palm.core.client.reduction_pipeline import ReductionPipeline, Unfold
 from palm.core.client.resending import Resending
 from palm.core.client.window import Window
-from palm.core.effect import DeliverEarly, Demand, Effect, Ended, Tell
+from palm.core.effect import DeliverEarly, Demand, Effect, Ended, SendControl
 from palm.core.event import (
     BatchReceived,
     Bounced,
     Cancelled,
+    ControlReceived,
     Event,
-    Heard,
     InstanceDown,
     InstanceUp,
     Listed,
@@ -37,8 +37,8 @@ from palm.core.event import (
 )
 from palm.core.message import (
     Batch,
-    Buried,
     Cancel,
+    DeadLetterPayload,
     Early,
     Has,
     Instance,
@@ -83,7 +83,9 @@ class ClientNode:
         """When the next job needs a Tick. May be too early, never too late."""
         self._worked_at: dict[str, int] = {}
         """By server: when an instance last said that it has work."""
-        self._chain = Chain(self.jobs, self._links, unfold, self.new_number, self._balancer.dispatch, self._maybe_over)
+        self._chain = ReductionPipeline(
+            self.jobs, self._links, unfold, self.new_number, self._balancer.dispatch, self._maybe_over
+        )
         self._opening = Opening(self.jobs, self._links, self._chain, self._demand)
 
     def new_number(self) -> int:
@@ -103,7 +105,7 @@ class ClientNode:
         effects = self._react(event, now)
         while (job := self._balancer.next_in_line(now)) is not None:
             effects += self._balancer.dispatch(job, now, has_turn=True)
-        if effects or not isinstance(event, Heard):
+        if effects or not isinstance(event, ControlReceived):
             self._look_at_time(event)
         return effects
 
@@ -115,7 +117,7 @@ class ClientNode:
                 job = self.jobs.get(event.batch.header.job.number)
             case Offered() | Taken() | Opened() | SourceEnded() | Cancelled():
                 job = self.jobs.get(event.number)
-            case Heard(control=Early() as early):
+            case ControlReceived(control=Early() as early):
                 job = self.jobs.get(early.number)
             case _:
                 self._due = None
@@ -140,7 +142,7 @@ class ClientNode:
                 return self._offered(event, now)
             case Taken():
                 return self._taken(event, now)
-            case Heard():
+            case ControlReceived():
                 return self._heard(event, now)
             case Bounced():
                 return self._bounced(event, now)
@@ -204,10 +206,10 @@ class ClientNode:
         outstanding = self._chain.outstanding(job)
         if outstanding >= job.window.size:
             return []
-        used_bytes = job.held_bytes + len(job.rows) * (job.window.result_bytes or 0)
+        used_bytes = job.held_bytes + len(job.open_messages) * (job.window.result_bytes or 0)
         room = job.window.room(outstanding, used_bytes, job.demanded)
         if job.phase is None:
-            room = min(room, job.window.unseen(now) - outstanding)
+            room = min(room, job.window.slow_start_limit(now) - outstanding)
             job.grows_at = job.window.grows_at(now)
         room = min(room, SPAN * job.window.limit - (job.sent + job.demanded - job.watermark))
         # In quarters of a window: each demand wakes a thread at the other end.
@@ -254,9 +256,9 @@ class ClientNode:
         if job is None or job.ended:
             return []
         if event.sequences is not None:
-            return self._given_up(job, job.rows.present(event.sequences), now)
+            return self._given_up(job, job.open_messages.present(event.sequences), now)
         job.source_ended = True
-        effects = self._end(job, job.rows.present(range(job.floor, job.sent)), Status.CANCELLED)
+        effects = self._end(job, job.open_messages.present(range(job.floor, job.sent)), Status.CANCELLED)
         effects += self._chain.cancel(job)
         return effects + self._over(number, job)
 
@@ -265,19 +267,19 @@ class ClientNode:
         first = self._links.of(job.route[0].server).values()
         has: dict[Peer, list[int]] = {}
         for sequence in sequences:
-            flight = job.rows[sequence]
+            flight = job.open_messages[sequence]
             # What was sent again may be with anybody.
             for link in [flight.link] if flight.attempt == 1 else first:
                 if link is not None:
                     has.setdefault(link.instance.peer, []).append(sequence)
-        effects: list[Effect] = [Tell(peer, Cancel(job.id, tuple(theirs))) for peer, theirs in has.items()]
+        effects: list[Effect] = [SendControl(peer, Cancel(job.id, tuple(theirs))) for peer, theirs in has.items()]
         return effects + self._end(job, sequences, Status.CANCELLED) + self._after(job.id.number, job, now)
 
     def _maybe_over(self, number: int, job: JobState, now: int) -> list[Effect]:
         """Send partial results on, and end the job if nothing is left to do. Called after each event that may have
         finished it."""
         effects = self._chain.advance(job, now)
-        if not job.ended and job.source_ended and not job.rows and (job.phase is None or job.phase.is_over):
+        if not job.ended and job.source_ended and not job.open_messages and (job.phase is None or job.phase.is_over):
             effects += self._over(number, job)
         if job.parent is not None and not job.parent.ended:
             effects += self._maybe_over(job.parent.id.number, job.parent, now)
@@ -289,7 +291,7 @@ class ClientNode:
             one.ended = True
             over = Over(one.id.incarnation, one.id.number)
             peers = {peer: None for stage in one.route for peer in self._links.of(stage.server)}
-            effects += [Tell(peer, over) for peer in peers]
+            effects += [SendControl(peer, over) for peer in peers]
             if one.parent is not None:
                 self.close(one.id.number)
         return effects + [Ended(number)] if job.parent is None else effects
@@ -344,7 +346,7 @@ class ClientNode:
     ) -> list[Effect]:
         if statuses is not None and Status.DEAD_LETTERED in statuses:
             payloads = [
-                Buried(job.rows.payload(sequence), evidence)  # type: ignore[arg-type]  # with that status it is a failure
+                DeadLetterPayload(job.open_messages.payload(sequence), evidence)  # type: ignore[arg-type]  # with that status it is a failure
                 if status == Status.DEAD_LETTERED
                 else evidence
                 for sequence, evidence, status in zip(sequences, payloads, statuses, strict=True)
@@ -365,7 +367,7 @@ class ClientNode:
 
     # -- links, and what is lost --------------------------------------------------------------------------------------
 
-    def _heard(self, event: Heard, now: int) -> list[Effect]:
+    def _heard(self, event: ControlReceived, now: int) -> list[Effect]:
         woken = self._links.heard(event.peer, now)
         if isinstance(event.control, LostMessages):
             return self._lost(event.control, now) + (self._spoke(event.peer, now) if woken else [])
@@ -387,13 +389,13 @@ class ClientNode:
         if job is None or job.id.incarnation != results.incarnation or not job.header.early:
             return []
         job.progress_at = now
-        return [DeliverEarly(results)] if results.sequence in job.rows else []
+        return [DeliverEarly(results)] if results.sequence in job.open_messages else []
 
     def _spoke(self, instance: Peer, now: int) -> list[Effect]:
         """The instance is heard for the first time, or after a silence."""
         for job in self.jobs.values():
             if job.deaths:
-                job.lives(instance)
+                job.clear_deaths_of(instance)
                 self._balancer.free_instances(job)
         return self._dispatch_all(now)
 
@@ -470,7 +472,7 @@ class ClientNode:
         if effects:
             effects += rebalance(open_jobs.values(), self._links)
         for number, job in list(self.jobs.items()):
-            if job.endless and not job.rows and not job.source_ended and job.resume_at is None:
+            if job.endless and not job.open_messages and not job.source_ended and job.resume_at is None:
                 continue  # calls, of which there are none now
             effects += self._end(job, job.expired(now), Status.EXPIRED)
             effects += self._resending.late(job, job.overdue(now), now)
@@ -479,7 +481,7 @@ class ClientNode:
 
     def _wait_for(self, jobs: Collection[JobState], leader: Instance) -> bool:
         """Something of theirs may be with that leader, or can go nowhere else."""
-        stages = (stage for job in jobs if job.rows for stage in job.route if stage.server == leader.server)
+        stages = (stage for job in jobs if job.open_messages for stage in job.route if stage.server == leader.server)
         return any(stage.function == STORE or leader.role != "keeper" for stage in stages)
 
     # -- for people ---------------------------------------------------------------------------------------------------

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Callable
 
-from palm.core.client.admission import objection
+from palm.core.client.admission import denial_reason
 from palm.core.client.jobs import JobState
-from palm.core.client.reduction_pipeline import Chain
+from palm.core.client.reduction_pipeline import ReductionPipeline
 from palm.core.effect import Effect, Ended, Follow, Ready
 from palm.core.peers.links import Links
 
@@ -18,7 +18,7 @@ class Opening:
         self,
         jobs: dict[int, JobState],
         links: Links,
-        chain: Chain,
+        chain: ReductionPipeline,
         demand: Callable[[int, JobState, int], list[Effect]],
     ) -> None:
         self._jobs = jobs
@@ -60,7 +60,7 @@ class Opening:
         if any(not self._links.of(stage.server) for stage in job.route):
             return []
         self.apply_at_most_once(job)
-        refusal = objection(job.route, self._links) or self._chain.objection(job)
+        refusal = denial_reason(job.route, self._links) or self._chain.denial_reason(job)
         if refusal is not None:
             if not all(stage.server in self._listed for stage in job.route):
                 return []  # the instance that has the function may be the next on the list

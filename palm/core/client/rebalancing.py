@@ -10,7 +10,7 @@ from __future__ import annotations
 from typing import Iterable
 
 from palm.core.client.jobs import JobState
-from palm.core.effect import Effect, Tell
+from palm.core.effect import Effect, SendControl
 from palm.core.kinds import kind_named
 from palm.core.message import GiveBack
 from palm.core.peers.links import Link, Links
@@ -24,7 +24,7 @@ def rebalance(jobs: Iterable[JobState], links: Links) -> list[Effect]:
     by_stage: dict[Stage, list[JobState]] = {}
     for job in jobs:
         first, *later = job.route
-        if job.rows and all(stage.server != first.server for stage in later):
+        if job.open_messages and all(stage.server != first.server for stage in later):
             by_stage.setdefault(first, []).append(job)
     return [effect for stage, theirs in by_stage.items() for effect in _rebalance_stage(stage, theirs, links)]
 
@@ -52,7 +52,7 @@ def _ask(link: Link, jobs: list[JobState], most: int) -> list[Effect]:
     for flight, job in sorted(flights, key=lambda one: one[0].sent_at, reverse=True):
         if most <= 0:
             break
-        some = tuple(job.rows.of(flight)[-most:])
+        some = tuple(job.open_messages.of(flight)[-most:])
         most -= len(some)
-        effects.append(Tell(link.instance.peer, GiveBack(job.id.incarnation, job.id.number, some)))
+        effects.append(SendControl(link.instance.peer, GiveBack(job.id.incarnation, job.id.number, some)))
     return effects

@@ -16,7 +16,17 @@ from palm.core.client.reduction import MOST_HELD, Group, Round
 from palm.core.client.window import Window
 from palm.core.effect import Absorbed, Deliver, Effect, Settled
 from palm.core.kinds import kind_named
-from palm.core.message import Batch, Buried, Failure, JobId, Payload, PayloadForm, Status, picked, results_bytes
+from palm.core.message import (
+    Batch,
+    DeadLetterPayload,
+    Failure,
+    JobId,
+    Payload,
+    PayloadForm,
+    Status,
+    picked,
+    results_bytes,
+)
 from palm.core.peers.links import Links
 from palm.core.reduction.folding import FoldEntry, Span
 from palm.core.route import Branching, Route, cut_route
@@ -33,7 +43,7 @@ ROUNDS = 1 << 20
 """The window of the job that folds partial results. It need not bound anything: `MOST_HELD` in `reduction.py` does."""
 
 
-class Chain:
+class ReductionPipeline:
     """`dispatch` sends the messages that wait. `maybe_over` ends a job that has nothing left to do. Both belong to the
     client."""
 
@@ -55,7 +65,7 @@ class Chain:
 
     # -- the route ----------------------------------------------------------------------------------------------------
 
-    def objection(self, job: JobState) -> BadRequest | None:
+    def denial_reason(self, job: JobState) -> BadRequest | None:
         """Why this job cannot use a route with reductions; None where it can."""
         for stage, target in enumerate(job.route):
             if not self._reduces(job.route, stage):
@@ -119,7 +129,7 @@ class Chain:
         return effects, picked(batch, [i for i, status in enumerate(batch.statuses) if status != Status.FOLDED])
 
     def _take_table(self, job: JobState, span: Span, table: bytes) -> list[Effect]:
-        open_ = job.rows.present(span.sequences)
+        open_ = job.open_messages.present(span.sequences)
         phase = job.phase
         if phase is None or len(open_) < span.count or not phase.reduction.fits(span):
             job.duplicates += span.count
@@ -200,7 +210,7 @@ class Chain:
         payloads = [() if end == Status.EMPTY else payload for payload, end in zip(payloads, ends, strict=True)]
         if emitted:
             # The caller's route is not theirs: nobody could replay them.
-            payloads = [payload.failure if isinstance(payload, Buried) else payload for payload in payloads]
+            payloads = [payload.failure if isinstance(payload, DeadLetterPayload) else payload for payload in payloads]
         ends = [Status.MANY if end == Status.EMPTY else end for end in ends]
         root = job.root
         root.untaken += len(sequences)
@@ -326,7 +336,7 @@ class Chain:
     def outstanding(self, job: JobState) -> int:
         """How many messages count against the window of the job. Results that wait for the next phase, and partial
         results above `MOST_HELD`, count, too."""
-        count = len(job.rows) + job.root.untaken + job.demanded
+        count = len(job.open_messages) + job.root.untaken + job.demanded
         if job.phase is not None:
             count += len(job.phase.backlog) + max(0, job.phase.reduction.held - MOST_HELD)
         return count

@@ -20,7 +20,7 @@ from palm.core.client.flights import Flight
 from palm.core.client.jobs import RETRY_LEVELS, JobState, Waiting
 from palm.core.client.load_balancer import LoadBalancer
 from palm.core.delivery.lost_messages import AT_ONCE, is_poison
-from palm.core.effect import Effect, Tell
+from palm.core.effect import Effect, SendControl
 from palm.core.message import Failure, LostMessages, Payload, Peer, Status, WhoHas
 from palm.core.peers.links import Link, Links
 from palm.core.store_data.protocol import FUNCTION as STORE
@@ -28,7 +28,7 @@ from palm.core.store_data.protocol import FUNCTION as STORE
 MAX_ATTEMPTS = 12
 """A message is dead-lettered after this many sendings without an answer, if all instances were idle meanwhile."""
 
-BUSY_PAUSE = 50_000_000
+BUSY_PAUSE_NS = 50_000_000
 """The first pause after a BUSY or AWAY answer (ns). It doubles up to 64 times that while such answers go on."""
 
 Outcomes = Callable[[JobState, Sequence[int], list[Payload], Sequence[int]], list[Effect]]
@@ -94,12 +94,12 @@ class Resending:
         ended again from the first stage: the stages before the loss answer from memory, and ignore what still runs
         there. If the report is lost, the messages are sent again when they are overdue."""
         if word.kept:
-            for sequence in job.rows.present(word.sequences):
+            for sequence in job.open_messages.present(word.sequences):
                 job.died_with(sequence, word.server, word.instance)
             return []
         if not any(stage.server == word.server for stage in job.route[1:]):
             return []
-        left = job.rows.present(word.sequences)
+        left = job.open_messages.present(word.sequences)
         if job.at_most_once:
             return self._end(job, left, Status.UNKNOWN_FATE)
         if word.suspect:
@@ -113,7 +113,7 @@ class Resending:
         """A leader of a later stage is silent here, and another instance replaced it. Earlier stages may still hear it,
         and report no loss. So they are asked again for all messages, and send them to the new leader."""
         if not job.at_most_once and any(stage.server == leader.instance.server for stage in job.route[1:]):
-            for group in job.take_back(job.rows.present(range(job.floor, job.sent))):
+            for group in job.take_back(job.open_messages.present(range(job.floor, job.sent))):
                 group.attempt += 1
                 job.waiting.append(group)
 
@@ -125,7 +125,7 @@ class Resending:
             dead = job.died_with(sequence, word.server, word.instance)
             if dead is None:
                 continue
-            flight = job.rows[sequence]
+            flight = job.open_messages[sequence]
             if is_poison(dead):
                 effects += self._dead_letter(job, sequence, word.server, dead, flight.attempt)
                 continue
@@ -166,7 +166,7 @@ class Resending:
         link = self._links.get(peer)
         if link is not None and any(statuses[place] == Status.AWAY for place in refused):
             link.leaving = True
-        busy = dict.fromkeys(job.rows[sequences[place]] for place in refused if statuses[place] == Status.BUSY)
+        busy = dict.fromkeys(job.open_messages[sequences[place]] for place in refused if statuses[place] == Status.BUSY)
         # The payload names the stage, where it is a later one: a server may be on the route twice.
         first = job.take_back([sequences[place] for place in refused if not payloads[place]])
         behind = job.take_back([sequences[place] for place in refused if payloads[place]])
@@ -185,7 +185,7 @@ class Resending:
             return []  # one overload has many answers
         # Where something of ours is, an answer to it will say that there is room.
         if behind or not all(allowance.out for allowance, _ in full) or not self._has_takers(job):
-            job.resume_at = now + (BUSY_PAUSE << job.refusals)
+            job.resume_at = now + (BUSY_PAUSE_NS << job.refusals)
             job.refusals = min(job.refusals + 1, 6)
             return []
         return self._balancer.dispatch(job, now)
@@ -202,7 +202,7 @@ class Resending:
                 asked += job.ask_for(flight, now)
         links = {link.instance.peer: link for stage in job.route for link in self._links.of(stage.server).values()}
         return effects + [
-            Tell(peer, WhoHas(job.id.incarnation, job.id.number, tuple(asked[start : start + AT_ONCE])))
+            SendControl(peer, WhoHas(job.id.incarnation, job.id.number, tuple(asked[start : start + AT_ONCE])))
             for peer, link in links.items()
             if link.answers
             for start in range(0, len(asked), AT_ONCE)
@@ -212,7 +212,7 @@ class Resending:
         """An instance has these messages: give them time. A suspect among them may wait for an earlier message that
         waits here for its place."""
         job.held(sequences, now)
-        self._balancer.give_way(job, job.rows.present(sequences))
+        self._balancer.give_way(job, job.open_messages.present(sequences))
         return self._balancer.dispatch(job, now)
 
     def overdue(self, job: JobState, flight: Flight, now: int) -> list[Effect]:

@@ -17,14 +17,14 @@ class Unset(int):
 WINDOW = Unset(1024)
 """The size of a window at first, and again when messages are slow."""
 
-LEAST = 16
+MIN_WINDOW = 16
 
-MOST = 8_192
+MAX_WINDOW = 8_192
 """The default window grows up to this: half of what an instance takes at one time, so that two such jobs fit."""
 
-PATIENCE = 50_000_000
+SLOW_START_INTERVAL_NS = 50_000_000
 
-SOON = 25_000_000
+FAST_WINDOW_NS = 25_000_000
 """A window that passes in less time (ns) doubles. One that takes four times as long returns to its first size."""
 
 
@@ -46,7 +46,7 @@ class Window:
         self.limit_bytes = limit_bytes
         self.size = self.limit
         """0 < size <= _most: the present window."""
-        self._most = max(limit, MOST) if isinstance(limit, Unset) else limit
+        self._most = max(limit, MAX_WINDOW) if isinstance(limit, Unset) else limit
         """Equal to `limit` where the caller chose that."""
         self._typical_bytes: int | None = None
         """The recent mean size of payloads; None before the first."""
@@ -68,26 +68,26 @@ class Window:
         """
         room = self.size - messages
         if self._typical_bytes is None:
-            room = min(room, LEAST - messages)
+            room = min(room, MIN_WINDOW - messages)
         else:
             typical = self._typical_bytes + (self.result_bytes or 0)
             room = min(room, (self.limit_bytes - used_bytes) // typical - demanded)
         return max(room, 1 if messages == 0 else 0)
 
-    def unseen(self, now: int) -> int:
+    def slow_start_limit(self, now: int) -> int:
         """How many messages may be under way before the first result has shown how large results are: few, and twice as
-        many after each `PATIENCE`, so that slow functions have work."""
+        many after each `SLOW_START_INTERVAL_NS`, so that slow functions have work."""
         if self.result_bytes is not None or self._begun_at is None:
             return self.size
-        return min(self.size, LEAST << min(32, (now - self._begun_at) // PATIENCE))
+        return min(self.size, MIN_WINDOW << min(32, (now - self._begun_at) // SLOW_START_INTERVAL_NS))
 
     def grows_at(self, now: int) -> int | None:
-        """When `unseen` is next larger; None where it does not limit the window."""
-        if self._begun_at is None or self.unseen(now) >= self.size:
+        """When `slow_start_limit` is next larger; None where it does not limit the window."""
+        if self._begun_at is None or self.slow_start_limit(now) >= self.size:
             return None
-        return now + PATIENCE - (now - self._begun_at) % PATIENCE
+        return now + SLOW_START_INTERVAL_NS - (now - self._begun_at) % SLOW_START_INTERVAL_NS
 
-    def saw(self, count: int, payload_bytes: int, now: int = 0) -> None:
+    def record_payloads(self, count: int, payload_bytes: int, now: int = 0) -> None:
         """Payloads came from the source. Their mean size follows larger payloads quickly, and smaller ones slowly."""
         self._typical_bytes = _followed(self._typical_bytes, count, payload_bytes)
         if self._begun_at is None:
@@ -99,11 +99,11 @@ class Window:
     def passed(self, through: int, now: int) -> None:
         """`through` messages of the job have passed so far: the caller has taken their results."""
         took = now - self._since
-        if took >= 4 * SOON:
+        if took >= 4 * FAST_WINDOW_NS:
             self.size = min(self.size, self.limit)
         elif through - self._through < self.size:
             return
-        elif took < SOON:
+        elif took < FAST_WINDOW_NS:
             self.size = min(self._most, 2 * self.size)
         self._through, self._since = through, now
 

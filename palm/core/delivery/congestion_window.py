@@ -10,12 +10,12 @@ from __future__ import annotations
 from palm.core.limits import MAX_IN_FLIGHT
 
 STEP = 16
-PAUSE = 500_000_000
+GROWTH_INTERVAL_NS = 500_000_000
 """The allowance grows by `STEP` at least once in this time (ns), so a client that comes late to a full instance soon
 gets its share."""
 
 
-class Allowance:
+class CongestionWindow:
     __slots__ = ("most", "out", "_answered", "_changed_at", "_refused_at")
 
     def __init__(self) -> None:
@@ -30,7 +30,7 @@ class Allowance:
 
     def room(self, now: int) -> int:
         """How many more messages may be sent to the instance."""
-        is_late = now >= self._changed_at + PAUSE
+        is_late = now >= self._changed_at + GROWTH_INTERVAL_NS
         if self.most < MAX_IN_FLIGHT and (is_late or self._answered >= self.most):
             self.most = min(MAX_IN_FLIGHT, self.most + max(STEP if is_late else 1, self.most // 16))
             self._answered, self._changed_at = 0, now

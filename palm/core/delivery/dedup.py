@@ -9,7 +9,7 @@ from collections import deque
 from itertools import repeat
 from typing import Any, Iterable, NamedTuple, Sequence
 
-from palm.core.delivery.sequence_ranges import Run, Runs
+from palm.core.delivery.sequence_ranges import SequenceRange, SequenceRanges
 from palm.core.message import Header, Payload, Peer, Status
 
 
@@ -20,7 +20,7 @@ class Answer(NamedTuple):
     status: int
 
 
-class Memory:
+class DedupTable:
     __slots__ = ("floor", "header", "_runs", "_row_of", "_went_to", "_were", "_parts", "_asked", "_refused")
 
     def __init__(self, header: Header) -> None:
@@ -28,7 +28,7 @@ class Memory:
         """The client's watermark: nothing below it is kept."""
         self.header = header
         """The header of the latest request: whoever asked last gets the answers."""
-        self._runs: Runs[Peer | None] = Runs()
+        self._runs: SequenceRanges[Peer | None] = SequenceRanges()
         """Messages to which the same happens, with their answers, and the instance that got these if one did. They move
         to the two tables below when one of them is treated alone: use `_rows` and `_went`."""
         # sequence -> payload where it is OK (the common case, without an object of its own), Answer where it is not,
@@ -110,7 +110,7 @@ class Memory:
             isinstance(sequences, range)
             and sequences.start >= self.floor
             and (not self._row_of or self._row_of.keys().isdisjoint(sequences))
-            and self._runs.add(Run(sequences, [], None))
+            and self._runs.add(SequenceRange(sequences, [], None))
         ):
             return range(len(sequences))
         rows = self._rows_with(sequences)

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from typing import Iterable, Literal, Sequence
 from zlib import crc32
 
-from palm.core.delivery.dedup import Memory
+from palm.core.delivery.dedup import DedupTable
 from palm.core.delivery.parts import Gathering, Path, item_at, path_of
 from palm.core.message import Batch, Header, Instance, JobId, Payload, Status
 from palm.core.peers.links import Link
@@ -22,7 +22,7 @@ Join = Literal["arrival", "order", "zip"]
 JOINS: tuple[Join, ...] = ("arrival", "order", "zip")
 
 
-def meeting_place(job: JobId, links: Iterable[Link], function: str) -> Link | None:
+def sink_instance_for(job: JobId, links: Iterable[Link], function: str) -> Link | None:
     """The instance of a sink that gets all messages of the job. All who have the same view of the registry choose the
     same one (highest random weight; Thaler and Ravishankar 1998)."""
     candidates = [link for link in links if link.instance.has(function) and not link.leaving]
@@ -38,7 +38,7 @@ class Joined:
     """Messages that are known: answer them from memory."""
     stale: int = 0
     ready: list[Batch] = field(default_factory=list)
-    """Messages to run now, in this order. `Memory.take` was called for them."""
+    """Messages to run now, in this order. `DedupTable.take` was called for them."""
 
     def add(
         self, header: Header, item: int, payload: Payload, status: int, watermark: int, remaining: int | None
@@ -65,10 +65,10 @@ class Zip:
         """The message or part that this part is joined to, and its path from there."""
         return _base(header, item)
 
-    def knows(self, header: Header, memory: Memory, item: int) -> bool:
+    def knows(self, header: Header, memory: DedupTable, item: int) -> bool:
         return memory.knows(self.base(header, item)[0])
 
-    def take(self, header: Header, memory: Memory, batch: Batch, now: int) -> Joined:
+    def take(self, header: Header, memory: DedupTable, batch: Batch, now: int) -> Joined:
         taken = Joined()
         again: dict[int, None] = {}
         whole, part = header.of(0), header
@@ -95,7 +95,7 @@ class Zip:
         for sequence in [sequence for sequence in self._open if sequence < watermark]:
             del self._open[sequence]
 
-    def release(self, memory: Memory) -> list[int]:
+    def release(self, memory: DedupTable) -> list[int]:
         """Give up all messages that wait for parts, and return them."""
         held = [base for waiting in self._open.values() for base in waiting]
         self._open = {}
@@ -111,10 +111,10 @@ class JoinInOrder:
         self._held: dict[int, Gathering[tuple[int, Payload, int, int | None]]] = {}
         """Messages that came before their turn."""
 
-    def knows(self, header: Header, memory: Memory, item: int) -> bool:
+    def knows(self, header: Header, memory: DedupTable, item: int) -> bool:
         return memory.knows(item)
 
-    def take(self, header: Header, memory: Memory, batch: Batch, now: int) -> Joined:
+    def take(self, header: Header, memory: DedupTable, batch: Batch, now: int) -> Joined:
         taken = Joined()
         statuses = batch.statuses or [Status.OK] * len(batch)
         expires = None if batch.remaining is None else now + batch.remaining
@@ -146,7 +146,7 @@ class JoinInOrder:
         for sequence in [sequence for sequence in self._held if sequence < watermark]:
             del self._held[sequence]
 
-    def release(self, memory: Memory) -> list[int]:
+    def release(self, memory: DedupTable) -> list[int]:
         """Give up all messages that wait for their turn, and return them. Call it only when no message runs that had
         its turn."""
         self._held = {}
@@ -158,7 +158,7 @@ def joiner(join: Join) -> Zip | JoinInOrder:
     return Zip() if join == "zip" else JoinInOrder()
 
 
-def objection(join: Join, header: Header) -> str:
+def denial_reason(join: Join, header: Header) -> str:
     """Why a sink cannot join at this place of the route; "" where it can."""
     if join == "order" and isinstance(header.route, Branching) and header.stage in header.route.within:
         return _in_a_branch(header.target)
@@ -191,7 +191,7 @@ def _in_a_branch(stage: Stage) -> str:
     )
 
 
-def _take(memory: Memory, item: int) -> None:
+def _take(memory: DedupTable, item: int) -> None:
     memory.take(item)
     if path_of(item):
         memory.note_parts([item])

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Sequence
 
-from palm.core.effect import Effect, Tell
+from palm.core.effect import Effect, SendControl
 from palm.core.message import JobId, LostMessages, Peer
 
 MAX_DEATHS = 3
@@ -28,7 +28,7 @@ def report_lost(
 ) -> list[Effect]:
     """The reports to the client. The flags are those of `LostMessages`."""
     return [
-        Tell(
+        SendControl(
             job.client,
             LostMessages(
                 job.incarnation,

@@ -10,7 +10,7 @@ from __future__ import annotations
 from heapq import heappop, heappush
 from typing import Container, Generic, TypeVar
 
-FEW = 16
+MAX_SUSPECTS = 16
 """How many messages with one death may be under way at one time. If one of them kills, each has one more death."""
 
 Group = TypeVar("Group")
@@ -59,7 +59,7 @@ class Quarantine(Generic[Group]):
             return None
         first = self._waiting[0]
         alone = self._groups[first][1] > 1
-        fits = not alone and len(self._on) < FEW and not any(self._on.values())
+        fits = not alone and len(self._on) < MAX_SUSPECTS and not any(self._on.values())
         if self._on and not fits and not (in_order and first < min(self._on)):
             return None
         heappop(self._waiting)

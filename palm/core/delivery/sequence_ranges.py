@@ -13,7 +13,7 @@ from typing import Generic, Iterable, Iterator, Sequence, TypeVar
 Where = TypeVar("Where")
 
 
-class Run(Generic[Where]):
+class SequenceRange(Generic[Where]):
     """`payloads` has one for each message, or none at all. `where` is where the messages are."""
 
     __slots__ = ("start", "stop", "payloads", "where")
@@ -31,9 +31,9 @@ class Run(Generic[Where]):
     def sequences(self) -> range:
         return range(self.start, self.stop)
 
-    def cut(self, sequence: int) -> Run[Where]:
+    def cut(self, sequence: int) -> SequenceRange[Where]:
         """End before `sequence`, and return the rest."""
-        rest = Run(range(sequence, self.stop), self.payloads[sequence - self.start :], self.where)
+        rest = SequenceRange(range(sequence, self.stop), self.payloads[sequence - self.start :], self.where)
         del self.payloads[sequence - self.start :]
         self.stop = sequence
         return rest
@@ -42,18 +42,18 @@ class Run(Generic[Where]):
 _start = attrgetter("start")
 
 
-class Runs(Generic[Where]):
+class SequenceRanges(Generic[Where]):
     def __init__(self) -> None:
-        self._runs: list[Run[Where]] = []
+        self._runs: list[SequenceRange[Where]] = []
         """In order, none empty, none with a message of another."""
 
     def __len__(self) -> int:
         return len(self._runs)
 
-    def __iter__(self) -> Iterator[Run[Where]]:
+    def __iter__(self) -> Iterator[SequenceRange[Where]]:
         return iter(self._runs)
 
-    def add(self, run: Run[Where]) -> bool:
+    def add(self, run: SequenceRange[Where]) -> bool:
         """False if one of its messages is in another run: then it is not added."""
         at = bisect_right(self._runs, run.start, key=_start)
         if at and self._runs[at - 1].stop > run.start:
@@ -63,12 +63,12 @@ class Runs(Generic[Where]):
         self._runs.insert(at, run)
         return True
 
-    def of(self, sequence: int) -> Run[Where] | None:
+    def of(self, sequence: int) -> SequenceRange[Where] | None:
         """The run with this message."""
         at = bisect_right(self._runs, sequence, key=_start)
         return self._runs[at - 1] if at and self._runs[at - 1].stop > sequence else None
 
-    def find(self, sequences: Sequence[int]) -> list[Run[Where]]:
+    def find(self, sequences: Sequence[int]) -> list[SequenceRange[Where]]:
         """The runs of just these messages, cut out of longer ones if need be. Empty if one of them is in no run."""
         if not isinstance(sequences, range) or not sequences or not self._runs:
             return []
@@ -82,7 +82,7 @@ class Runs(Generic[Where]):
         """Forget these messages."""
         del self._runs[self._edge(sequences.start) : self._edge(sequences.stop)]
 
-    def take_out(self, sequences: Iterable[int] | None = None) -> list[Run[Where]]:
+    def take_out(self, sequences: Iterable[int] | None = None) -> list[SequenceRange[Where]]:
         """Give up all runs; or those between the lowest and the highest of these messages, with both."""
         if sequences is None:
             first, end = 0, len(self._runs)

@@ -10,16 +10,16 @@ from __future__ import annotations
 
 from typing import Container, Iterable, Sequence
 
-from palm.core.effect import Abandon, Drained, Effect, Follow, HangUp, Invoke, Send, Stand, StepAside, Tell
+from palm.core.effect import Abandon, Drained, Effect, Follow, HangUp, Invoke, PublishRole, Send, SendControl, StepAside
 from palm.core.event import (
     BatchReceived,
     Bounced,
+    ControlReceived,
     Deposed,
     DrainAsked,
     Elected,
     Event,
     Finished,
-    Heard,
     InstanceDown,
     InstanceUp,
     InTouch,
@@ -33,8 +33,8 @@ from palm.core.parallel.credit import Credit
 from palm.core.parallel.leader import Lead
 from palm.core.parallel.scatter import Scatter
 from palm.core.parallel.worker import MS, LeaderLink
-from palm.core.peers.links import BEAT
-from palm.core.peers.terms import AWAKE, Doubt, Leadership, Outage
+from palm.core.peers.links import HEARTBEAT_INTERVAL_NS
+from palm.core.peers.terms import WAKE_UP_GRACE_NS, Leadership, Outage, StepDownPolicy
 from palm.core.reduction.folding import Pack, asked_again, spelled_out
 from palm.core.server.node import Counters, ServerNode
 from palm.core.text.names import BUILT_IN
@@ -73,7 +73,7 @@ class ButterflyNode:
         self.credit = Credit(BESIDE if concurrent else 1)
         self.leadership = Leadership()
         self.outage = Outage()
-        self._doubt = Doubt()
+        self._doubt = StepDownPolicy()
         self.lead: Lead | None = None
         """Set while this instance leads."""
         self.leader_link = LeaderLink(self.credit, cluster=cluster, server=server)
@@ -92,7 +92,7 @@ class ButterflyNode:
         """_running >= 0: messages in user code here, whichever leader sent them."""
         self._aside: set[int] = set()
         """Tickets of built-in functions, which count as no work."""
-        self._stood = Stand("worker", 0)
+        self._stood = PublishRole("worker", 0)
         self._server_has_drained = False
         """The server node has drained. This node has drained when also `_running` is 0."""
         self._has_drained = False
@@ -132,7 +132,7 @@ class ButterflyNode:
                 return self._received(event, now)
             case Finished():
                 return self._finished(event, now)
-            case Heard():
+            case ControlReceived():
                 return self._heard(event, now)
             case Bounced() if event.batch.header.leg:
                 if self.lead is not None and event.batch.header.term == self.lead.term:
@@ -188,8 +188,8 @@ class ButterflyNode:
                     self.leader_link.answer(effect.batch, now)
                 case Abandon():
                     out += self._abandon(effect, now)
-                case Tell(client, Has() as has) if self.lead is not None:
-                    out.append(Tell(client, self.lead.at_hand(client, has)))
+                case SendControl(client, Has() as has) if self.lead is not None:
+                    out.append(SendControl(client, self.lead.at_hand(client, has)))
                 case Follow() if effect.server == self._name:
                     out += self._show_siblings(now)
                 case HangUp() if effect.peer in self.leader_link:
@@ -220,7 +220,7 @@ class ButterflyNode:
             return effects + self._settle(self.lead.drop(effect.job), now)
         over, workers = self.lead.cancel(effect.job, effect.sequences)
         word = Cancel(effect.job, tuple(sorted(effect.sequences)))
-        effects += [Tell(worker, word) for worker in workers]
+        effects += [SendControl(worker, word) for worker in workers]
         return effects + self._settle(over, now)
 
     def _settle(self, ended: Iterable[Finished], now: int) -> list[Effect]:
@@ -301,7 +301,7 @@ class ButterflyNode:
         self.lead.heard(worker, now)
         return self._settle(self.lead.answered(worker, spelled_out(batch), now), now)
 
-    def _heard(self, event: Heard, now: int) -> list[Effect]:
+    def _heard(self, event: ControlReceived, now: int) -> list[Effect]:
         effects: list[Effect] = []
         if isinstance(event.control, Pull) and event.peer in self._siblings:
             self.outage.heard(event.control.term, event.control.in_touch_ms * MS, now)
@@ -350,8 +350,8 @@ class ButterflyNode:
     def _time_is_up(self, now: int) -> list[Effect]:
         """The lease may have ended. While nobody reaches a registry to elect another leader, this one goes on until the
         next look. But after a sleep it does not know whether that is still so, and stops."""
-        term, has_slept = self.leadership.term, now >= self.leadership.until + AWAKE
-        if not has_slept and self.outage.holds(now) and self.leadership.take(term, now + BEAT, now):
+        term, has_slept = self.leadership.term, now >= self.leadership.until + WAKE_UP_GRACE_NS
+        if not has_slept and self.outage.holds(now) and self.leadership.take(term, now + HEARTBEAT_INTERVAL_NS, now):
             return []
         self.outage.retire(term if has_slept or not self.outage.adrift else 0, now)
         return self._step_down(now)
@@ -362,7 +362,7 @@ class ButterflyNode:
         self.leader_link.in_touch(event.until)
         alone = all(peer == self.peer for peer in self._siblings)
         term = self.outage.returns(now, alone=alone) if self.lead is None else 0
-        return self._elected(Elected(term, now + BEAT), now) if term else []
+        return self._elected(Elected(term, now + HEARTBEAT_INTERVAL_NS), now) if term else []
 
     def _look_around(self, lead: Lead, now: int) -> list[Finished]:
         """Do what is due. While the registry is away, a worker that has been silent for as long as a lease counts as
@@ -405,9 +405,9 @@ class ButterflyNode:
         """Publish the role of this instance where it changed."""
         if self.lead is None:
             missed = self.server.missed(now) if self.leader_link.hears_leader(now) else ""
-            stands = Stand("worker", 0, self.leader_link.unheard, missed)
+            stands = PublishRole("worker", 0, self.leader_link.unheard, missed)
         else:
-            stands = Stand(self.lead.role, self.lead.term)
+            stands = PublishRole(self.lead.role, self.lead.term)
         if stands == self._stood:
             return []
         self._stood = stands

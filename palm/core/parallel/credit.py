@@ -9,8 +9,8 @@ from __future__ import annotations
 FIRST = 2
 """Before the pace is known: one message to run, and one behind it."""
 
-MOST = 512
-HORIZON = 40_000_000
+MAX_CREDIT = 512
+HORIZON_NS = 40_000_000
 """A worker asks for this much work (ns) at its recent pace, and for the time that a message to the leader and back
 takes."""
 
@@ -40,7 +40,7 @@ class Credit:
         """`count` messages have ended."""
         took = max(1, (now - self._since) // count)
         self._service = took if self._service is None else (3 * self._service + took) // 4
-        self.size = max(self._least, min(MOST, 1 + (HORIZON + self._trip) // self._service))
+        self.size = max(self._least, min(MAX_CREDIT, 1 + (HORIZON_NS + self._trip) // self._service))
         self._since = now
 
     def took(self, trip: int) -> None:

@@ -17,20 +17,20 @@ from __future__ import annotations
 from typing import Collection, Iterable, NamedTuple, Sequence
 
 from palm.core.delivery.lost_messages import MAX_DEATHS, is_poison
-from palm.core.delivery.quarantine import FEW
+from palm.core.delivery.quarantine import MAX_SUSPECTS
 from palm.core.message import Batch, Death, Header, JobId, Peer, TaskKind
-from palm.core.parallel.work_queue import GOES_ON, Backlog, Kind, Piece
+from palm.core.parallel.work_queue import GOES_ON, Backlog, QueueKey, WorkUnit
 from palm.core.parallel.worker_state import Worker
 
-CALM = 500_000_000
+CRASH_WINDOW_NS = 500_000_000
 """A message that kills its worker mostly does so within this time (ns). Until then, other messages do not begin beside
 a suspect if another worker can take them."""
 
-ALONE = 20_000_000_000
+MAX_ISOLATION_NS = 20_000_000_000
 """A message with two deaths is the only suspect of its worker for at most this time (ns), as it may wait for another
 suspect."""
 
-LONGEST = 512
+MAX_UNIT_MESSAGES = 512
 """The most messages in one piece."""
 
 LAST = MAX_DEATHS - 1
@@ -49,7 +49,7 @@ class Assigned(NamedTuple):
     """A piece that `worker` is to run."""
 
     worker: Peer
-    piece: Piece
+    piece: WorkUnit
 
 
 class LostPieces(NamedTuple):
@@ -80,7 +80,7 @@ class Dispatch:
         """The only worker had a suspect last, so another message is next."""
         self._deaths: dict[tuple[Header, int], list[Peer]] = {}
         """By message: the workers that died with it."""
-        self._rows: dict[Header, dict[int, Piece]] = {}
+        self._rows: dict[Header, dict[int, WorkUnit]] = {}
         """The piece of each message that has not ended."""
 
     @property
@@ -107,7 +107,7 @@ class Dispatch:
             self._lose(piece, worker, died, lost)
         return lost
 
-    def _lose(self, piece: Piece, worker: Peer, died: bool, lost: LostPieces) -> None:
+    def _lose(self, piece: WorkUnit, worker: Peer, died: bool, lost: LostPieces) -> None:
         rows = self._rows[piece.header]
         left = [i for i, sequence in enumerate(piece.sequences) if rows.get(sequence) is piece]
         if not piece.wanted:
@@ -126,7 +126,7 @@ class Dispatch:
                     lost.marked.append((piece.header.job, piece.sequences[i]))
                     self._requeue(piece.part([i]))
 
-    def _requeue(self, piece: Piece) -> None:
+    def _requeue(self, piece: WorkUnit) -> None:
         rows = self._rows[piece.header]
         rows.update((sequence, piece) for sequence in piece.sequences)
         piece.deaths = max(len(self._deaths.get((piece.header, sequence), ())) for sequence in piece.sequences)
@@ -135,10 +135,10 @@ class Dispatch:
         else:
             self._queue.appendleft(piece)
 
-    def _suspects(self, piece: Piece) -> Backlog:
+    def _suspects(self, piece: WorkUnit) -> Backlog:
         return self._once if piece.deaths < LAST else self._again
 
-    def _end(self, piece: Piece, indices: Iterable[int]) -> AdmissionEnded:
+    def _end(self, piece: WorkUnit, indices: Iterable[int]) -> AdmissionEnded:
         ended = AdmissionEnded(piece.ticket, piece.header, [piece.sequences[i] for i in indices])
         self._forget(piece.header, ended.sequences)
         return ended
@@ -146,13 +146,13 @@ class Dispatch:
     # -- messages in --------------------------------------------------------------------------------------------------
 
     def add(self, ticket: int, batch: Batch, expires: int | None) -> None:
-        whole = Piece(ticket, batch, expires)
-        for first in range(0, len(batch), LONGEST):
+        whole = WorkUnit(ticket, batch, expires)
+        for first in range(0, len(batch), MAX_UNIT_MESSAGES):
             # Who takes some of a piece moves the rest of it.
-            some = range(first, min(len(batch), first + LONGEST))
-            self._add(whole if len(batch) <= LONGEST else whole.part(some), batch)
+            some = range(first, min(len(batch), first + MAX_UNIT_MESSAGES))
+            self._add(whole if len(batch) <= MAX_UNIT_MESSAGES else whole.part(some), batch)
 
-    def _add(self, piece: Piece, batch: Batch) -> None:
+    def _add(self, piece: WorkUnit, batch: Batch) -> None:
         if batch.header.task not in GOES_ON:
             piece.deaths = len(_of_workers(batch.header, batch.deaths))
         if piece.deaths:
@@ -226,7 +226,7 @@ class Dispatch:
         now: int,
     ) -> None:
         """Give the worker up to `most` messages of the backlog, and of each kind no more than it has room for."""
-        full: set[Kind] = set()
+        full: set[QueueKey] = set()
         room = most if self._beside else min(most, worker.credit - worker.has)
         while room > 0 and (head := backlog.head(full)) is not None:
             room_of_kind = worker.room(head.kind)
@@ -242,7 +242,9 @@ class Dispatch:
                 self._give(peer, worker, piece, given, now)
                 room -= piece.left
 
-    def _take(self, backlog: Backlog, head: Piece, most: int, now: int) -> tuple[Piece | None, AdmissionEnded | None]:
+    def _take(
+        self, backlog: Backlog, head: WorkUnit, most: int, now: int
+    ) -> tuple[WorkUnit | None, AdmissionEnded | None]:
         """Take up to `most` messages of this piece, the first of its kind. If the piece has expired, all of it has
         ended."""
         backlog.popleft(head.kind)
@@ -257,7 +259,7 @@ class Dispatch:
         backlog.put_back(rest)
         return piece, None
 
-    def _give(self, peer: Peer, worker: Worker, piece: Piece, given: list[Assigned], now: int) -> None:
+    def _give(self, peer: Peer, worker: Worker, piece: WorkUnit, given: list[Assigned], now: int) -> None:
         piece.worker = peer
         piece.since = now
         worker.took(piece, now)
@@ -273,24 +275,32 @@ class Dispatch:
         One worker, the ward, tries suspects. Others do so only when they have nothing else to do.
         """
         on = {peer: [piece for piece in worker.pieces if piece.deaths] for peer, worker in workers.items()}
-        closed = {peer for peer, tried in on.items() if _any(tried, LAST, now - CALM)}
-        free = [one for one in workers.items() if one[1].takes_suspects and not _any(on[one[0]], LAST, now - ALONE)]
+        closed = {peer for peer, tried in on.items() if _any(tried, LAST, now - CRASH_WINDOW_NS)}
+        free = [
+            one
+            for one in workers.items()
+            if one[1].takes_suspects and not _any(on[one[0]], LAST, now - MAX_ISOLATION_NS)
+        ]
         waits = self._once.count or self._again.count
-        if self._ward not in dict(free) or not (waits or _any(on[self._ward], 1, now - CALM)):
+        if self._ward not in dict(free) or not (waits or _any(on[self._ward], 1, now - CRASH_WINDOW_NS)):
             self._ward = min(free, key=_has)[0] if waits and free else None
         for peer, worker in free:
             if peer == self._ward or not self.queued:
-                runs_dry = not worker.is_calm(now - CALM)
+                runs_dry = not worker.is_calm(now - CRASH_WINDOW_NS)
                 others = len(workers) > 1
                 has_turn = others or not (self._owes_a_turn and self.queued)
-                if has_turn and not _any(on[peer], 1, now - ALONE) and (head := self._again.head()) is not None:
+                if (
+                    has_turn
+                    and not _any(on[peer], 1, now - MAX_ISOLATION_NS)
+                    and (head := self._again.head()) is not None
+                ):
                     closed.add(peer)
                     if not runs_dry:
                         self._give(peer, worker, self._again.popleft(head.kind), given, now)
                         self._owes_a_turn = True
                 elif on[peer] or not (others and runs_dry):
-                    young = sum(piece.left for piece in on[peer] if piece.since > now - CALM)
-                    self._fill(peer, worker, self._once, FEW - young, given, expired, now)
+                    young = sum(piece.left for piece in on[peer] if piece.since > now - CRASH_WINDOW_NS)
+                    self._fill(peer, worker, self._once, MAX_SUSPECTS - young, given, expired, now)
         if self._ward is not None and len(workers) > 1:
             closed.add(self._ward)
         return closed
@@ -369,13 +379,13 @@ class Dispatch:
     def cancel(self, job: JobId, sequences: Collection[int]) -> tuple[list[AdmissionEnded], list[Peer]]:
         """The client waits for these messages no longer. Returns them as ended, and the workers that have some of
         them."""
-        queued: list[Piece] = []
+        queued: list[WorkUnit] = []
         ended: list[AdmissionEnded] = []
         workers: dict[Peer, None] = {}
         for header in [header for header in self._rows if header.job == job]:
             rows = self._rows[header]
             items = [one for one in rows if int(one) in sequences] if header.parts else filter(rows.get, sequences)
-            pieces: dict[Piece, list[int]] = {}
+            pieces: dict[WorkUnit, list[int]] = {}
             for item in items:
                 pieces.setdefault(rows[item], []).append(item)
             for piece, theirs in pieces.items():
@@ -392,7 +402,7 @@ class Dispatch:
         self._drop(queued)
         return ended, list(workers)
 
-    def _keep_unwanted(self, piece: Piece, gone: Piece) -> None:
+    def _keep_unwanted(self, piece: WorkUnit, gone: WorkUnit) -> None:
         assert piece.worker is not None, "what is with nobody is dropped"
         gone.worker, gone.since, gone.wanted = piece.worker, piece.since, False
         gone.payloads = [b""] * gone.left
@@ -422,11 +432,11 @@ class Dispatch:
         pieces = self.workers[worker].pieces
         self._drop([piece for piece in pieces if not piece.wanted and piece.since < before])
 
-    def _pieces(self) -> list[Piece]:
+    def _pieces(self) -> list[WorkUnit]:
         given = [piece for worker in self.workers.values() for piece in worker.pieces]
         return [*given, *self._queue, *self._once, *self._again]
 
-    def _drop(self, pieces: Iterable[Piece]) -> list[AdmissionEnded]:
+    def _drop(self, pieces: Iterable[WorkUnit]) -> list[AdmissionEnded]:
         gone = dict.fromkeys(pieces)
         ended: list[AdmissionEnded] = []
         for piece in gone:
@@ -464,6 +474,6 @@ def _has(one: tuple[Peer, Worker]) -> int:
     return one[1].has
 
 
-def _any(tried: list[Piece], deaths: int, since: int) -> bool:
+def _any(tried: list[WorkUnit], deaths: int, since: int) -> bool:
     """Whether one of the pieces has at least that many deaths and began after `since`."""
     return any(piece.deaths >= deaths and piece.since > since for piece in tried)

@@ -15,20 +15,20 @@ from palm.core.message import Batch, Failure, Has, Header, JobId, Leg, Payload, 
 from palm.core.parallel.dispatch import AdmissionEnded, Assigned, Dispatch, LostPieces
 from palm.core.parallel.scatter import Scatter, Turn
 from palm.core.parallel.worker_state import Worker
-from palm.core.peers.links import BEAT, SUSPECT
+from palm.core.peers.links import HEARTBEAT_INTERVAL_NS, SUSPECT_AFTER_NS
 
-REPEAT_AFTER = 2_000_000_000
+REPEAT_AFTER_NS = 2_000_000_000
 """When a client sends a message again, it is sent to its worker again if the worker has had it for this long (ns)."""
 
-COMPANY = 3_000_000_000
+WORKER_WAIT_NS = 3_000_000_000
 """A new leader waits this long (ns) for a worker that is registered before it runs messages itself, so that a message
 that kills workers does not kill the leader, too."""
 
-LONELY = 10_000_000_000
+SUSPECT_WORKER_WAIT_NS = 10_000_000_000
 """A leader without workers waits this long (ns) for one before it runs suspects itself: one of them may have killed the
 last worker."""
 
-GONE = 5_000_000_000
+WORKER_LOST_AFTER_NS = 5_000_000_000
 """While the registry is away, a worker that is silent for this long (ns) is lost. As long as a lease."""
 
 
@@ -70,10 +70,10 @@ class Lead:
         self._me = me
         self._heard_at: dict[Peer, int] = {}
         """The workers, each with the time when it was last heard. Empty: the leader works itself."""
-        self._beat_at = now + BEAT
+        self._beat_at = now + HEARTBEAT_INTERVAL_NS
         """When silent workers are looked for next."""
         # From then on it runs suspects itself, while it is alone. At once where there is nobody else.
-        self._lonely_at = now + LONELY if expects else now
+        self._lonely_at = now + SUSPECT_WORKER_WAIT_NS if expects else now
         self._own_credit = credit
         self._expects_until: int | None = None
         """Until then, the leader waits for a registered worker before it works itself; None: it does not wait."""
@@ -112,7 +112,7 @@ class Lead:
         self.dispatch.wants(peer, pull.credit)
         self.dispatch.workers[peer].paused = False
         if not pull.has:
-            self.dispatch.is_idle(peer, now - REPEAT_AFTER)
+            self.dispatch.is_idle(peer, now - REPEAT_AFTER_NS)
         self.dispatch.wants(self._me, 0)
 
     def _is_unable(self, peer: Peer, now: int) -> None:
@@ -132,15 +132,15 @@ class Lead:
             return [], []
         # One that was heard a moment ago has lost its lease, not its life: nothing speaks against what it had. Unless
         # its host says that it died.
-        lost = self.dispatch.lost(peer, died=died and (proven or now - heard_at > 2 * BEAT))
+        lost = self.dispatch.lost(peer, died=died and (proven or now - heard_at > 2 * HEARTBEAT_INTERVAL_NS))
         if not self._heard_at:
-            self._lonely_at = now + LONELY
+            self._lonely_at = now + SUSPECT_WORKER_WAIT_NS
             self._work_alone(credit, now)
         return self._over(_outcomes_of(lost), now), lost.marked
 
     def silent(self, now: int) -> list[Peer]:
         """The workers that have been silent for as long as a lease."""
-        return [peer for peer, heard_at in self._heard_at.items() if now - heard_at > GONE]
+        return [peer for peer, heard_at in self._heard_at.items() if now - heard_at > WORKER_LOST_AFTER_NS]
 
     def want(self, credit: int) -> None:
         """How much the leader itself can run while it has no workers."""
@@ -152,7 +152,7 @@ class Lead:
         """A worker is registered: wait for it. Otherwise a message that kills whoever runs it would kill one new leader
         after another."""
         if not self._heard_at:
-            self._expects_until = now + COMPANY
+            self._expects_until = now + WORKER_WAIT_NS
             self.dispatch.wants(self._me, 0)
 
     def _work_alone(self, credit: int, now: int) -> None:
@@ -167,13 +167,13 @@ class Lead:
 
     def _look(self, now: int) -> None:
         # Several beats late (a stopped process): the silence of that time is ours.
-        overslept = now - self._beat_at > BEAT
-        self._beat_at = now + BEAT
+        overslept = now - self._beat_at > HEARTBEAT_INTERVAL_NS
+        self._beat_at = now + HEARTBEAT_INTERVAL_NS
         for peer, heard_at in self._heard_at.items():
             if overslept:
-                self._heard_at[peer] = max(heard_at, now - BEAT)
+                self._heard_at[peer] = max(heard_at, now - HEARTBEAT_INTERVAL_NS)
             else:
-                self.dispatch.workers[peer].paused = now - heard_at > SUSPECT
+                self.dispatch.workers[peer].paused = now - heard_at > SUSPECT_AFTER_NS
         if self._expects_until is not None and now >= self._expects_until:
             self._expects_until = None
             self.dispatch.wants(self._me, self._own_credit)
@@ -208,7 +208,7 @@ class Lead:
     def repeat(self, header: Header, sequences: Sequence[int], now: int) -> list[Effect]:
         """A client asks again for messages that workers have."""
         tasks = [(header, sequences)] if self.scatter is None else self.scatter.tasks_of(header, sequences)
-        given = [one for task, items in tasks for one in self.dispatch.repeat(task, items, now - REPEAT_AFTER)]
+        given = [one for task, items in tasks for one in self.dispatch.repeat(task, items, now - REPEAT_AFTER_NS)]
         return self._effects(given, now, again=True)
 
     def at_hand(self, client: Peer, has: Has) -> Has:
@@ -243,7 +243,7 @@ class Lead:
         state = self.dispatch.workers.get(worker)
         if state is not None:
             state.paused = True
-            self.dispatch.returned(worker, batch.header.on(Leg.NONE, 0), batch.sequences, now - REPEAT_AFTER)
+            self.dispatch.returned(worker, batch.header.on(Leg.NONE, 0), batch.sequences, now - REPEAT_AFTER_NS)
 
     def answered(self, worker: Peer, batch: Batch, now: int) -> list[Finished]:
         """A worker's answers, as events for the server node."""

@@ -16,11 +16,11 @@ GOES_ON = (TaskKind.PART, TaskKind.GATHER)
 """Tasks that continue a message. Another task has begun it."""
 
 
-Kind = tuple[Stage, int]
+QueueKey = tuple[Stage, int]
 """What is run: the stage, and which task of it."""
 
 
-class Piece:
+class WorkUnit:
     """Consecutive messages of one admission (`ticket`). `worker` has them; None while they wait."""
 
     __slots__ = (
@@ -43,7 +43,7 @@ class Piece:
     def __init__(self, ticket: int, batch: Batch, expires: int | None) -> None:
         self.ticket = ticket
         self.header = batch.header
-        self.kind: Kind = (batch.header.target, batch.header.task)
+        self.kind: QueueKey = (batch.header.target, batch.header.task)
         """Pieces of one kind wait in one queue."""
         self.watermark = batch.watermark
         self.sequences: Sequence[int] = batch.sequences
@@ -62,7 +62,7 @@ class Piece:
         self.place = 0
         """Its place in the backlog. Lower numbers come first."""
 
-    def split(self, indices: Sequence[int]) -> Piece:
+    def split(self, indices: Sequence[int]) -> WorkUnit:
         """Take these messages out, as a piece of their own."""
         piece = self.part(indices)
         kept = sorted(set(range(len(self.sequences))).difference(indices))
@@ -72,9 +72,9 @@ class Piece:
         self.left -= len(indices)
         return piece
 
-    def part(self, indices: Sequence[int]) -> Piece:
+    def part(self, indices: Sequence[int]) -> WorkUnit:
         """These messages as a new piece, which no worker has."""
-        piece = Piece.__new__(Piece)
+        piece = WorkUnit.__new__(WorkUnit)
         piece.ticket, piece.header, piece.kind, piece.watermark = self.ticket, self.header, self.kind, self.watermark
         piece.sequences = [self.sequences[i] for i in indices]
         piece.payloads = [self.payloads[i] for i in indices]
@@ -102,32 +102,32 @@ class Backlog:
     def __init__(self) -> None:
         self.count = 0
         """Messages in all queues."""
-        self._lines: dict[Kind, deque[Piece]] = {}
+        self._lines: dict[QueueKey, deque[WorkUnit]] = {}
         """The queue of each kind, in the order of `place`."""
         self._first = self._last = 0
         """The lowest and the highest place so far."""
 
-    def __iter__(self) -> Iterator[Piece]:
+    def __iter__(self) -> Iterator[WorkUnit]:
         return (piece for line in self._lines.values() for piece in line)
 
-    def append(self, piece: Piece) -> None:
+    def append(self, piece: WorkUnit) -> None:
         self._last += 1
         piece.place = self._last
         self._lines.setdefault(piece.kind, deque()).append(piece)
         self.count += piece.left
 
-    def appendleft(self, piece: Piece) -> None:
+    def appendleft(self, piece: WorkUnit) -> None:
         self._first -= 1
         piece.place = self._first
         self._lines.setdefault(piece.kind, deque()).appendleft(piece)
         self.count += piece.left
 
-    def head(self, but: Collection[Kind] = ()) -> Piece | None:
+    def head(self, but: Collection[QueueKey] = ()) -> WorkUnit | None:
         """The first piece of all kinds but these."""
         heads = [line[0] for kind, line in self._lines.items() if kind not in but]
         return min(heads, key=_turn, default=None)
 
-    def popleft(self, kind: Kind) -> Piece:
+    def popleft(self, kind: QueueKey) -> WorkUnit:
         """Take the first piece of that kind."""
         line = self._lines[kind]
         piece = line.popleft()
@@ -136,12 +136,12 @@ class Backlog:
         self.count -= piece.left
         return piece
 
-    def put_back(self, rest: Piece) -> None:
+    def put_back(self, rest: WorkUnit) -> None:
         """Put back the rest of a piece that was taken. It keeps its place."""
         self._lines.setdefault(rest.kind, deque()).appendleft(rest)
         self.count += rest.left
 
-    def remove(self, pieces: Collection[Piece]) -> None:
+    def remove(self, pieces: Collection[WorkUnit]) -> None:
         for kind, line in list(self._lines.items()):
             kept = deque(piece for piece in line if piece not in pieces)
             if kept:
@@ -151,5 +151,5 @@ class Backlog:
         self.count = sum(piece.left for piece in self)
 
 
-def _turn(piece: Piece) -> tuple[bool, int]:
+def _turn(piece: WorkUnit) -> tuple[bool, int]:
     return piece.header.task not in GOES_ON, piece.place

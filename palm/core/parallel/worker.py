@@ -1,19 +1,19 @@
 """What an instance does as a worker: its link to the leader, how much work it asks for, and its answers.
 
 Answers are sent together, as a frame for each would cost more than a short function does. They wait while the worker
-has other work, and never longer than `GATHER`. `ServerNode` handles the messages themselves.
+has other work, and never longer than `ANSWER_DELAY_NS`. `ServerNode` handles the messages themselves.
 """
 
 from __future__ import annotations
 
-from palm.core.effect import Effect, Send, Tell
+from palm.core.effect import Effect, Send, SendControl
 from palm.core.message import Batch, Control, Instance, Peer, Ping, Pong, Pull
 from palm.core.parallel.credit import Credit
-from palm.core.peers.links import BEAT, Links
+from palm.core.peers.links import HEARTBEAT_INTERVAL_NS, Links
 
 MS = 1_000_000
 
-GATHER = 15_000_000
+ANSWER_DELAY_NS = 15_000_000
 """How long (ns) an answer may wait for others while there is other work."""
 
 
@@ -63,7 +63,7 @@ class LeaderLink:
     def hears_leader(self, now: int) -> bool:
         """Whether the leader answered one of the last two pings."""
         link = None if self.leader is None else self._links.get(self.leader.peer)
-        return link is not None and now - link.heard_at <= 2 * BEAT
+        return link is not None and now - link.heard_at <= 2 * HEARTBEAT_INTERVAL_NS
 
     # -- the leader ---------------------------------------------------------------------------------------------------
 
@@ -119,7 +119,7 @@ class LeaderLink:
         self._said = self._wanted
         in_touch_ms = max(0, self._in_touch_until - now) // MS
         pull = Pull(self.leader.term, self._said, self.runs + self._count, in_touch_ms, not self._able)
-        return [Tell(self.leader.peer, pull)]
+        return [SendControl(self.leader.peer, pull)]
 
     # -- answers ------------------------------------------------------------------------------------------------------
 
@@ -127,7 +127,7 @@ class LeaderLink:
         self._answers.append(batch)
         self._count += len(batch)
         if self._send_at is None:
-            self._send_at = now + GATHER
+            self._send_at = now + ANSWER_DELAY_NS
 
     def send_answers(self, now: int, *, idle: bool) -> list[Effect]:
         """Send the answers if there are many, if they are old, or if nothing else is to be done."""
@@ -143,7 +143,7 @@ class LeaderLink:
         if not effects:
             return []
         for effect in effects:
-            if isinstance(effect, Tell) and isinstance(effect.control, Ping):
+            if isinstance(effect, SendControl) and isinstance(effect.control, Ping):
                 self._pinged = (effect.control.number, now)
         # Said again with each beat: a word may have been lost with a link.
         return effects + self._pull(now)

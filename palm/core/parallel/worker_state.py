@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from palm.core.parallel.work_queue import Kind, Piece
+from palm.core.parallel.work_queue import QueueKey, WorkUnit
 
 
 @dataclass(slots=True)
@@ -25,13 +25,13 @@ class Worker:
     """The first credit that it asked for. It gets no more of a function that it has not run yet."""
     has: int = 0
     """The messages that it has: the sum of `left` over `pieces`, and of `has` over `windows`."""
-    windows: dict[Kind, WorkerWindow] = field(default_factory=dict)
+    windows: dict[QueueKey, WorkerWindow] = field(default_factory=dict)
     paused: bool = False
     takes_suspects: bool = True
     """False for a leader that may still get workers."""
     given_at: int = 0
     """When it last got messages."""
-    pieces: dict[Piece, None] = field(default_factory=dict)
+    pieces: dict[WorkUnit, None] = field(default_factory=dict)
 
     def wants(self, credit: int) -> None:
         self.credit = credit
@@ -40,7 +40,7 @@ class Worker:
             if window.has:  # it speaks of what it runs
                 window.most = max(self.first, min(window.most, credit))
 
-    def room(self, kind: Kind) -> int:
+    def room(self, kind: QueueKey) -> int:
         """How many more messages of that kind it may get. 0 until half of the window is free, so that messages travel
         together."""
         window = self.windows.get(kind)
@@ -52,7 +52,7 @@ class Worker:
         """Whether it has no messages, or got none after `since`."""
         return not self.has or self.given_at <= since
 
-    def took(self, piece: Piece, now: int) -> None:
+    def took(self, piece: WorkUnit, now: int) -> None:
         self.given_at = now
         self.has += piece.left
         window = self.windows.get(piece.kind)
@@ -61,12 +61,12 @@ class Worker:
         window.has += piece.left
         self.pieces[piece] = None
 
-    def removed(self, kind: Kind, count: int) -> None:
+    def removed(self, kind: QueueKey, count: int) -> None:
         """`count` messages of that kind are no longer with it."""
         self.has -= count
         self.windows[kind].has -= count
 
-    def ran(self, kind: Kind, count: int) -> None:
+    def ran(self, kind: QueueKey, count: int) -> None:
         self.removed(kind, count)
         window = self.windows[kind]
         window.most = min(window.most + count, max(self.credit, self.first))

@@ -10,10 +10,10 @@ from typing import Container
 
 from palm.core.message import PROTOCOL_VERSION, Hello, Peer, Refused, Welcome
 
-FORGET_SILENT_CALLER = 30_000_000_000
+FORGET_SILENT_CALLER_NS = 30_000_000_000
 """A caller that was silent this long (ns) is forgotten, with its jobs."""
 
-RETURN = 1_000_000_000
+RECONNECT_GRACE_NS = 1_000_000_000
 """A caller whose connection broke is heard again within this time (ns) of its last message: ZeroMQ dials again after
 0.1 s, and then the next heartbeat is due."""
 
@@ -53,7 +53,7 @@ class Callers:
 
     def _look_later(self, now: int) -> None:
         if self.deadline is None:
-            self.deadline = now + FORGET_SILENT_CALLER
+            self.deadline = now + FORGET_SILENT_CALLER_NS
 
     def _refusal(self, hello: Hello) -> Refused | None:
         if hello.expects != self._peer:
@@ -108,14 +108,14 @@ class Callers:
 
     def is_quiet(self, peer: Peer, now: int) -> bool:
         """Whether the peer has missed a heartbeat: its link may be closed."""
-        return now - self._heard.get(peer, now) >= RETURN
+        return now - self._heard.get(peer, now) >= RECONNECT_GRACE_NS
 
     def are_silent(self, now: int, *, but: Container[Peer]) -> bool:
         """Whether there are callers beside those in `but`, and all of them missed a heartbeat or have no link."""
         others = [peer for peer in (*self._heard, *self._absent) if peer not in but]
         return bool(others) and all(self.is_quiet(peer, now) for peer in others if peer in self._heard)
 
-    def departed(self, now: int, patience: int = RETURN) -> list[Peer]:
+    def departed(self, now: int, patience: int = RECONNECT_GRACE_NS) -> list[Peer]:
         """The callers whose links have been closed for `patience` (ns). Each is returned once."""
         departed = [peer for peer, heard in self._lost.items() if now - heard >= patience]
         for peer in departed:
@@ -129,14 +129,14 @@ class Callers:
 
     def is_away(self, peer: Peer, now: int) -> bool:
         """Whether it is gone, or known only by its jobs for longer than it takes to dial."""
-        return peer in self._gone or now - self._absent.get(peer, now) >= RETURN
+        return peer in self._gone or now - self._absent.get(peer, now) >= RECONNECT_GRACE_NS
 
     def silent(self, now: int) -> list[Peer]:
         """Forget the callers that have been silent for too long, and return them."""
         if self.deadline is None or now < self.deadline:
             return []
         last_word = {**self._absent, **self._heard}
-        silent = [peer for peer, heard in last_word.items() if now - heard >= FORGET_SILENT_CALLER]
+        silent = [peer for peer, heard in last_word.items() if now - heard >= FORGET_SILENT_CALLER_NS]
         for peer in silent:
             self._missing.pop(peer, None)
             for known in (self._heard, self._absent, self._lost, self._gone):

@@ -9,13 +9,13 @@ from __future__ import annotations
 from collections import deque
 from typing import Callable, Iterable, Iterator, NamedTuple
 
-from palm.core.delivery.congestion_window import Allowance
-from palm.core.effect import Dial, Effect, HangUp, Tell
+from palm.core.delivery.congestion_window import CongestionWindow
+from palm.core.effect import Dial, Effect, HangUp, SendControl
 from palm.core.message import PROTOCOL_VERSION, Control, FunctionCounts, Hello, Instance, Peer, Ping, Pong, Refused
 from palm.core.route import Route, servers_after
 
-BEAT = 500_000_000
-SUSPECT = 1_500_000_000
+HEARTBEAT_INTERVAL_NS = 500_000_000
+SUSPECT_AFTER_NS = 1_500_000_000
 
 STILL_US = 1_000_000
 """If no message of an instance has ended for so long, it is busy with a long one."""
@@ -96,15 +96,15 @@ class Link:
         self.outranked = False
         self.outstanding = 0
         self.functions: tuple[FunctionCounts, ...] | None = None
-        self._allowances: dict[Route, Allowance] = {}
+        self._allowances: dict[Route, CongestionWindow] = {}
 
-    def allowance(self, route: Route) -> Allowance:
+    def allowance(self, route: Route) -> CongestionWindow:
         """How many messages of that route may be at this peer."""
         allowance = self._allowances.get(route)
         if allowance is None:
             if len(self._allowances) >= ROUTES:
                 self._allowances = {known: one for known, one in self._allowances.items() if one.out}
-            allowance = self._allowances[route] = Allowance()
+            allowance = self._allowances[route] = CongestionWindow()
         return allowance
 
     @property
@@ -189,7 +189,9 @@ class Link:
 
 
 class Links:
-    def __init__(self, *, cluster: str, name: str, beat: int = BEAT, suspect: int = SUSPECT) -> None:
+    def __init__(
+        self, *, cluster: str, name: str, beat: int = HEARTBEAT_INTERVAL_NS, suspect: int = SUSPECT_AFTER_NS
+    ) -> None:
         self._cluster = cluster
         self._name = name
         self._beat = beat
@@ -327,15 +329,15 @@ class Links:
                 server = link.instance.server
                 pings[server] = pings.get(server, ping)._replace(unheard=link.instance.peer)
         return [
-            Tell(peer, ping if link.suspected else pings.get(link.instance.server, ping))
+            SendControl(peer, ping if link.suspected else pings.get(link.instance.server, ping))
             for peer, link in self._links.items()
         ]
 
-    def ping(self, link: Link, now: int) -> Tell:
+    def ping(self, link: Link, now: int) -> SendControl:
         """Ping between two heartbeats, to know early what has arrived."""
         self._number += 1
         link.pinged(self._number, now)
-        return Tell(link.instance.peer, Ping(self._number))
+        return SendControl(link.instance.peer, Ping(self._number))
 
     def _rank(self, server: str) -> None:
         """Mark leaders that were replaced. Their records may still call them leaders for a while."""
@@ -344,6 +346,6 @@ class Links:
         for link in links:
             link.outranked = link.instance.term < latest
 
-    def _hello(self, link: Link) -> Tell:
+    def _hello(self, link: Link) -> SendControl:
         peer, term = link.instance.peer, self._terms.get(link.instance.server, 0)
-        return Tell(peer, Hello(PROTOCOL_VERSION, peer, self._cluster, self._name, term))
+        return SendControl(peer, Hello(PROTOCOL_VERSION, peer, self._cluster, self._name, term))

@@ -9,11 +9,11 @@ from __future__ import annotations
 
 from typing import Iterable, Mapping
 
-from palm.core.effect import Abandon, Effect, SeekClient, Tell
+from palm.core.effect import Abandon, Effect, SeekClient, SendControl
 from palm.core.message import PROTOCOL_VERSION, JobId, Peer, Welcome
-from palm.core.peers.callers import RETURN, Callers
+from palm.core.peers.callers import RECONNECT_GRACE_NS, Callers
 
-LOOK = 500_000_000
+CHECK_INTERVAL_NS = 500_000_000
 """How often clients are checked (ns)."""
 
 
@@ -31,13 +31,13 @@ class Presence:
     def watch(self, now: int) -> None:
         """Messages run here from now on."""
         if self.deadline is None:
-            self.deadline = now + LOOK
+            self.deadline = now + CHECK_INTERVAL_NS
 
     def look(self, now: int, *, gives_back: bool, goes_on: bool) -> list[Effect]:
         """After a Tick: check for clients that are silent or have not come back. `goes_on`: messages still run here."""
         if self.deadline is None or now < self.deadline:
             return []
-        self.deadline = now + LOOK if goes_on else None
+        self.deadline = now + CHECK_INTERVAL_NS if goes_on else None
         quiet = [client for client in self._jobs_of if self._callers.is_quiet(client, now)]
         return self.ask(quiet) + self.leave(now, gives_back=gives_back)
 
@@ -45,9 +45,9 @@ class Presence:
         """Find out whether these clients (default: all) are there. They are sent a Welcome, which changes nothing and
         comes back undelivered where nobody is."""
         asked = self._jobs_of if clients is None else clients
-        return [Tell(client, Welcome(PROTOCOL_VERSION)) for client in asked if client in self._callers]
+        return [SendControl(client, Welcome(PROTOCOL_VERSION)) for client in asked if client in self._callers]
 
-    def leave(self, now: int, *, gives_back: bool, patience: int = RETURN) -> list[Effect]:
+    def leave(self, now: int, *, gives_back: bool, patience: int = RECONNECT_GRACE_NS) -> list[Effect]:
         """Stop beginning messages of clients whose link has been closed for `patience` (ns), if these can be sent
         again."""
         departed = self._callers.departed(now, patience)

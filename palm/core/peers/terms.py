@@ -17,14 +17,14 @@ less: it goes on while nobody has a registry to elect anyone with. This file kno
 
 from __future__ import annotations
 
-MARGIN = 500_000_000
+LEASE_MARGIN_NS = 500_000_000
 """A leader stops this long (ns) before its lease can end."""
 
-PATIENCE = 2_000_000_000
+STEP_DOWN_DELAY_NS = 2_000_000_000
 """A leader that the registry does not answer goes on for this long (ns) after a sibling reaches it again: its own
 renewal may be on its way."""
 
-AWAKE = 1_000_000_000
+WAKE_UP_GRACE_NS = 1_000_000_000
 """This long (ns) after it slept, an instance has received all that came meanwhile."""
 
 
@@ -61,7 +61,7 @@ class Leadership:
         return now < self.until and self.term == self.latest
 
 
-class Doubt:
+class StepDownPolicy:
     """Decides whether a leader steps aside because others do not hear it. Such a leader may still reach the registry
     and keep its lease, so the others say so in their records there, also for callers."""
 
@@ -75,12 +75,12 @@ class Doubt:
     def lasts(self, unheard: bool, now: int) -> bool:
         """Called at least once for each heartbeat. `unheard`: most do not hear the leader. Returns whether that has
         lasted so long that it is not just the leader's own sleep."""
-        overslept = now - self._looked_at > AWAKE
+        overslept = now - self._looked_at > WAKE_UP_GRACE_NS
         self._looked_at = now
         if overslept or not unheard:
             self._heard_at = now
-        left = self._heard_at + AWAKE - now
-        self.due = now + (min(left, AWAKE // 2) if left > 0 else AWAKE // 2) if unheard else None
+        left = self._heard_at + WAKE_UP_GRACE_NS - now
+        self.due = now + (min(left, WAKE_UP_GRACE_NS // 2) if left > 0 else WAKE_UP_GRACE_NS // 2) if unheard else None
         return left <= 0
 
 
@@ -113,7 +113,7 @@ class Outage:
 
     def holds(self, now: int) -> bool:
         """Whether no instance that is heard reaches the registry, or only since a moment ago."""
-        return self.adrift and (now >= self._until or now < self._since + PATIENCE)
+        return self.adrift and (now >= self._until or now < self._since + STEP_DOWN_DELAY_NS)
 
     def retire(self, term: int, now: int) -> None:
         """This instance stops leading. `term`: it may lead again in this term, because it slept when its time was over;
@@ -125,7 +125,7 @@ class Outage:
         sleep: nothing of a registry, and, unless it is `alone`, an instance that still works for its term. Silence is
         not enough, as the others may have elected another leader while this one is cut off."""
         term, since = self._overslept
-        if not self.adrift or now < since + AWAKE or not (alone or self._followed):
+        if not self.adrift or now < since + WAKE_UP_GRACE_NS or not (alone or self._followed):
             return 0
         self._overslept = (0, 0)
         return term if self.holds(now) else 0

@@ -12,7 +12,7 @@ from typing import Callable, Sequence, TypeVar
 
 import msgspec
 
-from palm.core.delivery.dedup import Memory
+from palm.core.delivery.dedup import DedupTable
 from palm.core.delivery.joins import Joined, Zip
 from palm.core.delivery.parts import Path, path_of
 from palm.core.message import Batch, Failure, Header, Payload, PayloadForm, Status
@@ -192,7 +192,7 @@ class Whole(Zip):
     def base(self, header: Header, item: int) -> tuple[int, Path]:
         return int(item), path_of(item)
 
-    def take(self, header: Header, memory: Memory, batch: Batch, now: int) -> Joined:
+    def take(self, header: Header, memory: DedupTable, batch: Batch, now: int) -> Joined:
         taken = super().take(header, memory, batch, now)
         for ready in taken.ready:
             ready.header = ready.header.formed(PayloadForm.PARTS)

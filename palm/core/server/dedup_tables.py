@@ -6,7 +6,7 @@ from collections import deque
 from dataclasses import dataclass, field
 from typing import Iterable, Sequence
 
-from palm.core.delivery.dedup import Memory
+from palm.core.delivery.dedup import DedupTable
 from palm.core.message import Header, JobId, Payload, Peer
 
 OVER_REMEMBERED = 4_096
@@ -36,9 +36,9 @@ def row_of(header: Header) -> Row:
     return header.job, header.stage, header.task
 
 
-class Memories:
+class DedupTables:
     def __init__(self) -> None:
-        self.by_row: dict[Row, Memory] = {}
+        self.by_row: dict[Row, DedupTable] = {}
         """All memories."""
         self.jobs_of: dict[Peer, dict[JobId, None]] = {}
         """By client: the jobs that have a memory. Has no client without a job."""
@@ -49,10 +49,10 @@ class Memories:
         self.over: dict[JobId, None] = {}
         """The latest jobs that are over, oldest first: len(over) <= OVER_REMEMBERED. None of them has a memory."""
 
-    def begin(self, header: Header) -> Memory:
+    def begin(self, header: Header) -> DedupTable:
         """Make the memory for a stage of a job that has none."""
         row, job = row_of(header), header.job
-        memory = self.by_row[row] = Memory(header)
+        memory = self.by_row[row] = DedupTable(header)
         self.rows_of.setdefault(job, []).append(row)
         self.jobs_of.setdefault(job.client, {})[job] = None
         return memory
@@ -73,7 +73,7 @@ class Memories:
                 self.by_row[row].let_go(sequence)
             large.total_bytes -= size
 
-    def of_job(self, job: JobId) -> Iterable[Memory]:
+    def of_job(self, job: JobId) -> Iterable[DedupTable]:
         return [self.by_row[row] for row in self.rows_of.get(job, ())]
 
     def end(self, job: JobId) -> None:

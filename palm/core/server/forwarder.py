@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from typing import Callable, Iterable
 
-from palm.core.delivery.dedup import Memory
-from palm.core.delivery.joins import meeting_place
-from palm.core.effect import Effect, Follow, Send, Tell
+from palm.core.delivery.dedup import DedupTable
+from palm.core.delivery.joins import sink_instance_for
+from palm.core.effect import Effect, Follow, Send, SendControl
 from palm.core.event import Bounced, InstanceDown, InstanceUp, Yielded
 from palm.core.kinds import kind_named
 from palm.core.message import Batch, Control, Header, Instance, JobId, Peer, Pong
@@ -23,12 +23,12 @@ MOST_EXPECTED = 64
 """An instance that follows as many servers finds others when it has something for them: callers may name any."""
 
 
-class Onward:
+class Forwarder:
     """`memory_behind` finds the memory of the stage that gave the answers under a header; None where the job is
     forgotten."""
 
     def __init__(
-        self, links: Links, callers: Callers, memory_behind: Callable[[Header], Memory | None], max_in_flight: int
+        self, links: Links, callers: Callers, memory_behind: Callable[[Header], DedupTable | None], max_in_flight: int
     ) -> None:
         self._links = links
         self._callers = callers
@@ -83,12 +83,12 @@ class Onward:
 
     def tell_early(self, event: Yielded) -> list[Effect]:
         """Nothing of this waits for a client that cannot have it now: the answer has it, too."""
-        return [Tell(event.client, event.results)] if self._reads(event.client) else []
+        return [SendControl(event.client, event.results)] if self._reads(event.client) else []
 
     def _reads(self, client: Peer) -> bool:
         return client in self._callers and client not in self._full
 
-    def to_next(self, memory: Memory, batch: Batch, before: Peer | None, now: int) -> list[Effect]:
+    def to_next(self, memory: DedupTable, batch: Batch, before: Peer | None, now: int) -> list[Effect]:
         """Send the batch to an instance of the next server: to `before`, where it went last time, if that is usable."""
         server, function = batch.header.target
         links = self._links.of(server)
@@ -105,16 +105,16 @@ class Onward:
             memory.note_sent_before(batch.sequences, before)
         return self._sent(memory, batch, peer)
 
-    def _sent(self, memory: Memory, batch: Batch, peer: Peer) -> list[Effect]:
+    def _sent(self, memory: DedupTable, batch: Batch, peer: Peer) -> list[Effect]:
         (memory.note_parts_sent if batch.header.parts else memory.note_sent)(batch.sequences, peer)
         self._sent_since_pong[peer] = self._sent_since_pong.get(peer, 0) + len(batch)
         return [Send(peer, batch)]
 
-    def _to_sink(self, memory: Memory, batch: Batch, links: dict[Peer, Link], now: int) -> list[Effect]:
+    def _to_sink(self, memory: DedupTable, batch: Batch, links: dict[Peer, Link], now: int) -> list[Effect]:
         """All messages of a job go to one instance of a sink. While that is silent, they wait until it is heard again,
         or gone."""
         server, function = batch.header.target
-        link = meeting_place(batch.header.job, links.values(), function)
+        link = sink_instance_for(batch.header.job, links.values(), function)
         if link is None or server not in self._listed or not link.usable:
             return self._follow(server) + self._park(server, batch, now)
         return self._sent(memory, batch, link.instance.peer)

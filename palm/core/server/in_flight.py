@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from palm.core.delivery.dedup import Memory
+from palm.core.delivery.dedup import DedupTable
 from palm.core.event import Occupied, Unable
 from palm.core.message import Header, JobId, Peer
 from palm.core.server.dedup_tables import Row, row_of
@@ -15,7 +15,7 @@ class Ticket:
     """The messages of one `Invoke`. `left` counts those that have not ended."""
 
     header: Header
-    memory: Memory
+    memory: DedupTable
     expires: int | None
     left: int
 
@@ -26,7 +26,7 @@ def open_to_all(most: int) -> int:
     return most - most // 4
 
 
-class Running:
+class InFlight:
     def __init__(self, now: int) -> None:
         self.count = 0
         """Messages that were taken and have not ended: the sum of `left` over `_tickets`."""
@@ -44,7 +44,7 @@ class Running:
         self._next_ticket = 0
         """Above all numbers in `_tickets`."""
 
-    def begin(self, header: Header, memory: Memory, expires: int | None, count: int, now: int) -> int:
+    def begin(self, header: Header, memory: DedupTable, expires: int | None, count: int, now: int) -> int:
         """Returns the number for the `Invoke`."""
         ticket = self._next_ticket
         self._next_ticket += 1

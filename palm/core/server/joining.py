@@ -3,20 +3,20 @@ takes over. Also holds the parts that come to a reducer."""
 
 from __future__ import annotations
 
-from palm.core.delivery.dedup import Memory
+from palm.core.delivery.dedup import DedupTable
 from palm.core.delivery.joins import Join, JoinInOrder, Zip, joiner
 from palm.core.effect import Follow
 from palm.core.event import InstanceDown, InstanceUp, Listed
 from palm.core.message import Batch, Header, JobId
 from palm.core.reduction.folding import Pack, Whole
-from palm.core.server.dedup_tables import Memories, Row, row_of
+from palm.core.server.dedup_tables import DedupTables, Row, row_of
 from palm.core.server.siblings import Siblings
 
 
 class Joining:
     """`join` is that of the sink; `pack` is set for a reducer. For all other servers nothing is ever held."""
 
-    def __init__(self, join: Join, pack: Pack | None, siblings: Siblings, memories: Memories) -> None:
+    def __init__(self, join: Join, pack: Pack | None, siblings: Siblings, memories: DedupTables) -> None:
         self._join = join
         self._pack = pack
         self._siblings = siblings
@@ -36,7 +36,7 @@ class Joining:
             join = self._joiners[row] = joiner(self._join) if self._pack is None else Whole(self._pack)
         return join
 
-    def waiting(self, job: JobId) -> list[Memory]:
+    def waiting(self, job: JobId) -> list[DedupTable]:
         """The memories of the job's stages at which messages are joined."""
         memories = self._memories
         return [memories.by_row[row] for row in memories.rows_of.get(job, ()) if row in self._joiners]
@@ -53,17 +53,19 @@ class Joining:
         return self._siblings.follow() if self._pack is None else []
 
     def is_elsewhere(self, header: Header) -> bool:
-        return self._pack is None and self._siblings.take(header)
+        return self._pack is None and self._siblings.job_moved_elsewhere(header)
 
     def heed(self, event: InstanceUp | InstanceDown | Listed, now: int) -> None:
         self._siblings.heed(event, now)
-        self.moved = {row for row in self._joiners if self._siblings.take(self._memories.by_row[row].header)}
+        self.moved = {
+            row for row in self._joiners if self._siblings.job_moved_elsewhere(self._memories.by_row[row].header)
+        }
 
     def leave(self) -> None:
         """This instance drains: other instances take over all jobs."""
         self.moved.update(self._joiners)
 
-    def release(self, running: set[Row]) -> list[tuple[Memory, Batch]]:
+    def release(self, running: set[Row]) -> list[tuple[DedupTable, Batch]]:
         """Give up the messages that other instances take over, with their memories. Nothing is given up while messages
         of the same stage run, so that the order is kept."""
         released = []

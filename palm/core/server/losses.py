@@ -9,8 +9,8 @@ from palm.core.effect import Effect
 from palm.core.event import InstanceDown, InstanceUp
 from palm.core.message import JobId, Peer
 from palm.core.peers.callers import Callers
-from palm.core.server.dedup_tables import Memories
-from palm.core.server.forwarder import Onward
+from palm.core.server.dedup_tables import DedupTables
+from palm.core.server.forwarder import Forwarder
 from palm.core.server.results import ResultSender
 
 
@@ -18,7 +18,7 @@ class Losses:
     """The losses that an instance of `server` reports. `memories` know which instances its answers went to."""
 
     def __init__(
-        self, server: str, memories: Memories, callers: Callers, onward: Onward, results: ResultSender
+        self, server: str, memories: DedupTables, callers: Callers, onward: Forwarder, results: ResultSender
     ) -> None:
         self._server = server
         self._memories = memories

@@ -10,17 +10,17 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Container, Iterable, Mapping, Sequence
 
-from palm.core.delivery.dedup import Memory
-from palm.core.delivery.joins import Join, objection
-from palm.core.effect import Abandon, ActivityReport, Drained, Effect, Invoke, Retire, Send, Tell
+from palm.core.delivery.dedup import DedupTable
+from palm.core.delivery.joins import Join, denial_reason
+from palm.core.effect import Abandon, ActivityReport, Drained, Effect, Invoke, Retire, Send, SendControl
 from palm.core.event import (
     BatchReceived,
     Bounced,
     ClientGone,
+    ControlReceived,
     DrainAsked,
     Event,
     Finished,
-    Heard,
     InstanceDown,
     InstanceUp,
     LinkClosed,
@@ -59,9 +59,9 @@ from palm.core.peers.links import Links
 from palm.core.peers.presence import Presence
 from palm.core.reduction.folding import Pack
 from palm.core.route import stages_before
-from palm.core.server.dedup_tables import Memories, row_of
-from palm.core.server.forwarder import Onward
-from palm.core.server.in_flight import Running, Ticket
+from palm.core.server.dedup_tables import DedupTables, row_of
+from palm.core.server.forwarder import Forwarder
+from palm.core.server.in_flight import InFlight, Ticket
 from palm.core.server.joining import Joining
 from palm.core.server.losses import Losses
 from palm.core.server.results import ResultSender, latest_leg
@@ -113,12 +113,12 @@ class ServerNode:
         self._join = join
         self._joins = join != "arrival" or pack is not None
         self._pack = pack
-        self._memories = Memories()
-        self._running = Running(now)
+        self._memories = DedupTables()
+        self._running = InFlight(now)
         self._siblings = Siblings(peer, server)
         self._joining = Joining(join, pack, self._siblings, self._memories)
         self._callers = Callers(peer=peer, server=server, cluster=cluster)
-        self._onward = Onward(Links(cluster=cluster, name=server), self._callers, self._memory_behind, max_in_flight)
+        self._onward = Forwarder(Links(cluster=cluster, name=server), self._callers, self._memory_behind, max_in_flight)
         self._results = ResultSender(self._onward, self._to_leader)
         self._losses = Losses(server, self._memories, self._callers, self._onward, self._results)
         self._presence = Presence(self._callers, self._memories.jobs_of)
@@ -159,7 +159,7 @@ class ServerNode:
                 return self._received(event.peer, event.batch, now)
             case Finished():
                 return self._finished(event, now)
-            case Heard():
+            case ControlReceived():
                 return self._heard(event, now)
             case Bounced():
                 return self._onward.bounced(event, now)
@@ -262,7 +262,7 @@ class ServerNode:
 
     # -- links --------------------------------------------------------------------------------------------------------
 
-    def _heard(self, event: Heard, now: int) -> list[Effect]:
+    def _heard(self, event: ControlReceived, now: int) -> list[Effect]:
         peer, control = event.peer, event.control
         match control:
             case Hello():
@@ -273,7 +273,7 @@ class ServerNode:
                 if control.counts:
                     return [ActivityReport(peer, self.pong(control.number, now))]
                 self._callers.misses(peer, control.unheard)
-                effects = [Tell(peer, self.pong(control.number, now)), *self._forget_ended(peer, control)]
+                effects = [SendControl(peer, self.pong(control.number, now)), *self._forget_ended(peer, control)]
                 if self.leads:
                     effects += self._onward.expect(control.onward)
                 return effects + self._go_on(peer, control, now) + self._onward.caller_spoke(peer, now)
@@ -293,10 +293,10 @@ class ServerNode:
 
     def _greeted(self, peer: Peer, hello: Hello, now: int) -> list[Effect]:
         word = self._callers.greeted(peer, hello, now)
-        return [Tell(peer, word), *(self._onward.unpark(peer, now) if peer in self._callers else [])]
+        return [SendControl(peer, word), *(self._onward.unpark(peer, now) if peer in self._callers else [])]
 
-    def _stranger(self, peer: Peer) -> Tell:
-        return Tell(peer, Refused("STRANGER", "say Hello first"))
+    def _stranger(self, peer: Peer) -> SendControl:
+        return SendControl(peer, Refused("STRANGER", "say Hello first"))
 
     def _sweep(self, now: int) -> list[Effect]:
         effects: list[Effect] = []
@@ -348,7 +348,7 @@ class ServerNode:
             for sequence in asked.sequences
             if sequence in held_back or any(memory.runs(sequence) for memory in memories)
         ]
-        return [Tell(client, Has(asked.incarnation, asked.number, tuple(has)))] if has else []
+        return [SendControl(client, Has(asked.incarnation, asked.number, tuple(has)))] if has else []
 
     def _given_up(self, word: Cancel) -> list[Effect]:
         """Nobody waits for these messages. Those that have not begun need not run; for those that were sent on, tell
@@ -356,7 +356,7 @@ class ServerNode:
         job, sequences = word
         effects: list[Effect] = [Abandon(job, frozenset(sequences))]
         for memory in self._memories.of_job(job):
-            effects += [Tell(peer, Cancel(job, tuple(went))) for peer, went in memory.give_up(sequences).items()]
+            effects += [SendControl(peer, Cancel(job, tuple(went))) for peer, went in memory.give_up(sequences).items()]
         return effects
 
     def _forget(self, job: JobId) -> list[Effect]:
@@ -413,7 +413,7 @@ class ServerNode:
         self.counters.turned_away += len(waited_for)
         return self._refuse(memory, header, waited_for, status, now)
 
-    def _memory_of(self, header: Header, now: int) -> Memory:
+    def _memory_of(self, header: Header, now: int) -> DedupTable:
         memory = self._memories.by_row.get(row_of(header))
         if memory is None:
             memory = self._memories.begin(header)
@@ -449,12 +449,12 @@ class ServerNode:
             batch = picked(batch, list(range(room)))
         return effects + (self._admit(memory, batch, now) if len(batch) else [])
 
-    def _received_to_join(self, memory: Memory, batch: Batch, now: int) -> list[Effect]:
+    def _received_to_join(self, memory: DedupTable, batch: Batch, now: int) -> list[Effect]:
         """Take messages in a sink that joins. What may run depends on what else has come."""
         header = batch.header
         join = self._joining.of(header)
         effects: list[Effect] = [*self._joining.follow()]
-        text = objection(self._join, header)
+        text = denial_reason(self._join, header)
         if text:
             fresh = picked(batch, memory.take_all(batch.sequences))
             failure = Failure("BAD_REQUEST", "BadRequest", text, "", self.server, header.target.function, self.peer)
@@ -485,7 +485,7 @@ class ServerNode:
         released = self._joining.release(self._running.rows())
         return [effect for memory, batch in released for effect in self._turn_away(memory, batch, now)]
 
-    def _admit(self, memory: Memory, batch: Batch, now: int) -> list[Effect]:
+    def _admit(self, memory: DedupTable, batch: Batch, now: int) -> list[Effect]:
         """Run the messages. Those that have ended at an earlier stage are sent on, and those that cannot run end."""
         header = batch.header
         if batch.remaining is not None and batch.remaining <= 0:
@@ -533,7 +533,7 @@ class ServerNode:
         has_enough = self._callers.is_gone(client) or self._onward.has_enough(client)
         return self.draining or (self.leads and not header.at_most_once and has_enough)
 
-    def _turn_away(self, memory: Memory, batch: Batch, now: int) -> list[Effect]:
+    def _turn_away(self, memory: DedupTable, batch: Batch, now: int) -> list[Effect]:
         """Refuse messages. Their client is told directly, also by a later stage, as it decides when to send them
         again."""
         for sequence in batch.sequences:
@@ -543,7 +543,7 @@ class ServerNode:
         return self._refuse(memory, batch.header, batch.sequences, status, now)
 
     def _refuse(
-        self, memory: Memory | None, header: Header, sequences: Sequence[int], status: Status, now: int
+        self, memory: DedupTable | None, header: Header, sequences: Sequence[int], status: Status, now: int
     ) -> list[Effect]:
         """The answer to messages that are refused. A later stage names itself, because the stages before it have run.
         For messages that must not run twice it names the attempt, and a second copy of that attempt is refused, too."""
@@ -555,7 +555,7 @@ class ServerNode:
         batch = Batch(header.at(len(header.route)), 0, sequences, [later] * count, None, attempts, [status] * count)
         return self._onward.to_client(batch, now) if count else []
 
-    def _answer_again(self, memory: Memory, batch: Batch, fresh: set[int], now: int) -> list[Effect]:
+    def _answer_again(self, memory: DedupTable, batch: Batch, fresh: set[int], now: int) -> list[Effect]:
         """These messages came before. Those that have an answer get it again; the others still run."""
         self.counters.duplicates += len(batch) - len(fresh)
         remaining = None if batch.remaining is None else now + batch.remaining
@@ -617,7 +617,7 @@ class ServerNode:
 
     def _settle(
         self,
-        memory: Memory,
+        memory: DedupTable,
         header: Header,
         sequences: Sequence[int],
         payloads: list[Payload],
@@ -647,7 +647,7 @@ class ServerNode:
     def _to_leader(self, batch: Batch) -> list[Effect]:
         return [] if self.leader is None else [Send(self.leader, batch)]
 
-    def _memory_behind(self, header: Header) -> Memory | None:
+    def _memory_behind(self, header: Header) -> DedupTable | None:
         """The memory of the stage that gave these answers; None if the job is forgotten."""
         before = stages_before(header.route, header.stage)
         memories = (self._memories.by_row.get((header.job, stage, TaskKind.RUN)) for stage in before)

@@ -8,15 +8,15 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Callable, Iterator, Sequence
 
-from palm.core.delivery.dedup import Memory
+from palm.core.delivery.dedup import DedupTable
 from palm.core.effect import Effect
 from palm.core.message import Batch, Death, Header, JobId, Leg, Payload, Peer, Status, picked
 from palm.core.reduction.folding import outward
 from palm.core.route import stage_after
-from palm.core.server.forwarder import Onward
+from palm.core.server.forwarder import Forwarder
 from palm.core.server.spread import Columns, spread
 
-LOOK = 50_000_000
+POLL_INTERVAL_NS = 50_000_000
 """How long to wait before looking again whether there is room for the next piece (ns)."""
 
 
@@ -24,7 +24,7 @@ LOOK = 50_000_000
 class _Spreading:
     """Messages with many results, which are sent on piece by piece."""
 
-    memory: Memory
+    memory: DedupTable
     header: Header
     sequences: Sequence[int]
     expires: int | None
@@ -35,7 +35,7 @@ class _Spreading:
 class ResultSender:
     """`onward` sends to the next stage and to clients, `to_leader` to the leader of this worker."""
 
-    def __init__(self, onward: Onward, to_leader: Callable[[Batch], list[Effect]]) -> None:
+    def __init__(self, onward: Forwarder, to_leader: Callable[[Batch], list[Effect]]) -> None:
         self._onward = onward
         self._to_leader = to_leader
         self._headers: dict[JobId, dict[Header, Header]] = {}
@@ -51,7 +51,7 @@ class ResultSender:
         """When `go_on` must be called next; None where nothing waits."""
         return self._due if self._spreading else None
 
-    def under_way(self, memory: Memory) -> set[int]:
+    def under_way(self, memory: DedupTable) -> set[int]:
         """Messages whose results are being sent to the client piece by piece. If the client asks for them again,
         nothing is sent: a second copy would take still longer."""
         going = (one for line in self._spreading.values() for one in line if one.memory is memory)
@@ -67,7 +67,7 @@ class ResultSender:
 
     def forward(
         self,
-        memory: Memory,
+        memory: DedupTable,
         header: Header,
         sequences: Sequence[int],
         payloads: list[Payload],
@@ -104,7 +104,7 @@ class ResultSender:
 
     def _spread(
         self,
-        memory: Memory,
+        memory: DedupTable,
         header: Header,
         sequences: Sequence[int],
         payloads: list[Payload],
@@ -158,7 +158,7 @@ class ResultSender:
             if self._has_room(one):
                 self._due = now
                 return self._send_piece(one, now)
-        self._due = now + LOOK
+        self._due = now + POLL_INTERVAL_NS
         servers = {header.target.server for one in waiting for header in one.piece}
         return [effect for server in sorted(servers) for effect in self._onward.ask(server, now)]
 
@@ -174,7 +174,7 @@ class ResultSender:
         return onward
 
 
-def latest_leg(memory: Memory, header: Header) -> Header:
+def latest_leg(memory: DedupTable, header: Header) -> Header:
     """The header under which results go on: to whoever asked last for messages of this stage."""
     latest = memory.header
     if (latest.leg, latest.term) == (header.leg, header.term):

@@ -6,7 +6,7 @@ the old one would wait for ever for others that now go to the new one.
 
 from __future__ import annotations
 
-from palm.core.delivery.joins import meeting_place
+from palm.core.delivery.joins import sink_instance_for
 from palm.core.effect import Follow
 from palm.core.event import InstanceDown, InstanceUp, Listed
 from palm.core.message import Header, Peer
@@ -14,8 +14,8 @@ from palm.core.peers.links import Link
 
 
 class Siblings:
-    """The instances of `server`, as the instance `peer` sees them. Their links are only for `meeting_place`: none is
-    dialed."""
+    """The instances of `server`, as the instance `peer` sees them. Their links are only for `sink_instance_for`: none
+    is dialed."""
 
     def __init__(self, peer: Peer, server: str) -> None:
         self.are_followed = False
@@ -42,9 +42,9 @@ class Siblings:
             case Listed():
                 self._are_listed = True
 
-    def take(self, header: Header) -> bool:
+    def job_moved_elsewhere(self, header: Header) -> bool:
         """Whether another instance gets the messages of this job now."""
         if not self._are_listed:
             return False
-        place = meeting_place(header.job, self._links.values(), header.target.function)
+        place = sink_instance_for(header.job, self._links.values(), header.target.function)
         return place is not None and place.instance.peer != self._peer

@@ -9,16 +9,16 @@ from __future__ import annotations
 
 from typing import Callable, Mapping, Protocol
 
-from palm.core.effect import Dial, Effect, Follow, HangUp, Send, Stand, StepAside
+from palm.core.effect import Dial, Effect, Follow, HangUp, PublishRole, Send, StepAside
 from palm.core.event import (
     BatchReceived,
     Bounced,
+    ControlReceived,
     Deposed,
     Elected,
     Enlisted,
     Event,
     Finished,
-    Heard,
     InstanceDown,
     InstanceUp,
     Listed,
@@ -28,11 +28,11 @@ from palm.core.event import (
 )
 from palm.core.message import Batch, Failure, Header, Hello, Instance, JobId, Payload, Peer, Status
 from palm.core.node import Node
-from palm.core.peers.terms import Doubt, Leadership
+from palm.core.peers.terms import Leadership, StepDownPolicy
 from palm.core.route import Stage
 from palm.core.store.primary import Primary
 from palm.core.store.replica import FUNCTION as COPY
-from palm.core.store.replica import Answer, Append, Copy, Fetch, Image, TermRequest, Word
+from palm.core.store.replica import Answer, Append, Fetch, Image, Replica, TermRequest, Word
 from palm.core.store.requests import Asked, Response
 from palm.core.store_data.protocol import FUNCTION as STORE
 from palm.core.store_data.protocol import Reply, Request
@@ -43,7 +43,7 @@ _ABOUT_LINKS = frozenset({Follow, Dial, HangUp})
 """Effects of the server's node that this node must look at."""
 
 
-class Words(Protocol):
+class StoreCodec(Protocol):
     """Converts requests, replies and commands between copies to payloads and back (`palm.wire.store`). Reading raises
     BadFrame."""
 
@@ -69,8 +69,8 @@ class StoreNode:
     def __init__(
         self,
         inner: Node,
-        copy: Copy,
-        words: Words,
+        copy: Replica,
+        words: StoreCodec,
         *,
         me: Instance,
         complaints: Complaints,
@@ -82,7 +82,7 @@ class StoreNode:
         self.inner = inner
         self.copy = copy
         self._complaints = complaints
-        self._doubt = Doubt()
+        self._doubt = StepDownPolicy()
         self._missed = ""
         """The primary that a caller does not hear, as last written to the registry."""
         self.primary: Primary | None = None
@@ -109,7 +109,7 @@ class StoreNode:
         """Records that the last primary here was writing. It may have been of the same term."""
         self._inner_dialed: dict[Peer, None] = {}
         """Peers that the server's own node has dialed, so the store must not hang up on them."""
-        self.objection: Callable[[Header], str] = lambda header: ""
+        self.denial_reason: Callable[[Header], str] = lambda header: ""
         """Why the client of a message may not use the store; "" if it may."""
         # Leaders' words that are answered once the disk has what they said.
         self._owed: list[tuple[Peer, Header, int, int]] = []
@@ -138,7 +138,7 @@ class StoreNode:
             effects += self._keep(self.primary, now)
         effects += self.copy.write()
         if self.copy.is_kept:
-            effects += self._pay()
+            effects += self._ack_persisted()
         return effects
 
     def _react(self, event: Event, now: int) -> list[Effect]:
@@ -149,7 +149,7 @@ class StoreNode:
                 if self.primary is not None:
                     self.primary.bounced(event.peer)
                 return []
-            case Heard():
+            case ControlReceived():
                 if isinstance(event.control, Hello):
                     self._greeted_with = max(self._greeted_with, event.control.term)
                     if self.primary is not None:
@@ -267,7 +267,7 @@ class StoreNode:
             now=now,
         )
         self.primary.missed, self.primary.greeted_with = self._missed, self._greeted_with
-        return effects + ([] if self._stands else [Stand("keeper", event.term)])
+        return effects + ([] if self._stands else [PublishRole("keeper", event.term)])
 
     def _say_who_is_missed(self, now: int) -> list[Effect]:
         """Write into the registry which primary callers do not hear. The primary may reach the registry when it reaches
@@ -276,7 +276,7 @@ class StoreNode:
             return []
         missed, before = self._complaints.missed(now), self._missed
         self._missed = missed
-        return [] if missed == before else [Stand("", 0, missed=missed)]
+        return [] if missed == before else [PublishRole("", 0, missed=missed)]
 
     def _step_aside(self, now: int) -> list[Effect]:
         if self.primary is None:
@@ -295,7 +295,7 @@ class StoreNode:
         effects = self._of_primary(hang_ups)
         effects += [self._tell(Response(asked, None, Status.BUSY)) for asked in left]
         self._missed = ""
-        return effects + ([] if self._stands else [Stand("", 0)])
+        return effects + ([] if self._stands else [PublishRole("", 0)])
 
     def _keep(self, primary: Primary, now: int) -> list[Effect]:
         effects: list[Effect] = []
@@ -336,9 +336,9 @@ class StoreNode:
         header = batch.header
         if header.is_result:
             return self._answered(peer, batch, now)
-        objection = self.objection(header)
-        if objection:
-            return self._refuse(batch, objection)
+        denial_reason = self.denial_reason(header)
+        if denial_reason:
+            return self._refuse(batch, denial_reason)
         if header.target.function == COPY:
             return [effect for i in range(len(batch)) for effect in self._told(peer, batch, i)]
         if len(header.route) != 1 or header.parts or peer != header.job.client:
@@ -397,7 +397,7 @@ class StoreNode:
         self._owed.append((peer, header, sequence, word.term))
         return effects
 
-    def _pay(self) -> list[Effect]:
+    def _ack_persisted(self) -> list[Effect]:
         owed, self._owed = self._owed, []
         return [
             self._answer(peer, header, sequence, self.copy.state(self.leadership.latest))

@@ -12,13 +12,13 @@ from typing import Mapping, NamedTuple, Sequence
 from palm.core.effect import Effect
 from palm.core.message import Instance, Peer
 from palm.core.peers.links import Link, Links
-from palm.core.store.replica import Answer, Append, Copy, Fetch, Image, State, TermRequest, Word, batch_of
+from palm.core.store.replica import Answer, Append, Fetch, Image, Replica, State, TermRequest, Word, batch_of
 from palm.core.store.snapshot import Snapshot
 
-AGAIN = 1_000_000_000
+RESEND_AFTER_NS = 1_000_000_000
 """A copy that has a command should answer it within this time (ns)."""
 
-LOST = 3_000_000_000
+REPLICA_LOST_AFTER_NS = 3_000_000_000
 """A copy that has not answered for this long (ns) no longer counts."""
 
 
@@ -51,7 +51,7 @@ class OtherCopy:
 
     def is_silent(self, now: int) -> bool:
         """Whether nobody should wait for it: it is not heard, does not answer, or has a disk that refuses writes."""
-        late = self.word is not None and now - self.answered_at >= LOST
+        late = self.word is not None and now - self.answered_at >= REPLICA_LOST_AFTER_NS
         return self.link.suspected or late or now < self.rests_until
 
 
@@ -59,7 +59,7 @@ class OtherCopies:
     """The other copies of the store of `server`. The primary of `term` holds `copy`. The owner sends what is in
     `words`."""
 
-    def __init__(self, copy: Copy, term: int, *, cluster: str, server: str, last_number: int) -> None:
+    def __init__(self, copy: Replica, term: int, *, cluster: str, server: str, last_number: int) -> None:
         self.links = Links(cluster=cluster, name=server)
         self.words: list[ToCopy] = []
         self.number = last_number
@@ -102,7 +102,7 @@ class OtherCopies:
         other.state = answer
         self.by_name[answer.copy] = other
         if answer.error:
-            other.rests_until = now + LOST
+            other.rests_until = now + REPLICA_LOST_AFTER_NS
         if other.is_last:
             other.image, other.at, other.is_last = None, 0, False
         elif other.image is not None:
@@ -113,7 +113,7 @@ class OtherCopies:
         """Whether the copy of this linked instance has said how far it is in this term, or counts as silent."""
         other = self.by_peer[peer]
         said = other.state is not None and other.state.term == self._term
-        return said or other.link.suspected or now - other.answered_at >= LOST
+        return said or other.link.suspected or now - other.answered_at >= REPLICA_LOST_AFTER_NS
 
     def version_of(self, state: State | None) -> int:
         """The version that the copy has of this store; -1 where it is unknown, or has something else."""
@@ -138,7 +138,7 @@ class OtherCopies:
                 return
             self.number += 1
             other.number = self.number
-        elif other.link.arrived_to < other.sent_at + AGAIN:
+        elif other.link.arrived_to < other.sent_at + RESEND_AFTER_NS:
             return
         other.sent_at = now
         self.words.append(ToCopy(peer, other.number, other.word))

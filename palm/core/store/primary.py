@@ -11,12 +11,12 @@ from __future__ import annotations
 
 from typing import Mapping, Sequence
 
-from palm.core.effect import Effect, Enlist, HangUp, LookUp, Remark
+from palm.core.effect import Effect, HangUp, LogWarning, LookUp, WriteReplicaSet
 from palm.core.message import Control, Instance, Peer
-from palm.core.store.other_copies import LOST, OtherCopies
-from palm.core.store.recovery import GRACE, RETURN, Recovery
-from palm.core.store.replica import Answer, Copy
-from palm.core.store.requests import HOLD, Asked, Requests
+from palm.core.store.other_copies import REPLICA_LOST_AFTER_NS, OtherCopies
+from palm.core.store.recovery import REPLICA_WAIT_NS, RESET_GRACE_NS, Recovery
+from palm.core.store.replica import Answer, Replica
+from palm.core.store.requests import HOLD_TIMEOUT_NS, Asked, Requests
 from palm.core.store_data.rows import StoreMember, StoreRecord
 
 COPIES = 3
@@ -31,7 +31,7 @@ class Primary:
 
     def __init__(
         self,
-        copy: Copy,
+        copy: Replica,
         *,
         me: Instance,
         cluster: str,
@@ -198,7 +198,7 @@ class Primary:
             return []
         effects: list[Effect] = []
         if now >= self._look_at:
-            self._look_at = now + HOLD // 4
+            self._look_at = now + HOLD_TIMEOUT_NS // 4
             lost = "the registry has lost data, and who has a copy may be back in a moment"
             self.requests.turn_away(now, self._safe, lost if self._is_hasty(now) else self._recovery.why)
         effects += self.others.links.tick(now)
@@ -227,9 +227,9 @@ class Primary:
         """Whether it is too early to say which copies there are. The registry has lost its data if callers know of a
         later term, and may have if it was started a moment ago. Instances with copies will be back soon."""
         if self._is_old:
-            wait = LOST
+            wait = REPLICA_LOST_AFTER_NS
         elif self._is_first:
-            wait = GRACE if self.greeted_with > self.term else RETURN if self._is_young else 0
+            wait = RESET_GRACE_NS if self.greeted_with > self.term else REPLICA_WAIT_NS if self._is_young else 0
         else:
             wait = 0
         return now - self._began < wait
@@ -240,13 +240,15 @@ class Primary:
         if self._unserved_since is None:
             self._unserved_since = now
         lasted = now - self._unserved_since
-        was_missed, self._is_missed = self._is_missed, not self.is_serving and lasted >= GRACE
+        was_missed, self._is_missed = self._is_missed, not self.is_serving and lasted >= RESET_GRACE_NS
         if self._is_missed == was_missed:
             return []
         if self.is_serving:
-            return [Remark(f"the store of {self._server!r} serves again, after {lasted / 1e9:.0f} s")]
+            return [LogWarning(f"the store of {self._server!r} serves again, after {lasted / 1e9:.0f} s")]
         return [
-            Remark(f"the store of {self._server!r} has served nobody for {lasted / 1e9:.0f} s: {self._recovery.why}")
+            LogWarning(
+                f"the store of {self._server!r} has served nobody for {lasted / 1e9:.0f} s: {self._recovery.why}"
+            )
         ]
 
     def _elect_copies(self, siblings: Mapping[Peer, Instance], listed: bool, now: int) -> list[Effect]:
@@ -272,7 +274,7 @@ class Primary:
         if wanted == record and not self._maybe and not self._is_old:
             return []
         self._proposal = wanted
-        return [Enlist(self.term, wanted, self._revision)]
+        return [WriteReplicaSet(self.term, wanted, self._revision)]
 
     def _may_be_cut_off(self, now: int) -> bool:
         """Whether this leader may be the one that is cut off: it hears no other copy, and no client waits, or another
@@ -280,7 +282,11 @@ class Primary:
         links = [sibling.link for sibling in self.others.by_peer.values()]
         if not self.is_serving or not links or not all(link.suspected for link in links):
             return False
-        return self.requests.is_idle or self.is_unheard or now - max(link.heard_at for link in links) < LOST
+        return (
+            self.requests.is_idle
+            or self.is_unheard
+            or now - max(link.heard_at for link in links) < REPLICA_LOST_AFTER_NS
+        )
 
     def _placed(self, member: StoreMember) -> StoreMember:
         if member.copy == self._me.copy:
@@ -303,7 +309,7 @@ class Primary:
                 peer in self.others.by_peer and self.others.by_peer[peer].state is not None for peer in siblings
             )
             gone = member.peer not in siblings and (known or not member.durable)
-            return listed and (gone or now - self._began >= LOST)
+            return listed and (gone or now - self._began >= REPLICA_LOST_AFTER_NS)
         return sibling.is_silent(now)
 
     # -- what is safe -------------------------------------------------------------------------------------------------

@@ -8,17 +8,17 @@ from __future__ import annotations
 
 from typing import AbstractSet, Mapping
 
-from palm.core.effect import Effect, Remark
+from palm.core.effect import Effect, LogWarning
 from palm.core.message import Instance, Peer
 from palm.core.store.key_value import StoreCopy
-from palm.core.store.other_copies import AGAIN, OtherCopies
-from palm.core.store.replica import Copy, Image
+from palm.core.store.other_copies import RESEND_AFTER_NS, OtherCopies
+from palm.core.store.replica import Image, Replica
 from palm.core.store_data.rows import Position, StoreMember, StoreRecord
 
-GRACE = 10_000_000_000
+RESET_GRACE_NS = 10_000_000_000
 """How long all copies must be gone from the registry before a store in memory begins anew (ns)."""
 
-RETURN = 1_500_000_000
+REPLICA_WAIT_NS = 1_500_000_000
 """How long a store that a young registry does not know waits for copies after the election (ns). If the registry has
 lost its data, an instance without a copy may reach it first. The others try to connect twice a second."""
 
@@ -26,7 +26,7 @@ lost its data, an instance without a copy may reach it first. The others try to 
 class Recovery:
     """Finds the data of the store for one `term` in which `me` leads. `key` is that of its record in the registry."""
 
-    def __init__(self, copy: Copy, others: OtherCopies, *, me: Instance, key: str, term: int) -> None:
+    def __init__(self, copy: Replica, others: OtherCopies, *, me: Instance, key: str, term: int) -> None:
         self.has_data = False
         """This copy has all answered writes."""
         self.target = Position()
@@ -73,7 +73,7 @@ class Recovery:
         """The own disk refused the data. What was fetched is undone, and what was there before may be older than other
         copies."""
         self.has_data, self._source = False, None
-        self.why, self._rests_until = f"its leader's disk refuses it: {error}", now + AGAIN
+        self.why, self._rests_until = f"its leader's disk refuses it: {error}", now + RESEND_AFTER_NS
 
     def find(
         self, record: StoreRecord | None, siblings: Mapping[Peer, Instance], listed: bool, now: int
@@ -84,7 +84,9 @@ class Recovery:
             return []
         if record.closed:
             self._begin()
-            return [Remark(f"the store of {self._server!r} begins empty: it was in memory, and its last server ended")]
+            return [
+                LogWarning(f"the store of {self._server!r} begins empty: it was in memory, and its last server ended")
+            ]
         if any(member.copy == self._copy.name for member in record.members):
             self._found()
             return []
@@ -129,7 +131,7 @@ class Recovery:
             return []
         self._is_said = True
         return [
-            Remark(
+            LogWarning(
                 f"the store of {self._server!r} had begun twice, as the registry had lost its data. It goes on from "
                 f"the copy of {best}; what was written only to that of {', '.join(lost)} is lost"
             )
@@ -167,11 +169,11 @@ class Recovery:
         if self._alone_since is None:
             self._alone_since = now
             self.why = "all copies of it in memory are gone; it begins anew unless one comes back in a moment"
-        if now - self._alone_since < GRACE:
+        if now - self._alone_since < RESET_GRACE_NS:
             return []
         self._begin()
         gone = ", ".join(f"{member.peer} on {member.host}" for member in record.members)
-        return [Remark(f"the store of {self._server!r} begins empty: every copy of it is gone ({gone})")]
+        return [LogWarning(f"the store of {self._server!r} begins empty: every copy of it is gone ({gone})")]
 
     def _begin(self) -> None:
         self._copy.replace(StoreCopy.anew(self._term))

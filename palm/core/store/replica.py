@@ -73,7 +73,7 @@ Word = TermRequest | Append | Image | Fetch
 Answer = State | Image
 
 
-class Copy:
+class Replica:
     """One copy of a store. A copy on a disk keeps its `name` over restarts; one in memory has the name of its process
     life."""
 

@@ -10,11 +10,11 @@ from collections import deque
 from typing import NamedTuple
 
 from palm.core.message import Header, JobId, Status
-from palm.core.store.replica import Copy
-from palm.core.store_data.protocol import WRITES, Code, Op, Reply, Request, objection
+from palm.core.store.replica import Replica
+from palm.core.store_data.protocol import WRITES, Code, Op, Reply, Request, denial_reason
 from palm.core.store_data.rows import LogEntry, Position
 
-HOLD = 2_000_000_000
+HOLD_TIMEOUT_NS = 2_000_000_000
 """A request that cannot be served, and a watch without changes, is answered after this time (ns)."""
 
 MOST_WAITING = 4_096
@@ -42,7 +42,7 @@ class Requests:
     """The requests to the store of `server`. The primary of `term` holds `copy`. The owner sends what is in
     `responses`."""
 
-    def __init__(self, copy: Copy, server: str, term: int) -> None:
+    def __init__(self, copy: Replica, server: str, term: int) -> None:
         self.responses: list[Response] = []
         self._copy = copy
         self._server = server
@@ -69,7 +69,7 @@ class Requests:
         return not self._waiting and not self._unsafe
 
     def ask(self, asked: Asked, *, is_serving: bool) -> None:
-        wrong = objection(asked.request)
+        wrong = denial_reason(asked.request)
         if wrong:
             self.responses.append(Response(asked, Reply(Code.REFUSED, wrong)))
         elif len(self._waiting) + len(self._unsafe) + len(self._watches) >= MOST_WAITING:
@@ -109,14 +109,14 @@ class Requests:
     def turn_away(self, now: int, safe: int, reason: str) -> None:
         """Answer the requests that have waited for too long. Their clients may ask again."""
         text = f"the store of {self._server!r} cannot serve now: {reason}"
-        while self._waiting and now - self._waiting[0].since >= HOLD:
+        while self._waiting and now - self._waiting[0].since >= HOLD_TIMEOUT_NS:
             asked = self._waiting.popleft()
             # A copy of a write may be on its way still: what its caller hears must not be that nothing was done.
             writes = asked.request.op in WRITES
             reply = None if writes else Reply(Code.WAITING, text)
             self.responses.append(Response(asked, reply, Status.BUSY if writes else Status.OK))
-        late = [asked for asked in self._watches if now - asked.since >= HOLD]
-        self._watches = [asked for asked in self._watches if now - asked.since < HOLD]
+        late = [asked for asked in self._watches if now - asked.since >= HOLD_TIMEOUT_NS]
+        self._watches = [asked for asked in self._watches if now - asked.since < HOLD_TIMEOUT_NS]
         store = self._copy.store
         for asked in late:
             # Up to here there was nothing for it, as far as this is safe.

@@ -12,7 +12,7 @@ BLOCK_BYTES = 16 * 1024
 number."""
 
 
-class Grown:
+class AppendBuffer:
     """One state of such a value: the first bytes of a buffer from which nothing is ever removed."""
 
     __slots__ = ("_buffer", "_size")
@@ -23,13 +23,13 @@ class Grown:
         self._size = len(buffer)
         """0 <= _size <= len(_buffer): the bytes after it belong to later states."""
 
-    def plus(self, more: bytes) -> Grown:
+    def plus(self, more: bytes) -> AppendBuffer:
         """The value with these bytes appended. This state does not change."""
         buffer = self._buffer
         if len(buffer) != self._size:  # something else was appended, and taken back
             buffer = buffer[: self._size]
         buffer += more
-        return Grown(buffer)
+        return AppendBuffer(buffer)
 
     def blocks(self, known: int) -> Iterator[tuple[int, bytes]]:
         """The blocks that were not full when the value had `known` bytes, by their numbers. May be read on another
@@ -49,24 +49,24 @@ class Grown:
 
     def __eq__(self, other: object) -> bool:
         """Never equal to plain bytes, as a disk holds the two in different forms."""
-        return isinstance(other, Grown) and bytes(self) == bytes(other)
+        return isinstance(other, AppendBuffer) and bytes(self) == bytes(other)
 
     def __hash__(self) -> int:
         return hash(bytes(self))
 
 
-Value = bytes | Grown
+Value = bytes | AppendBuffer
 
 
 def append(value: Value, more: bytes) -> Value:
-    if isinstance(value, Grown):
+    if isinstance(value, AppendBuffer):
         return value.plus(more)
-    return value + more if len(value) + len(more) <= BLOCK_BYTES else Grown(bytearray(value) + more)
+    return value + more if len(value) + len(more) <= BLOCK_BYTES else AppendBuffer(bytearray(value) + more)
 
 
 def grown_bytes(value: Value | None) -> int:
     """How many bytes of the value are stored in blocks."""
-    return len(value) if isinstance(value, Grown) else 0
+    return len(value) if isinstance(value, AppendBuffer) else 0
 
 
 def blocks_of(size: int) -> int:

@@ -76,7 +76,7 @@ class Reply(NamedTuple):
     more: bool = False
 
 
-def objection(request: Request) -> str:
+def denial_reason(request: Request) -> str:
     """What is wrong with the request itself; "" for a valid one."""
     key, what = request.key, "prefix" if request.op in (Op.DROP, Op.LIST, Op.WATCH) else "key"
     if not key and what == "key" and not request.made:

@@ -16,7 +16,7 @@ _MARKS = {codecs.BOM_UTF8: "utf-8", codecs.BOM_UTF16_LE: "utf-16-le", codecs.BOM
 _OF_TEXT = bytes({7, 8, 9, 10, 12, 13, 27, *range(32, 127), *range(128, 256)})
 """What the command `file` accepts as text: no control characters but those for layout and colours."""
 
-LONGEST = 1 << 32
+MAX_LINE_BYTES = 1 << 32
 
 
 def decoded(data: bytes) -> str:
@@ -32,7 +32,7 @@ def in_utf8(data: bytes) -> bytes:
     return b"\n".join(lines([data]))
 
 
-def lines(chunks: Iterable[bytes], longest: int = LONGEST) -> Iterator[bytes]:
+def lines(chunks: Iterable[bytes], longest: int = MAX_LINE_BYTES) -> Iterator[bytes]:
     """The lines of a file that is read in pieces, each as soon as it is complete. A line of more than `longest` bytes
     is cut to `longest` + 1. Raises BadRequest if a file in UTF-16 is broken."""
     chunks = _in_utf8(chunks)

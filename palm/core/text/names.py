@@ -6,7 +6,7 @@ import re
 
 from palm.errors import BadName
 
-LONGEST = 128
+MAX_NAME_LENGTH = 128
 BUILT_IN = frozenset({"_ping", "_stats", "_log_query"})
 """Functions that every server has, and lists nowhere."""
 
@@ -20,5 +20,7 @@ def is_name(text: object) -> bool:
 def check_name(what: str, text: object) -> str:
     """`text` itself, when it is a name; else `BadName` that shows `what` and its repr, cut to 200 characters."""
     if not isinstance(text, str) or _NAME.fullmatch(text) is None:
-        raise BadName(f"{what} {text!r:.200} is not a name: 1 to {LONGEST} of ASCII letters, digits, '_' and '-'")
+        raise BadName(
+            f"{what} {text!r:.200} is not a name: 1 to {MAX_NAME_LENGTH} of ASCII letters, digits, '_' and '-'"
+        )
     return text

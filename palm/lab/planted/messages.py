@@ -64,7 +64,7 @@ BUGS = (
     ),
     Planted(
         "dead-for-ever",
-        "core.client.jobs:JobState.lives",
+        "core.client.jobs:JobState.clear_deaths_of",
         first("return"),
         "what an instance had that lost its lease stays under suspicion when that is back, and goes one by one",
         {"registered/back-with-many": "latency"},
@@ -112,7 +112,7 @@ BUGS = (
     ),
     Planted(
         "finds-the-next-server-late",
-        "core.server.forwarder:Onward.expect",
+        "core.server.forwarder:Forwarder.expect",
         first("return []"),
         "an instance looks for the next server when it has something for it, and the registry may be away then",
         {"real/no-registry": "goodput"},
@@ -164,7 +164,7 @@ BUGS = (
     ),
     Planted(
         "no-dedup-at-the-server",
-        "core.delivery.dedup:Memory.take",
+        "core.delivery.dedup:DedupTable.take",
         never("floor", "_rows_with"),
         "a message that comes twice is run twice",
         {"network/doubled-and-reordered": "at-most-once"},
@@ -214,7 +214,7 @@ BUGS = (
     ),
     Planted(
         "window-ends-at-the-answer",
-        "core.client.reduction_pipeline:Chain.outstanding",
+        "core.client.reduction_pipeline:ReductionPipeline.outstanding",
         instead("untaken", "0"),
         "results that a slow caller has not taken do not count: memory grows with the job",
         {"pressure/slow-sink": "bounded"},
@@ -250,7 +250,7 @@ BUGS = (
     ),
     Planted(
         "slow-to-read-is-gone",
-        "core.server.forwarder:Onward.bounced",
+        "core.server.forwarder:Forwarder.bounced",
         never("reason"),
         "a caller that reads slowly is taken for one that has left: what it sends meanwhile is dropped, and sent again",
         {"network/slow-caller": "never redelivered job large"},

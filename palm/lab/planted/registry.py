@@ -135,7 +135,7 @@ BUGS = (
     ),
     Planted(
         "former-listener-shut-at-once",
-        "runtime.security.secure_listener:Guarding._change",
+        "runtime.security.secure_listener:SecureListener._change",
         instead("_guard", "({} and await self._transport.shut())"),
         "an instance that changes over cuts off whoever still uses its former address",
         {"secure/under-load": "exactly-once"},

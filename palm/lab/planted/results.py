@@ -49,13 +49,13 @@ BUGS = (
     ),
     Planted(
         "nothing-is-no-result",
-        "runtime.user_code.results:Outlets.collect",
+        "runtime.user_code.results:ResultRouter.collect",
         instead("EMPTY", "Status.CANCELLED"),
         "nobody is told that a function gave nothing",
     ),
     Planted(
         "torn-results",
-        "runtime.user_code.results:Outlets.collect",
+        "runtime.user_code.results:ResultRouter.collect",
         first(
             "def until_it_raises(results):\n"
             "    try:\n"
@@ -77,14 +77,14 @@ BUGS = (
     ),
     Planted(
         "early-results-at-the-end",
-        "core.server.forwarder:Onward.tell_early",
+        "core.server.forwarder:Forwarder.tell_early",
         first("return []"),
         "the results of a message come together, when its function has ended",
         {"calls/stream": "exactly-once"},
     ),
     Planted(
         "sink-meets-anywhere",
-        "core.server.forwarder:Onward._to_sink",
+        "core.server.forwarder:Forwarder._to_sink",
         instead("meeting_place", "max(links.values(), key=lambda link: link.heard_at, default=None)"),
         "parts that belong together go to different instances of a sink, each of which waits for the rest",
         {"flow/zip": "exactly-once"},
@@ -105,7 +105,7 @@ BUGS = (
     ),
     Planted(
         "job-stays-at-the-old-sink",
-        "core.server.siblings:Siblings.take",
+        "core.server.siblings:Siblings.job_moved_elsewhere",
         first("return False"),
         "a sink keeps a job that meets at a new instance from now on",
         {"flow/ordered-sink-moves": "latency"},
@@ -119,7 +119,7 @@ BUGS = (
     ),
     Planted(
         "overlapping-partials",
-        "core.client.reduction_pipeline:Chain._take_table",
+        "core.client.reduction_pipeline:ReductionPipeline._take_table",
         never("count"),
         "a partial result is taken although some of its messages are in another one",
         {"reduce/ran-twice": "results"},
@@ -134,7 +134,7 @@ BUGS = (
     # -- ends ----------------------------------------------------------------------------------------------------------
     Planted(
         "drained-at-once",
-        "runtime.server_instance:Serving.drain",
+        "runtime.server_instance:ServerInstance.drain",
         first("self.driver.post(DrainAsked()); return True"),
         "a server that is told to go drops what it has taken",
         {"restart/rolling": "never redelivered job text"},

@@ -15,14 +15,14 @@ BUGS = (
     ),
     Planted(
         "answered-before-the-disk",
-        "core.store.replica:Copy._changed",
+        "core.store.replica:Replica._changed",
         first("self.kept = self.store.position"),
         "a copy on a disk says that it has a write before the disk has it",
         {"store/disks": "linearizable"},
     ),
     Planted(
         "disk-full-and-ignored",
-        "core.store.replica:Copy.written",
+        "core.store.replica:Replica.written",
         first('error = ""'),
         "what a disk has refused counts as written",
         {"store/disk-full": "linearizable"},

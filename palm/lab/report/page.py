@@ -21,7 +21,7 @@ from palm.scenario.scenario import Scenario
 from palm.scenario.units import moment
 
 _SCRIPTS = ("data.js", "words.js", "view.js", "canvas.js", "diagram.js", "plots.js", "page.js")
-AROUND = 250_000_000
+CONTEXT_NS = 250_000_000
 """Time that is shown before and after a moment."""
 _HOLE = re.compile(r"\{\{(\w+)\}\}")
 
@@ -89,7 +89,7 @@ def _line(line: Sentence, jobs: list[str]) -> str:
         target, label = f'data-job="{jobs.index(job)}" data-message="{sequence}"', "Follow it"
     else:
         lasts = line.to is not None and line.to > line.at
-        begin, end = (line.at, line.to) if lasts else (max(line.at - AROUND, 0), line.at + AROUND)
+        begin, end = (line.at, line.to) if lasts else (max(line.at - CONTEXT_NS, 0), line.at + CONTEXT_NS)
         target, label = f'data-from="{begin}" data-to="{end}"', "Show"
     return (
         f'<li class="{line.mark}"><time>{escape(moment(line.at))}</time><span>{escape(line.text)}</span>'

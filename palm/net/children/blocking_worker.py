@@ -72,11 +72,11 @@ def started(command: Sequence[str], environment: Mapping[str, str]) -> Process:
     return start_process(command, environment)
 
 
-class Died(Exception):
+class WorkerDied(Exception):
     """The process did, in its call. The text says how: "exited with code 7"."""
 
 
-class OneCall:
+class BlockingWorker:
     """`offers` is what the program serves. BadRequest says why it serves nothing."""
 
     def __init__(self, command: Sequence[str], environment: Mapping[str, str]) -> None:
@@ -154,7 +154,7 @@ class OneCall:
             if self._words.fileno() in readable:
                 data = self._words.recv(READ)
                 if not data:
-                    raise Died(self._how())
+                    raise WorkerDied(self._how())
                 self._read += data
                 self._said.extend(worker.heard(self._read))
         return self._said.popleft()

@@ -33,7 +33,7 @@ from palm.wire import worker
 
 _SIGNALS = (signal.SIGINT, signal.SIGTERM)
 
-PIECE = 2_000_000
+NOTIFY_INTERVAL_NS = 2_000_000
 """After as long (ns) it rings for what has ended, and does not wait for the rest."""
 
 MOST_BYTES = 32 << 10
@@ -44,7 +44,7 @@ After = Callable[[int], None]
 """Told how long (ns) a call of a function took."""
 
 
-class Voice:
+class ParentChannel:
     """How a child speaks to its instance, from any thread."""
 
     def __init__(self, words: socket.socket) -> None:
@@ -78,7 +78,7 @@ class ChildLife:
         _end_with(ends.lives)
         forks.guard(_part, _SIGNALS)
         words = socket.socket(fileno=ends.words)
-        self.voice = Voice(words)
+        self.voice = ParentChannel(words)
         self._orders = worker.orders(_frames(words))
         self._turns = ends.turns
         self._ended = ends.ended
@@ -140,7 +140,7 @@ class ChildLife:
             if after:
                 after(time.monotonic_ns() - began)
             self._tell(worker.told([told(one) for one in outcomes]))
-            if time.monotonic_ns() - self._rung > PIECE:
+            if time.monotonic_ns() - self._rung > NOTIFY_INTERVAL_NS:
                 self._ring()
         self._ring(over=True)
 
@@ -201,7 +201,7 @@ async def _awaited(ended: Any) -> None:
     await ended
 
 
-def _log_to(voice: Voice, level: int) -> None:
+def _log_to(voice: ParentChannel, level: int) -> None:
     """What is logged here is the parent's to print and to keep."""
     root = logging.getLogger()
     root.setLevel(level)
@@ -218,7 +218,7 @@ def _part() -> None:
 class _ToParent(QueueHandler):
     """Makes records fit to travel."""
 
-    def __init__(self, voice: Voice) -> None:
+    def __init__(self, voice: ParentChannel) -> None:
         super().__init__(voice)  # type: ignore[arg-type]  # it only goes to `enqueue`
 
     def prepare(self, record: logging.LogRecord) -> logging.LogRecord:

@@ -19,7 +19,7 @@ from palm.net.children.process import ChildConnection, Process, cause
 from palm.net.children.shared_memory import CallMemory
 from palm.net.system import forks
 from palm.net.system.temp_folder import own_folder
-from palm.ports.child import ChildMessages, Duty, Parent
+from palm.ports.child import ChildConfig, ChildMessages, Parent
 from palm.runtime.user_code.outcomes import Outcomes
 from palm.runtime.user_code.results import RefusedResult
 from palm.runtime.user_code.runner import Raised
@@ -39,7 +39,7 @@ Answers = Callable[[worker.FunctionRequest], Awaitable[bytes]]
 """Gives the word that answers what a function asks."""
 
 
-class Begun(NamedTuple):
+class StartedWorker(NamedTuple):
     """A process that has said what it serves, and waits for its birth. It ends where nobody holds `words` any more."""
 
     offers: worker.Offers
@@ -66,7 +66,7 @@ def start_process(command: Sequence[str], environment: Mapping[str, str]) -> Pro
     return subprocess.Popen(command, env=environment, stdin=subprocess.DEVNULL, start_new_session=True)
 
 
-def begun(command: Sequence[str], environment: Mapping[str, str], start: Start = start_process) -> Begun:
+def begun(command: Sequence[str], environment: Mapping[str, str], start: Start = start_process) -> StartedWorker:
     """Start the program, to hear what it serves. `BadRequest` says why it serves nothing."""
     with ExitStack() as opened:
         path, listener = _listener(opened)
@@ -81,7 +81,7 @@ def begun(command: Sequence[str], environment: Mapping[str, str], start: Start =
             process.kill()
             process.wait()
             raise
-        return Begun(offers, process, path, listener, words, opened.pop_all())
+        return StartedWorker(offers, process, path, listener, words, opened.pop_all())
 
 
 def _listener(opened: ExitStack) -> tuple[str, socket.socket]:
@@ -121,10 +121,10 @@ def _first_words(listener: socket.socket, process: Process, name: str) -> tuple[
     raise BadRequest(f"{name} did not connect to ${SOCKET} within {START_S:g} s")
 
 
-class Foreign:
+class ExternalAdapter:
     """`palm.net.children.process.LanguageAdapter` of all languages but Python."""
 
-    def __init__(self, duty: Duty, answer: Answers, db: str, begun: Begun | None) -> None:
+    def __init__(self, duty: ChildConfig, answer: Answers, db: str, begun: StartedWorker | None) -> None:
         """`db`: the directory where the server may keep what it has; empty: none. `begun`: a process that is there."""
         self._begun = begun
         self._duty = duty

@@ -37,7 +37,7 @@ class Watcher:
         self._limit = limit
         self._has_said = False
 
-    def saw(self, descriptor: int) -> bool:
+    def record(self, descriptor: int) -> bool:
         """False if the descriptor is one of the last tenth, which is kept for files, links and child processes."""
         if descriptor > self._limit * 4 // 5 and not self._has_said:
             self._has_said = True

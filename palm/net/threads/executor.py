@@ -21,7 +21,7 @@ from typing import Any, Awaitable, Callable, Sequence
 from palm.net.system import forks
 from palm.net.threads.main_thread import MainThread
 
-PIECE = 1_000_000
+FLUSH_INTERVAL_NS = 1_000_000
 """Outcomes wait at most this long (ns) for those behind them, where these end soon."""
 
 LOOK_S = 0.02
@@ -34,13 +34,13 @@ INLINE_STRIKES = 3
 """Work is inline once INLINE_AFTER items took less than INLINE_MEAN (ns) on average, while of the last thousands fewer
 than INLINE_STRIKES were slow."""
 
-INLINE_BUDGET = 1_000_000
+INLINE_BUDGET_NS = 1_000_000
 """What runs inline at one time (ns) before the loop has its turn: heartbeats wait no longer than this."""
 
 INLINE_TOGETHER = 64
 """Items that run inline between two looks at the clock."""
 
-INLINE_NEVER = 20_000_000
+INLINE_NEVER_NS = 20_000_000
 """INLINE_STRIKES inline items of this length (ns) end it for their kind of work. Not one: a garbage collection may fall
 into any."""
 
@@ -57,7 +57,7 @@ class _Pace:
         self.long = 0
         self.never = False
 
-    def saw(self, items: int, spent: int) -> None:
+    def record(self, items: int, spent: int) -> None:
         self.items += items
         self.spent += spent
         self.strikes += spent > INLINE_SLOW * items
@@ -152,7 +152,7 @@ class ThreadExecutor:
         """Run what is quick on the loop, which has its turn in between, and leave the rest to the thread. Two threads
         that are busy at once cost more than all that quick work takes."""
         quick = self._quick
-        until = perf_counter_ns() + INLINE_BUDGET
+        until = perf_counter_ns() + INLINE_BUDGET_NS
         self._quick_has_turn = True
         while quick:
             batch = quick[0]
@@ -195,14 +195,14 @@ class ThreadExecutor:
         begin = thread_time_ns()
         # A busy machine takes the processor away at a call of the kernel's. A batch that was cut in two for that would
         # cost every later stage one more frame.
-        until = perf_counter_ns() + INLINE_BUDGET
+        until = perf_counter_ns() + INLINE_BUDGET_NS
         for start in range(0, len(items), INLINE_TOGETHER):
             outcomes += run_all(items[start : start + INLINE_TOGETHER])
             if perf_counter_ns() > until:
                 break
         spent = thread_time_ns() - begin
-        pace.saw(len(outcomes), spent)
-        if spent > INLINE_NEVER and spent > INLINE_SLOW * len(outcomes):
+        pace.record(len(outcomes), spent)
+        if spent > INLINE_NEVER_NS and spent > INLINE_SLOW * len(outcomes):
             pace.long += 1
             pace.never = pace.long >= INLINE_STRIKES
         batch.items = items[len(outcomes) :]
@@ -223,7 +223,7 @@ class ThreadExecutor:
                 if forks.is_child:
                     forks.end(ended[-1])
                 now = perf_counter_ns()
-                if now - last > PIECE:
+                if now - last > FLUSH_INTERVAL_NS:
                     self._bring_home(batch.tell)
                     last = now
             self._bring_home(partial(self._finish, batch, thread_time_ns() - begin))
@@ -232,7 +232,7 @@ class ThreadExecutor:
 
     def _finish(self, batch: _Batch, spent: int) -> None:
         self._given -= 1
-        batch.pace.saw(len(batch.items), spent)
+        batch.pace.record(len(batch.items), spent)
         batch.tell()
         if self._quick and not self._quick_has_turn:
             self._run_quick()

@@ -21,7 +21,7 @@ from types import FrameType, TracebackType
 from typing import Any, Callable, Coroutine, Final, Self, TypeVarTuple
 
 from palm.errors import ClientClosed
-from palm.net.host import NetGate
+from palm.net.host import NetSignal
 
 GRACE_S: Final = 0.005
 """How often the loop's thread looks whether callers still come. Timers and arrivals are late by at most twice that."""
@@ -70,7 +70,7 @@ class SharedLoop:
         self._runner = asyncio.Runner(loop_factory=_Loop)
         self.loop = self._runner.get_loop()
         self._baton = threading.Lock()  # whoever holds it runs the loop, or may touch it as if it did
-        self._bell = NetGate()
+        self._bell = NetSignal()
         self._is_away = False
         self._is_asleep = False
         self._is_needed = False
@@ -123,7 +123,7 @@ class SharedLoop:
     def _end(self, task: asyncio.Task[None]) -> None:
         self.is_over = True
         self.loop.stop()
-        self._bell.open()
+        self._bell.set()
 
     def _give_way(self) -> None:
         if self._is_asked:
@@ -142,7 +142,7 @@ class SharedLoop:
         self.loop.call_soon_threadsafe(callback)
         if self._is_away:
             self._is_needed = True
-            self._bell.open()
+            self._bell.set()
 
     def _call(self, callback: Callable[[], None]) -> None:
         try:
@@ -173,7 +173,7 @@ class SharedLoop:
         self.owner = 0
         self._baton.release()
         if self._is_asleep:
-            self._bell.open()
+            self._bell.set()
 
     def run_until(self, until: float | None) -> None:
         """Run it, in one's turn, until somebody stops it, at the latest then (loop time)."""
@@ -202,7 +202,7 @@ class Turn:
     def __init__(self, shared: SharedLoop) -> None:
         self._shared = shared
         self._is_open = False
-        self._gate: NetGate | None = None
+        self._gate: NetSignal | None = None
         self._previous: Any = None  # what `signal` knows as a handler
         self._noted: tuple[int, FrameType | None] | None = None
 
@@ -232,10 +232,10 @@ class Turn:
             set_handler(signal.SIGINT, self._previous)
             self._deliver_interrupt()
 
-    def open(self) -> None:
+    def set(self) -> None:
         self._is_open = True
         if self._gate is not None:
-            self._gate.open()
+            self._gate.set()
         elif self._shared.owner == get_ident():
             self._shared.loop.stop()
 
@@ -258,7 +258,7 @@ class Turn:
         return True
 
     def _stand_by(self) -> None:
-        self._gate = NetGate()
+        self._gate = NetSignal()
         self._shared.others[get_ident()] = None
         self._restore_interrupts()
 

@@ -112,7 +112,7 @@ class ZmqChannel:
     def _send_in_parts(self, payload: bytes, fragmenter: Fragmenter, marked: bool) -> zmq.MessageTracker | None:
         send = self.socket.send
         *others, last = fragmenter.cut(payload, monotonic_ns())
-        track = fragmenter.is_curious  # 70 us each, so not all of them
+        track = fragmenter.needs_probe  # 70 us each, so not all of them
         try:
             trackers = [send(part, _MORE, copy=False, track=track) for part in others]
         except zmq.Again:

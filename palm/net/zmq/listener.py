@@ -19,7 +19,7 @@ from zmq.utils.monitor import parse_monitor_message
 
 from palm.net.system.descriptors import Watcher
 from palm.net.zmq import tcp
-from palm.net.zmq.receive_throttle import Newcomers
+from palm.net.zmq.receive_throttle import ReceiveThrottle
 from palm.ports.transport import TransportCounters
 
 _HANDSHAKE_FAILED: Final = (
@@ -37,7 +37,7 @@ class Listener:
     """Watches who connects to `socket`, which its maker has bound and closes after this."""
 
     def __init__(
-        self, socket: zmq.Socket[bytes], descriptors: Watcher, counters: TransportCounters, newcomers: Newcomers
+        self, socket: zmq.Socket[bytes], descriptors: Watcher, counters: TransportCounters, newcomers: ReceiveThrottle
     ) -> None:
         self._socket = socket
         self._newcomers = newcomers
@@ -81,7 +81,7 @@ class Listener:
                 continue
             self.connections.add(event["value"])
             self._newcomers.came(event["value"])
-            if not self._descriptors.saw(event["value"]) or self._spare_fd < 0:
+            if not self._descriptors.record(event["value"]) or self._spare_fd < 0:
                 self._counters.refused_connections += 1
                 self._say()
                 tcp.hang_up(event["value"], int(event["endpoint"].rpartition(b":")[2]))
@@ -94,7 +94,7 @@ class Listener:
         except OSError:
             self._give_spare()
             return
-        if self._descriptors.saw(free) and self._spare_fd < 0:
+        if self._descriptors.record(free) and self._spare_fd < 0:
             self._spare_fd = free
         else:
             os.close(free)

@@ -14,7 +14,7 @@ from typing import Any, Callable, Final
 
 import zmq
 
-from palm.net.zmq.receive_throttle import Newcomers
+from palm.net.zmq.receive_throttle import ReceiveThrottle
 from palm.ports.transport import Arrival, Arrived, Frame, Peer, TransportCounters
 from palm.wire.fragments import LEAST_PART_BYTES
 from palm.wire.frame import MOST_ENVELOPE_BYTES
@@ -57,7 +57,7 @@ class FrameReader:
         max_bytes: int,
         dialed: Peer | None = None,
         sender: Callable[[zmq.Frame], Peer | None] | None = None,
-        newcomers: Newcomers | None = None,
+        newcomers: ReceiveThrottle | None = None,
     ) -> None:
         """`max_bytes`: of a whole frame; libzmq sees to single parts only. `sender` tells whose a message is by its
         routing id and what ZeroMQ knows of the connection; None: the id is the peer's. `newcomers` hears of the first
@@ -70,7 +70,7 @@ class FrameReader:
         self._dialed = dialed
         self._max_bytes = max_bytes
         self._known: dict[bytes, Peer] = {}
-        self._newcomers = newcomers or Newcomers(0)
+        self._newcomers = newcomers or ReceiveThrottle(0)
         self._skipping = False
         self._skip_left = 0
         self.was_dry = False

@@ -19,7 +19,7 @@ LEAST_BYTES: Final = 4096
 """Larger than a greeting. In 1.5 s a few MiB pass at most."""
 
 
-class Newcomers:
+class ReceiveThrottle:
     """Of the listener at `port`. Connections are told apart by their descriptors, which ZeroMQ owns."""
 
     def __init__(self, port: int) -> None:

@@ -20,7 +20,7 @@ from palm.net.zmq.keys import KeyPair
 from palm.net.zmq.listener import Listener
 from palm.net.zmq.options import Context, TransportSettings, set_common, set_guarded, set_listening
 from palm.net.zmq.reader import FrameReader
-from palm.net.zmq.receive_throttle import Newcomers
+from palm.net.zmq.receive_throttle import ReceiveThrottle
 from palm.net.zmq.unsent import Unsent
 from palm.ports.transport import Address, Frame, MayJoin, Peer, Sink, TransportCounters
 from palm.wire.fragments import Fragmenter, joins
@@ -66,7 +66,7 @@ class RouterSocket:
         except OSError:
             self._socket.close(0)
             raise
-        newcomers = Newcomers(self.port)
+        newcomers = ReceiveThrottle(self.port)
         self._listener = Listener(self._socket, descriptors, counters, newcomers)
         sender: Callable[[zmq.Frame], Peer | None] | None = None if guard is None else self._sender
         reader = FrameReader(self._socket, counters, settings.max_frame_bytes, sender=sender, newcomers=newcomers)

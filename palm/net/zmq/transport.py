@@ -246,7 +246,7 @@ class ZmqTransport:
             )
         except zmq.ZMQError as refusal:
             raise OSError(refusal.errno, f"cannot open a link to {peer}: {refusal.strerror}") from refusal
-        self._descriptors.saw(link.descriptor)
+        self._descriptors.record(link.descriptor)
         return link
 
     async def _flush_held(self, deadline: float) -> None:

@@ -13,24 +13,24 @@ from typing import Any, Protocol
 
 from palm.core.message import Header
 from palm.observe.log_ring import RING, LogRing
-from palm.ports.child import Child, ChildMessages, Duty, StartChild
+from palm.ports.child import Child, ChildConfig, ChildMessages, StartChild
 from palm.ports.host import Host
 from palm.runtime.user_code.results import Preview
 
-FIRST_PAUSE = 500_000_000
-LONGEST_PAUSE = 30_000_000_000
+MIN_RESTART_DELAY_NS = 500_000_000
+MAX_RESTART_DELAY_NS = 30_000_000_000
 """Between one child that could not start and the next (ns): doubled each time."""
 
-START = 30_000_000_000
+START_TIMEOUT_NS = 30_000_000_000
 TIMES = 3
 """How long a child may take to start (ns), or so many times as long as the slowest took: then it is ended."""
 
-POLL = 5_000_000
+POLL_INTERVAL_NS = 5_000_000
 
-LOOK = 100_000_000
+RECLAIM_AFTER_NS = 100_000_000
 """From a child that is at one call for as long (ns) is taken what it has not begun: others may have time."""
 
-LONG = 1_000_000_000
+LONG_CALL_NS = 1_000_000_000
 """One that is at it for as long is worth a word, and ended where nobody waits for that."""
 
 Marks = Callable[[str, Header | None, int], None]
@@ -78,7 +78,7 @@ class Children:
         self,
         host: Host,
         start: StartChild,
-        duty: Duty,
+        duty: ChildConfig,
         ring: LogRing | None,
         warn: Callable[[str], None],
         begins: Callable[[Header, int, int], None] | None,
@@ -94,7 +94,7 @@ class Children:
         self.begins = begins
         self.preview = preview
         self.occupied: Callable[[str, int], None] = lambda function, since: None
-        """Told now and then which function has been at one message for longer than `LONG`, and since when."""
+        """Told now and then which function has been at one message for longer than `LONG_CALL_NS`, and since when."""
         self.unable: Callable[[str], None] = lambda why: None
         """Told when nothing can run any more, as no child starts, and why; with "" once one has started."""
         self._is_occupied = self._looks = False
@@ -106,7 +106,7 @@ class Children:
         """Those of them that have nothing to do."""
         self._waiting: deque[Assignment] = deque()
         """Work for which no child was free."""
-        self._pause = FIRST_PAUSE
+        self._pause = MIN_RESTART_DELAY_NS
         """How long none is made after the next death (ns): longer from one to the next."""
         self._paused = False
         """One died a moment ago: none is made until `_pause` is over."""
@@ -137,7 +137,7 @@ class Children:
         if not self._all:
             self._make()
         while not self._idle and not self.why_not:
-            await self._host.sleep(POLL)
+            await self._host.sleep(POLL_INTERVAL_NS)
         return self.why_not
 
     async def aclose(self, timeout: int) -> None:
@@ -150,11 +150,11 @@ class Children:
                 place.child.kill()
         until = self._host.now() + timeout
         while self._all and self._host.now() < until:
-            await self._host.sleep(POLL)
+            await self._host.sleep(POLL_INTERVAL_NS)
         for place in list(self._all):
             place.child.kill()
         while self._all:
-            await self._host.sleep(POLL)
+            await self._host.sleep(POLL_INTERVAL_NS)
 
     def _go_on(self) -> None:
         while self._waiting and self._idle:
@@ -168,10 +168,10 @@ class Children:
         """After those that are at one thing for long, from now on until none has anything."""
         if not self._looks:
             self._looks = True
-            self._host.call_at(self._host.now() + LOOK, self._look)
+            self._host.call_at(self._host.now() + RECLAIM_AFTER_NS, self._look)
 
     def _look(self) -> None:
-        now, long_ago = self._host.now(), self._host.now() - LONG
+        now, long_ago = self._host.now(), self._host.now() - LONG_CALL_NS
         busy = [(place.since, place.work.function) for place in self._all if place.work is not None]
         since, function = min(busy, default=(now, ""))
         function = function if since <= long_ago else ""
@@ -179,18 +179,18 @@ class Children:
             self.occupied(function, since)
         self._is_occupied, self._looks = bool(function), bool(busy)
         for place in list(self._all):
-            if place.work is not None and place.since <= now - LOOK:
+            if place.work is not None and place.since <= now - RECLAIM_AFTER_NS:
                 place.take_back()
                 if place.since <= long_ago and not place.work.is_wanted(long_ago):
                     place.kill()
         if busy:
-            self._host.call_at(now + LOOK, self._look)
+            self._host.call_at(now + RECLAIM_AFTER_NS, self._look)
 
     def _make(self) -> None:
         place = _Place(self)
         self._all[place] = None
         place.child = self._start(self._duty, place)
-        after = self._patience or START
+        after = self._patience or START_TIMEOUT_NS
         self._host.call_at(self._host.now() + after, lambda: self._has_had(place, after))
 
     def _has_had(self, place: _Place, after: int) -> None:
@@ -221,9 +221,9 @@ class Children:
 
     def is_ready(self, place: _Place) -> None:
         was_unable = self.why_not != ""
-        self._pause, self.why_not = FIRST_PAUSE, ""
+        self._pause, self.why_not = MIN_RESTART_DELAY_NS, ""
         self._slowest = max(self._slowest, self._host.now() - place.since)
-        self._patience = max(START, TIMES * self._slowest)
+        self._patience = max(START_TIMEOUT_NS, TIMES * self._slowest)
         self.is_idle(place)
         if was_unable:
             self.unable("")
@@ -244,7 +244,7 @@ class Children:
             self._warn(f"{name} was not ready: it {how}; the next one starts in {self._pause / 1e9:g} s")
             self._paused = True
             self._host.call_at(self._host.now() + self._pause, self._resume)
-            self._pause = min(2 * self._pause, LONGEST_PAUSE)
+            self._pause = min(2 * self._pause, MAX_RESTART_DELAY_NS)
             self._give_away()
             return
         doing = "" if work is None else f" while it ran {work.function}"

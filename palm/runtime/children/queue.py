@@ -25,9 +25,9 @@ from palm.runtime.user_code.runner import Invocation, Raised
 if TYPE_CHECKING:
     from palm.runtime.user_code.invoke import Invoker
 
-WORTH = 2_000_000
+TARGET_BATCH_NS = 2_000_000
 """A child gets calls that take about this long together (ns)."""
-MOST = 2_048
+MAX_BATCH_CALLS = 2_048
 """A child gets at most this many calls at one time."""
 
 
@@ -81,10 +81,10 @@ class ChildQueue:
         """Messages that wait, in the order in which they will begin."""
         self._free = options.concurrency or 1
         """0 <= _free: how many more children may work on this function."""
-        self._each = WORTH
+        self._each = TARGET_BATCH_NS
         """How long a recent call took (ns)."""
         self._size = 1
-        """1 <= _size <= MOST: the number of calls that take about `WORTH`."""
+        """1 <= _size <= MOST: the number of calls that take about `TARGET_BATCH_NS`."""
 
     def take(self, invocation: Invocation) -> None:
         self._queue.append(MessageGroup(invocation, range(invocation.left)))
@@ -126,12 +126,12 @@ class ChildQueue:
                 kept.append(group)
         self._queue = kept
 
-    def saw(self, calls: int, took: int) -> None:
+    def record(self, calls: int, took: int) -> None:
         """A child ran `calls` calls in `took` ns. 0: the time is unknown."""
         if calls and took and self.timeout_ns is None:
             # The quickest of late: on a busy machine some wait for a processor, which says nothing of the next.
             self._each = min(took // calls, self._each + (self._each >> 3))
-            self._size = max(1, min(MOST, WORTH // max(self._each, 1)))
+            self._size = max(1, min(MAX_BATCH_CALLS, TARGET_BATCH_NS // max(self._each, 1)))
 
     def over(self) -> None:
         """A child has ended its batch."""
@@ -244,7 +244,7 @@ class ChildBatch:
                 messages += self._sizes_left.popleft()
                 calls += 1
         queue, first = self._queue, 0
-        queue.saw(calls, took)
+        queue.record(calls, took)
         if calls:
             queue.invoker.stats_of[queue.name].ran += took * len(outcomes) // calls
         for group in self._taken(len(outcomes)):

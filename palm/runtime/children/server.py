@@ -10,7 +10,7 @@ from palm.core.effect import Invoke
 from palm.core.kinds import kind_of
 from palm.core.message import Batch, Header
 from palm.observe.log_ring import LogRing
-from palm.ports.child import ChildMessages, Duty
+from palm.ports.child import ChildConfig, ChildMessages
 from palm.runtime.user_code.early_results import MOST_BYTES
 from palm.runtime.user_code.functions import Function, functions_of, hooks_of, of_key, of_row
 from palm.runtime.user_code.options import options_of
@@ -43,7 +43,7 @@ class ChildServer:
     def __init__(
         self,
         server: object,
-        duty: Duty,
+        duty: ChildConfig,
         now: Callable[[], int],
         *,
         yields: Yields | None = None,

@@ -7,7 +7,7 @@ from collections import deque
 from typing import Iterable, NamedTuple
 
 from palm.core.message import FunctionCounts, Peer
-from palm.runtime.client.survey import Standing
+from palm.runtime.client.survey import InstanceStatus
 
 Function = tuple[str, str]
 """Server and function. The function is "" for an instance of release 0.1.0, which counts all of them together."""
@@ -38,7 +38,7 @@ class LastError(NamedTuple):
     text: str
 
 
-def last_errors(standings: Iterable[Standing]) -> list[LastError]:
+def last_errors(standings: Iterable[InstanceStatus]) -> list[LastError]:
     """The last error of each function, on whatever instance it was, the latest first."""
     latest: dict[Function, LastError] = {}
     for standing in standings:
@@ -57,8 +57,8 @@ class Activity:
         self._seen: deque[tuple[float, dict[Function, FunctionCounts]]] = deque()
         """The surveys of the last `PACE_S` seconds, and one before them."""
 
-    def saw(self, standings: Iterable[Standing], now_s: float) -> None:
-        self.totals.saw(standings)
+    def record(self, standings: Iterable[InstanceStatus], now_s: float) -> None:
+        self.totals.record(standings)
         self._seen.append((now_s, dict(self.totals.of)))
         while len(self._seen) > 1 and now_s - self._seen[1][0] > PACE_S:
             self._seen.popleft()
@@ -84,7 +84,7 @@ class ActivityTotals:
         self._has_begun = False
         """There was a survey."""
 
-    def saw(self, standings: Iterable[Standing]) -> None:
+    def record(self, standings: Iterable[InstanceStatus]) -> None:
         in_flight: dict[Function, int] = dict.fromkeys(self.of, 0)
         last, self._last = self._last, {}
         for standing in standings:
@@ -103,7 +103,7 @@ class ActivityTotals:
             self.of[key] = self.of[key]._replace(in_flight=count)
 
 
-def _counts(standing: Standing) -> dict[str, FunctionCounts]:
+def _counts(standing: InstanceStatus) -> dict[str, FunctionCounts]:
     functions, pong = standing.functions, standing.pong
     if functions is None or pong is None:
         return {}

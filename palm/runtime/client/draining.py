@@ -11,8 +11,8 @@ from palm.runtime.client.engine import ClientEngine
 from palm.wire.control import encode_control
 from palm.wire.secure_record import operator_key
 
-LOOK = 50_000_000
-AGAIN = 500_000_000
+POLL_INTERVAL_NS = 50_000_000
+RESEND_AFTER_NS = 500_000_000
 """How often an instance that has not answered is asked again (ns)."""
 
 
@@ -54,11 +54,11 @@ async def drain(engine: ClientEngine, server: str, life: str, patience: int) -> 
         if len(left) == len(chosen) or now - begin >= patience:
             return [Departure(one, peer in heard or peer in left, peer in left) for peer, one in chosen.items()]
         unheard = [peer for peer in chosen if peer in links and peer not in heard]
-        if unheard and now - said_at >= AGAIN:
+        if unheard and now - said_at >= RESEND_AFTER_NS:
             said_at = now
             for peer in unheard:
                 host.transport.send(peer, frame)
-        await host.sleep(LOOK)
+        await host.sleep(POLL_INTERVAL_NS)
 
 
 def _chosen(instances: list[Instance], server: str, life: str) -> dict[Peer, Instance]:

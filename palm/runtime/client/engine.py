@@ -17,9 +17,9 @@ from palm.errors import AuthRefused, PalmError, RegistryError
 from palm.observe.ledger import Ledger
 from palm.ports.host import Host
 from palm.runtime.driver import Driver, Instrument
-from palm.runtime.registry.dead_instances import Deaths
+from palm.runtime.registry.dead_instances import DeadInstances
 from palm.runtime.registry.directory import Directory
-from palm.runtime.registry.registration import LEASE_TTL_S, RENEW, Registration
+from palm.runtime.registry.registration import LEASE_TTL_S, RENEW_INTERVAL_NS, Registration
 from palm.runtime.registry.unreachable_servers import UnreachableServers
 from palm.runtime.security.membership import Membership
 from palm.wire.client_record import ClientRecord, encode_client
@@ -57,7 +57,7 @@ class ClientEngine:
         cluster: str = "palm",
         name: str = "client",
         ttl_s: int = LEASE_TTL_S,
-        renew: int = RENEW,
+        renew: int = RENEW_INTERVAL_NS,
         instrument: Instrument | None = None,
         log: Callable[[str], None] = lambda text: None,
         warn: Callable[[str], None] | None = None,
@@ -73,7 +73,7 @@ class ClientEngine:
             peer=host.transport.peer, incarnation=0, cluster=cluster, name=name, unfold=decode_tables
         )
         self.driver = Driver(host, self.node, self._perform, instrument)
-        post: Callable[[Event], None] = Deaths(host, cluster, self.driver).post
+        post: Callable[[Event], None] = DeadInstances(host, cluster, self.driver).post
         self._unreached = None if warn is None else UnreachableServers(host, post, warn, self._is_awaited)
         post = self._unreached.post if self._unreached else post
         self.membership = membership

@@ -15,14 +15,14 @@ from palm.runtime.client.engine import ClientEngine
 from palm.wire.client_record import ClientRecord, JobRecord, decode_client, encode_client
 from palm.wire.record import cluster_prefix
 
-LONG = 5_000_000_000
+LIST_AFTER_NS = 5_000_000_000
 """A job is listed once it has run for this long, and stands still if none of its messages has ended for as long
 (ns)."""
 
-ANEW = 10_000_000_000
+REFRESH_INTERVAL_NS = 10_000_000_000
 """How often the record is written again while the same jobs run (ns)."""
 
-MOST = 200
+MAX_LISTED_JOBS = 200
 
 
 class RunningJob(NamedTuple):
@@ -63,13 +63,15 @@ class JobNotes:
     def _look(self) -> None:
         engine, now = self._engine, self._engine.host.now()
         running = {
-            number: now - job.progress_at >= LONG for number, job in engine.node.jobs.items() if _is_long(job, now)
+            number: now - job.progress_at >= LIST_AFTER_NS
+            for number, job in engine.node.jobs.items()
+            if _is_long(job, now)
         }
-        if running == self._known and (not running or now - self._said_at < ANEW):
+        if running == self._known and (not running or now - self._said_at < REFRESH_INTERVAL_NS):
             return
         self._known, self._said_at = running, now
         jobs = engine.node.jobs
-        first = sorted(running, key=lambda number: (not running[number], jobs[number].opened_at))[:MOST]
+        first = sorted(running, key=lambda number: (not running[number], jobs[number].opened_at))[:MAX_LISTED_JOBS]
         notes = [self._note(number, jobs[number], now) for number in first]
         engine.registration.value = encode_client(ClientRecord(engine.name, engine.host.name, notes))
 
@@ -93,8 +95,8 @@ def _is_long(job: JobState, now: int) -> bool:
     if job.parent is not None:
         return False
     if job.endless:
-        return job.in_flight > 0 and now - job.progress_at >= LONG
-    return now - job.opened_at >= LONG and (job.in_flight > 0 or not job.ended)
+        return job.in_flight > 0 and now - job.progress_at >= LIST_AFTER_NS
+    return now - job.opened_at >= LIST_AFTER_NS and (job.in_flight > 0 or not job.ended)
 
 
 async def running_jobs(engine: ClientEngine) -> list[RunningJob]:

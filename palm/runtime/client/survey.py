@@ -12,16 +12,16 @@ from palm.core.peers.links import Link
 from palm.runtime.client.engine import ClientEngine
 from palm.wire.control import encode_control
 
-PATIENCE = 2_200_000_000
+ANSWER_TIMEOUT_NS = 2_200_000_000
 """How long to wait for instances that do not answer (ns). Two heartbeats of 0.5 s are enough for the others."""
 
-LOOK = 20_000_000
+POLL_INTERVAL_NS = 20_000_000
 
 BUSY_US = 1_000_000
 """An instance is shown as busy if one call of its functions has run for this long."""
 
 
-class Standing(NamedTuple):
+class InstanceStatus(NamedTuple):
     """The state of one instance. `pong`: its latest answer, or None. `rate`: messages per second between its last two
     answers, by its own clock, or None if there were less than two."""
 
@@ -94,7 +94,7 @@ class Standing(NamedTuple):
         }
 
 
-async def survey(engine: ClientEngine) -> list[Standing]:
+async def survey(engine: ClientEngine) -> list[InstanceStatus]:
     """Every instance, by server and age. From now on the client follows all these servers."""
     instances = await engine.instances()
     for server in {instance.server: None for instance in instances}:
@@ -102,8 +102,8 @@ async def survey(engine: ClientEngine) -> list[Standing]:
     begin = engine.host.now()
     first: dict[Peer, Pong] = {}
     ask = (encode_control(Ping(0, counts=True)),)
-    while engine.host.now() - begin < PATIENCE:
-        await engine.host.sleep(LOOK)
+    while engine.host.now() - begin < ANSWER_TIMEOUT_NS:
+        await engine.host.sleep(POLL_INTERVAL_NS)
         links = {link.instance.peer: link for link in engine.node.instances()}
         waiting = False
         for instance in instances:
@@ -133,13 +133,13 @@ def _is_known(link: Link | None, first: Pong | None) -> bool:
     return heard_twice and link.functions is not None or link.refused is not None
 
 
-def _standing(instance: Instance, link: Link | None, first: Pong | None, begin: int, now: int) -> Standing:
+def _standing(instance: Instance, link: Link | None, first: Pong | None, begin: int, now: int) -> InstanceStatus:
     if link is None:
-        return Standing(instance, silent_s=(now - begin) / 1e9)
+        return InstanceStatus(instance, silent_s=(now - begin) / 1e9)
     pong, rate = link.pong, None
     if first is not None and pong is not None and pong.uptime_us > first.uptime_us:
         rate = (pong.handled - first.handled) / ((pong.uptime_us - first.uptime_us) / 1e6)
-    return Standing(
+    return InstanceStatus(
         instance,
         # What it said before it fell silent is no answer to how it stands.
         None if link.suspected else pong,

@@ -10,7 +10,7 @@ from __future__ import annotations
 from typing import Callable, ContextManager, Iterable, Protocol
 
 from palm.errors import PalmError
-from palm.ports.host import Gate
+from palm.ports.host import Signal
 from palm.runtime.client.engine import ClientEngine
 
 Offer = Callable[[list[bytes], int], None]
@@ -44,9 +44,9 @@ class ClientWorld(Protocol):
         `ready` was called. Raises ClientClosed once the world has ended."""
         ...
 
-    def gate(self) -> Gate: ...
+    def gate(self) -> Signal: ...
 
-    def turn(self) -> ContextManager[Gate]:
+    def turn(self) -> ContextManager[Signal]:
         """A gate for one short exchange with the host. While the caller waits there, it may run the world itself, so it
         must do nothing else until the block ends. Only after `ready` was called."""
         ...

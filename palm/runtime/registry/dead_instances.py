@@ -17,11 +17,11 @@ from palm.ports.registry import Compare, Delete
 from palm.runtime.driver import Driver
 from palm.wire.record import instance_key, leader_key
 
-DOUBT = 10_000_000_000
+PRESUMED_DEAD_NS = 10_000_000_000
 """An instance that is still in the registry this long (ns) after its supposed death is alive. Two leases."""
 
 
-class Deaths:
+class DeadInstances:
     """`post` gets the events of the directory that the node of `driver` may see."""
 
     def __init__(self, host: Host, cluster: str, driver: Driver) -> None:
@@ -31,7 +31,7 @@ class Deaths:
         self._known: dict[Peer, Instance] = {}
         """The instances in the registry."""
         self._dead: dict[Peer, None] = {}
-        """Those whose host refuses connections. The node believes that they are gone."""
+        """Those whose host refuses connections. The node may_send that they are gone."""
         driver.on_gone = self._gone
 
     def post(self, event: Event) -> None:
@@ -57,7 +57,7 @@ class Deaths:
             return
         self._dead[peer] = None
         self._driver.post(InstanceDown(instance.server, peer, died=True))
-        self._host.call_at(self._host.now() + DOUBT, partial(self._look_again, peer))
+        self._host.call_at(self._host.now() + PRESUMED_DEAD_NS, partial(self._look_again, peer))
         me = self._known.get(self._host.transport.peer)
         if instance.term and me is not None and me.server == instance.server:
             self._host.spawn(self._unseat(instance.server, peer), f"unseat {peer}")

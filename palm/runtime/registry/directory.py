@@ -15,9 +15,9 @@ from palm.ports.host import Host, Task
 from palm.ports.registry import ChangeKind, Listing, Revision, Watch, WatchEvent
 from palm.wire.record import decode_instance, instances_prefix
 
-RETRY = 300_000_000
-COMPARE = 30_000_000_000
-GAP_AGE = 2_000_000_000
+RETRY_DELAY_NS = 300_000_000
+RESYNC_INTERVAL_NS = 30_000_000_000
+GAP_AGE_NS = 2_000_000_000
 """A difference that is still there after this time (ns) counts as an event that never came."""
 
 Table = Mapping[Peer, tuple[Instance, Revision]]
@@ -31,7 +31,7 @@ class Directory:
         cluster: str,
         post: Callable[[Event], None],
         *,
-        compare: int = COMPARE,
+        compare: int = RESYNC_INTERVAL_NS,
         log: Callable[[str], None] = lambda text: None,
     ) -> None:
         self.watch_gaps = 0
@@ -101,7 +101,7 @@ class Directory:
                 continue
             except RegistryError as error:
                 self._log(f"registry: {error}")
-            await self._host.sleep(RETRY)
+            await self._host.sleep(RETRY_DELAY_NS)
 
     async def _compare_often(self, server: str) -> None:
         prefix = instances_prefix(self._cluster, server)
@@ -112,7 +112,7 @@ class Directory:
                 suspect = self._difference(server, await self._host.registry.get(prefix), before)
                 if not suspect:
                     continue
-                await self._host.sleep(GAP_AGE)
+                await self._host.sleep(GAP_AGE_NS)
                 before = dict(self._tables[server])
                 listing = await self._host.registry.get(prefix)
             except RegistryError:

@@ -11,7 +11,7 @@ from __future__ import annotations
 from typing import Callable, NamedTuple
 
 from palm.core.event import Deposed, Elected, Event, InTouch
-from palm.core.peers.terms import MARGIN
+from palm.core.peers.terms import LEASE_MARGIN_NS
 from palm.errors import Compacted, RegistryError
 from palm.ports.host import Host, Task
 from palm.ports.registry import (
@@ -30,11 +30,11 @@ from palm.ports.registry import (
 from palm.runtime.registry.missing_leader import MissingLeader
 from palm.runtime.registry.registration import Registration
 
-RETRY = 300_000_000
-RETURN = 4_000_000_000
+RETRY_DELAY_NS = 300_000_000
+OUTAGE_GRACE_NS = 4_000_000_000
 """After a long outage of the registry, instances that did not lead wait this long (ns) before they stand for election.
 The leader may have worked on (`palm.core.peers.terms.Outage`), and must hear of the registry's return first."""
-LOOK = 15_000_000_000
+RESYNC_INTERVAL_NS = 15_000_000_000
 """How often the key is read in addition to the watch (ns), as some registries forget events."""
 
 
@@ -131,7 +131,7 @@ class Election:
 
     async def step_aside(self) -> None:
         """As `resign`, but stand for election again if nobody else leads."""
-        self._stands_at, watch = self._host.now() + RETURN, self._watch
+        self._stands_at, watch = self._host.now() + OUTAGE_GRACE_NS, self._watch
         await self._leave()
         if watch is not None:
             await watch.aclose()
@@ -157,7 +157,7 @@ class Election:
         while True:
             lease = self._registration.lease
             if lease is None or (not self.leads and (self._retired or host.now() < self._stands_at)):
-                await host.sleep(RETRY)
+                await host.sleep(RETRY_DELAY_NS)
                 continue
             self._stands_under = lease
             known = max(self._latest(), self.seat.term)
@@ -168,7 +168,7 @@ class Election:
                     self._lost()
                 if has_lost_data:
                     await self._raise(seat, count, known, revision)
-                    await host.sleep(RETRY)
+                    await host.sleep(RETRY_DELAY_NS)
                     continue
                 self.count = count
                 if seat is None:
@@ -184,7 +184,7 @@ class Election:
             except RegistryError as error:
                 self._log(f"election: {error}")
                 self._missing_leader.lasts(f"the election fails, as {error}")
-            await host.sleep(RETRY)
+            await host.sleep(RETRY_DELAY_NS)
 
     async def _try(self, lease: LeaseId) -> tuple[LeaderRecord | None, Count, Revision]:
         """Create the key if there is none. Returns who holds it, and the revision from which to watch."""
@@ -252,7 +252,7 @@ class Election:
 
     async def _look_often(self) -> None:
         while True:
-            await self._host.sleep(LOOK)
+            await self._host.sleep(RESYNC_INTERVAL_NS)
             watch = self._watch
             try:
                 listing = await self._host.registry.get(self.key)
@@ -283,7 +283,7 @@ class Election:
                 since=until,
             )
         if not self.leads and self._host.now() >= self._registration.in_touch_until:
-            self._stands_at = self._host.now() + RETURN
+            self._stands_at = self._host.now() + OUTAGE_GRACE_NS
 
     def _renewed(self) -> None:
         """The lease was renewed; or it has ended, and the key with it."""
@@ -300,7 +300,7 @@ class Election:
         if lease != self._lease:
             self._lost()
         else:
-            self._post(Elected(self._term, self._registration.valid_until - MARGIN))
+            self._post(Elected(self._term, self._registration.valid_until - LEASE_MARGIN_NS))
 
 
 def _count_of(record: Record) -> Count:

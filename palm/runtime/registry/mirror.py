@@ -8,8 +8,8 @@ from palm.errors import Compacted, RegistryError
 from palm.ports.host import Host, Task
 from palm.ports.registry import ChangeKind, Listing, Revision, Watch
 
-RETRY = 300_000_000
-COMPARE = 30_000_000_000
+RETRY_DELAY_NS = 300_000_000
+RESYNC_INTERVAL_NS = 30_000_000_000
 """How often the mirror is compared with a new list (ns), as some releases of etcd forget events."""
 
 
@@ -70,11 +70,11 @@ class Mirror:
                 pass
             except RegistryError as error:
                 self._log(f"registry: {error}")
-                await self._host.sleep(RETRY)
+                await self._host.sleep(RETRY_DELAY_NS)
 
     async def _compare(self) -> None:
         while True:
-            await self._host.sleep(COMPARE)
+            await self._host.sleep(RESYNC_INTERVAL_NS)
             try:
                 listing = await self._host.registry.get(self._prefix)
             except RegistryError:

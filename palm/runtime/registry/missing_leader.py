@@ -6,7 +6,7 @@ from typing import Callable
 
 from palm.ports.host import Host
 
-PATIENCE = 3_000_000_000
+WARN_AFTER_NS = 3_000_000_000
 """An election takes some milliseconds. Warn if there is no leader for longer than this (ns)."""
 
 
@@ -26,7 +26,7 @@ class MissingLeader:
         now = self._host.now()
         if self._since is None:
             self._since = now if since is None else since
-        if not self._is_said and now - self._since >= PATIENCE:
+        if not self._is_said and now - self._since >= WARN_AFTER_NS:
             self._is_said = True
             self._warn(f"{self._server} has had no elected leader for {(now - self._since) / 1e9:.0f} s: {why}")
 

@@ -19,9 +19,9 @@ from palm.ports.registry import Committed, Compare, Get, Lease, LeaseId, Put, Re
 from palm.wire.record import decode_instance, instances_prefix, kind_key, shown_kind
 
 LEASE_TTL_S = 5
-RENEW = 1_500_000_000
-RETRY = 300_000_000
-RETURN_JITTER = 1_000_000_000
+RENEW_INTERVAL_NS = 1_500_000_000
+RETRY_DELAY_NS = 300_000_000
+RECONNECT_JITTER_NS = 1_000_000_000
 """Two hundred instances that lost their leases together come back spread over this time (ns)."""
 
 
@@ -40,7 +40,7 @@ class Registration:
         value: bytes,
         *,
         ttl_s: int = LEASE_TTL_S,
-        renew: int = RENEW,
+        renew: int = RENEW_INTERVAL_NS,
         log: Callable[[str], None] = lambda text: None,
         warn: Callable[[str], None] | None = None,
         claims: tuple[str, Instance] | None = None,
@@ -234,8 +234,8 @@ class Registration:
                 self._lease = None
                 self.on_renewed()
                 lost_at, is_said = host.now(), False
-                jitter = host.draw("return-jitter", round_number).randrange(RETURN_JITTER)
-                pause = 0 if self.is_awaited() else RETRY + jitter
+                jitter = host.draw("return-jitter", round_number).randrange(RECONNECT_JITTER_NS)
+                pause = 0 if self.is_awaited() else RETRY_DELAY_NS + jitter
             except NameTaken as error:
                 # Another kind came while the lease was lost. Who is linked goes on; nobody new will come.
                 self._warn(str(error))
@@ -247,7 +247,7 @@ class Registration:
                 if not error.definite or isinstance(error, AuthRefused):
                     self.on_silence(error)
                 # An election in the registry, and then another, may leave but a moment in which a lease can be renewed.
-                pause = min(RETRY, self._renew)
+                pause = min(RETRY_DELAY_NS, self._renew)
 
 
 def _of_another_kind(records: tuple[Record, ...], instance: Instance) -> Instance | None:

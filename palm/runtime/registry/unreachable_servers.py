@@ -10,7 +10,7 @@ from palm.core.event import Event, InstanceDown, InstanceUp
 from palm.core.message import Instance, Peer
 from palm.ports.host import Host
 
-PATIENCE = 3_000_000_000
+WARN_AFTER_NS = 3_000_000_000
 """How long the first connection, or the next instance, may take (ns)."""
 
 
@@ -35,14 +35,14 @@ class UnreachableServers:
     def post(self, event: Event) -> None:
         if isinstance(event, InstanceUp):
             if event.instance.peer not in self._known:
-                self._host.call_at(self._host.now() + PATIENCE, partial(self._look, event.instance.peer))
+                self._host.call_at(self._host.now() + WARN_AFTER_NS, partial(self._look, event.instance.peer))
             self._known[event.instance.peer] = event.instance
             self._gone.discard(event.instance.server)
         elif isinstance(event, InstanceDown):
             was_known = self._known.pop(event.peer, None) is not None
             if was_known and event.server not in self._gone and not self._instances(event.server):
                 self._gone.add(event.server)
-                self._host.call_at(self._host.now() + PATIENCE, partial(self._look_for_next, event.server))
+                self._host.call_at(self._host.now() + WARN_AFTER_NS, partial(self._look_for_next, event.server))
         self._post(event)
 
     def close(self) -> None:

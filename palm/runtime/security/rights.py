@@ -39,7 +39,7 @@ class Rights:
             if options.callers is not None
         }
 
-    def objection(self, header: Header) -> str:
+    def denial_reason(self, header: Header) -> str:
         """Why a message must not run, or "" if it may."""
         function = header.target.function
         callers = (self._server,) if function in _WITHIN else self._callers.get(function)
@@ -58,7 +58,7 @@ class Rights:
         standing = self._membership.standing(peer)
         return self._membership.state != "on" or standing is not None and standing.place == "operators"
 
-    def believes(self, peer: Peer, said: Header | Control) -> bool:
+    def may_send(self, peer: Peer, said: Header | Control) -> bool:
         """Whether `peer` may send this at all. Only instances may speak for other peers, as they hand messages on."""
         if self._membership.state != "on":
             return True

@@ -11,13 +11,13 @@ from palm.ports.transport import Address, GuardedTransport
 from palm.runtime.security.membership import Membership
 from palm.wire.secure_record import State
 
-RETRY = 300_000_000
-LOOK = 50_000_000
+RETRY_DELAY_NS = 300_000_000
+POLL_INTERVAL_NS = 50_000_000
 _SETTLED = ("on", "open")
 """States in which nobody may use a former address."""
 
 
-class Guarding:
+class SecureListener:
     """`transport` is the one of `host`. Call `start` before it listens."""
 
     def __init__(
@@ -63,12 +63,12 @@ class Guarding:
                 await self._learn_members()
                 self.moved(self._guard(), True)
             while self._transport.former_links and reached == self.membership.state and reached not in _SETTLED:
-                await self._host.sleep(LOOK)
+                await self._host.sleep(POLL_INTERVAL_NS)
             if reached == self.membership.state:
                 if reached in _SETTLED:
                     self.moved(await self._transport.shut(), self._transport.former_links > 0)
                     while self._transport.former_links:
-                        await self._host.sleep(LOOK)
+                        await self._host.sleep(POLL_INTERVAL_NS)
                     await self._transport.shut()
                 self.moved(self._transport.bind(), False)
         self._is_changing = False
@@ -80,4 +80,4 @@ class Guarding:
                 return
             except RegistryError as error:
                 self._log(f"registry: {error}")
-                await self._host.sleep(RETRY)
+                await self._host.sleep(RETRY_DELAY_NS)

@@ -16,7 +16,7 @@ from palm.runtime.client.engine import ClientEngine
 from palm.wire.record import cluster_prefix
 from palm.wire.secure_record import PLACES, MemberRecord, State, decode_state, encode_state, secure_key, standing_of
 
-LOOK = 50_000_000
+POLL_INTERVAL_NS = 50_000_000
 
 
 class Security(NamedTuple):
@@ -82,4 +82,4 @@ async def _reached(engine: ClientEngine, patience: int, *, guarded: bool) -> Sec
         moving = any(one.moving for one in (*now.open, *now.guarded))
         if not (left or moving) or engine.host.now() >= until:
             return now
-        await engine.host.sleep(LOOK)
+        await engine.host.sleep(POLL_INTERVAL_NS)

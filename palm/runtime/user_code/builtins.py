@@ -15,7 +15,7 @@ from palm.observe.log_ring import KEPT, LogRing
 from palm.runtime.user_code.results import RefusedResult
 
 if TYPE_CHECKING:
-    from palm.runtime.server_instance import Serving
+    from palm.runtime.server_instance import ServerInstance
 
 BuiltIn = Callable[[bytes], bytes]
 
@@ -23,7 +23,7 @@ _QUERY = {"last": int, "level": str, "text": str, "trace": str}
 
 
 class BuiltIns:
-    def __init__(self, serving: Serving, ring: LogRing) -> None:
+    def __init__(self, serving: ServerInstance, ring: LogRing) -> None:
         self._serving = serving
         self._ring = ring
         self.functions: Mapping[str, BuiltIn] = {

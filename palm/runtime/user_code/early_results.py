@@ -12,7 +12,7 @@ from palm.core.event import Yielded
 from palm.core.message import Early, Header
 from palm.ports.host import Host
 
-PAUSE = 50_000_000
+SEND_INTERVAL_NS = 50_000_000
 """How often results are sent (ns). A quick function gives many in that time, and they travel together."""
 
 MOST_BYTES = 64 * 1024
@@ -51,4 +51,4 @@ class EarlyResults:
             client, incarnation, number = self._job
             self._post(Yielded(client, Early(incarnation, number, self._sequence, self._sent, tuple(results))))
             self._sent += len(results)
-        self._host.call_at(self._host.now() + PAUSE, self._send)
+        self._host.call_at(self._host.now() + SEND_INTERVAL_NS, self._send)

@@ -12,8 +12,8 @@ from palm.observe.logged_exception import LoggedException
 from palm.runtime.user_code.envelope import CURRENT
 
 LOG = logging.getLogger("palm.server")
-PAUSE = 10_000_000_000
-MOST = 1_000
+REPEAT_INTERVAL_NS = 10_000_000_000
+MAX_LOCATIONS = 1_000
 """How many places are remembered."""
 
 
@@ -30,10 +30,10 @@ class ErrorLog:
         """`tries`: how often the function has run for the message, out of `most`."""
         now, key = self._now(), (failure.function, failure.kind, place, tries == most)
         at, more = self._said.get(key, (None, 0))
-        if at is not None and now - at < PAUSE:
+        if at is not None and now - at < REPEAT_INTERVAL_NS:
             self._said[key] = at, more + 1
             return
-        if len(self._said) >= MOST:
+        if len(self._said) >= MAX_LOCATIONS:
             self._said.clear()
         self._said[key] = now, 0
         since = f", {more} times more since this was last said" if more else ""

@@ -115,14 +115,14 @@ def functions_of(server: object, names: Iterable[str]) -> dict[str, Function]:
 
 def _takes(function: Callable[..., object], name: str, server: object, payloads: int) -> None:
     """Raise BadRequest if the function cannot be called with this number of payloads."""
-    objection = _objection(function, payloads)
-    if objection:
+    denial_reason = _objection(function, payloads)
+    if denial_reason:
         wanted = "one payload" if payloads == 1 else "two payloads"
         form = "self, payload" if payloads == 1 else "self, a, b"
-        if payloads == 1 and objection.startswith("missing"):
-            objection += "; several values travel as one: a list, a dict or a dataclass"
+        if payloads == 1 and denial_reason.startswith("missing"):
+            denial_reason += "; several values travel as one: a list, a dict or a dataclass"
         raise BadRequest(
-            f"function {name!r} of class {type(server).__name__} does not take {wanted} ({objection}): "
+            f"function {name!r} of class {type(server).__name__} does not take {wanted} ({denial_reason}): "
             f"def {name}({form})"
         )
 

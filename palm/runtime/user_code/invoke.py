@@ -19,7 +19,7 @@ from palm.core.message import Batch, Failure, Header, JobId, Payload, Peer, Spli
 from palm.core.route import Stage
 from palm.errors import BadRequest
 from palm.observe.log_ring import RING, LogRing
-from palm.ports.child import Duty, StartChild
+from palm.ports.child import ChildConfig, StartChild
 from palm.ports.host import Host
 from palm.runtime.children.fold import FoldInChildren
 from palm.runtime.children.pool import Children
@@ -37,10 +37,10 @@ from palm.runtime.user_code.results import MAX_RESULTS_BYTES, RefusedResult
 from palm.runtime.user_code.runner import Invocation, OwnInvocation
 from palm.runtime.user_code.short_functions import is_short
 
-AFTER = 1_000_000
+CANCEL_DELAY_NS = 1_000_000
 """A coroutine that works on a part is cancelled this long (ns) after its time is up."""
 
-CHILDREN = 10_000_000_000
+CHILD_EXIT_TIMEOUT_NS = 10_000_000_000
 """How long child processes may take to end (ns), with their `on_stop`."""
 
 _PLAIN = {bytes}
@@ -83,7 +83,9 @@ class Invoker:
         apart = tuple(name for name, options in options_by_name.items() if options.process)
         # What is folded apart is not called once for each message.
         watched = begins if reducing is None else None
-        duty = Duty(server, peer, apart, consume, max_payload_bytes, results_bytes, is_watched=watched is not None)
+        duty = ChildConfig(
+            server, peer, apart, consume, max_payload_bytes, results_bytes, is_watched=watched is not None
+        )
         self.outcomes = Outcomes(duty, self._functions, host.now)
         preview = self.outcomes.preview = partial(EarlyResults, host, post)
         self.children: Children | None = None
@@ -158,7 +160,7 @@ class Invoker:
 
     async def aclose(self, timeout_s: float) -> bool:
         if self.children is not None:
-            await self.children.aclose(CHILDREN)
+            await self.children.aclose(CHILD_EXIT_TIMEOUT_NS)
         return await self._executor.aclose(timeout_s)
 
     def invoke(self, effect: Invoke) -> None:
@@ -258,7 +260,7 @@ class Invoker:
         without them."""
         if effect.batch.header.task != TaskKind.PART or effect.expires is None:
             return None
-        return max(0, effect.expires - self._host.now()) + AFTER
+        return max(0, effect.expires - self._host.now()) + CANCEL_DELAY_NS
 
     def finish(self, call: _Call, outcomes: list[Any], first: int) -> None:
         self._post(self._finished(call, call.effect.batch.sequences[first : first + len(outcomes)], outcomes))

@@ -17,10 +17,10 @@ from palm.core.message import Failure, Header, Split, Status, TaskKind
 from palm.core.route import branches_after
 from palm.core.server.spread import targets_of
 from palm.errors import PACKAGE, place_in
-from palm.ports.child import Duty
+from palm.ports.child import ChildConfig
 from palm.runtime.user_code.error_log import ErrorLog
 from palm.runtime.user_code.functions import Function
-from palm.runtime.user_code.results import Outlets, Preview, RefusedResult
+from palm.runtime.user_code.results import Preview, RefusedResult, ResultRouter
 
 _OWN_FRAMES = (
     "palm.runtime.user_code.invoke",
@@ -53,7 +53,7 @@ class RetriableForeignError(ForeignError, Exception):
 
 
 class Outcomes:
-    def __init__(self, duty: Duty, functions: Mapping[str, Function], now: Callable[[], int]) -> None:
+    def __init__(self, duty: ChildConfig, functions: Mapping[str, Function], now: Callable[[], int]) -> None:
         """`now` is the clock by which messages expire."""
         self.duty = duty
         self.now = now
@@ -68,13 +68,13 @@ class Outcomes:
     def has_passed(self, expires: int | None) -> bool:
         return expires is not None and self.now() >= expires
 
-    def outlets(self, effect: Invoke) -> Outlets:
+    def outlets(self, effect: Invoke) -> ResultRouter:
         """Where the results of these messages may go."""
         header, duty = effect.batch.header, self.duty
         fork = fork_of(duty.peer, effect.ticket)
         if header.task in (TaskKind.SCATTER, TaskKind.PART):
             # Back to the leader, whatever is behind this stage.
-            return Outlets(
+            return ResultRouter(
                 [header.stage],
                 (),
                 duty.max_payload_bytes,
@@ -82,7 +82,7 @@ class Outcomes:
                 duty.results_bytes,
                 are_plain=self.are_plain(header),
             )
-        return Outlets(
+        return ResultRouter(
             targets_of(header),
             branches_after(header.route, header.stage),
             duty.max_payload_bytes,
@@ -106,7 +106,7 @@ class Outcomes:
             return header.task == TaskKind.PART
         return not self.duty.consume and not branches_after(header.route, header.stage)
 
-    def judged(self, effect: Invoke, outcome: bytes | Status | Split, outlets: Outlets) -> bytes | Status | Split:
+    def judged(self, effect: Invoke, outcome: bytes | Status | Split, outlets: ResultRouter) -> bytes | Status | Split:
         """The outcome that this kind of server gives for what the function returned."""
         task = effect.batch.header.task
         if task == TaskKind.SCATTER and isinstance(outcome, bytes):

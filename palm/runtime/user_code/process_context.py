@@ -15,7 +15,7 @@ from palm.runtime.user_code.envelope import CURRENT
 
 _NAME = "_palm_inside"
 CLOSE_NS = 2_000_000_000
-POLL = 5_000_000
+POLL_INTERVAL_NS = 5_000_000
 
 
 class SharedResources(Protocol):
@@ -74,7 +74,7 @@ class ProcessContext:
             kept.stop(lambda: stopped.append(True))
         until = host.now() + CLOSE_NS
         while len(stopped) < len(left) and host.now() < until:
-            await host.sleep(POLL)
+            await host.sleep(POLL_INTERVAL_NS)
 
 
 def bind(server: object, inside: ProcessContext) -> None:

@@ -34,7 +34,7 @@ class Preview(Protocol):
     def end(self) -> None: ...
 
 
-class Outlets:
+class ResultRouter:
     """Where the results of one function, at one stage of one route, may go."""
 
     __slots__ = ("_targets", "_forks", "_branches", "_limit", "_fork", "_preview", "most_bytes", "most_plain")
@@ -164,7 +164,7 @@ class _Gathered:
 
     __slots__ = ("_outlets", "_results", "_bytes")
 
-    def __init__(self, outlets: Outlets) -> None:
+    def __init__(self, outlets: ResultRouter) -> None:
         self._outlets = outlets
         self._results: list[tuple[int, bytes]] = []
         """Each with the stage that it goes to."""

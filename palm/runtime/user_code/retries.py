@@ -8,7 +8,7 @@ from palm.core.message import Failure
 from palm.ports.host import Host
 from palm.runtime.user_code.options import Options
 
-MAX_BACKOFF = 60_000_000_000
+MAX_BACKOFF_NS = 60_000_000_000
 
 
 class Retries:
@@ -30,7 +30,7 @@ class Retries:
         if tries > options.retries:
             return _told(failure, f"{tries} tries")
         self._draws += 1
-        pause = min(MAX_BACKOFF, options.backoff_ns << (tries - 1))
+        pause = min(MAX_BACKOFF_NS, options.backoff_ns << (tries - 1))
         # Messages that failed together need not come back together.
         due = now + round(pause * self._host.draw(f"retry/{self._name}", self._draws).uniform(0.75, 1.0))
         if expires is not None and due >= expires:

@@ -16,7 +16,7 @@ from palm.ports.host import Timer
 from palm.runtime.user_code.envelope import CURRENT, Work
 from palm.runtime.user_code.options import Options
 from palm.runtime.user_code.outcomes import Outcomes
-from palm.runtime.user_code.results import Outlets, RefusedResult
+from palm.runtime.user_code.results import RefusedResult, ResultRouter
 from palm.runtime.user_code.type_hints import TAKE
 
 Begins = Callable[[Header, int, int], None]
@@ -27,7 +27,7 @@ class Invocation:
 
     __slots__ = ("effect", "left", "abandoned", "unwanted", "outlets", "began")
 
-    def __init__(self, effect: Invoke, outlets: Outlets, began: int) -> None:
+    def __init__(self, effect: Invoke, outlets: ResultRouter, began: int) -> None:
         self.effect = effect
         self.left = len(effect.batch)
         """Number of messages that have not ended."""
@@ -48,7 +48,7 @@ class OwnInvocation(Invocation):
 
     __slots__ = ("done", "_outcomes")
 
-    def __init__(self, effect: Invoke, outlets: Outlets, began: int, done: Callable[[list[Any]], None]) -> None:
+    def __init__(self, effect: Invoke, outlets: ResultRouter, began: int, done: Callable[[list[Any]], None]) -> None:
         """`done` gets the outcomes once all calls have ended."""
         super().__init__(effect, outlets, began)
         self.done = done

@@ -41,9 +41,9 @@ if TYPE_CHECKING:
     from palm.scenario.run.frame_log import FrameLog
 
 NS = 1_000_000_000
-LOOK = NS // 20
+COMPARE_INTERVAL_NS = NS // 20
 """How often the processes' views of the registry are compared, if a scenario asks for it."""
-CALM = 8 * NS
+SETTLE_NS = 8 * NS
 """How long a run goes on after the last fault: an instance that slept through the end of a job learns of it once it is
 registered again."""
 TAIL = 2 * NS
@@ -234,7 +234,7 @@ class _Run:
         if bool(behind) != bool(seen) or self._kernel.now == 0:
             kind = EntryKind.DIVERGED if behind else EntryKind.CONVERGED
             self._cluster.recorder.add(kind, detail=behind)
-        self._kernel.call_at(self._kernel.now + LOOK, partial(self._look_at_views, behind))
+        self._kernel.call_at(self._kernel.now + COMPARE_INTERVAL_NS, partial(self._look_at_views, behind))
 
     def close(self) -> None:
         self._cluster.world.close()
@@ -246,7 +246,7 @@ class _Run:
         kernel.run_until(self._is_over, clock.limit_ns)
         active = self._script.intervals()
         judged = judged_until(self._scenario, active)
-        kernel.run(min(clock.limit_ns, max(kernel.now + TAIL, min(calm_at(active), kernel.now + CALM), judged)))
+        kernel.run(min(clock.limit_ns, max(kernel.now + TAIL, min(calm_at(active), kernel.now + SETTLE_NS), judged)))
 
     def _is_over(self) -> bool:
         """Called after every event, so it looks only at the first job that has not ended."""
@@ -307,7 +307,7 @@ class _Run:
 
 def calm_at(active: Mapping[str, tuple[Interval, ...]]) -> int:
     """When nobody has a reason to be behind any more: some time after the last fault (ns)."""
-    return max((span.end for spans in active.values() for span in spans), default=0) + CALM
+    return max((span.end for spans in active.values() for span in spans), default=0) + SETTLE_NS
 
 
 def client_of(job: JobBlock, part: str) -> tuple[str, str, int]:

@@ -35,7 +35,7 @@ class Process(Protocol):
     async def sleep(self, duration: int) -> None: ...
 
 
-class Line:
+class MemberConnection:
     """A connection to one member. `told` gets the messages of watch streams. `broken` is called when no request will be
     answered any more."""
 
@@ -60,8 +60,8 @@ class Line:
         process: Process,
         server: RegistryServer,
         member: int,
-        told: Callable[[Line, RegistryAnswer], None],
-        broken: Callable[[Line], None],
+        told: Callable[[MemberConnection, RegistryAnswer], None],
+        broken: Callable[[MemberConnection], None],
     ) -> None:
         self.member = member
         self.session: RegistrySession | None = None
@@ -151,11 +151,11 @@ class Lines:
         self,
         process: Process,
         server: RegistryServer,
-        told: Callable[[Line, RegistryAnswer], None],
-        broken: Callable[[Line], None],
+        told: Callable[[MemberConnection, RegistryAnswer], None],
+        broken: Callable[[MemberConnection], None],
     ) -> None:
         count = server.members.count
-        self.all = [Line(process, server, member, told, broken) for member in range(count)]
+        self.all = [MemberConnection(process, server, member, told, broken) for member in range(count)]
         self.closed = False
         """No more requests are sent."""
         self._process = process
@@ -168,10 +168,10 @@ class Lines:
         """Number of the last request."""
 
     @property
-    def current(self) -> Line:
+    def current(self) -> MemberConnection:
         return self.all[self._at]
 
-    def leave(self, line: Line) -> None:
+    def leave(self, line: MemberConnection) -> None:
         """Go on to the next member, if `line` is the present one."""
         if self.current is line:
             self._at = (self._at + 1) % len(self.all)

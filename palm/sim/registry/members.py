@@ -20,7 +20,7 @@ PLACE = "registry"
 ELECTION = Uniform(1_000_000_000, 2_000_000_000)
 """How long etcd's members wait for a leader that says nothing: its election timeout, which each draws anew."""
 UNAWARE_NS = 1_500_000_000
-"""For so long a member that has lost its leader, and gets no other, believes in it; then it says that it has none."""
+"""For so long a member that has lost its leader, and gets no other, may_send in it; then it says that it has none."""
 STREAMS_END_NS = 3_000_000_000
 """After that, a watch that wants a leader (`hasleader`) is ended: etcd looks three times. 3.9 s in all were seen."""
 

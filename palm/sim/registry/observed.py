@@ -6,7 +6,7 @@ from typing import Callable
 
 from palm.fake_etcd import values as v
 from palm.fake_etcd.member import Backup, Etcd
-from palm.fake_etcd.watch import PROGRESS_INTERVAL
+from palm.fake_etcd.watch import PROGRESS_INTERVAL_NS
 
 Seen = Callable[[str, str], None]
 """Called with `registered`, `deregistered` or `lease-expired`, and the key."""
@@ -15,7 +15,7 @@ Seen = Callable[[str, str], None]
 class ObservedEtcd(Etcd):
     """An Etcd; `seen` is called for records under `prefix`, after each call that changed them."""
 
-    def __init__(self, prefix: str, seen: Seen, *, progress_interval: int = PROGRESS_INTERVAL) -> None:
+    def __init__(self, prefix: str, seen: Seen, *, progress_interval: int = PROGRESS_INTERVAL_NS) -> None:
         super().__init__(progress_interval=progress_interval)
         self._seen = seen
         self._range = prefix.encode(), (prefix[:-1] + chr(ord(prefix[-1]) + 1)).encode()

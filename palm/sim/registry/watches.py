@@ -11,7 +11,7 @@ from palm.ports.host import Timer
 from palm.ports.registry import WatchEvent
 from palm.sim.kernel import Future
 from palm.sim.registry import values
-from palm.sim.registry.line import Line, Lines, Process
+from palm.sim.registry.line import Lines, MemberConnection, Process
 from palm.sim.registry.session import RegistryAnswer, RegistryRequest
 from palm.sim.registry.token import Token
 
@@ -88,7 +88,7 @@ class Watches:
         request = v.WatchRequest(key=first, range_end=end, start_revision=watch.handed_on + 1)
         session.ask(RegistryRequest(number, "watch", (request,), token))
 
-    def told(self, line: Line, answer: RegistryAnswer) -> None:
+    def told(self, line: MemberConnection, answer: RegistryAnswer) -> None:
         """A stream on this connection has sent something."""
         for watch in list(self._watches):
             if watch.line is line and watch.stream == answer.stream:
@@ -97,7 +97,7 @@ class Watches:
                 else:
                     watch.heard(answer.value)
 
-    def broken(self, line: Line) -> None:
+    def broken(self, line: MemberConnection) -> None:
         """Open the watches of this connection on the next one."""
         if self._lines.closed:
             return
@@ -106,7 +106,7 @@ class Watches:
                 watch.line, watch.stream = None, 0
                 self._reopen_later(1)
 
-    def _again(self, watch: SimWatch, line: Line, failures: int) -> None:
+    def _again(self, watch: SimWatch, line: MemberConnection, failures: int) -> None:
         watch.line, watch.stream = None, 0
         self._lines.leave(line)
         self._reopen_later(failures)
@@ -142,10 +142,10 @@ class Watches:
 
     # -- silence -------------------------------------------------------------------------------------------------------
 
-    def _probe_at(self, line: Line, when: int) -> None:
+    def _probe_at(self, line: MemberConnection, when: int) -> None:
         line.probe = self._process.call_at(when, partial(self._look, line))
 
-    def _look(self, line: Line) -> None:
+    def _look(self, line: MemberConnection) -> None:
         """After `probe_s` of silence ask how far the streams are, after half as much again anything at all, and after
         as much again give the line up."""
         line.probe = None
@@ -200,7 +200,7 @@ class SimWatch:
         self._error: Exception | None = None
         self._wake: Future[None] | None = None
         self.handed_on = after
-        self.line: Line | None = None
+        self.line: MemberConnection | None = None
         """The connection that it uses or waits for. None between two connections."""
         self.stream = 0
         self.denied = 0

@@ -18,7 +18,7 @@ from palm.runtime.user_code.hooks import Hook, lifecycle_of, run_hook
 from palm.runtime.user_code.runner import RunningMessage
 from palm.sim.host import Host
 
-START = 300_000_000
+START_TIME_NS = 300_000_000
 """What an interpreter takes (ns) to start and to load a server."""
 
 
@@ -39,7 +39,7 @@ class SimChild:
         self._executor = host.executor("child")
         within.attach(host)
         host.on_crash(lambda dead: within.call_soon(lambda: parent.died(self._how)))
-        host.call_at(host.now() + START, self._begin)
+        host.call_at(host.now() + START_TIME_NS, self._begin)
 
     def give(self, function: str, messages: Sequence[ChildMessages], sizes: Sequence[int] | None) -> None:
         items = iter([item for one in messages for item in self._apart.items(one)])

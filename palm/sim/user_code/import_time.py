@@ -17,7 +17,7 @@ EPOCH_NS = 1_700_000_000 * 1_000_000_000
 """What the wall clocks show when a run starts: a Tuesday in November 2023."""
 
 
-class Still:
+class ImportTimeEnvironment:
     """`palm.sim.user_code.surroundings.Surroundings` at the very beginning of a run."""
 
     def __init__(self, seed: int, name: str, *, refuses: bool) -> None:

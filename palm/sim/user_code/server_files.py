@@ -17,7 +17,7 @@ from palm.runtime.user_code.packages import name_in_package
 from palm.runtime.user_code.script import taken_by
 from palm.sim.user_code import sandbox
 from palm.sim.user_code.blame import is_users, said_by
-from palm.sim.user_code.import_time import Still
+from palm.sim.user_code.import_time import ImportTimeEnvironment
 from palm.wire.schemas import side_by_side
 
 importlib.import_module("palm.public")
@@ -51,7 +51,7 @@ def _load(path: Path, name: str, seed: int, *, is_server: bool = False) -> Calla
     assert spec is not None and spec.loader is not None, "the loader has found the file"
     module = importlib.util.module_from_spec(spec)
     sys.modules[spec.name] = module
-    before = sandbox.enter(Still(seed, module_name, refuses=False))
+    before = sandbox.enter(ImportTimeEnvironment(seed, module_name, refuses=False))
     try:
         with _beside(path.parent, root, package), side_by_side(), as_script(path):
             spec.loader.exec_module(module)
