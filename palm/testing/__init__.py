@@ -7,7 +7,7 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 from palm.sim.linearizable import Operation, linearizable
-from palm.testing.faults import Crash, Cut, Freeze, RegistryDown, befall
+from palm.testing.faults import Crash, Cut, Freeze, RegistryDown, befall, inject_faults
 from palm.testing.harness import Harness
 from palm.testing.reduction import check_reduction
 from palm.testing.rules import ledger_is_exact, nothing_is_open
@@ -30,6 +30,7 @@ __all__ = [
     "befall",
     "check_reduction",
     "fault_scripts",
+    "inject_faults",
     "ledger_is_exact",
     "linearizable",
     "nothing_is_open",

@@ -1,7 +1,7 @@
 """Faults as values, for drawn scripts: each says when, to whom and for how long, and every one ends by itself.
 
-    for fault in (Crash(at=1.0, who="words[0]", back_after=2.0), Cut(at=2.5, between="client -> words[1]", lasts=4.0)):
-        fault.befall(sim)
+    crash = Crash(at=1.0, who="words[0]", back_after=2.0)
+    inject_faults(sim, [crash, Cut(at=2.5, between="client -> words[1]", lasts=4.0)])
 
 What is printed of one is the code that makes it. Times are simulated seconds since the start.
 """
@@ -65,7 +65,17 @@ class RegistryDown:
 Fault = Crash | Freeze | Cut | RegistryDown
 
 
-def befall(sim: Simulation, script: Iterable[Fault]) -> None:
-    """Make these faults happen, each at its time."""
+def inject_faults(sim: Simulation, script: Iterable[Fault]) -> None:
+    """Schedule faults in a simulation. Each one begins at its own `at` time and ends by itself.
+
+    Args:
+        sim: The simulation, from `simulate()`.
+        script: The faults, for example a list that `fault_scripts()` generated.
+    """
     for fault in script:
         fault.befall(sim)
+
+
+def befall(sim: Simulation, script: Iterable[Fault]) -> None:
+    """An older name for `inject_faults`."""
+    inject_faults(sim, script)

@@ -17,8 +17,8 @@ from hypothesis import strategies as st
 from hypothesis.stateful import run_state_machine_as_test
 
 from palm import RegisteredServer
-from palm.testing import rules, simulate
-from palm.testing.faults import Crash, Cut, Fault, Freeze, RegistryDown, befall
+from palm.testing import Simulation, befall, inject_faults, rules, simulate
+from palm.testing.faults import Crash, Cut, Fault, Freeze, RegistryDown
 from palm.testing.machine import SETTINGS, PalmMachine
 from palm.testing.strategies import LONGEST_S, Topology, fault_scripts, payloads, topologies
 
@@ -37,14 +37,18 @@ class Shout(RegisteredServer):
         return payload.upper()
 
 
-def course(script: list[Fault]) -> str:
+def course(script: list[Fault], inject: Callable[[Simulation, list[Fault]], None] = inject_faults) -> str:
     """The trace of thirty messages under a script."""
     with simulate(Shout, name="shout", instances=2, seed=7, service_s=0.1) as sim:
-        befall(sim, script)
+        inject(sim, script)
         lines = [b"line %d" % n for n in range(30)]
         assert Counter(sim.client().map(lines, "shout.up")) == Counter(map(bytes.upper, lines))
         sim.run(15)
         return sim.trace_hash
+
+
+def test_befall_is_an_alias_of_inject_faults() -> None:
+    assert course(FAULTS[:1], befall) == course(FAULTS[:1]) != course([])
 
 
 @pytest.mark.parametrize("fault", FAULTS, ids=lambda fault: type(fault).__name__)
@@ -107,7 +111,7 @@ def test_drawn_worlds_lose_nothing(lines: list[bytes], topology: Topology, data:
     """All three strategies together, as a user combines them."""
     script = data.draw(fault_scripts(topology.names("shout"), most=2))
     with topology.simulate(Shout, name="shout", seed=seed) as sim:
-        befall(sim, script)
+        inject_faults(sim, script)
         assert Counter(sim.client().map(lines, "shout.up")) == Counter(map(bytes.upper, lines))
 
 
