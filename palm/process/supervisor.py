@@ -12,6 +12,7 @@ import asyncio
 import logging
 import signal
 import sys
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Callable
 
@@ -24,9 +25,8 @@ from palm.process.palm_command import environment
 from palm.process.process import MISUSED, ServerOptions
 from palm.process.stopping import stop_signal_handler, stop_signals
 from palm.process.terminal import print_in_background, say, settle
+from palm.runtime.children.pool import RESTART_BACKOFF
 
-FIRST_PAUSE_S = 0.5
-LONGEST_PAUSE_S = 30.0
 LIVED_S = 10.0
 """A child that has lived this long counts as healthy: its next death is treated as its first."""
 
@@ -37,7 +37,8 @@ class _Child:
     command: list[str]
     tells: str
     """The socket on which it says that it is ready; "" if nobody asked for that."""
-    pause_s: float = FIRST_PAUSE_S
+    deaths: int = 0
+    """Number of consecutive processes that lived for less than `LIVED_S`."""
     process: asyncio.subprocess.Process | None = None
 
 
@@ -120,15 +121,13 @@ async def _keep_alive(child: _Child, folder: str, stopping: asyncio.Event, stop:
             return code
         is_first = False
         lived_s = loop.time() - begin
-        if lived_s >= LIVED_S:
-            child.pause_s = FIRST_PAUSE_S
+        child.deaths = 1 if lived_s >= LIVED_S else child.deaths + 1
+        pause_s = RESTART_BACKOFF.delay_ns(child.deaths) / 1e9
         say(
             f"palm: {child.name} (pid {child.process.pid}) {cause(code)} after {lived_s:.1f} s; a new one starts in "
-            f"{child.pause_s:g} s",
+            f"{pause_s:g} s",
             logging.WARNING,
         )
-        try:
-            await asyncio.wait_for(stopping.wait(), child.pause_s)
+        with suppress(TimeoutError):
+            await asyncio.wait_for(stopping.wait(), pause_s)
             return 0
-        except TimeoutError:
-            child.pause_s = min(2 * child.pause_s, LONGEST_PAUSE_S)

@@ -11,15 +11,15 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Any, Protocol
 
+from palm.core.backoff import Backoff
 from palm.core.message import Header
 from palm.observe.log_ring import RING, LogRing
 from palm.ports.child import Child, ChildConfig, ChildMessages, StartChild
 from palm.ports.host import Host
 from palm.runtime.user_code.results import Preview
 
-MIN_RESTART_DELAY_NS = 500_000_000
-MAX_RESTART_DELAY_NS = 30_000_000_000
-"""Between one child that could not start and the next (ns): doubled each time."""
+RESTART_BACKOFF = Backoff(first_ns=500_000_000, max_ns=30_000_000_000)
+"""The delay before replacing a process that keeps dying."""
 
 START_TIMEOUT_NS = 30_000_000_000
 TIMES = 3
@@ -106,10 +106,10 @@ class Children:
         """Those of them that have nothing to do."""
         self._waiting: deque[Assignment] = deque()
         """Work for which no child was free."""
-        self._pause = MIN_RESTART_DELAY_NS
-        """How long none is made after the next death (ns): longer from one to the next."""
+        self._failed_starts = 0
+        """Number of consecutive children that died before they were ready."""
         self._paused = False
-        """One died a moment ago: none is made until `_pause` is over."""
+        """A child just failed to start, and the backoff delay is not over yet."""
         self._slowest = 0
         """How long a child took at most to start (ns)."""
         self._patience = 0
@@ -221,7 +221,7 @@ class Children:
 
     def is_ready(self, place: _Place) -> None:
         was_unable = self.why_not != ""
-        self._pause, self.why_not = MIN_RESTART_DELAY_NS, ""
+        self._failed_starts, self.why_not = 0, ""
         self._slowest = max(self._slowest, self._host.now() - place.since)
         self._patience = max(START_TIMEOUT_NS, TIMES * self._slowest)
         self.is_idle(place)
@@ -241,10 +241,11 @@ class Children:
         work, name = place.work, f"{self._duty.server}: child {place.child.name}"
         if not place.was_ready:
             self.why_not = how
-            self._warn(f"{name} was not ready: it {how}; the next one starts in {self._pause / 1e9:g} s")
+            self._failed_starts += 1
+            delay_ns = RESTART_BACKOFF.delay_ns(self._failed_starts)
+            self._warn(f"{name} was not ready: it {how}; the next one starts in {delay_ns / 1e9:g} s")
             self._paused = True
-            self._host.call_at(self._host.now() + self._pause, self._resume)
-            self._pause = min(2 * self._pause, MAX_RESTART_DELAY_NS)
+            self._host.call_at(self._host.now() + delay_ns, self._resume)
             self._give_away()
             return
         doing = "" if work is None else f" while it ran {work.function}"

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from palm.core.backoff import Backoff
 from palm.core.message import Failure
 from palm.ports.host import Host
 from palm.runtime.user_code.options import Options
@@ -18,6 +19,8 @@ class Retries:
         self._host = host
         self._name = name
         self._options = options
+        # With jitter, messages that failed together are not retried together.
+        self._backoff = Backoff(first_ns=options.backoff_ns, max_ns=MAX_BACKOFF_NS, jitter=0.25)
         self._draws = 0
         """Number of random pauses drawn so far."""
         self.count = 0
@@ -30,9 +33,7 @@ class Retries:
         if tries > options.retries:
             return _told(failure, f"{tries} tries")
         self._draws += 1
-        pause = min(MAX_BACKOFF_NS, options.backoff_ns << (tries - 1))
-        # Messages that failed together need not come back together.
-        due = now + round(pause * self._host.draw(f"retry/{self._name}", self._draws).uniform(0.75, 1.0))
+        due = now + self._backoff.delay_ns(tries, self._host.draw(f"retry/{self._name}", self._draws).random())
         if expires is not None and due >= expires:
             return _told(failure, f"{tries} of {options.retries + 1} tries; its deadline leaves no time for more")
         self.count += 1
