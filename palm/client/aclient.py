@@ -10,11 +10,13 @@ from types import TracebackType
 from typing import Any, AsyncIterable, Callable, Iterable, Literal, Self, TypeVar, Unpack, overload
 
 from palm.client.aresults import AsyncJob, AsyncResults, AsyncSignal, feed_maker, perform, running_loop
-from palm.client.client_core import CLOSED_S, Open, Steps
+from palm.client.client_core import CLOSE_TIMEOUT_S, Steps, Wake
 from palm.client.connection import ClientConnection
-from palm.client.jobs import Result
+from palm.client.job_runner import JobRunner
+from palm.client.jobs import Result, check_source, runner_of
 from palm.client.notebook import Cluster
 from palm.client.options import CallOptions, Errors, JobOptions, MapOptions
+from palm.client.progress import Bar
 from palm.client.result_wait import ResultWait
 from palm.client.store import AsyncStore, Operations
 from palm.client.unattended import finish
@@ -49,7 +51,7 @@ class AsyncClient(ClientConnection):
     async def connect(self) -> ClientEngine:
         """Connect now rather than at the first use. Raises RegistryUnavailable or AuthRefused; the next use tries
         again."""
-        return await perform(self._session.connect)
+        return await perform(self._core.connect)
 
     async def aclose(self) -> None:
         """Close the client. Jobs whose results nobody has begun to take run to their end first; all others are
@@ -57,15 +59,15 @@ class AsyncClient(ClientConnection):
         await self._end(at_once=False)
 
     async def _end(self, at_once: bool) -> None:
-        session = self._session
+        core = self._core
         try:
-            if not at_once and session.has_jobs and not session.is_closed:
-                await perform(lambda open: finish(session, open))
+            if not at_once and core.has_jobs and not core.is_closed:
+                await perform(lambda wake: finish(core, wake))
         finally:
-            if session.close():
-                bell = AsyncSignal(running_loop())
-                session.world.stop(bell.set)
-                await bell.wait(CLOSED_S)
+            if core.close():
+                signal = AsyncSignal(running_loop())
+                core.world.stop(signal.set)
+                await signal.wait(CLOSE_TIMEOUT_S)
 
     # -- jobs ---------------------------------------------------------------------------------------------------------
 
@@ -139,7 +141,8 @@ class AsyncClient(ClientConnection):
         session: str = "",
     ) -> AsyncJob[Any]:
         """Describe a job, as `Client.job` does. Nothing is sent before `submit`."""
-        return self._session.job(
+        check_source(payloads, is_async=True)  # before the route, so that swapped arguments get a clear error
+        runner = self._core.new_runner(
             payloads,
             route,
             ordered=ordered,
@@ -149,13 +152,15 @@ class AsyncClient(ClientConnection):
             window=window,
             trace=trace,
             session=session,
-            kind=AsyncJob,
-            wait=self._wait,
+            kind=JobRunner,
             returns=returns,
         )
+        job: AsyncJob[Any] = AsyncJob(runner, self._wait)
+        self._core.remember(job)
+        return job
 
-    async def _wait(self, job: AsyncJob[Any], timeout: float | None) -> Ledger:
-        return await perform(lambda open: ResultWait(self._session, job, None).wait_for_end(open, timeout))
+    async def _wait(self, job: JobRunner, timeout: float | None) -> Ledger:
+        return await perform(lambda wake: ResultWait(self._core, job, None).wait_for_end(wake, timeout))
 
     @overload
     def submit(
@@ -175,16 +180,13 @@ class AsyncClient(ClientConnection):
         Returns at once: an error is raised by the first `anext`, or by `await job.wait()`. Every message runs even if
         nobody iterates, as with `Client.submit`.
         """
-        described = self._session.to_submit(job)
-        wait = ResultWait(self._session, described, timeout)
-        bell = AsyncSignal(running_loop())
-        bar = None
-        if progress:
-            from palm.client.progress import Bar
-
-            bar = Bar(described)
-        self._session.start(described, bell.set, feed_maker(self._session.world, described))
-        return AsyncResults(wait, bell, self, bar)
+        described = self._core.to_submit(job)
+        runner = runner_of(described)
+        wait = ResultWait(self._core, runner, timeout)
+        signal = AsyncSignal(running_loop())
+        bar = Bar(runner) if progress else None
+        self._core.start(runner, signal.set, feed_maker(self._core.world, runner))
+        return AsyncResults(described, wait, signal, self, bar)
 
     @overload
     def map(
@@ -283,7 +285,7 @@ class AsyncClient(ClientConnection):
         trace: bytes = b"",
     ) -> Any:
         """Send one message and return its result, as `Client.call` does."""
-        return await perform(lambda open: self._session.call(open, route, payload, timeout, deadline, trace, returns))
+        return await perform(lambda wake: self._core.call(wake, route, payload, timeout, deadline, trace, returns))
 
     @overload
     def stream(
@@ -312,16 +314,16 @@ class AsyncClient(ClientConnection):
     ) -> AsyncResults[Any]:
         """Send one message, and iterate over its results while the function yields them, as `Client.stream` does."""
         job = self.job([payload], route, returns=returns, deadline=deadline, trace=trace)
-        job.want_early()
+        runner_of(job).stream_results()
         return self.submit(job, timeout=timeout)
 
     # -- the store ----------------------------------------------------------------------------------------------------
 
     def store(self, server: str, *, timeout: float | None = None) -> AsyncStore:
         """The key-value store of that server. `timeout` (seconds) limits each operation."""
-        return AsyncStore(Operations(self._session, server, "", timeout), self.perform)
+        return AsyncStore(Operations(self._core, server, "", timeout), self.perform)
 
-    async def perform(self, steps: Callable[[Open], Steps[Value]]) -> Value:
+    async def perform(self, steps: Callable[[Wake], Steps[Value]]) -> Value:
         """Await what steps (`palm.client.client_core`) wait for."""
         return await perform(steps)
 
@@ -329,17 +331,17 @@ class AsyncClient(ClientConnection):
 
     async def instances(self) -> list[Instance]:
         """All instances of the cluster, as the registry shows them now."""
-        return await perform(self._session.instances)
+        return await perform(self._core.instances)
 
     async def survey(self) -> Cluster:
         """All instances with their present state. Connects to each of them, which takes a second or two."""
-        return await perform(self._session.survey)
+        return await perform(self._core.survey)
 
     async def running_jobs(self) -> list[RunningJob]:
         """The jobs of all clients that have run for five seconds, and what each waits for."""
-        return await perform(self._session.running_jobs)
+        return await perform(self._core.running_jobs)
 
     async def drain(self, server: str, *, instance: str = "", timeout: float = 35.0) -> list[Departure]:
         """Drain all instances of `server`, or the one whose id begins with `instance`. Returns how far each is when all
         have left, or after `timeout` seconds."""
-        return await perform(lambda open: self._session.drain(open, server, instance, timeout))
+        return await perform(lambda wake: self._core.drain(wake, server, instance, timeout))

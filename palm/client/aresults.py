@@ -9,10 +9,11 @@ import asyncio
 from collections import deque
 from functools import partial
 from threading import get_ident
-from typing import TYPE_CHECKING, Any, AsyncIterable, AsyncIterator, Callable, Iterable, Self, TypeVar
+from typing import TYPE_CHECKING, Any, AsyncIterable, AsyncIterator, Callable, Self, TypeVar
 
-from palm.client.client_core import Open, Steps
-from palm.client.jobs import FeedMaker, Job, Result
+from palm.client.client_core import Steps, Wake
+from palm.client.job_runner import FeedMaker, JobRunner
+from palm.client.jobs import Job, Result
 from palm.client.result_wait import ResultWait
 from palm.errors import ClientClosed
 from palm.observe.ledger import Ledger
@@ -21,7 +22,7 @@ from palm.runtime.client.world import ClientWorld, Offer
 if TYPE_CHECKING:
     from palm.client.progress import Bar
 
-FAIR = 128
+RESULTS_PER_TURN = 128
 """How many results are handed out in a row before other tasks of the loop run."""
 
 Value = TypeVar("Value")
@@ -30,13 +31,9 @@ Value = TypeVar("Value")
 class AsyncJob(Job[Result]):
     """A `palm.Job` of an `AsyncClient`."""
 
-    _SOURCES = (Iterable, AsyncIterable)
-
     async def wait(self, timeout: float | None = None) -> Ledger:  # type: ignore[override]  # the same, and no thread waits
         """Wait until all messages have ended, and return the ledger, as `palm.Job.wait` does."""
-        if self._wait is None or not self.was_submitted:
-            raise ValueError("there is nothing to wait for: submit the job first")
-        ledger: Ledger = await self._wait(self, timeout)
+        ledger: Ledger = await self._wait_for_end(timeout)
         return ledger
 
 
@@ -48,11 +45,14 @@ class AsyncResults(AsyncIterator[Result]):
     `client.submit()` does, cancels the job. If it is dropped before, the job runs to its end without a caller.
     """
 
-    def __init__(self, wait: ResultWait, bell: AsyncSignal, owner: object, bar: Bar | None = None) -> None:
+    def __init__(
+        self, job: Job[Result], wait: ResultWait, signal: AsyncSignal, owner: object, bar: Bar | None = None
+    ) -> None:
         """`owner` is the client, which lives as long as its results."""
-        self.job: AsyncJob[Result] = wait.job  # type: ignore[assignment]  # that is what its client makes
+        self.job: AsyncJob[Result] = job  # type: ignore[assignment]  # an AsyncClient makes only AsyncJobs
+        self._runner = wait.job
         self._wait = wait
-        self._bell = bell
+        self._signal = signal
         self._owner = owner
         self._bar = bar
         self._in_a_row = 0
@@ -63,21 +63,21 @@ class AsyncResults(AsyncIterator[Result]):
     async def __anext__(self) -> Result:
         try:
             self._in_a_row += 1
-            if self._in_a_row >= FAIR:
+            if self._in_a_row >= RESULTS_PER_TURN:
                 self._in_a_row = 0
                 await asyncio.sleep(0)
             while True:
-                outcome = self.job.pop()
+                outcome = self._runner.pop()
                 if outcome is None:
                     self._in_a_row = 0
-                    outcome = await perform(self._wait.wait, self._bell)
+                    outcome = await perform(self._wait.wait, self._signal)
                 if outcome is None:
                     raise self._wait.take_error() or StopAsyncIteration
                 value: Any = outcome[1]
                 is_result = isinstance(value, bytes)
-                if is_result and self.job.values is not None:
-                    value, is_result = self.job.values.outcome(outcome[0], value, self.job.route[-1])
-                if is_result or self._wait.hands_out(value):
+                if is_result and self._runner.values is not None:
+                    value, is_result = self._runner.values.outcome(outcome[0], value, self._runner.route[-1])
+                if is_result or self._wait.should_yield(value):
                     if self._bar is not None:
                         self._bar.step()
                     return value  # type: ignore[no-any-return]  # an error only where errors="yield" asked for it
@@ -89,15 +89,15 @@ class AsyncResults(AsyncIterator[Result]):
 
     async def aclose(self) -> None:
         """Stop: messages that have not ended are cancelled, and no more results come."""
-        self.job.stop()
+        self._runner.stop()
 
     def __del__(self) -> None:
-        job = getattr(self, "job", None)
+        job = getattr(self, "_runner", None)
         if job is not None:
-            job.let_go()
+            job.abandon_results()
 
 
-def feed_maker(world: ClientWorld, job: Job[Any]) -> FeedMaker | None:
+def feed_maker(world: ClientWorld, job: JobRunner) -> FeedMaker | None:
     """Returns the feed maker for a source that only the running loop can read; None for other sources."""
     source = job.source
     if not isinstance(source, AsyncIterable):
@@ -122,20 +122,20 @@ class AsyncSignal:
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
         self._thread = get_ident()
-        self._is_open = False
-        self._coming = False
+        self._is_set = False
+        self._is_scheduled = False
         self._waiter: asyncio.Future[None] | None = None
 
     def set(self) -> None:
         if get_ident() == self._thread and self._loop.is_running():
-            self._ring()
-        elif not self._coming:
-            self._coming = True
-            _call_soon(self._loop, self._ring)
+            self._on_set()
+        elif not self._is_scheduled:
+            self._is_scheduled = True
+            _call_soon(self._loop, self._on_set)
 
-    def _ring(self) -> None:
-        self._coming = False
-        self._is_open = True
+    def _on_set(self) -> None:
+        self._is_scheduled = False
+        self._is_set = True
         self._expire()
 
     def _expire(self) -> None:
@@ -144,7 +144,7 @@ class AsyncSignal:
 
     async def wait(self, timeout_s: float | None) -> bool:
         """Wait for `open`. Returns False if `timeout_s` passed first."""
-        if not self._is_open:
+        if not self._is_set:
             self._waiter = self._loop.create_future()
             timer = None if timeout_s is None else self._loop.call_later(timeout_s, self._expire)
             try:
@@ -153,8 +153,8 @@ class AsyncSignal:
                 self._waiter = None
                 if timer is not None:
                     timer.cancel()
-        was_open, self._is_open = self._is_open, False
-        return was_open
+        was_set, self._is_set = self._is_set, False
+        return was_set
 
 
 class AsyncFeed:
@@ -167,7 +167,7 @@ class AsyncFeed:
         self,
         loop: asyncio.AbstractEventLoop,
         world: ClientWorld,
-        job: Job[Any],
+        job: JobRunner,
         source: AsyncIterable[bytes],
         offer: Offer,
         ended: Callable[[BaseException | None], None],
@@ -223,14 +223,14 @@ class AsyncFeed:
         except BaseException as raised:  # whatever the source raises is handed to the caller, who owns it
             error = raised
         try:
-            self._world.submit(lambda: self._over(error))
+            self._world.submit(lambda: self._finish(error))
             close = getattr(source, "aclose", None)
             if close is not None:
                 await close()
         except ClientClosed:
             pass  # nobody wants to know any more
 
-    def _over(self, error: BaseException | None) -> None:
+    def _finish(self, error: BaseException | None) -> None:
         self._fetch()
         self._ended(error)
 
@@ -248,7 +248,7 @@ class AsyncFeed:
                 payload = await anext(source)
             except StopAsyncIteration:
                 return
-            payload = self._job.check(place, payload)
+            payload = self._job.encode(place, payload)
             pulled_bytes += len(payload)
             self._buffer.append(payload)
             place += 1
@@ -257,14 +257,14 @@ class AsyncFeed:
                 self._world.submit(self._fetch)
 
 
-async def perform(steps: Callable[[Open], Steps[Value]], bell: AsyncSignal | None = None) -> Value:
+async def perform(steps: Callable[[Wake], Steps[Value]], signal: AsyncSignal | None = None) -> Value:
     """Run the steps, and await what they wait for."""
-    bell = bell or AsyncSignal(running_loop())
-    running = steps(bell.set)
+    signal = signal or AsyncSignal(running_loop())
+    running = steps(signal.set)
     try:
         wait_s = next(running)
         while True:
-            wait_s = running.send(await bell.wait(wait_s))
+            wait_s = running.send(await signal.wait(wait_s))
     except StopIteration as end:
         value: Value = end.value
         return value

@@ -23,7 +23,7 @@ from palm.runtime.client.engine import ClientEngine
 WINDOW = 1 << 24
 """The window of the job does not limit calls: each caller waits for its own."""
 
-AT_ONCE = 4_096
+MAX_CANCEL_BATCH = 4_096
 """The most messages that one `cancel` names."""
 
 DEADLINE_TOLERANCE_NS = 20_000_000
@@ -49,10 +49,10 @@ class CallJob:
         self._engine = engine
         self._route = route
         self._waiting: dict[int, Answer] = {}
-        self._early: dict[Answer, tuple[bytes, int]] = {}
+        self._unsent: dict[Answer, tuple[bytes, int]] = {}
         self._sequences: dict[Answer, int] = {}
-        self._forgotten: set[Answer] = set()
-        self._gathers = False
+        self._abandoned: set[Answer] = set()
+        self._is_send_scheduled = False
         self._sent = 0
         self.is_ready = False
         self.error: PalmError | None = None
@@ -69,7 +69,7 @@ class CallJob:
 
     @property
     def is_idle(self) -> bool:
-        return not self._waiting and not self._early
+        return not self._waiting and not self._unsent
 
     def end(self) -> None:
         """End the job: no more calls will come."""
@@ -81,31 +81,31 @@ class CallJob:
         if self.error is not None:
             answer(self.error)
             return
-        self._early[answer] = payload, expires
+        self._unsent[answer] = payload, expires
         if self.is_ready and not self._waiting:
             self._send()
         else:
             self._send_soon()
 
     def _send_soon(self) -> None:
-        if self.is_ready and not self._gathers:
-            self._gathers = True
+        if self.is_ready and not self._is_send_scheduled:
+            self._is_send_scheduled = True
             self._engine.host.call_soon(self._send)
 
     def _send(self) -> None:
         """Send the gathered calls, as far as there is room for them."""
-        self._gathers = False
-        early = self._early
-        room = min(len(early), self._room())
+        self._is_send_scheduled = False
+        unsent = self._unsent
+        room = min(len(unsent), self._room())
         if room <= 0 or self.error is not None:
             return
-        going = [(expires, payload, answer) for answer, (payload, expires) in islice(early.items(), room)]
+        going = [(expires, payload, answer) for answer, (payload, expires) in islice(unsent.items(), room)]
         now = self._engine.host.now()
         # Callers with one patience stay in the order in which they came.
         going.sort(key=itemgetter(0))
-        for together in _near(going):
+        for together in _group_by_deadline(going):
             for _, _, answer in together:
-                del early[answer]
+                del unsent[answer]
                 self._waiting[self._sent] = answer
                 self._sequences[answer] = self._sent
                 self._sent += 1
@@ -115,23 +115,23 @@ class CallJob:
     def _room(self) -> int:
         """How many more calls the present instances can take."""
         waiting = len(self._waiting)
-        if waiting + len(self._early) <= MAX_IN_FLIGHT:
-            return len(self._early)
+        if waiting + len(self._unsent) <= MAX_IN_FLIGHT:
+            return len(self._unsent)
         return MAX_IN_FLIGHT * max(1, self._engine.instances_of(self._route[0].server)) - waiting
 
     def forget(self, answer: Answer) -> None:
         """The caller has given up: its message need not be sent, nor run. Many callers may give up at one moment."""
-        if self._early.pop(answer, None) is not None:
+        if self._unsent.pop(answer, None) is not None:
             return
-        if not self._forgotten:
-            self._engine.host.call_soon(self._give_up)
-        self._forgotten.add(answer)
+        if not self._abandoned:
+            self._engine.host.call_soon(self._cancel_abandoned)
+        self._abandoned.add(answer)
 
-    def _give_up(self) -> None:
-        forgotten, self._forgotten = self._forgotten, set()
+    def _cancel_abandoned(self) -> None:
+        forgotten, self._abandoned = self._abandoned, set()
         sequences = sorted(self._sequences[answer] for answer in forgotten if answer in self._sequences)
-        for first in range(0, len(sequences), AT_ONCE):
-            self._engine.cancel(self.number, tuple(sequences[first : first + AT_ONCE]))
+        for first in range(0, len(sequences), MAX_CANCEL_BATCH):
+            self._engine.cancel(self.number, tuple(sequences[first : first + MAX_CANCEL_BATCH]))
 
     # -- JobSink ------------------------------------------------------------------------------------------------------
 
@@ -171,19 +171,19 @@ class CallJob:
             del self._sequences[answer]
             answer(value)
         self._engine.taken(self.number, len(sequences), ok, size)
-        if self._early:
+        if self._unsent:
             self._send_soon()
 
     def ended(self, error: PalmError | None) -> None:
         self.error = error or PalmError("the client was closed during the call")
-        waiting = [*self._early, *self._waiting.values()]
-        self._early, self._waiting, self._sequences = {}, {}, {}
+        waiting = [*self._unsent, *self._waiting.values()]
+        self._unsent, self._waiting, self._sequences = {}, {}, {}
         self._engine.close(self.number)
         for answer in waiting:
             answer(self.error)
 
 
-def _near(going: list[tuple[int, bytes, Answer]]) -> Iterator[list[tuple[int, bytes, Answer]]]:
+def _group_by_deadline(going: list[tuple[int, bytes, Answer]]) -> Iterator[list[tuple[int, bytes, Answer]]]:
     """Groups of calls whose deadlines are near each other."""
     first = 0
     for place, (expires, _, _) in enumerate(going):

@@ -9,11 +9,13 @@ from __future__ import annotations
 from types import TracebackType
 from typing import Any, Awaitable, Callable, Iterable, Literal, Self, TypeVar, Unpack, overload
 
-from palm.client.client_core import Open, Steps
+from palm.client.client_core import Steps, Wake
 from palm.client.connection import ClientConnection
-from palm.client.jobs import Job, Result
+from palm.client.job_runner import JobRunner
+from palm.client.jobs import Job, Result, check_source, runner_of
 from palm.client.notebook import Cluster
 from palm.client.options import CallOptions, Errors, JobOptions, MapOptions
+from palm.client.progress import Bar
 from palm.client.result_wait import ResultWait
 from palm.client.results import Results, perform
 from palm.client.store import Operations, Store
@@ -53,7 +55,7 @@ class Client(ClientConnection):
     def connect(self) -> ClientEngine:
         """Connect now rather than at the first use. Raises RegistryUnavailable or AuthRefused; the next use tries
         again."""
-        return self.perform(self._session.connect)
+        return self.perform(self._core.connect)
 
     def close(self) -> None:
         """Close the client. Jobs whose results nobody has begun to take run to their end first; all others are
@@ -61,13 +63,13 @@ class Client(ClientConnection):
         self._end(at_once=False)
 
     def _end(self, at_once: bool) -> None:
-        session = self._session
+        core = self._core
         try:
-            if not at_once and session.has_jobs and not session.is_closed:
-                self.perform(lambda open: finish(session, open))
+            if not at_once and core.has_jobs and not core.is_closed:
+                self.perform(lambda wake: finish(core, wake))
         finally:
-            if session.close():
-                session.world.end()
+            if core.close():
+                core.world.end()
 
     # -- jobs ---------------------------------------------------------------------------------------------------------
 
@@ -149,7 +151,8 @@ class Client(ClientConnection):
         functions and logs see with each message. `session`: whose keys functions find in `self.session`. `returns`: the
         type of the results, if they are not bytes. Payloads may be values, as with `call`.
         """
-        return self._session.job(
+        check_source(payloads)  # before the route, so that swapped arguments get a clear error
+        runner = self._core.new_runner(
             payloads,
             route,
             ordered=ordered,
@@ -159,13 +162,15 @@ class Client(ClientConnection):
             window=window,
             trace=trace,
             session=session,
-            kind=Job,
-            wait=self._wait,
+            kind=JobRunner,
             returns=returns,
         )
+        job: Job[Any] = Job(runner, self._wait)
+        self._core.remember(job)
+        return job
 
-    def _wait(self, job: Job[Any], timeout: float | None) -> Ledger:
-        return self.perform(lambda open: ResultWait(self._session, job, None).wait_for_end(open, timeout))
+    def _wait(self, job: JobRunner, timeout: float | None) -> Ledger:
+        return self.perform(lambda wake: ResultWait(self._core, job, None).wait_for_end(wake, timeout))
 
     @overload
     def submit(self, job: None = None, *, timeout: float | None = None, progress: bool = False) -> Results[bytes]: ...
@@ -186,16 +191,13 @@ class Client(ClientConnection):
         a bar on a terminal.
         """
         self.connect()  # first: where that fails, the job can be submitted again
-        job = self._session.to_submit(job)
-        wait = ResultWait(self._session, job, timeout)
-        gate = self._session.world.gate()
-        bar = None
-        if progress:
-            from palm.client.progress import Bar
-
-            bar = Bar(job)
-        self._session.start(job, gate.set)
-        return Results(wait, gate, self, bar)
+        job = self._core.to_submit(job)
+        runner = runner_of(job)
+        wait = ResultWait(self._core, runner, timeout)
+        signal = self._core.world.gate()
+        bar = Bar(runner) if progress else None
+        self._core.start(runner, signal.set)
+        return Results(job, wait, signal, self, bar)
 
     @overload
     def map(
@@ -299,14 +301,14 @@ class Client(ClientConnection):
         The payload is bytes or a value: a `str`, a number, a dataclass, a protobuf message. It is sent by its own type.
         `returns` is the type of the result if it is not bytes, as in the function's type hint.
         """
-        session = self._session
-        if not session.is_connected:
-            self.perform(lambda open: session.connect(open, timeout))
-        if session.has_jobs:
-            gate = session.world.gate()
-            return perform(session.call(gate.set, route, payload, timeout, deadline, trace, returns), gate)
-        with session.world.turn() as gate:
-            return perform(session.call(gate.set, route, payload, timeout, deadline, trace, returns), gate)
+        core = self._core
+        if not core.is_connected:
+            self.perform(lambda wake: core.connect(wake, timeout))
+        if core.has_jobs:
+            gate = core.world.gate()
+            return perform(core.call(gate.set, route, payload, timeout, deadline, trace, returns), gate)
+        with core.world.turn() as gate:
+            return perform(core.call(gate.set, route, payload, timeout, deadline, trace, returns), gate)
 
     @overload
     def stream(
@@ -341,41 +343,41 @@ class Client(ClientConnection):
         function again, and no result comes twice; a function that then gives other results ends in `MessageFailed`.
         """
         job = self.job([payload], route, returns=returns, deadline=deadline, trace=trace)
-        job.want_early()
+        runner_of(job).stream_results()
         return self.submit(job, timeout=timeout)
 
     # -- the store ----------------------------------------------------------------------------------------------------
 
     def store(self, server: str, *, timeout: float | None = None) -> Store:
         """The key-value store of that server. `timeout` (seconds) limits each operation."""
-        return Store(Operations(self._session, server, "", timeout), self.perform)
+        return Store(Operations(self._core, server, "", timeout), self.perform)
 
     # -- who lives ----------------------------------------------------------------------------------------------------
 
     def instances(self) -> list[Instance]:
         """All instances of the cluster, as the registry shows them now."""
-        return self.perform(self._session.instances)
+        return self.perform(self._core.instances)
 
     def survey(self) -> Cluster:
         """All instances with their present state. Connects to each of them, which takes a second or two."""
-        return self.perform(self._session.survey)
+        return self.perform(self._core.survey)
 
     def running_jobs(self) -> list[RunningJob]:
         """The jobs of all clients that have run for five seconds, and what each waits for."""
-        return self.perform(self._session.running_jobs)
+        return self.perform(self._core.running_jobs)
 
     def drain(self, server: str, *, instance: str = "", timeout: float = 35.0) -> list[Departure]:
         """Drain all instances of `server`, or the one whose id begins with `instance`. Returns how far each is when all
         have left, or after `timeout` seconds."""
-        return self.perform(lambda open: self._session.drain(open, server, instance, timeout))
+        return self.perform(lambda wake: self._core.drain(wake, server, instance, timeout))
 
     def operate(self, work: Callable[[ClientEngine], Awaitable[Value]]) -> Value:
         """Run `work` on the client's thread and return its result. For the commands of PALM itself, as in
         `palm.runtime.security.secure_mode`."""
         engine = self.connect()
-        return self.perform(lambda open: self._session.run(open, lambda: work(engine)))
+        return self.perform(lambda wake: self._core.run(wake, lambda: work(engine)))
 
-    def perform(self, steps: Callable[[Open], Steps[Value]]) -> Value:
+    def perform(self, steps: Callable[[Wake], Steps[Value]]) -> Value:
         """Run the steps (`palm.client.client_core`), and block the caller's thread while they wait."""
-        gate = self._session.world.gate()
+        gate = self._core.world.gate()
         return perform(steps(gate.set), gate)

@@ -16,7 +16,8 @@ from weakref import WeakKeyDictionary
 
 from palm.client.calls import CallJob
 from palm.client.dead_letters import DeadLetterStore
-from palm.client.jobs import FeedMaker, Job, closed
+from palm.client.job_runner import FeedMaker, JobRunner, closed
+from palm.client.jobs import Job, runner_of
 from palm.client.notebook import Cluster
 from palm.client.options import Errors
 from palm.client.payloads import Values, encoded_payload
@@ -39,18 +40,18 @@ from palm.runtime.client.running_jobs import RunningJob, running_jobs
 from palm.runtime.client.survey import survey
 from palm.runtime.client.world import ClientWorld
 
-CALL_S = 60.0
+CALL_TIMEOUT_S = 60.0
 
 SLACK = 1.05
 """The deadline of a call's message is this much longer than its caller waits, as the caller's own error says more."""
 
 MAX_WINDOW_OPTION = 1_000_000
-MOST_WINDOW_BYTES = 1 << 40
+MAX_WINDOW_BYTES_OPTION = 1 << 40
 
-STANDING_CALLS = 64
+MAX_IDLE_CALL_JOBS = 64
 """How many permanent jobs for calls are kept while nobody calls."""
 
-CLOSED_S = 10.0
+CLOSE_TIMEOUT_S = 10.0
 """A host's thread that does not answer for this long is gone."""
 
 HINT_S = 5.0
@@ -58,18 +59,18 @@ HINT_S = 5.0
 HINT_AGAIN_S = 10.0
 """Other waits for the same servers do not say so within this time."""
 
-NAMES_S = 2.0
+LIST_SERVERS_TIMEOUT_S = 2.0
 """How long an error or a warning about missing servers waits for the names of those that exist: its caller has waited
 for as long as it wanted to, or gets no result meanwhile."""
 
-LOOK_S = 1.0
+POLL_INTERVAL_S = 1.0
 """How often a wait checks whether its job stalls, or the client was closed."""
 
 Value = TypeVar("Value")
-Kind = TypeVar("Kind", bound=Job[Any])
-Open = Callable[[], None]
+Runner = TypeVar("Runner", bound=JobRunner)
+Wake = Callable[[], None]
 Steps = Generator["float | None", bool, Value]
-Told = Callable[["ClientEngine | None", "PalmError | None"], None]
+OnConnected = Callable[["ClientEngine | None", "PalmError | None"], None]
 """Gets the engine, or the error if there is none."""
 
 
@@ -84,7 +85,7 @@ def check_seconds(name: str, value: float | None) -> float | None:
     return value
 
 
-def check_whole(name: str, value: int, most: int) -> int:
+def check_count(name: str, value: int, most: int) -> int:
     """Returns `value` if it is a whole number from 1 to `most`. Otherwise `BadRequest` names the argument."""
     if not isinstance(value, int) or isinstance(value, bool) or not 1 <= value <= most:
         raise BadRequest(f"{name} is {value!r:.80}; a whole number from 1 to {most} is needed")
@@ -116,15 +117,15 @@ class ClientCore:
         self.world = world
         self.timeout = check_seconds("timeout", timeout)
         self.ready_timeout = check_seconds("ready_timeout", ready_timeout)
-        check_whole("window", window, MAX_WINDOW_OPTION)
+        check_count("window", window, MAX_WINDOW_OPTION)
         self._window = WINDOW if window == WINDOW else window
-        self._window_bytes = check_whole("window_bytes", window_bytes, MOST_WINDOW_BYTES)
-        self._max_payload_bytes = check_whole("max_payload_bytes", max_payload_bytes, MOST_PAYLOAD_BYTES)
+        self._window_bytes = check_count("window_bytes", window_bytes, MAX_WINDOW_BYTES_OPTION)
+        self._max_payload_bytes = check_count("max_payload_bytes", max_payload_bytes, MOST_PAYLOAD_BYTES)
         self._letters = letters
         self._lock = threading.RLock()  # a client that is thrown away closes it in the middle of anything
         self._engine: ClientEngine | None = None
-        self._connecting: list[Told] = []
-        self._jobs: dict[int, Job[Any]] = {}
+        self._connecting: list[OnConnected] = []
+        self._jobs: dict[int, JobRunner] = {}
         self._calls: dict[tuple[Route, bytes], CallJob] = {}
         self._hinted: dict[tuple[str, ...], float] = {}
         """Servers that were said to be missing, and when. Thousands of jobs may wait for the same one."""
@@ -132,7 +133,7 @@ class ClientCore:
         self._latest_of: WeakKeyDictionary[object, Job[Any]] = WeakKeyDictionary()
         self.is_closed = False
 
-    def connect(self, open: Open, timeout: float | None = None) -> Steps[ClientEngine]:
+    def connect(self, wake: Wake, timeout: float | None = None) -> Steps[ClientEngine]:
         """The engine, which the first use starts. Raises RegistryUnavailable or AuthRefused, and WaitTimeout after
         `timeout` seconds; the next use tries again."""
         if self._engine is not None and not self.is_closed:
@@ -141,12 +142,12 @@ class ClientCore:
 
         def tell(engine: ClientEngine | None, error: PalmError | None) -> None:
             told.append((engine, error))
-            open()
+            wake()
 
         self.when_connected(tell)
         left_s = check_seconds("timeout", timeout) or inf
         while not told:
-            wait_s = min(LOOK_S, left_s)
+            wait_s = min(POLL_INTERVAL_S, left_s)
             if not (yield wait_s):
                 left_s -= wait_s
             if told:
@@ -162,7 +163,7 @@ class ClientCore:
             raise error or closed()
         return engine
 
-    def when_connected(self, tell: Told) -> None:
+    def when_connected(self, tell: OnConnected) -> None:
         """Call `tell` when the client is connected, or could not connect. May be called on the host's thread."""
         with self._lock:
             if self.is_closed:
@@ -201,7 +202,7 @@ class ClientCore:
         self._lock = threading.RLock()
         self._engine, self._connecting, self._calls = None, [], {}
         for job in self.jobs:
-            job.belong_to_parent()
+            job.disown_after_fork()
         self._jobs = {}
 
     def close(self) -> bool:
@@ -211,18 +212,18 @@ class ClientCore:
                 return False
             self.is_closed = True
         for job in list(self._jobs.values()):
-            job.settle()
+            job.report_taken()
             job.stop_source()
         return True
 
     # -- jobs ---------------------------------------------------------------------------------------------------------
 
     @property
-    def jobs(self) -> list[Job[Any]]:
+    def jobs(self) -> list[JobRunner]:
         """The submitted jobs that are not over."""
         return list(self._jobs.values())
 
-    def job(
+    def new_runner(
         self,
         payloads: Iterable[Any] | AsyncIterable[Any],
         route: RouteText,
@@ -234,31 +235,30 @@ class ClientCore:
         window: int | None,
         trace: bytes,
         session: str = "",
-        wait: Callable[[Any, float | None], Any],
-        kind: type[Kind],
+        kind: type[Runner],
         returns: Any = None,
-    ) -> Kind:
+    ) -> Runner:
         """Describe a job of the class `kind`. Nothing is sent before `start`."""
-        kind.check_source(payloads)  # before the route: who has exchanged the two hears of it
-        job = kind(
+        return kind(
             payloads,
             parse_route(route),
             ordered=ordered,
             errors=errors,
             deadline_s=check_seconds("deadline", deadline),
             at_most_once=at_most_once,
-            window=self._window if window is None else check_whole("window", window, MAX_WINDOW_OPTION),
+            window=self._window if window is None else check_count("window", window, MAX_WINDOW_OPTION),
             window_bytes=self._window_bytes,
             max_payload_bytes=self._max_payload_bytes,
             letters=self._letters,
             route_text=route,
             trace=check_trace(trace),
             session=check_name("session", session) if session else "",
-            wait=wait,
             values=None if returns is None else Values(returns),
         )
+
+    def remember(self, job: Job[Any]) -> None:
+        """Make `job` the one that `submit()` starts when it is called without an argument."""
         self._latest = self._latest_of[_caller()] = job
-        return job
 
     def to_submit(self, job: Job[Any] | None) -> Job[Any]:
         """The given job, or the last one that this thread or task described. Marks it as submitted; each job can be
@@ -270,18 +270,19 @@ class ClientCore:
             raise TypeError(
                 f"submit takes what client.job(payloads, route) gave, not {job!r:.80}; call sends one message"
             )
-        if job.was_submitted:
+        runner = runner_of(job)
+        if runner.was_submitted:
             raise ValueError("the job was submitted before: describe a new one")
-        job.was_submitted = True
+        runner.was_submitted = True
         if self._latest is job:
             self._latest = None
         self._latest_of.pop(_caller(), None)
         return job
 
-    def start(self, job: Job[Any], open: Open, make_feed: FeedMaker | None = None) -> None:
+    def start(self, job: JobRunner, wake: Wake, make_feed: FeedMaker | None = None) -> None:
         """Begin to send once the client is connected. `open` is called whenever there is something new."""
         self._jobs[id(job)] = job
-        job.expect(open, self.forget, make_feed)
+        job.attach(wake, self.forget, make_feed)
 
         def begin(engine: ClientEngine | None, error: PalmError | None) -> None:
             if engine is None:
@@ -293,12 +294,12 @@ class ClientCore:
 
         self.when_connected(begin)
 
-    def forget(self, job: Job[Any]) -> None:
+    def forget(self, job: JobRunner) -> None:
         self._jobs.pop(id(job), None)
 
     def call(
         self,
-        open: Open,
+        wake: Wake,
         route: RouteText,
         payload: object,
         timeout: float | None,
@@ -312,25 +313,25 @@ class ClientCore:
         values = None if returns is None else Values(returns)
         message = encoded_payload(payload, self._max_payload_bytes, f"the payload of a call to {stages[0]}")
         check_trace(trace)
-        limit_s = check_seconds("timeout", timeout) or self.timeout or CALL_S
+        limit_s = check_seconds("timeout", timeout) or self.timeout or CALL_TIMEOUT_S
         deadline_s = check_seconds("deadline", deadline)
         waits_to_the_end = deadline_s is not None and deadline_s <= SLACK * limit_s
         if deadline_s is not None and waits_to_the_end:
-            limit_s = SLACK * deadline_s + LOOK_S
+            limit_s = SLACK * deadline_s + POLL_INTERVAL_S
         else:
             deadline_s = SLACK * limit_s
         ready_s = min(limit_s, self.ready_timeout or limit_s)
-        engine = yield from self.connect(open, timeout)
+        engine = yield from self.connect(wake, timeout)
         now = engine.host.now
         answers: list[bytes | PalmError] = []
         calls: list[CallJob] = []
 
         def answer(value: bytes | PalmError) -> None:
             answers.append(value)
-            open()
+            wake()
 
         def start() -> None:
-            calls.append(self._standing_job(engine, stages, trace, route))
+            calls.append(self._call_job(engine, stages, trace, route))
             calls[0].call(message, answer, expires)
 
         begin, hint_s = now(), HINT_S
@@ -342,11 +343,11 @@ class ClientCore:
                 is_ready = calls and calls[0].is_ready
                 due_s = limit_s if is_ready else ready_s
                 if waited_s >= due_s:
-                    raise (yield from self._call_overdue(open, engine, calls, stages, due_s))
+                    raise (yield from self._call_timeout_error(wake, engine, calls, stages, due_s))
                 if waited_s >= hint_s:
                     hint_s = limit_s
                     if calls and not is_ready:
-                        yield from self.hint(open, engine, calls[0].number, due_s - waited_s)
+                        yield from self.hint(wake, engine, calls[0].number, due_s - waited_s)
                         continue
                 yield min(due_s, hint_s) - waited_s
         finally:
@@ -357,15 +358,15 @@ class ClientCore:
             return value if values is None else values.result(0, value, stages[-1])
         if isinstance(value, DeadlineExpired) and not waits_to_the_end:
             # The caller was woken late: its own time was over before that of the message, which it never set.
-            raise (yield from self._call_overdue(open, engine, calls, stages, limit_s))
+            raise (yield from self._call_timeout_error(wake, engine, calls, stages, limit_s))
         raise value
 
-    def _standing_job(self, engine: ClientEngine, route: Route, trace: bytes, text: RouteText) -> CallJob:
+    def _call_job(self, engine: ClientEngine, route: Route, trace: bytes, text: RouteText) -> CallJob:
         """The permanent job for calls along this route. On the host's thread."""
         standing = self._calls.pop((route, trace), None)
         if standing is None or standing.error is not None:
             standing = CallJob(engine, route, trace, letters=self._letters, route_text=text)
-            if len(self._calls) >= STANDING_CALLS:
+            if len(self._calls) >= MAX_IDLE_CALL_JOBS:
                 self._end_idle_calls()
         self._calls[route, trace] = standing  # the latest is the last
         return standing
@@ -373,7 +374,7 @@ class ClientCore:
     def _end_idle_calls(self) -> None:
         """End jobs for calls that nobody uses. If each message has a trace of its own, there is a job for each."""
         idle = [key for key, standing in self._calls.items() if standing.is_idle]
-        for key in idle[: 1 + len(self._calls) - STANDING_CALLS]:
+        for key in idle[: 1 + len(self._calls) - MAX_IDLE_CALL_JOBS]:
             self._calls.pop(key).end()
 
     def _forget_call(self, calls: list[CallJob], answer: Callable[[bytes | PalmError], None]) -> None:
@@ -382,62 +383,62 @@ class ClientCore:
         except PalmError:
             pass  # the client is closed: nothing waits any more
 
-    def _call_overdue(
-        self, open: Open, engine: ClientEngine, calls: list[CallJob], route: Route, waited_s: float
+    def _call_timeout_error(
+        self, wake: Wake, engine: ClientEngine, calls: list[CallJob], route: Route, waited_s: float
     ) -> Steps[PalmError]:
         if not calls:
             return WaitTimeout(f"call to {route[0]}: the client's thread did not answer within {waited_s:g} s")
         waited_s, number = round(waited_s, 2), calls[0].number
-        missing = yield from self.ask(open, lambda: engine.node.missing(number))
+        missing = yield from self.ask(wake, lambda: engine.node.missing(number))
         if missing:
-            return (yield from self.no_such_server(open, missing, waited_s))
-        revoked = (yield from self.run(open, engine.revocation)) if engine.is_in_secure_cluster else ""
+            return (yield from self.no_such_server(wake, missing, waited_s))
+        revoked = (yield from self.run(wake, engine.revocation)) if engine.is_in_secure_cluster else ""
         if revoked:
             return WaitTimeout(f"no answer from {' -> '.join(map(str, route))} within {waited_s:g} s: {revoked}")
-        described = yield from self.ask(open, lambda: engine.describe(number))
+        described = yield from self.ask(wake, lambda: engine.describe(number))
         return WaitTimeout(f"no answer from {' -> '.join(map(str, route))} within {waited_s:g} s: {described}")
 
     # -- who lives ----------------------------------------------------------------------------------------------------
 
-    def instances(self, open: Open) -> Steps[list[Instance]]:
+    def instances(self, wake: Wake) -> Steps[list[Instance]]:
         """All instances of the cluster, as the registry shows them now."""
-        engine = yield from self.connect(open)
-        return (yield from self.run(open, engine.instances))
+        engine = yield from self.connect(wake)
+        return (yield from self.run(wake, engine.instances))
 
-    def survey(self, open: Open) -> Steps[Cluster]:
+    def survey(self, wake: Wake) -> Steps[Cluster]:
         """All instances with their present state."""
-        engine = yield from self.connect(open)
-        return Cluster((yield from self.run(open, lambda: survey(engine))))
+        engine = yield from self.connect(wake)
+        return Cluster((yield from self.run(wake, lambda: survey(engine))))
 
-    def running_jobs(self, open: Open) -> Steps[list[RunningJob]]:
+    def running_jobs(self, wake: Wake) -> Steps[list[RunningJob]]:
         """The jobs of all clients that have run for five seconds."""
-        engine = yield from self.connect(open)
-        return (yield from self.run(open, lambda: running_jobs(engine)))
+        engine = yield from self.connect(wake)
+        return (yield from self.run(wake, lambda: running_jobs(engine)))
 
-    def drain(self, open: Open, server: str, instance: str, timeout: float) -> Steps[list[Departure]]:
+    def drain(self, wake: Wake, server: str, instance: str, timeout: float) -> Steps[list[Departure]]:
         """Drain instances of the server. Returns how far each is when all have left, or after `timeout` seconds."""
         patience = round((check_seconds("timeout", timeout) or 0) * 1e9)
         check_name("server", server)
-        engine = yield from self.connect(open)
-        return (yield from self.run(open, lambda: drain(engine, server, instance, patience)))
+        engine = yield from self.connect(wake)
+        return (yield from self.run(wake, lambda: drain(engine, server, instance, patience)))
 
-    def hint(self, open: Open, engine: ClientEngine, number: int, left_s: float) -> Steps[None]:
+    def hint(self, wake: Wake, engine: ClientEngine, number: int, left_s: float) -> Steps[None]:
         """Warn which servers a job waits for."""
         if self.world.warn is None:
             return
-        missing = yield from self.ask(open, lambda: engine.node.missing(number))
+        missing = yield from self.ask(wake, lambda: engine.node.missing(number))
         names, now_s = tuple(missing), engine.host.now() / 1e9
         self._hinted = {names: at_s for names, at_s in self._hinted.items() if now_s - at_s < HINT_AGAIN_S}
         if missing and names not in self._hinted:
             self._hinted[names] = now_s
-            error = yield from self.no_such_server(open, missing, HINT_S)
+            error = yield from self.no_such_server(wake, missing, HINT_S)
             self.world.warn(f"waiting for {left_s:.0f} s more: {error}")
 
-    def no_such_server(self, open: Open, missing: list[str], waited_s: float) -> Steps[PalmError]:
+    def no_such_server(self, wake: Wake, missing: list[str], waited_s: float) -> Steps[PalmError]:
         """The error for servers that did not appear. It lists those that exist, and names similar ones."""
-        engine = yield from self.connect(open)
+        engine = yield from self.connect(wake)
         try:
-            instances = yield from self.run(open, engine.instances, NAMES_S)
+            instances = yield from self.run(wake, engine.instances, LIST_SERVERS_TIMEOUT_S)
         except PalmError as error:
             return NoSuchServer(f"no live instance of server {', '.join(missing)} after {waited_s:g} s; {error}")
         # One that was asked for may be registered, and passed over.
@@ -451,25 +452,25 @@ class ClientCore:
 
     # -- on the host's thread -----------------------------------------------------------------------------------------
 
-    def ask(self, open: Open, question: Callable[[], Value]) -> Steps[Value]:
+    def ask(self, wake: Wake, question: Callable[[], Value]) -> Steps[Value]:
         """Call `question` on the host's thread, and return its value."""
         answers: list[Value] = []
 
         def ask() -> None:
             answers.append(question())
-            open()
+            wake()
 
         self.world.submit(ask)
         while not answers:
-            if not (yield LOOK_S) and not answers:
+            if not (yield POLL_INTERVAL_S) and not answers:
                 if self.is_closed:
                     raise closed()
-                self.world.submit(open)  # raises where it has ended; with thousands of jobs it may only be late
+                self.world.submit(wake)  # raises where it has ended; with thousands of jobs it may only be late
         return answers[0]
 
-    def run(self, open: Open, make: Callable[[], Awaitable[Value]], limit_s: float = inf) -> Steps[Value]:
+    def run(self, wake: Wake, make: Callable[[], Awaitable[Value]], limit_s: float = inf) -> Steps[Value]:
         """Run a coroutine that asks the registry on the host, and return its value or raise its error."""
-        engine = yield from self.connect(open)
+        engine = yield from self.connect(wake)
         begin = engine.host.now()
         values: list[Value] = []
         errors: list[PalmError] = []
@@ -482,14 +483,14 @@ class ClientCore:
                 errors.append(error)
             finally:
                 ended.append(True)
-                open()
+                wake()
 
         self.world.submit(lambda: _spawn(engine, main()))
         while not ended:
             left_s = limit_s - (engine.host.now() - begin) / 1e9
             if left_s <= 0:
                 raise WaitTimeout(f"the registry has not answered for {limit_s:g} s")
-            yield min(LOOK_S, left_s)  # registry calls have deadlines of their own
+            yield min(POLL_INTERVAL_S, left_s)  # registry calls have deadlines of their own
             if self.is_closed:
                 raise closed()
         if errors:

@@ -42,7 +42,7 @@ class ClientConnection:
         record: str | None = None,
         world: ClientWorld | None = None,
     ) -> None:
-        self._session = ClientCore(
+        self._core = ClientCore(
             world
             or open_world(
                 etcd,
@@ -64,33 +64,33 @@ class ClientConnection:
             letters=None if world is not None and dead_letters is None else dead_letters_in(dead_letters, namespace),
         )
         if world is None:
-            finish_at_exit(self._session)
+            finish_at_exit(self._core)
             # One that is thrown away keeps no thread and no lease. Its open jobs and their results hold it.
-            finalize(self, _let_go, self._session).atexit = False
+            finalize(self, _close_discarded, self._core).atexit = False
 
     @classmethod
-    def of(cls, session: ClientCore) -> Self:
-        """A client that uses this session together with others. They close it."""
+    def of(cls, core: ClientCore) -> Self:
+        """A client that uses this core together with others. They close it."""
         client = cls.__new__(cls)
-        client._session = session
+        client._core = core
         return client
 
     def __repr__(self) -> str:
-        return f"<{self._state()}, jobs: {len(self._session.jobs)}>"
+        return f"<{self._state()}, jobs: {len(self._core.jobs)}>"
 
     def _repr_html_(self) -> str:
         """The present state, for a notebook. Asks nobody."""
-        return table(self._state(), [row_of(job) for job in self._session.jobs])
+        return table(self._state(), [row_of(job) for job in self._core.jobs])
 
     def _state(self) -> str:
-        session = self._session
-        state = "closed" if session.is_closed else "connected" if session.is_connected else "not connected yet"
-        return f"{session.world.name}: {state}"
+        core = self._core
+        state = "closed" if core.is_closed else "connected" if core.is_connected else "not connected yet"
+        return f"{core.world.name}: {state}"
 
 
-def _let_go(session: ClientCore) -> None:
-    if session.close():
-        session.world.stop(lambda: None)
+def _close_discarded(core: ClientCore) -> None:
+    if core.close():
+        core.world.stop(lambda: None)
 
 
 def open_world(

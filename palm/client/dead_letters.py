@@ -27,10 +27,10 @@ MAX_LETTERS = 10_000
 MAX_BYTES = 256 * 1024 * 1024
 """The most bytes of payloads. The oldest letters of all namespaces are deleted first."""
 
-PATIENCE_S = 0.1
+WRITE_WAIT_S = 0.1
 """How long a client waits until its letters are written. Its heartbeats wait, too."""
 
-LOCK_S = 10.0
+LOCK_TIMEOUT_S = 10.0
 """How long to wait for another process: `palm dlq purge` may write all letters that are left anew."""
 
 SCHEMA = """
@@ -126,7 +126,7 @@ class DeadLetterStore:
         who = (time.time(), self._namespace, client, job)
         rows = [(*who, one.sequence, json.dumps(plain(one.route)), one.evidence, one.payload) for one in letters]
         _WRITER.add(partial(self._write, rows))
-        _WRITER.wait(PATIENCE_S)
+        _WRITER.wait(WRITE_WAIT_S)
 
     def _write(self, rows: Sequence[tuple[float, str, str, int, int, str, str, bytes]]) -> None:
         try:
@@ -138,12 +138,12 @@ class DeadLetterStore:
                     "VALUES (?, ?, ?, ?, ?, ?, ?, ?)",
                     rows,
                 )
-                self._make_room(store)
+                self._evict_oldest(store)
         except (OSError, sqlite3.Error) as error:
             log = logging.getLogger("palm.client")
             log.warning("%d dead letters are not kept in %s: %s", len(rows), self.path, error)
 
-    def _make_room(self, store: sqlite3.Connection) -> None:
+    def _evict_oldest(self, store: sqlite3.Connection) -> None:
         store.execute("DELETE FROM letter WHERE id <= (SELECT MAX(id) FROM letter) - ?", (self._most,))
         if self._used_bytes(store) <= self._most_bytes:
             return  # nor are its payloads more, so nobody need add them up
@@ -222,7 +222,7 @@ class DeadLetterStore:
 
     def _open(self) -> sqlite3.Connection:
         new = not self.path.exists()
-        store = sqlite3.connect(self.path, timeout=LOCK_S)
+        store = sqlite3.connect(self.path, timeout=LOCK_TIMEOUT_S)
         if new:
             os.chmod(self.path, 0o600)  # payloads are nobody else's business
         return store

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from palm.client.result_buffer import Begun, Chunk
+from palm.client.result_buffer import Chunk, PartialResults
 from palm.core.message import Early, Status
 from palm.core.route import Route
 from palm.errors import MessageFailed
@@ -29,7 +29,7 @@ class GivenResults:
         if self._differs or not new:
             return None
         self._given += new
-        return [early.sequence], [Begun(new)], [Status.MANY]
+        return [early.sequence], [PartialResults(new)], [Status.MANY]
 
     def rest(self, answer: Chunk, route: Route) -> tuple[Chunk, MessageFailed | None]:
         """What the caller has not been given, and an error if that does not go on from what it was given."""

@@ -1,504 +1,113 @@
-"""A job as its caller sees it: an iterator of results with a ledger.
-
-`Job` stands between the host's thread, which delivers results, and the caller's, which takes them. `palm.client.client`
-opens it.
-"""
+"""`Job`, the user's handle on a job. The machinery behind it is `palm.client.job_runner.JobRunner`."""
 
 from __future__ import annotations
 
-import logging
-from collections import deque
-from typing import (
-    TYPE_CHECKING,
-    Any,
-    AsyncIterable,
-    Callable,
-    Generic,
-    Iterable,
-    Iterator,
-    TypeVar,
-)
+from typing import TYPE_CHECKING, Any, AsyncIterable, Callable, Generic, Iterable, TypeVar
 
-from palm.client.dead_letters import DeadLetter, DeadLetterStore
-from palm.client.given_results import GivenResults
-from palm.client.list_feed import ListFeed
+from palm.client.dead_letters import DeadLetter
+from palm.client.job_runner import JobRunner
 from palm.client.notebook import row_of, table
-from palm.client.options import Errors
-from palm.client.outcomes import dead_letters_of, named
-from palm.client.payloads import Values, encoded_payload
-from palm.client.result_buffer import Chunk, Outcome, ResultBuffer
-from palm.client.unattended_log import UnattendedLog, log_reason
-from palm.core.client.window import WINDOW
-from palm.core.effect import Deliver
-from palm.core.limits import MAX_PAYLOAD_BYTES, WINDOW_BYTES
-from palm.core.message import Early, Status, results_bytes
-from palm.core.route import Route, RouteText
-from palm.errors import ClientClosed, PalmError
 from palm.observe.ledger import Ledger
-from palm.runtime.client.engine import ClientEngine
-from palm.runtime.client.world import ClientWorld, Feed, Offer
 
 if TYPE_CHECKING:
     from typing_extensions import TypeVar as TypeVarWithDefault
 
-    Result = TypeVarWithDefault("Result", default=Any)  # `Job` alone is still a type
+    Result = TypeVarWithDefault("Result", default=Any)  # so that a bare `Job` is a valid type
 else:
     Result = TypeVar("Result")
-"""What the caller gets for a message: bytes, and with errors="yield" what became of it instead."""
-
-CALLER, NOBODY = "caller", "nobody"
-"""Who takes the results of a job."""
-
-MOST_DEAD = 1_000
-"""How many dead letters a job keeps for its caller."""
-
-FeedMaker = Callable[[Offer, Callable[["BaseException | None"], None]], Feed]
-"""Makes the feed of a job. Gets two callbacks, for payloads and for the end of the source. Called on the host's
-thread."""
+"""The type of one result: bytes or the `returns` type, and with `errors="yield"` also `PalmError`."""
 
 
 class Job(Generic[Result]):
-    """A job: its options, its ledger and its end. Made by `Client.job`, and started by `Client.submit`.
+    """A stream of messages sent along one route. Create it with `Client.job` and start it with `Client.submit`.
 
-    `errors` says what happens to messages that end without a result. "raise": the error is raised from `next`, and a
-    later `next` goes on with the rest. "yield": the error object comes in place of the result. "skip": only the ledger
-    counts them.
+    Use the job to read its progress, wait for it or cancel it. The results come from the iterator that `submit`
+    returns. Once you have started iterating, stopping early (with `break`, `close()` or by dropping the iterator)
+    cancels the job. If you never iterate, the job runs to completion and its results are discarded. That happens as
+    soon as the iterator is dropped, `wait` is called, the client is closed or the program exits.
 
-    Results wait, up to a window of them, for whoever holds the iterator that `submit` returned. From its first `next`
-    on the results belong to that iterator: to stop then, by `break`, `close` or dropping it, cancels the job. If nobody
-    has begun to iterate, the job runs to its end without a caller as soon as the iterator is dropped, `wait` is called,
-    the client is closed, or the program ends.
+    Example:
+        job = client.job(lines, "words.count")
+        client.submit(job)
+        print(job.wait())
     """
 
-    _SOURCES: tuple[type, ...] = (Iterable,)
-
-    @classmethod
-    def check_source(cls, source: object) -> None:
-        """Raise TypeError if it is no iterable of payloads. A text would be one of letters."""
-        if isinstance(source, str | bytes | bytearray | memoryview) or not isinstance(source, cls._SOURCES):
-            way = (
-                "AsyncClient takes these"
-                if isinstance(source, AsyncIterable)
-                else "an iterable comes first, as [payload], and then the route"
-            )
-            raise TypeError(f"the payloads of a job are {source!r:.80}: {way}")
-
-    def __init__(
-        self,
-        source: Iterable[bytes] | AsyncIterable[bytes],
-        route: Route,
-        *,
-        ordered: bool = False,
-        errors: Errors = "raise",
-        deadline_s: float | None = None,
-        at_most_once: bool = False,
-        window: int = WINDOW,
-        window_bytes: int = WINDOW_BYTES,
-        max_payload_bytes: int = MAX_PAYLOAD_BYTES,
-        letters: DeadLetterStore | None = None,
-        route_text: RouteText | None = None,
-        trace: bytes = b"",
-        session: str = "",
-        wait: Callable[[Any, float | None], Any] | None = None,
-        values: Values | None = None,
-    ) -> None:
-        """`wait` is how its client waits for its end. `values`: results that are not bytes."""
-        if errors not in ("raise", "yield", "skip"):
-            raise ValueError(f"errors is {errors!r}; it takes 'raise', 'yield' or 'skip'")
-        self.source = source
-        self.route = route
-        self.ordered = ordered
-        self.errors: Errors = errors
-        self.deadline_s = deadline_s
-        self.at_most_once = at_most_once
-        self.window = window
-        self.window_bytes = window_bytes
-        self.max_payload_bytes = max_payload_bytes
-        self.trace = trace
-        self.session = session
-        self.values = values
+    def __init__(self, runner: JobRunner, wait: Callable[[JobRunner, float | None], Any]) -> None:
+        self._runner = runner
         self._wait = wait
-        self._route_text = route_text or [str(stage) for stage in route]
-        self._letters = letters
-        self._dead: deque[DeadLetter] = deque(maxlen=MOST_DEAD)
-        self.number: int | None = None
-        self.was_submitted = False
-        self.is_ready = False
-        self.has_ended = False
-        self.is_over = False
-        """The job has ended, and nobody will take any more results."""
-        self.error: BaseException | None = None
-        """Why the whole job failed: it was refused, or its source raised. Raised after the last result."""
-
-        self.engine: ClientEngine | None = None
-        self._world: ClientWorld | None = None
-        self._feed: Feed | None = None
-        self._make_feed: FeedMaker | None = None
-        self._wake: Callable[[], None] = lambda: None
-        self._watchers: list[Callable[[], None]] = []
-        self._forget: Callable[[Job[Any]], None] = lambda job: None
-        self._taker: dict[str, str] = {}  # of one entry: `setdefault` decides it for all threads
-        self._source_has_ended = False
-        self._lost_source: PalmError | None = None
-        self._is_taking = False
-        self.is_left = False
-        """Nobody will take any more results."""
-        self._is_cancelled = False
-        self._unheard: UnattendedLog | None = None
-        self._given: GivenResults | None = None
-        self._piece = max(1, window >> 2)
-        self.buffer = self._new_buffer()
-        self._last_ledger = Ledger()
-        self._emitted = 0
-
-    # -- for whoever opens it -----------------------------------------------------------------------------------------
-
-    def want_early(self) -> None:
-        """Give the results of its one message while the function goes on. They are the caller's from the beginning, so
-        dropping them cancels the job. Called before the job is submitted."""
-        self._given = GivenResults()
-        self._taker["is"] = CALLER
-
-    def expect(
-        self, wake: Callable[[], None], forget: Callable[[Job[Any]], None], make_feed: FeedMaker | None = None
-    ) -> None:
-        """Called before the job is opened. `wake` is called when there is something new; for outcomes, only after `pop`
-        found none. `forget` is called when the job is over and nobody has taken its results. `make_feed` reads the
-        source if the world's own feed cannot."""
-        self._wake, self._forget, self._make_feed = wake, forget, make_feed
-
-    def open(self, world: ClientWorld, engine: ClientEngine) -> None:
-        """Open the job, on the host's thread."""
-        self._world, self.engine = world, engine  # before the looks at what was asked for meanwhile
-        self.number = engine.new_number()
-        engine.open(
-            self.number,
-            self,
-            self.route,
-            window=self.window,
-            window_bytes=self.window_bytes,
-            deadline=None if self.deadline_s is None else int(self.deadline_s * 1e9),
-            at_most_once=self.at_most_once,
-            trace=self.trace,
-            session=self.session,
-            early=None if self._given is None else self._deliver_early,
-        )
-        if self._is_cancelled:
-            engine.cancel(self.number)
-        if self._lost_source is not None:
-            self._source_ended(self._lost_source)
-        if self.is_left:
-            self._drop_results()
-        self._ring()
-
-    def pop(self) -> Outcome | None:
-        """The next outcome, in the wanted order; None if there is none now."""
-        if not self._is_taking and not self._begin():
-            return None
-        buffer = self.buffer
-        outcome = buffer.pop()
-        if buffer.taken >= self._piece:
-            self.settle()
-        return outcome
-
-    def _new_buffer(self) -> ResultBuffer:
-        return ResultBuffer(self.route, ordered=self.ordered, piece=self._piece)
-
-    def settle(self) -> None:
-        """Report what was taken. Called before the caller waits, and from time to time."""
-        self.report(*self.buffer.count())
-
-    def report(self, outcomes: int, results: int, payload_bytes: int) -> None:
-        """The caller has taken this many outcomes. `results` of them are results, with `payload_bytes`."""
-        if not outcomes or self._world is None or self.engine is None or self.number is None:
-            return
-        engine, number = self.engine, self.number
-
-        def report() -> None:
-            engine.taken(number, outcomes, results, payload_bytes)
-            self._keep_ledger()
-            job = engine.node.jobs.get(number)
-            if job is not None:
-                self._piece = self.buffer.piece = max(1, job.window.size >> 2)
-
-        try:
-            self._world.submit(report)
-        except ClientClosed:
-            pass  # its window does not matter any more
-
-    # -- JobSink: on the host's thread --------------------------------------------------------------------------------
-
-    def ready(self) -> None:
-        self.is_ready = True
-        self._wake()
-
-    def demand(self, count: int, until_bytes: int) -> None:
-        if self.has_ended:
-            return
-        if self._feed is None:
-            assert self._world is not None
-            if self._make_feed is not None:
-                self._feed = self._make_feed(self._offer, self._source_ended)
-            elif self._is_at_hand and self.engine is not None:
-                soon = self.engine.host.call_soon
-                self._feed = ListFeed(self._checked(), self._offer, self._source_ended, soon)
-            else:
-                self._feed = self._world.feed(self._checked(), self._offer, self._source_ended)
-        self._feed.demand(count, until_bytes)
-
-    def deliver(self, outcomes: Deliver) -> None:
-        sequences, payloads, statuses = outcomes.sequences, outcomes.payloads, outcomes.statuses
-        dead = dead_letters_of(sequences, payloads, statuses, self._route_text)
-        if dead:
-            self._dead.extend(dead)
-            if self._letters is not None and self.engine is not None and self.number is not None:
-                self._letters.keep(self.engine.node.peer, self.number, dead)
-        if self._unheard is not None:
-            self._drop((sequences, payloads, statuses))
-            return
-        keys = outcomes.keys
-        if keys and statuses is not None:
-            payloads = [
-                named(payload, keys.get(sequence)) for sequence, payload in zip(sequences, payloads, strict=True)
-            ]
-        chunk: Chunk = (sequences, payloads, statuses)
-        if self._given is not None:
-            chunk, error = self._given.rest(chunk, self.route)
-            self.error = self.error or error
-        self._put(chunk, outcomes.in_order)
-
-    def _deliver_early(self, results: Early) -> None:
-        chunk = None if self._given is None else self._given.next(results)
-        if chunk is not None and self._unheard is None:
-            self._put(chunk)
-
-    def _put(self, chunk: Chunk, in_order: bool = True) -> None:
-        if self.buffer.put(chunk, in_order) and self.engine is not None:
-            # Soon, not now: a caller that wakes while this thread has work only gets into its way.
-            self.engine.host.call_soon(self._wake)
-
-    def ended(self, error: PalmError | None) -> None:
-        if self.error is None:
-            self.error = error
-        if self._feed is not None:
-            self._feed.stop()
-            self._feed = None  # it holds us: who lets go of a job waits for no garbage collector
-        self._keep_ledger()
-        self.has_ended = True
-        if self._unheard is not None:
-            self._close()
-        elif self.engine is None and self.is_left:
-            self._say_why()
-        self._ring()
-
-    def _ring(self) -> None:
-        self._wake()
-        for watcher in self._watchers:
-            watcher()
-
-    def _offer(self, payloads: list[bytes], withheld: int) -> None:
-        if self.engine is not None and self.number is not None:
-            self.engine.offer(self.number, payloads, withheld=withheld)
-
-    def _source_ended(self, error: BaseException | None) -> None:
-        if self._source_has_ended:
-            return
-        self._source_has_ended = True
-        if self.engine is not None and self.number is not None:
-            if error is not None and not self.has_ended:
-                self.error = error
-            self.engine.source_ended(self.number)
-
-    def _keep_ledger(self) -> None:
-        if self.engine is not None and self.number is not None:
-            self._last_ledger = self.engine.ledger(self.number) or self._last_ledger
-            self._emitted = max(self._emitted, self.engine.emitted(self.number))
-
-    # -- for callers --------------------------------------------------------------------------------------------------
 
     @property
     def ledger(self) -> Ledger:
-        """The counts now. Results that were taken a moment ago, up to a quarter of a window, still count as in
-        flight."""
-        self._keep_ledger()
-        return self._last_ledger
+        """The job's current message counts: sent, delivered, failed and so on.
+
+        The counts are updated in batches, so results that you have just received may still count as in flight.
+        """
+        return self._runner.ledger
 
     @property
     def emitted(self) -> int:
-        """How many results reductions have given so far, in all stages."""
-        self._keep_ledger()
-        return self._emitted
+        """The number of results that the `ReduceServer` stages of the route have produced so far."""
+        return self._runner.emitted
 
     @property
     def dead_letters(self) -> list[DeadLetter]:
-        """The last 1,000 dead letters of the job, each with payload, route and evidence. `palm dlq` has all of them."""
-        return list(self._dead)
+        """The job's last 1,000 dead letters, which are the messages that PALM gave up on.
+
+        Each has the attributes `sequence`, `payload`, `route` and `evidence`. `palm dlq ls` also lists older ones.
+        """
+        return self._runner.dead_letters
 
     def cancel(self) -> None:
-        """Cancel the job: messages in flight end as failed (`JobCancelled`), and the servers are told."""
-        self._is_cancelled = True  # before the look: who opens it looks at this after it
-        if self._world is not None and self.engine is not None and self.number is not None and not self.has_ended:
-            engine, number = self.engine, self.number
-            self._world.submit(lambda: engine.cancel(number))
+        """Cancel the job and notify its servers. Messages in flight fail with `JobCancelled`."""
+        self._runner.cancel()
 
     def wait(self, timeout: float | None = None) -> Ledger:
-        """Wait until all messages have ended, and return the ledger. If nobody has begun to take the results, they are
-        dropped and failures are logged. If another thread iterates over them, it still gets them.
+        """Wait until every message of the job has finished.
 
-        Raises what the source raised, or why the job was refused. Raises `WaitTimeout` after `timeout` seconds, or when
-        no stage shows a sign of life for a minute. After `timeout` the job goes on, and you may wait again.
+        If nobody has started iterating over the results, they are discarded and failures are logged. A thread that is
+        already iterating still receives its results. An exception from the payload iterator is re-raised here.
+
+        Args:
+            timeout: Seconds to wait. With None, wait for as long as the servers make progress.
+
+        Returns:
+            The final message counts.
+
+        Raises:
+            WaitTimeout: The timeout passed, or no server made progress for a minute. The job keeps running, and you
+                can wait again.
+            NoSuchServer: A server on the route did not appear in time.
+            NoSuchFunction: A server on the route does not have the function.
+            ValueError: The job has not been submitted.
         """
-        if self._wait is None or not self.was_submitted:
-            raise ValueError("there is nothing to wait for: submit the job first")
-        ledger: Ledger = self._wait(self, timeout)
+        ledger: Ledger = self._wait_for_end(timeout)
         return ledger
 
-    def lose_source(self, error: PalmError) -> None:
-        """The source can give nothing more, because of `error`."""
-        self._lost_source = error  # before the look: who opens it looks at this after it
-        if self._world is not None:
-            self._world.submit(lambda: self._source_ended(error))
-
-    def stop_source(self) -> None:
-        if self._feed is not None:
-            self._feed.stop()
+    def _wait_for_end(self, timeout: float | None) -> Any:
+        if not self._runner.was_submitted:
+            raise ValueError("there is nothing to wait for: submit the job first")
+        return self._wait(self._runner, timeout)
 
     def __repr__(self) -> str:
-        return f"<job to {' -> '.join(map(str, self.route))}: {row_of(self)['state']}, {self.ledger}>"
+        runner = self._runner
+        return f"<job to {' -> '.join(map(str, runner.route))}: {row_of(runner)['state']}, {self.ledger}>"
 
     def _repr_html_(self) -> str:
-        return table("Job", [row_of(self)])
-
-    def describe(self) -> str:
-        """What the job waits for, in words."""
-        if self.engine is None or self.number is None:
-            return "the job was not submitted"
-        return self.engine.describe(self.number)
-
-    # -- who takes the results ----------------------------------------------------------------------------------------
-
-    @property
-    def is_taken(self) -> bool:
-        """Whether somebody has begun to take the results."""
-        return self._taker.get("is") == CALLER
-
-    def stop(self) -> None:
-        """Cancel the job: nobody wants more results. From any thread."""
-        self._taker.setdefault("is", CALLER)
-        self.let_go()
-        self.cancel()
-
-    def let_go(self) -> None:
-        """Nobody will take any more results. Cancels the job if its results were being taken; otherwise it runs to its
-        end. From any thread; may be called again."""
-        self._taker.setdefault("is", NOBODY)
-        if self.is_left or self.is_over:
-            return
-        self.is_left = True  # before the look: who opens it looks at this after it
-        self._is_taking = False
-        if self.is_taken:
-            self.settle()
-            self.buffer.ready.clear()
-        if self.engine is None and self.has_ended:
-            self._say_why()
-        try:
-            if self._world is not None:
-                self._world.submit(self._drop_results)
-        except ClientClosed:
-            pass  # nothing of it runs any more
-
-    def _say_why(self) -> None:
-        """Log the error of a job that never began, as nobody will ask for it."""
-        if self.error is not None and not (self.is_taken or self._watchers):
-            error, self.error = self.error, None
-            log_reason(logging.getLogger("palm.client"), self.route, error)
-
-    def belong_to_parent(self) -> None:
-        """This process is a fork, and the job belongs to its parent."""
-        self.buffer = self._new_buffer()
-        self.is_over = self.has_ended = True
-        self.error = ClientClosed(f"the job to {self.route[0]} belongs to the process that submitted it")
-
-    def watch(self, watcher: Callable[[], None]) -> None:
-        """Call `watcher` on the host's thread when the job was opened, and when it has ended."""
-        self._watchers.append(watcher)
-
-    def _drop_results(self) -> None:
-        """On the host's thread, once."""
-        if self._unheard is not None or self.is_over or self.engine is None or self.number is None:
-            return
-        # Who has taken some and stops knows what that costs, and is told of no failures.
-        told = not self.is_taken and self.errors != "skip"
-        self._unheard = UnattendedLog(self.route, logging.getLogger("palm.client") if told else None)
-        buffer, self.buffer = self.buffer, self._new_buffer()
-        if self.is_taken:
-            if not self.has_ended:
-                self.engine.cancel(self.number)
-        else:
-            for chunk in buffer.untouched():
-                self._drop(chunk)
-        if self.has_ended:
-            self._close()
-
-    def _drop(self, chunk: Chunk) -> None:
-        """Count outcomes as taken, and log failures."""
-        assert self.engine is not None and self.number is not None and self._unheard is not None, "it was opened"
-        sequences, payloads, statuses = chunk
-        if statuses is None:
-            self.engine.taken(self.number, len(sequences), len(sequences), sum(map(len, payloads)))
-            return
-        good = sum(status in (Status.OK, Status.MANY) for status in statuses)
-        self.engine.taken(self.number, len(sequences), good, sum(map(results_bytes, payloads, statuses)))
-        if good < len(sequences):
-            self._unheard.failures(sequences, payloads, statuses, self.engine.host.now())
-
-    def _close(self) -> None:
-        """The job has ended and nobody takes its results. They count as delivered."""
-        if self.is_over:
-            return
-        ledger = self.ledger
-        self._last_ledger = ledger.all_taken()
-        if self.engine is not None and self.number is not None:
-            self.engine.close(self.number)
-        self.is_over = True
-        self._forget(self)
-        if self._unheard is not None:
-            self._unheard.end(self._last_ledger, None if self._watchers else self.error)
-
-    # -- taking -------------------------------------------------------------------------------------------------------
-
-    def _begin(self) -> bool:
-        """Called at the first look for a result, and after the last one. Returns whether the caller takes the
-        results."""
-        if self._taker.setdefault("is", CALLER) != CALLER:
-            raise PalmError(
-                f"the results of the job to {self.route[0]} were dropped, as nobody had begun to take them: iterate "
-                "before the client is closed, and instead of job.wait()"
-            )
-        self._is_taking = not self.is_left
-        return self._is_taking
-
-    @property
-    def _is_at_hand(self) -> bool:
-        """Whether reading the source takes neither time nor memory: a single payload, or a list of bytes. The first one
-        tells what the others are."""
-        source: Any = self.source
-        return type(source) in (list, tuple) and (len(source) < 2 or type(source[0]) is bytes)
-
-    def _checked(self) -> Iterator[bytes]:
-        """The source, with every payload checked before it is PALM's."""
-        limit = self.max_payload_bytes
-        assert isinstance(self.source, Iterable), "the feed of any other is its client's"
-        for place, payload in enumerate(self.source):
-            if type(payload) is not bytes or len(payload) > limit:  # `check` costs a call
-                payload = self.check(place, payload)
-            yield payload
-
-    def check(self, place: int, payload: object) -> bytes:
-        """Message `place` of the job as bytes. Raises TypeError or PayloadTooLarge if it cannot be sent."""
-        what = f"message {place} of the job to {self.route[0]}"
-        return encoded_payload(payload, self.max_payload_bytes, what)
+        return table("Job", [row_of(self._runner)])
 
 
-def closed() -> ClientClosed:
-    return ClientClosed("the client is closed: make a new one, or use it inside its `with` block")
+def runner_of(job: Job[Any]) -> JobRunner:
+    """Return the internal object behind a job, for use by PALM's own packages."""
+    return job._runner
+
+
+def check_source(source: object, *, is_async: bool = False) -> None:
+    """Raise TypeError unless `source` is an iterable of payloads. Strings and bytes are iterable, but are rejected."""
+    kinds = (Iterable, AsyncIterable) if is_async else (Iterable,)
+    if isinstance(source, str | bytes | bytearray | memoryview) or not isinstance(source, kinds):
+        remedy = (
+            "AsyncClient takes these"
+            if isinstance(source, AsyncIterable)
+            else "an iterable comes first, as [payload], and then the route"
+        )
+        raise TypeError(f"the payloads of a job are {source!r:.80}: {remedy}")

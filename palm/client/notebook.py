@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from html import escape
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from palm.core.text.printable import one_line
 from palm.runtime.client.survey import InstanceStatus
 
 if TYPE_CHECKING:
-    from palm.client.jobs import Job
+    from palm.client.job_runner import JobRunner
 
 
 def table(title: str, rows: Sequence[Mapping[str, object]]) -> str:
@@ -20,7 +20,7 @@ def table(title: str, rows: Sequence[Mapping[str, object]]) -> str:
     return f"<p>{_text(title)}</p>" + f"<table><thead><tr>{head}</tr></thead><tbody>{body}</tbody></table>" * bool(rows)
 
 
-def row_of(job: Job[Any]) -> dict[str, object]:
+def row_of(job: JobRunner) -> dict[str, object]:
     """The route and the progress of a job."""
     ledger = job.ledger
     if job.has_ended:

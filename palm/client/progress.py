@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import sys
 from collections import deque
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
-from palm.client.jobs import Job
+from palm.client.job_runner import JobRunner
 
 if TYPE_CHECKING:
     from rich.progress import Progress
@@ -34,7 +34,7 @@ class Bar:
 
     _progress: Progress | None = None  # also where Ctrl-C came while it was made
 
-    def __init__(self, job: Job[Any]) -> None:
+    def __init__(self, job: JobRunner) -> None:
         self._count = 0
         self._progress = _progress(job) if sys.stderr.isatty() else None
 
@@ -53,7 +53,7 @@ class Bar:
             self._progress.stop()
 
 
-def _progress(job: Job[Any]) -> Progress:
+def _progress(job: JobRunner) -> Progress:
     from rich.console import Console
     from rich.progress import (
         BarColumn,

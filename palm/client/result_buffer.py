@@ -19,7 +19,7 @@ Chunk = tuple[Sequence[int], list[Payload], "list[int] | None"]
 Outcome = tuple[int, "bytes | PalmError"]
 
 
-class Begun(tuple[bytes, ...]):
+class PartialResults(tuple[bytes, ...]):
     """The next results of a message that has not ended: it does not count as taken with the last of these."""
 
 
@@ -44,12 +44,12 @@ class ResultBuffer:
         self._at = self._counted = self._stop = 0
         self._is_plain = False
         """These are results that need no order."""
-        self._hungry = True
+        self._is_caller_waiting = True
         # The results of one message, where it has not exactly one: it counts as taken with the last of them.
         self._many: Results | None = None
         self._early: dict[int, bytes | PalmError | Results] = {}
         # What ended before a reduction has no place in the order of results.
-        self._aside: deque[Chunk] = deque()
+        self._unordered: deque[Chunk] = deque()
         self._rest: deque[bytes] = deque()
         self._ok = self._bytes = 0
 
@@ -61,15 +61,15 @@ class ResultBuffer:
         else:
             sequences, payloads, statuses = chunk
             assert statuses is not None, "what is good is part of a result"
-            self._aside.extend(
+            self._unordered.extend(
                 ([one], [payload], [status]) for one, payload, status in zip(sequences, payloads, statuses, strict=True)
             )
-        was_hungry, self._hungry = self._hungry, False
-        return was_hungry
+        was_waiting, self._is_caller_waiting = self._is_caller_waiting, False
+        return was_waiting
 
     def untouched(self) -> list[Chunk]:
         """All chunks, if nothing was taken yet."""
-        return [*self._chunks, *self._aside]
+        return [*self._chunks, *self._unordered]
 
     def pop(self) -> Outcome | None:
         """The next outcome, in the wanted order; None if there is none now."""
@@ -77,13 +77,13 @@ class ResultBuffer:
             return self._pop_ordered()
         at = self._at
         if at == self._stop:
-            if not self._turn():
+            if not self._advance():
                 return None
             at = self._at
         self._at = at + 1
         return self._sequences[at], self._values[at]  # type: ignore[return-value]  # Results stand where it is ordered
 
-    def get_ready(self) -> None:
+    def prefetch(self) -> None:
         """Put what lies at hand into `ready`, where all are results that need no order."""
         if self._is_plain:
             self.ready.extend(self._values[self._at : self._stop])  # type: ignore[arg-type]  # bytes only
@@ -115,27 +115,27 @@ class ResultBuffer:
         self.taken = self._ok = self._bytes = 0
         return taken
 
-    def _turn(self) -> bool:
+    def _advance(self) -> bool:
         """Continue with the next piece of this chunk, or with the next chunk. Returns False if there is none."""
         self._count_piece()
         while self._at == len(self._values):
             self._sequences, self._values = (), ()
             self._at = self._counted = self._stop = 0
-            self._hungry = True  # before the look: who delivers after it wakes us
+            self._is_caller_waiting = True  # before the look: who delivers after it wakes us
             if not self._chunks:
                 return False
-            self._hungry = False
+            self._is_caller_waiting = False
             sequences, payloads, statuses = self._chunks.popleft()
             if statuses is not None and Status.MANY in statuses and not self._ordered:
-                self._turn_to_first(sequences, payloads, statuses)
+                self._advance_to_multi_result(sequences, payloads, statuses)
             else:
                 self._sequences = sequences
-                self._values = self._judged(sequences, payloads, statuses)
+                self._values = self._to_values(sequences, payloads, statuses)
             self._is_plain = statuses is None and not self._ordered
         self._stop = min(len(self._values), self._at + self.piece)
         return True
 
-    def _turn_to_first(self, sequences: Sequence[int], payloads: list[Payload], statuses: list[int]) -> None:
+    def _advance_to_multi_result(self, sequences: Sequence[int], payloads: list[Payload], statuses: list[int]) -> None:
         """For a chunk in which messages have several results: continue with all messages before the first of these, or
         with the results of that one."""
         cut = statuses.index(Status.MANY) or 1
@@ -149,9 +149,9 @@ class ResultBuffer:
                 self._count_piece()
         else:
             self._sequences = sequences[:cut]
-            self._values = self._judged(sequences[:cut], payloads[:cut], statuses[:cut])
+            self._values = self._to_values(sequences[:cut], payloads[:cut], statuses[:cut])
 
-    def _judged(
+    def _to_values(
         self, sequences: Sequence[int], payloads: list[Payload], statuses: Sequence[int] | None
     ) -> Sequence[bytes | PalmError | Results]:
         if statuses is None:
@@ -165,15 +165,15 @@ class ResultBuffer:
 
     def _pop_ordered(self) -> Outcome | None:
         early = self._early
-        if self._aside and not self._rest:
-            sequences, payloads, statuses = self._aside.popleft()
-            [error] = self._judged(sequences, payloads, statuses)
+        if self._unordered and not self._rest:
+            sequences, payloads, statuses = self._unordered.popleft()
+            [error] = self._to_values(sequences, payloads, statuses)
             assert isinstance(error, PalmError), "what is good is part of a result"
             self._count((error,))
             return sequences[0], error
         while not self._rest:
             while self.next_sequence not in early:
-                if self._at == self._stop and not self._turn():
+                if self._at == self._stop and not self._advance():
                     return None
                 early[self._sequences[self._at]] = self._values[self._at]
                 self._at += 1
@@ -206,7 +206,7 @@ class ResultBuffer:
     def _count_many(self) -> None:
         """The last result of a message with several was taken, so the message counts as taken."""
         assert self._many is not None
-        if type(self._many) is not Begun:
+        if type(self._many) is not PartialResults:
             self.taken += 1
             self._ok += 1
             self._bytes += sum(map(len, self._many))

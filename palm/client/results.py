@@ -22,11 +22,12 @@ class Results(Iterator[Result]):
     `client.submit()` does, cancels the job. If it is dropped before, the job runs to its end without a caller.
     """
 
-    def __init__(self, wait: ResultWait, gate: Signal, owner: object, bar: Bar | None = None) -> None:
+    def __init__(self, job: Job[Result], wait: ResultWait, gate: Signal, owner: object, bar: Bar | None = None) -> None:
         """`owner` is the client, which lives as long as its results."""
-        self.job: Job[Result] = wait.job
+        self.job = job
+        self._runner = wait.job
         self._wait = wait
-        self._gate = gate
+        self._signal = gate
         self._owner = owner
         self._bar = bar
 
@@ -35,24 +36,24 @@ class Results(Iterator[Result]):
 
     def __next__(self) -> Result:
         try:
-            return self.job.buffer.ready.popleft()  # type: ignore[return-value]  # no errors are among them
+            return self._runner.buffer.ready.popleft()  # type: ignore[return-value]  # no errors are among them
         except IndexError:
             pass  # the next one needs a look
-        job, wait = self.job, self._wait
+        job, wait = self._runner, self._wait
         try:
             while True:
-                outcome = job.pop() or perform(wait.wait(self._gate.set), self._gate)
+                outcome = job.pop() or perform(wait.wait(self._signal.set), self._signal)
                 if outcome is None:
                     raise wait.take_error() or StopIteration
                 value: Any = outcome[1]
                 is_result = isinstance(value, bytes)
                 if is_result and job.values is not None:
                     value, is_result = job.values.outcome(outcome[0], value, job.route[-1])
-                if is_result or wait.hands_out(value):
+                if is_result or wait.should_yield(value):
                     if self._bar is not None:
                         self._bar.step()
                     elif job.values is None:
-                        job.buffer.get_ready()
+                        job.buffer.prefetch()
                     return value  # type: ignore[no-any-return]  # an error only where errors="yield" asked for it
         except BaseException:  # re-raised
             if self._bar is not None:
@@ -62,15 +63,15 @@ class Results(Iterator[Result]):
 
     def close(self) -> None:
         """Stop: messages that have not ended are cancelled, and no more results come."""
-        self.job.stop()
+        self._runner.stop()
 
     def __del__(self) -> None:
-        job = getattr(self, "job", None)
+        job = getattr(self, "_runner", None)
         if job is not None:
-            job.let_go()
+            job.abandon_results()
 
     def __repr__(self) -> str:
-        return f"<results of the job to {' -> '.join(map(str, self.job.route))}: iterate over them, or job.wait()>"
+        return f"<results of the job to {' -> '.join(map(str, self._runner.route))}: iterate over them, or job.wait()>"
 
 
 def perform(steps: Steps[Value], gate: Signal) -> Value:

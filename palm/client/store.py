@@ -8,16 +8,16 @@ from __future__ import annotations
 
 from typing import Any, AsyncIterator, Awaitable, Callable, Generic, Iterator, Literal, NamedTuple, Self, TypeVar
 
-from palm.client.client_core import CALL_S, ClientCore, Open, Steps, check_seconds
+from palm.client.client_core import CALL_TIMEOUT_S, ClientCore, Steps, Wake, check_seconds
 from palm.core.store_data.protocol import FUNCTION, WRITES, Code, Op, Reply, Request, WriteResult, denial_reason
 from palm.core.text.names import check_name
 from palm.errors import PalmError, StoreRefused, StoreUnavailable, WaitTimeout, WatchGap
 from palm.wire.store import read_reply, write_request
 
-PAUSE_S = 0.05
+RETRY_INTERVAL_S = 0.05
 """How long to wait before a store that cannot serve is asked again. It has waited itself before it said so."""
 
-WHY_S = 2.5
+DIAGNOSIS_S = 2.5
 """A store that cannot serve holds a read for 2 s before it says why."""
 
 Value = TypeVar("Value")
@@ -43,18 +43,18 @@ class Change(NamedTuple):
 class Operations:
     """The steps of all operations, on the keys of one session or of the whole store."""
 
-    def __init__(self, session: ClientCore, server: str, prefix: str, timeout: float | None) -> None:
-        self.session = session
+    def __init__(self, core: ClientCore, server: str, prefix: str, timeout: float | None) -> None:
+        self.core = core
         self.server = check_name("server", server)
         self.prefix = prefix
         self.timeout = check_seconds("timeout", timeout)
         self._route: str = f"{server}.{FUNCTION}"
 
-    def get(self, open: Open, key: str) -> Steps[bytes | None]:
-        reply = yield from self._ask(open, Request(Op.GET, self._key(key)))
+    def get(self, wake: Wake, key: str) -> Steps[bytes | None]:
+        reply = yield from self._request(wake, Request(Op.GET, self._key(key)))
         return None if reply.code == Code.MISSING else reply.value
 
-    def set(self, open: Open, value: bytes, key: str | None) -> Steps[str]:
+    def set(self, wake: Wake, value: bytes, key: str | None) -> Steps[str]:
         if isinstance(value, str) and isinstance(key, bytes):
             raise TypeError(
                 f"the store of {self.server!r} got the key {value!r:.200} as its value: set takes the value first, "
@@ -62,38 +62,38 @@ class Operations:
             )
         made = key is None
         full = self.prefix if key is None else self._key(key)
-        reply = yield from self._ask(open, Request(Op.SET, full, self._bytes(value, key), made))
+        reply = yield from self._request(wake, Request(Op.SET, full, self._bytes(value, key), made))
         return reply.key[len(self.prefix) :]
 
-    def append(self, open: Open, value: bytes, key: str) -> Steps[int]:
-        reply = yield from self._ask(open, Request(Op.APPEND, self._key(key), self._bytes(value, key)))
+    def append(self, wake: Wake, value: bytes, key: str) -> Steps[int]:
+        reply = yield from self._request(wake, Request(Op.APPEND, self._key(key), self._bytes(value, key)))
         return reply.size
 
-    def delete(self, open: Open, key: str) -> Steps[bool]:
-        reply = yield from self._ask(open, Request(Op.DELETE, self._key(key)))
+    def delete(self, wake: Wake, key: str) -> Steps[bool]:
+        reply = yield from self._request(wake, Request(Op.DELETE, self._key(key)))
         return reply.code == Code.OK
 
-    def drop(self, open: Open) -> Steps[int]:
-        reply = yield from self._ask(open, Request(Op.DROP, self.prefix))
+    def drop(self, wake: Wake) -> Steps[int]:
+        reply = yield from self._request(wake, Request(Op.DROP, self.prefix))
         return reply.size
 
-    def keys(self, open: Open, prefix: str) -> Steps[list[str]]:
+    def keys(self, wake: Wake, prefix: str) -> Steps[list[str]]:
         full = self.prefix + self._text(prefix, "prefix")
         keys: list[str] = []
         while True:
-            reply = yield from self._ask(open, Request(Op.LIST, full, start=keys[-1] if keys else ""))
+            reply = yield from self._request(wake, Request(Op.LIST, full, start=keys[-1] if keys else ""))
             keys += reply.keys
             if not reply.more or not reply.keys:
                 return [key[len(self.prefix) :] for key in keys]
 
-    def now(self, open: Open) -> Steps[Version]:
-        reply = yield from self._ask(open, Request(Op.WATCH, self.prefix))
+    def now(self, wake: Wake) -> Steps[Version]:
+        reply = yield from self._request(wake, Request(Op.WATCH, self.prefix))
         return Version(reply.epoch, reply.version)
 
-    def changes(self, open: Open, prefix: str, after: Version) -> Steps[tuple[list[Change], Version]]:
+    def changes(self, wake: Wake, prefix: str, after: Version) -> Steps[tuple[list[Change], Version]]:
         """The changes after that version, and the version to continue from. May be empty after a while."""
         full = self.prefix + self._text(prefix, "prefix")
-        reply = yield from self._ask(open, Request(Op.WATCH, full, after=after.number, epoch=after.epoch))
+        reply = yield from self._request(wake, Request(Op.WATCH, full, after=after.number, epoch=after.epoch))
         changes = [self._change(change, reply.epoch) for change in reply.changes]
         return changes, Version(reply.epoch, reply.version)
 
@@ -122,14 +122,14 @@ class Operations:
             )
         return value
 
-    def _ask(self, open: Open, request: Request) -> Steps[Reply]:
+    def _request(self, wake: Wake, request: Request) -> Steps[Reply]:
         """Send a request, and repeat it while the store cannot serve and there is time left."""
         wrong = denial_reason(request)
         if wrong:
             raise StoreRefused(f"store of {self.server!r}: {wrong}")
-        limit_s = self.timeout or self.session.timeout or CALL_S
+        limit_s = self.timeout or self.core.timeout or CALL_TIMEOUT_S
         payload = write_request(request)
-        engine = yield from self.session.connect(open)
+        engine = yield from self.core.connect(wake)
         begin = engine.host.now()
         waits_for = ""
         writes = request.op in WRITES
@@ -139,10 +139,10 @@ class Operations:
                 raise StoreUnavailable(f"{waits_for} (waited {limit_s:g} s)")
             try:
                 # Of a write's time something is left to ask why it was not answered.
-                call_s = max(0.75 * left_s, left_s - WHY_S) if writes else left_s
-                raw = yield from self.session.call(open, self._route, payload, call_s)
+                call_s = max(0.75 * left_s, left_s - DIAGNOSIS_S) if writes else left_s
+                raw = yield from self.core.call(wake, self._route, payload, call_s)
             except WaitTimeout as error:
-                why = (yield from self._why(open, left_s - call_s)) if writes else waits_for
+                why = (yield from self._diagnose(wake, left_s - call_s)) if writes else waits_for
                 if why:
                     raise StoreUnavailable(f"{why} (waited {limit_s:g} s)") from error
                 raise
@@ -154,39 +154,39 @@ class Operations:
             if reply.code != Code.WAITING:
                 return reply
             waits_for = reply.text
-            yield min(PAUSE_S, max(0.001, left_s))
+            yield min(RETRY_INTERVAL_S, max(0.001, left_s))
 
-    def _why(self, open: Open, left_s: float) -> Steps[str]:
+    def _diagnose(self, wake: Wake, left_s: float) -> Steps[str]:
         """What the store waits for, if it says so. A write may have been done, or may still be."""
         ask = write_request(Request(Op.WATCH))
         try:
-            reply = read_reply((yield from self.session.call(open, self._route, ask, left_s)))
+            reply = read_reply((yield from self.core.call(wake, self._route, ask, left_s)))
         except PalmError:
             return ""
         return f"{reply.text}; the write may be done yet" if reply.code == Code.WAITING else ""
 
 
-def changes_in(store: _Face, prefix: str, after: Version) -> Any:
+def changes_in(store: _StoreBase, prefix: str, after: Version) -> Any:
     """`Operations.changes` of a `Store`; of an `AsyncStore` it is to be awaited."""
-    return store._perform(lambda open: store._operations.changes(open, prefix, after))
+    return store._perform(lambda wake: store._operations.changes(wake, prefix, after))
 
 
-Perform = Callable[[Callable[[Open], Steps[Any]]], Any]
+Perform = Callable[[Callable[[Wake], Steps[Any]]], Any]
 """Runs steps, and returns their value or an awaitable of it."""
 
 
-class _Face:
+class _StoreBase:
     def __init__(self, operations: Operations, perform: Perform) -> None:
         self._operations = operations
         self._perform = perform
 
-    def _inside(self, name: str) -> Operations:
+    def _session_operations(self, name: str) -> Operations:
         mine = self._operations
         prefix = f"{mine.prefix}{check_name('session', name)}/"
-        return Operations(mine.session, mine.server, prefix, mine.timeout)
+        return Operations(mine.core, mine.server, prefix, mine.timeout)
 
 
-class Store(_Face):
+class Store(_StoreBase):
     """The key-value store of a server. Keys are text, values bytes. Made by `client.store("my_server")`.
 
     Each operation is linearizable for its key: it happens at one moment between call and return, whichever instance
@@ -197,12 +197,12 @@ class Store(_Face):
 
     def get(self, key: str) -> bytes | None:
         """The value; None if there is no such key. An empty value is `b""`."""
-        value: bytes | None = self._perform(lambda open: self._operations.get(open, key))
+        value: bytes | None = self._perform(lambda wake: self._operations.get(wake, key))
         return value
 
     def set(self, value: bytes, key: str | None = None) -> str:
         """Write the value, and return its key. Without a key, the store makes one that is free."""
-        made: str = self._perform(lambda open: self._operations.set(open, value, key))
+        made: str = self._perform(lambda wake: self._operations.set(wake, value, key))
         return made
 
     def put(self, key: str, value: bytes) -> None:
@@ -211,17 +211,17 @@ class Store(_Face):
 
     def append(self, value: bytes, key: str) -> int:
         """Append to the value of the key, which may be missing. Returns the new length."""
-        size: int = self._perform(lambda open: self._operations.append(open, value, key))
+        size: int = self._perform(lambda wake: self._operations.append(wake, value, key))
         return size
 
     def delete(self, key: str) -> bool:
         """Delete the key. Returns whether there was one."""
-        was: bool = self._perform(lambda open: self._operations.delete(open, key))
+        was: bool = self._perform(lambda wake: self._operations.delete(wake, key))
         return was
 
     def list(self, prefix: str = "") -> list[str]:
         """The keys with that prefix, in order. Read in pages of 1,000 keys, each at one moment."""
-        keys: list[str] = self._perform(lambda open: self._operations.keys(open, prefix))
+        keys: list[str] = self._perform(lambda wake: self._operations.keys(wake, prefix))
         return keys
 
     def now(self) -> Version:
@@ -239,7 +239,7 @@ class Store(_Face):
 
     def session(self, name: str) -> StoreSession:
         """The store of one session: the keys that begin with `name/`, without that prefix."""
-        return StoreSession(self._inside(name), self._perform)
+        return StoreSession(self._session_operations(name), self._perform)
 
 
 class StoreSession(Store):
@@ -251,7 +251,7 @@ class StoreSession(Store):
         return count
 
 
-class _Watching(Generic[Value]):
+class _WatchBase(Generic[Value]):
     """The common part of both kinds of watches."""
 
     def __init__(
@@ -270,13 +270,13 @@ class _Watching(Generic[Value]):
         """All changes up to this version were seen. `watch(after=...)` continues from it."""
         return self._handed if self._ready else self._version
 
-    def _next(self, open: Open) -> Steps[Change]:
+    def _next(self, wake: Wake) -> Steps[Change]:
         """The next change."""
         begin: int | None = None
         while not self._ready:
             if self._version is None:
-                self._version = self._handed = yield from self._operations.now(open)
-            engine = yield from self._operations.session.connect(open)
+                self._version = self._handed = yield from self._operations.now(wake)
+            engine = yield from self._operations.core.connect(wake)
             now = engine.host.now()
             begin = now if begin is None else begin
             if self._timeout is not None and now - begin >= self._timeout * 1e9:
@@ -285,13 +285,13 @@ class _Watching(Generic[Value]):
                     f"{self._timeout:g} s"
                 )
             self._handed = self._version
-            self._ready, self._version = yield from self._operations.changes(open, self._prefix, self._version)
+            self._ready, self._version = yield from self._operations.changes(wake, self._prefix, self._version)
         change = self._ready.pop(0)
         self._handed = change.version
         return change
 
 
-class Watch(_Watching[Change], Iterator[Change]):
+class Watch(_WatchBase[Change], Iterator[Change]):
     """An endless iterator of changes."""
 
     def __iter__(self) -> Self:
@@ -302,16 +302,16 @@ class Watch(_Watching[Change], Iterator[Change]):
         return change
 
 
-class AsyncStore(_Face):
+class AsyncStore(_StoreBase):
     """`Store` for coroutines. Made by `AsyncClient.store`."""
 
     async def get(self, key: str) -> bytes | None:
         """The value; None if there is no such key."""
-        return await self._await(lambda open: self._operations.get(open, key))
+        return await self._await(lambda wake: self._operations.get(wake, key))
 
     async def set(self, value: bytes, key: str | None = None) -> str:
         """Write the value, and return its key. Without a key, the store makes one that is free."""
-        return await self._await(lambda open: self._operations.set(open, value, key))
+        return await self._await(lambda wake: self._operations.set(wake, value, key))
 
     async def put(self, key: str, value: bytes) -> None:
         """Write the value under that key. The same as `set`, with the key first."""
@@ -319,15 +319,15 @@ class AsyncStore(_Face):
 
     async def append(self, value: bytes, key: str) -> int:
         """Append to the value of the key. Returns the new length."""
-        return await self._await(lambda open: self._operations.append(open, value, key))
+        return await self._await(lambda wake: self._operations.append(wake, value, key))
 
     async def delete(self, key: str) -> bool:
         """Delete the key. Returns whether there was one."""
-        return await self._await(lambda open: self._operations.delete(open, key))
+        return await self._await(lambda wake: self._operations.delete(wake, key))
 
     async def list(self, prefix: str = "") -> list[str]:
         """The keys with that prefix, in order."""
-        return await self._await(lambda open: self._operations.keys(open, prefix))
+        return await self._await(lambda wake: self._operations.keys(wake, prefix))
 
     async def now(self) -> Version:
         """The present version of the store, for `watch(after=...)`."""
@@ -340,9 +340,9 @@ class AsyncStore(_Face):
 
     def session(self, name: str) -> AsyncStoreSession:
         """The store of one session: the keys that begin with `name/`, without that prefix."""
-        return AsyncStoreSession(self._inside(name), self._perform)
+        return AsyncStoreSession(self._session_operations(name), self._perform)
 
-    async def _await(self, steps: Callable[[Open], Steps[Value]]) -> Value:
+    async def _await(self, steps: Callable[[Wake], Steps[Value]]) -> Value:
         awaitable: Awaitable[Value] = self._perform(steps)
         return await awaitable
 
@@ -355,7 +355,7 @@ class AsyncStoreSession(AsyncStore):
         return await self._await(self._operations.drop)
 
 
-class AsyncWatch(_Watching[Change], AsyncIterator[Change]):
+class AsyncWatch(_WatchBase[Change], AsyncIterator[Change]):
     """An endless iterator of changes."""
 
     def __aiter__(self) -> Self:

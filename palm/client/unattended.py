@@ -9,41 +9,41 @@ import sys
 import threading
 from contextlib import suppress
 from functools import cache
-from typing import Any, AsyncIterable
+from typing import AsyncIterable
 from weakref import WeakSet
 
 from palm.client.aresults import loop_is_over
-from palm.client.client_core import HINT_S, ClientCore, Open, Steps
-from palm.client.jobs import Job
+from palm.client.client_core import HINT_S, ClientCore, Steps, Wake
+from palm.client.job_runner import JobRunner
 from palm.client.result_wait import ResultWait
 from palm.client.results import perform
 from palm.client.unattended_log import log_reason
 from palm.errors import PalmError
 
-_sessions: WeakSet[ClientCore] = WeakSet()
+_cores: WeakSet[ClientCore] = WeakSet()
 
 
-def finish(session: ClientCore, open: Open) -> Steps[None]:
+def finish(core: ClientCore, wake: Wake) -> Steps[None]:
     """Wait for the jobs whose results nobody has begun to take, and cancel the others. Errors are logged."""
-    if all(job.is_taken for job in session.jobs):
+    if all(job.is_taken for job in core.jobs):
         return
-    for job in session.jobs:
+    for job in core.jobs:
         if job.is_taken:
             job.cancel()
-    while waiting := [job for job in session.jobs if not job.is_taken]:
+    while waiting := [job for job in core.jobs if not job.is_taken]:
         job = waiting[0]
         try:
-            yield from ResultWait(session, job, None).wait_for_end(open, None)
+            yield from ResultWait(core, job, None).wait_for_end(wake, None)
         except Exception as error:  # whatever a source raises: the other jobs go on
             log_reason(logging.getLogger("palm.client"), job.route, error)
             job.cancel()
-        session.forget(job)
+        core.forget(job)
 
 
-def finish_at_exit(session: ClientCore) -> None:
-    """Call `finish` for the session when the program ends, unless it was closed before. In a forked child, the session
+def finish_at_exit(core: ClientCore) -> None:
+    """Call `finish` for the core when the program ends, unless it was closed before. In a forked child, the core
     begins anew."""
-    _sessions.add(session)
+    _cores.add(core)
     _watch()
 
 
@@ -61,36 +61,36 @@ def _watch() -> None:
 
 
 def _reset_after_fork() -> None:
-    for session in list(_sessions):
-        session.reset_after_fork()
+    for core in list(_cores):
+        core.reset_after_fork()
 
 
 def _end_all() -> None:
     is_interrupted = getattr(sys, "last_type", None) is KeyboardInterrupt
     log = logging.getLogger("palm.client")
-    for session in list(_sessions):
-        if not (session.is_connected or session.has_jobs):
+    for core in list(_cores):
+        if not (core.is_connected or core.has_jobs):
             continue
-        stopped: list[Job[Any]] = []
+        stopped: list[JobRunner] = []
         hint = threading.Timer(
             HINT_S, lambda: log.warning("the program has ended, and its jobs go on: Ctrl-C stops them")
         )
         hint.daemon = True
         try:
-            if not is_interrupted and session.jobs:
+            if not is_interrupted and core.jobs:
                 hint.start()
-                _lose_async_sources(session)
-                gate = session.world.gate()
-                perform(finish(session, gate.set), gate)
+                _lose_async_sources(core)
+                gate = core.world.gate()
+                perform(finish(core, gate.set), gate)
         except KeyboardInterrupt:
             is_interrupted = True
-            stopped = [job for job in session.jobs if not job.is_taken]
+            stopped = [job for job in core.jobs if not job.is_taken]
         except PalmError as error:
             log.error("a client did not end well: %s", error)
         finally:
             hint.cancel()
-        if session.close():
-            session.world.end()
+        if core.close():
+            core.world.end()
         for job in stopped:
             log.error("the job to %s was stopped: %s", " -> ".join(map(str, job.route)), job.ledger)
         if stopped:
@@ -103,7 +103,7 @@ def _end_as_interrupted() -> None:
         exec("raise KeyboardInterrupt")  # Python remembers one that leaves the text of a program, even if it is caught
 
 
-def _lose_async_sources(session: ClientCore) -> None:
-    for job in session.jobs:
+def _lose_async_sources(core: ClientCore) -> None:
+    for job in core.jobs:
         if isinstance(job.source, AsyncIterable):
-            job.lose_source(loop_is_over())
+            job.fail_source(loop_is_over())

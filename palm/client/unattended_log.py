@@ -12,7 +12,7 @@ from palm.core.text.printable import one_line
 from palm.errors import PalmError
 from palm.observe.ledger import Ledger
 
-PAUSE_NS = 10_000_000_000
+LOG_INTERVAL_NS = 10_000_000_000
 """The time between two lines about failures, however many there are."""
 
 SILENT = (Status.OK, Status.MANY, Status.CANCELLED)
@@ -26,7 +26,7 @@ class UnattendedLog:
         self._where = " -> ".join(map(str, route))
         self._log = log
         self._failed = 0
-        self._said_at: int | None = None
+        self._logged_at: int | None = None
 
     def failures(self, sequences: Sequence[int], payloads: list[Payload], statuses: Sequence[int], now: int) -> None:
         """Some of these outcomes are failures."""
@@ -34,9 +34,9 @@ class UnattendedLog:
         if self._log is None or not failed:
             return
         self._failed += len(failed)
-        if self._said_at is not None and now - self._said_at < PAUSE_NS:
+        if self._logged_at is not None and now - self._logged_at < LOG_INTERVAL_NS:
             return
-        self._said_at = now
+        self._logged_at = now
         last = failed[-1]
         error = error_of(sequences[last], statuses[last], payloads[last], self._route)
         self._log.error("message %d of the job to %s: %s", sequences[last], self._where, one_line(error))

@@ -15,6 +15,7 @@ from aiohttp import web
 
 from palm.client.aclient import AsyncClient
 from palm.client.aresults import AsyncResults
+from palm.client.jobs import runner_of
 from palm.client.json_results import as_json
 from palm.client.payloads import Values
 from palm.core.limits import MAX_PAYLOAD_BYTES
@@ -39,7 +40,7 @@ async def serve_job(request: web.Request, client: AsyncClient) -> web.StreamResp
         trace=asked.trace(request),
     )
     if not bare:
-        job.values = Numbered(bytes)
+        runner_of(job).values = Numbered(bytes)
     try:
         return await _answer(request, client.submit(job, timeout=asked.timeout(request)), _line, bare)
     finally:

@@ -14,7 +14,9 @@ from typing import Any, Callable, Iterator, NamedTuple
 from msgspec import structs
 
 from palm.client.aclient import AsyncClient
-from palm.client.aresults import AsyncJob, AsyncSignal, perform
+from palm.client.aresults import AsyncSignal, perform
+from palm.client.job_runner import JobRunner
+from palm.client.jobs import runner_of
 from palm.client.result_buffer import Outcome
 from palm.client.result_wait import ResultWait
 from palm.core.effect import Deliver
@@ -39,7 +41,7 @@ class RemoteClient(AsyncClient):
         """Start the job that its caller knows by that number, and hears of by `say`."""
         if len(begin.again) > MOST_AGAIN:
             raise BadRequest(f"again has {len(begin.again)} places; at most {MOST_AGAIN} can be under way")
-        job = self._session.job(
+        job = self._core.new_runner(
             (),
             begin.route,
             ordered=begin.ordered,
@@ -50,11 +52,11 @@ class RemoteClient(AsyncClient):
             trace=begin.trace,
             session=begin.session,
             kind=RemoteJob,
-            wait=self._wait,
         )
         job.remote, job.say, job.again, job.next = number, say, begin.again, begin.next
-        job.results = ResultWait(self._session, job, begin.timeout_s)
-        self._session.start(self._session.to_submit(job), job.bell.set, job.feed)
+        job.results = ResultWait(self._core, job, begin.timeout_s)
+        job.was_submitted = True
+        self._core.start(job, job.bell.set, job.feed)
         return job
 
     async def answer(self, begin: Begin, payload: bytes) -> bytes:
@@ -66,18 +68,19 @@ class RemoteClient(AsyncClient):
 
         def source() -> Iterator[bytes]:
             """Read once the route is there, and its functions are known."""
-            assert job.engine is not None and job.number is not None, "it was opened"
-            if begin.again and job.engine.forbids_repeats(job.number):
-                raise fate_unknown(job.route, 0)
+            assert runner.engine is not None and runner.number is not None, "it was opened"
+            if begin.again and runner.engine.forbids_repeats(runner.number):
+                raise fate_unknown(runner.route, 0)
             yield payload
 
         job = self.job(
             source(), begin.route, deadline=begin.deadline_s, at_most_once=begin.at_most_once, trace=begin.trace
         )
+        runner = runner_of(job)
         async with aclosing(self.submit(job, timeout=begin.timeout_s)) as coming:
             results = [result async for result in coming]
         if len(results) != 1:
-            raise MessageFailed(f"call to {job.route[-1]}: {len(results)} results, and a call has one: use a job")
+            raise MessageFailed(f"call to {runner.route[-1]}: {len(results)} results, and a call has one: use a job")
         return results[0]
 
 
@@ -88,7 +91,7 @@ class Feed(NamedTuple):
     stop: Callable[[], None] = lambda: None
 
 
-class RemoteJob(AsyncJob[Any]):
+class RemoteJob(JobRunner):
     remote: int
     say: Callable[[bytes], None]
     again: list[int]
@@ -118,7 +121,7 @@ class RemoteJob(AsyncJob[Any]):
         try:
             if size > self.max_payload_bytes:
                 for sequence, payload in enumerate(payloads, first):
-                    self.check(self._place(sequence), payload)
+                    self.encode(self._place(sequence), payload)
         except PalmError as error:
             self.end(error)
         else:
@@ -192,7 +195,7 @@ class RemoteJob(AsyncJob[Any]):
         self._popped += len(places)
         return places, values
 
-    def settle(self) -> None:
+    def report_taken(self) -> None:
         """What was popped is only on its way to the caller."""
 
     def _demand(self, count: int, until_bytes: int) -> None:

@@ -14,6 +14,7 @@ from typing import Any, NoReturn
 import grpc
 import grpc.aio
 
+from palm.client.jobs import runner_of
 from palm.core.limits import MAX_PAYLOAD_BYTES
 from palm.errors import BadRequest, MessageFailed, PalmError
 from palm.gateway.guard import holds
@@ -113,7 +114,7 @@ class RpcServer:
                 trace=begin.trace,
                 session=begin.session,
             )
-            job.values = Numbered(bytes)
+            runner_of(job).values = Numbered(bytes)
             async with aclosing(self._client.submit(job, timeout=begin.timeout_s)) as results:
                 async for result in results:
                     if not isinstance(result, PalmError):

@@ -28,7 +28,7 @@ async def answered(inside: ProcessContext, ask: FunctionRequest) -> bytes:
             )
             return answer(ask.number, Found([result]))
         limits = [one for one in (ask.timeout_s, ask.left_s) if one is not None]
-        store = AsyncStore(Operations(own.session, inside.server, "", min(limits, default=None)), own.aclient.perform)
+        store = AsyncStore(Operations(own.core, inside.server, "", min(limits, default=None)), own.aclient.perform)
         return answer(ask.number, await _found(store.session(ask.session) if ask.session else store, ask))
     except PalmError as error:
         return refusal(ask.number, error)

@@ -7,7 +7,7 @@ from typing import Any, Callable
 
 from palm.client.aclient import AsyncClient
 from palm.client.client import Client
-from palm.client.client_core import ClientCore, Open, Steps
+from palm.client.client_core import ClientCore, Steps, Wake
 from palm.client.store import AsyncStore, Operations, Store
 from palm.core.client.window import WINDOW
 from palm.core.limits import MAX_PAYLOAD_BYTES, WINDOW_BYTES
@@ -18,10 +18,10 @@ from palm.runtime.user_code.process_context import ProcessContext, inside_of
 
 
 class Nested:
-    """Makes the calls for `self.call` and `self.acall`. `client` and `aclient` share one session."""
+    """Makes the calls for `self.call` and `self.acall`. `client` and `aclient` share one core."""
 
     def __init__(self, inside: ProcessContext) -> None:
-        self.session = ClientCore(
+        self.core = ClientCore(
             inside.world("handlers"),
             timeout=None,
             ready_timeout=None,
@@ -29,12 +29,12 @@ class Nested:
             window_bytes=WINDOW_BYTES,
             max_payload_bytes=MAX_PAYLOAD_BYTES,
         )
-        self.client = Client.of(self.session)
-        self.aclient = AsyncClient.of(self.session)
+        self.client = Client.of(self.core)
+        self.aclient = AsyncClient.of(self.core)
 
     def stop(self, stopped: Callable[[], None]) -> None:
-        if self.session.close():
-            self.session.world.stop(stopped)
+        if self.core.close():
+            self.core.world.stop(stopped)
         else:
             stopped()
 
@@ -65,7 +65,7 @@ def store(server: object) -> Store:
     """The store of the object's own server, for functions that may block."""
     client = nested(server).client
 
-    def perform(steps: Callable[[Open], Steps[object]]) -> object:
+    def perform(steps: Callable[[Wake], Steps[object]]) -> object:
         work = CURRENT.get()
         if work is not None and work.awaits:
             raise BadRequest(
@@ -73,13 +73,13 @@ def store(server: object) -> Store:
             )
         return client.perform(steps)
 
-    return Store(Operations(nested(server).session, inside_of(server).server, "", _time_left()), perform)
+    return Store(Operations(nested(server).core, inside_of(server).server, "", _time_left()), perform)
 
 
 def astore(server: object) -> AsyncStore:
     """The store of the object's own server, for coroutines."""
     own = nested(server)
-    return AsyncStore(Operations(own.session, inside_of(server).server, "", _time_left()), own.aclient.perform)
+    return AsyncStore(Operations(own.core, inside_of(server).server, "", _time_left()), own.aclient.perform)
 
 
 def _time_left() -> float | None:

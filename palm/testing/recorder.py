@@ -15,7 +15,7 @@ from typing import Any, AsyncIterable, AsyncIterator, ClassVar, Iterable, Iterat
 from palm.client.aclient import AsyncClient
 from palm.client.aresults import AsyncJob
 from palm.client.client import Client
-from palm.client.jobs import Job
+from palm.client.jobs import Job, runner_of
 from palm.core.route import RouteText
 from palm.errors import PalmError
 from palm.scenario.distributions import written
@@ -100,10 +100,11 @@ class Recorded:
 
     def listen(self, job: Job[Any], route: RouteText, options: dict[str, Any]) -> None:
         """Listen to the source of a job."""
-        if isinstance(job.source, AsyncIterable):
-            job.source = self._heard_async(job.source, route, options)
+        runner = runner_of(job)
+        if isinstance(runner.source, AsyncIterable):
+            runner.source = self._heard_async(runner.source, route, options)
         else:
-            job.source = self._heard(job.source, route, options)
+            runner.source = self._heard(runner.source, route, options)
 
     def _heard(self, source: Iterable[Any], route: RouteText, options: dict[str, Any]) -> Iterator[Any]:
         sent = self._begun(route, options)

@@ -117,7 +117,7 @@ def test_a_client_closed_under_a_call_lets_it_go(letters: Cluster) -> None:
 
     caller = threading.Thread(target=call)
     caller.start()
-    while not client._session.world._shared.owner:  # type: ignore[attr-defined]  # until it runs the loop
+    while not client._core.world._shared.owner:  # type: ignore[attr-defined]  # until it runs the loop
         time.sleep(0.001)
     client.close()
     caller.join(CALL_S)

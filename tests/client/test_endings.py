@@ -135,7 +135,7 @@ def test_jobs_that_are_left_leave_nothing(client: Client) -> None:
         for _ in client.map(numbers(), "letters.echo"):
             break
     wait_until(lambda: threading.active_count() <= before, 60, lambda: str(threading.enumerate()))
-    assert not client._session.jobs
+    assert not client._core.jobs
 
 
 @in_loop
@@ -159,7 +159,7 @@ async def test_jobs_that_a_coroutine_leaves_leave_nothing(letters: Cluster) -> N
         await asyncio.wait([reading])
         del reading
         async with asyncio.timeout(60):
-            while client._session.jobs:
+            while client._core.jobs:
                 await asyncio.sleep(0.01)
 
 
@@ -265,7 +265,7 @@ def test_a_call_waits_no_longer_for_the_registry_than_it_says() -> None:
     with pytest.raises(WaitTimeout, match=r"no answer from the registry within 0\.2 s"):
         client.call("letters.echo", b"x", timeout=0.2)
     told: list[PalmError | None] = []
-    client._session.when_connected(lambda engine, error: told.append(error))
+    client._core.when_connected(lambda engine, error: told.append(error))
     client.close()
     assert [type(error) for error in told] == [ClientClosed]
 

@@ -16,7 +16,7 @@ def test_a_client_a_job_and_a_cluster_show_themselves() -> None:
     with cluster() as made:
         made.serve()
         client = Client(made.endpoint)
-        assert "<p>client: not connected yet" in client._repr_html_() and not client._session.is_connected
+        assert "<p>client: not connected yet" in client._repr_html_() and not client._core.is_connected
         with client:
             job = client.job([b"0", b"600"], ["letters.echo", "letters.doze"])
             assert "<td>letters.echo → letters.doze</td><td>not submitted</td><td>0</td>" in job._repr_html_()

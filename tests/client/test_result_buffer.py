@@ -13,7 +13,7 @@ def test_only_results_that_the_caller_took_count_as_taken() -> None:
     buffer = ResultBuffer(FIRST, ordered=False, piece=4)
     buffer.put((range(6), [b"%d" % one for one in range(6)], None))
     assert buffer.pop() == (0, b"0") and not buffer.ready
-    buffer.get_ready()
+    buffer.prefetch()
     assert buffer.ready.popleft() == b"1" and buffer.count() == (2, 2, 2)
     assert [buffer.ready.popleft(), buffer.ready.popleft()] == [b"2", b"3"] and not buffer.ready
     assert buffer.pop() == (4, b"4") and buffer.count() == (3, 3, 3)
@@ -27,7 +27,7 @@ def test_what_needs_a_look_is_never_ready() -> None:
         buffer = ResultBuffer(FIRST, ordered=ordered, piece=4)
         buffer.put((range(2), [b"0", b"1" if statuses is None else failure], statuses))
         assert buffer.pop() == (0, b"0")
-        buffer.get_ready()
+        buffer.prefetch()
         assert not buffer.ready
         second = buffer.pop()
         assert second is not None and (second[1] == b"1" or isinstance(second[1], HandlerFailed))

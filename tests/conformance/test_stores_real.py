@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from palm import Client
-from palm.client.client_core import Open, Steps
+from palm.client.client_core import Steps, Wake
 from palm.core.store_data.rows import StoreMember
 from palm.wire.store import decode_store, store_key
 from tests.conformance.stores import CHECKS, Check
@@ -84,11 +84,11 @@ def copies(client: Client) -> tuple[StoreMember, ...]:
     return () if record is None else record.members
 
 
-def _record(client: Client, open: Open) -> Steps[bytes]:
+def _record(client: Client, open: Wake) -> Steps[bytes]:
     engine = client.connect()
 
     async def read() -> bytes:
         listing = await engine.host.registry.get(store_key("palm", "kv"))
         return listing.records[0].value if listing.records else b""
 
-    return (yield from client._session.run(open, read))
+    return (yield from client._core.run(open, read))
