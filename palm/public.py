@@ -1,5 +1,6 @@
 """What `palm` offers by name: one line each, here and in its `__all__`."""
 
+from palm.cli.run_server import run_server as run_server
 from palm.client.aclient import AsyncClient as AsyncClient
 from palm.client.client import Client as Client
 from palm.client.jobs import Job as Job
@@ -29,4 +30,3 @@ from palm.server.servers import RegisteredServer as RegisteredServer
 from palm.server.servers import ScatterGatherServer as ScatterGatherServer
 from palm.server.servers import SinkServer as SinkServer
 from palm.server.servers import SourceServer as SourceServer
-from palm.server.servers import run_server as run_server

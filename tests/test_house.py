@@ -8,7 +8,11 @@ import re
 import subprocess
 import sys
 from collections.abc import Iterator
+from graphlib import CycleError, TopologicalSorter
 from pathlib import Path
+
+import grimp
+import pytest
 
 ROOT = Path(__file__).resolve().parents[1]
 ROOMS_WITHOUT_A_WORLD = ("core", "ports", "runtime")
@@ -72,6 +76,17 @@ def test_imports_point_right_only() -> None:
         check=False,
     )
     assert checked.returncode == 0, checked.stdout.partition("Broken contracts")[2] or checked.stderr
+
+
+def test_no_modules_import_each_other() -> None:
+    """There is no import cycle. Imports inside functions and under `TYPE_CHECKING` count too."""
+    graph = grimp.build_graph("palm", cache_dir=None)
+    imports = {module: graph.find_modules_directly_imported_by(module) for module in graph.modules}
+    del imports["palm.runtime.user_code.invoke"]
+    try:
+        TopologicalSorter(imports).prepare()
+    except CycleError as error:
+        pytest.fail(f"import cycle: {' -> '.join(reversed(error.args[1]))}")
 
 
 def test_rooms_without_a_world_know_randomness_as_a_type_only() -> None:

@@ -26,7 +26,7 @@ from palm.scenario.forms import (
     scalar,
     whole,
 )
-from palm.scenario.payloads import GENERATORS
+from palm.scenario.generators import GENERATORS
 from palm.scenario.sources import FUNCTION, Run
 from palm.scenario.units import Rate
 from palm.scenario.yaml_strict import Node, Text, YamlList, YamlMapping, at

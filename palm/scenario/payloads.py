@@ -4,41 +4,18 @@ file, or as bytes of random sizes."""
 from __future__ import annotations
 
 from itertools import cycle, islice
-from typing import TYPE_CHECKING, Any, Callable, Iterator, Mapping
+from typing import Any, Callable, Iterator
 
 from palm.errors import HarnessError, PalmError
 from palm.scenario.files import lines_of
+from palm.scenario.generators import GENERATORS
+from palm.scenario.jobs import Messages
 from palm.scenario.sources import Run
 from palm.sim.draws import DrawKey
 from palm.sim.user_code import sandbox
 from palm.sim.user_code.blame import said_by
 from palm.sim.user_code.import_time import ImportTimeEnvironment
 from palm.sim.user_code.server_files import load_function
-
-if TYPE_CHECKING:
-    from palm.scenario.jobs import Messages
-
-_SYLLABLES = ("ba", "den", "fi", "gor", "ha", "ka", "lim", "mo", "nes", "pu", "ra", "sol", "ti", "vu", "wen", "zo")
-
-
-def _numbers(key: DrawKey) -> Iterator[bytes]:
-    number = 0
-    while True:
-        yield b"%d" % number
-        number += 1
-
-
-def _words(key: DrawKey) -> Iterator[bytes]:
-    number = 0
-    while True:
-        random = key.random(number)
-        words = ("".join(random.choices(_SYLLABLES, k=random.randint(1, 3))) for _ in range(random.randint(3, 12)))
-        yield " ".join(words).encode()
-        number += 1
-
-
-GENERATORS: Mapping[str, Callable[[DrawKey], Iterator[bytes]]] = {"numbers": _numbers, "words": _words}
-"""`numbers`: 0, 1, 2 ... as text, so that each message tells its place. `words`: lines of 3 to 12 made-up words."""
 
 
 def payloads(messages: Messages, seed: int, job: str) -> Iterator[bytes]:

@@ -5,7 +5,7 @@ These checks need the whole file. Errors name the place where the name is used.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Collection, NoReturn
+from typing import Collection, NoReturn
 
 from palm.core.route import Branching
 from palm.errors import did_you_mean
@@ -15,6 +15,7 @@ from palm.scenario.actions.processes import Cancel, Crash, DiskFull, Freeze, Poi
 from palm.scenario.actions.registry import Refuse, Secure
 from palm.scenario.chaos import Chaos
 from palm.scenario.expectations import Bounded, Check, DeadlineHonest, InOrder, PerKeyOrder, Sighting
+from palm.scenario.model import Scenario
 from palm.scenario.names import (
     LOCAL,
     REGISTRY,
@@ -42,9 +43,6 @@ from palm.scenario.units import show_duration
 from palm.scenario.world import ClockBlock
 from palm.scenario.yaml_strict import Node, at
 from palm.sim.network import Ends
-
-if TYPE_CHECKING:
-    from palm.scenario.scenario import Scenario
 
 LONGEST_DEATH_NS = 9_000_000_000
 """The longest fault that is drawn."""

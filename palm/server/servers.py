@@ -1,4 +1,4 @@
-"""The classes that users subclass, and `run_server`.
+"""The classes that users subclass.
 
 A server class is a plain object whose methods take and return bytes. Which of them may be called is decided when it is
 run. Nothing here knows sockets or the registry: `palm run` and the simulator run these classes.
@@ -7,7 +7,6 @@ run. Nothing here knows sockets or the registry: `palm run` and the simulator ru
 from __future__ import annotations
 
 import logging
-import os
 from typing import Any, Awaitable, Literal, Mapping, MutableMapping, Sequence, TypeVar, overload
 
 from palm.client.store import AsyncStore, AsyncStoreSession, Store, StoreSession
@@ -15,7 +14,6 @@ from palm.core.route import RouteText
 from palm.core.text.names import check_name
 from palm.runtime.user_code.envelope import CURRENT, Envelope, all_current, current
 from palm.runtime.user_code.process_context import inside_of
-from palm.runtime.user_code.script import taker
 from palm.server import nested
 
 Value = TypeVar("Value")
@@ -233,34 +231,6 @@ class SinkServer(RegisteredServer):
     kind = "SinkServer"
     join: Literal["arrival", "order", "zip"] = "arrival"
     consume = False
-
-
-def run_server(server: type[object], name: str | None = None, functions: Sequence[str] | None = None) -> None:
-    """Serve `server` under `name` until told to stop; the last line of a server script. By default `SomeServer` is
-    called `some_server`.
-
-    `functions` names the methods that may be called; None offers all public methods that the class defines itself and
-    that take one payload. Reads its options from the command line (`python server.py run --help`) and ends the process:
-    0 after a clean drain.
-    """
-    take = taker()
-    if take is not None:
-        take(server, name, functions)
-        return
-    from palm.cli.script import run_script
-
-    run_script(server, name, functions, _STARTED_IN)
-
-
-def _directory() -> str:
-    try:
-        return os.getcwd()
-    except OSError:  # it was removed
-        return ""
-
-
-_STARTED_IN = _directory()
-"""The directory at the start. Paths on the command line are relative to it, even if the script changes directory."""
 
 
 def _session_of(message: Envelope) -> str:

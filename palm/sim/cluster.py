@@ -29,6 +29,7 @@ from palm.sim.draws import ZERO, Distribution, DrawKey
 from palm.sim.history import EntryKind
 from palm.sim.host import Host
 from palm.sim.leftovers import held_by_client, held_by_instance, open_jobs
+from palm.sim.portal import SimWorld
 from palm.sim.processor import FREE, Costs
 from palm.sim.recorder import ClientInstrument, Recorder, ServerInstrument
 from palm.sim.registry.client import RegistrySettings
@@ -382,8 +383,6 @@ class Cluster:
 
     def client_world(self, name: str, within: Host) -> ClientWorld:
         """The world for a client in the process `within`."""
-        from palm.sim.portal import SimWorld  # which is made of this file
-
         return SimWorld(self, name, within.place, within)
 
     def membership(self, host: Host) -> Membership | None:

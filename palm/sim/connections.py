@@ -14,23 +14,39 @@ from bisect import bisect_right
 from collections.abc import Callable
 from functools import partial
 from operator import itemgetter
-from typing import TYPE_CHECKING, Literal
+from typing import Literal, Protocol
 
 from palm.core.peers.address import without_key
 from palm.ports.host import Timer
 from palm.ports.transport import Address, Frame, Peer
 from palm.sim.draws import DrawKey
+from palm.sim.endpoint import Process, TransportSettings
 from palm.sim.kernel import NANOSECONDS
 from palm.sim.network import Ends, Network, Pipe
 from palm.wire.fragments import PART_BYTES, Fragmenter
-
-if TYPE_CHECKING:
-    from palm.sim.transport import SimTransport
 
 RETRY_NS = 100_000_000
 SILENCE_LOW_NS, SILENCE_HIGH_NS = 1_500_000_000, 2_000_000_000
 """ZeroMQ with HEARTBEAT_IVL 500 and HEARTBEAT_TIMEOUT 1500 finds a silent connection dead after this long."""
 FIRST_PORT = 20_000
+
+
+class Endpoint(Protocol):
+    """One end of a connection: the parts of a `SimTransport` that connections and listeners use."""
+
+    process: Process
+    settings: TransportSettings
+    label: str
+    peer: Peer
+
+    def admits(self, peer: Peer, address: Address) -> bool: ...
+    def served(self, connection: Connection) -> None: ...
+    def end_served(self, address: Address) -> None: ...
+    def forget(self, peer: Peer, connection: Connection) -> None: ...
+    def arrived(self, peer: Peer, frames: list[Frame], pipe: Pipe[Frame], incoming: Connection | None) -> None: ...
+    def send_through(self, pipe: Pipe[Frame], frame: Frame, size: int) -> None: ...
+    def give_back(self, peer: Peer, frames: list[Frame], reason: Literal["unreachable"]) -> None: ...
+    def say_gone(self, peer: Peer, was_up: bool) -> None: ...
 
 
 class Fabric:
@@ -39,9 +55,9 @@ class Fabric:
     def __init__(self, network: Network) -> None:
         self.network = network
         self.kernel = network.kernel
-        self.bound: dict[Address, SimTransport] = {}
+        self.bound: dict[Address, Endpoint] = {}
         """By address, which contains the key of a guarded listener."""
-        self._taken: dict[Address, SimTransport] = {}
+        self._taken: dict[Address, Endpoint] = {}
         """By address without its key."""
         self._ports: dict[str, int] = {}
         self._connections: dict[Connection, None] = {}
@@ -77,7 +93,7 @@ class Fabric:
         self._ports[place] = port + 1
         return f"sim://{place}:{port}"
 
-    def bind(self, transport: SimTransport, address: Address) -> None:
+    def bind(self, transport: Endpoint, address: Address) -> None:
         """Listen at the address. Raises OSError if it is taken."""
         plain, _ = without_key(address)
         if plain in self._taken:
@@ -127,13 +143,13 @@ class Connection:
         "state",
     )
 
-    def __init__(self, fabric: Fabric, dialer: SimTransport, peer: Peer, address: Address, ordinal: int | str) -> None:
+    def __init__(self, fabric: Fabric, dialer: Endpoint, peer: Peer, address: Address, ordinal: int | str) -> None:
         self._fabric = fabric
         self.dialer = dialer
         self.peer = peer
         self.address = address
         self.state: Literal["down", "connecting", "up", "dropped"] = "down"
-        self.listener: SimTransport | None = None
+        self.listener: Endpoint | None = None
         self.out: Pipe[Frame] | None = None
         self.back: Pipe[Frame] | None = None
         self.on_up: Callable[[], None] = lambda: None
@@ -240,7 +256,7 @@ class Connection:
         ticks = (kernel.now - self._began) // RETRY_NS + 1
         self._attempt = kernel.call_at(self._began + ticks * RETRY_NS, self._try)
 
-    def _reachable(self) -> SimTransport | None:
+    def _reachable(self) -> Endpoint | None:
         listener = self._fabric.bound.get(self.address)
         if listener is None or listener.process.frozen or self.dialer.process.frozen:
             return None
@@ -264,7 +280,7 @@ class Connection:
         handshake += network.path(there, here).link.delay.sample(back_draw)
         self._attempt = kernel.call_at(kernel.now + handshake, partial(self._shaken, listener))
 
-    def _shaken(self, listener: SimTransport) -> None:
+    def _shaken(self, listener: Endpoint) -> None:
         self._attempt = None
         if self._reachable() is not listener:
             self.state = "down"
@@ -272,7 +288,7 @@ class Connection:
             if self._reachable() is not None:
                 self._try_at_next_tick()
             return
-        if not listener.listening.admits(self.dialer.peer, self.address):
+        if not listener.admits(self.dialer.peer, self.address):
             self.state = "down"
             self._try_at_next_tick()  # it may join by then
             return
@@ -325,7 +341,7 @@ class Connection:
 
     # -- carrying ------------------------------------------------------------------------------------------------
 
-    def _arrived_out(self, listener: SimTransport, frames: list[Frame]) -> None:
+    def _arrived_out(self, listener: Endpoint, frames: list[Frame]) -> None:
         assert self.out is not None, "frames arrive on a pipe that was made"
         listener.arrived(self.dialer.peer, frames, self.out, self)
 
@@ -404,7 +420,7 @@ class Connection:
         self._attempt = self._fabric.kernel.call_at(self._began + RETRY_NS, self._try)
         self._knock()
 
-    def _listener_learns(self, listener: SimTransport, out: Pipe[Frame]) -> None:
+    def _listener_learns(self, listener: Endpoint, out: Pipe[Frame]) -> None:
         out.closed = True
         listener.forget(self.dialer.peer, self)
 

@@ -26,6 +26,7 @@ from palm.sim.transport import SimTransport, TransportSettings
 from palm.sim.user_code import sandbox
 from palm.sim.user_code.eventloop import SimEventLoop, event_loop
 from palm.sim.user_code.executor import SimExecutor, UserSurroundings
+from palm.sim.user_code.executor import Slowdown as Slowdown
 from palm.sim.user_code.import_time import EPOCH_NS
 from palm.sim.user_code.stacks import GreenletExit, Stacks
 
@@ -42,15 +43,6 @@ class Identity:
     life: int = 0
     clock_offset: int = 0
     drift_ppm: int = 0
-
-
-@dataclass(eq=False, slots=True)
-class Slowdown:
-    """Other programs use the processor, too: calls of user code take longer by a time drawn from `by`. `bitten` counts
-    these calls."""
-
-    by: Distribution
-    bitten: int = 0
 
 
 class SimClock:

@@ -6,20 +6,15 @@ is a text that follows from its id.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from palm.core.peers.address import with_key
 from palm.ports.transport import Address, MayJoin, Peer
-from palm.sim.connections import Fabric
-
-if TYPE_CHECKING:
-    from palm.sim.transport import SimTransport
+from palm.sim.connections import Endpoint, Fabric
 
 
 class Listening:
     """`listen`: the wanted address. None: any."""
 
-    def __init__(self, transport: SimTransport, fabric: Fabric, listen: Address | None) -> None:
+    def __init__(self, transport: Endpoint, fabric: Fabric, listen: Address | None) -> None:
         self.address: Address | None = None
         self.former: Address | None = None
         self._transport = transport

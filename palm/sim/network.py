@@ -14,7 +14,6 @@ and no node.
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Generic, Protocol, TypeVar
 
@@ -28,6 +27,7 @@ from palm.sim.rules import FrameFate as FrameFate
 from palm.sim.rules import Hold as Hold
 from palm.sim.rules import Link as Link
 from palm.sim.rules import Lose as Lose
+from palm.sim.rules import Rule as Rule
 from palm.sim.rules import Shuffle as Shuffle
 from palm.sim.rules import Slow as Slow
 from palm.sim.rules import Throttle as Throttle
@@ -40,19 +40,6 @@ LOOPBACK = Fixed(30_000)
 
 _DISPLACED_BY_AT_LEAST = 1_000_000  # ns; so that a shuffled or doubled frame leaves its place on a fast link too
 _SECOND_DRAW = 1 << 63  # set in an ordinal: a draw of its own for the few frames that need one more
-
-
-@dataclass(eq=False, slots=True)
-class Rule:
-    """An action on some links, from when it was laid until it is lifted. `bitten` counts the frames that it touched,
-    and the connections that it broke or kept from coming up: a fault that bit nothing proves nothing."""
-
-    name: str
-    ends: Ends
-    action: Action
-    bitten: int = 0
-    active: bool = True
-    _held: list[Callable[[], None]] = field(default_factory=list)
 
 
 class Path:

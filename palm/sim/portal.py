@@ -8,24 +8,37 @@ let it pass.
 from __future__ import annotations
 
 from contextlib import nullcontext
-from typing import Callable, ContextManager, Iterable, Iterator
+from typing import Callable, ContextManager, Iterable, Iterator, Protocol
 
 from palm.errors import PalmError
 from palm.ports.host import Executor, Signal
 from palm.runtime.client.engine import ClientEngine
 from palm.runtime.client.world import Feed, Offer
-from palm.sim.cluster import Cluster
+from palm.runtime.security.membership import Membership
 from palm.sim.host import Host
-from palm.sim.recorder import ClientInstrument
+from palm.sim.recorder import ClientInstrument, Recorder
+from palm.sim.world import World
 
 CLOSE_S = 5.0
+
+
+class ClientCluster(Protocol):
+    """The parts of a simulated cluster (`palm.sim.cluster.Cluster`) that a client needs."""
+
+    world: World
+    recorder: Recorder
+    namespace: str
+    engines: dict[str, ClientEngine]
+
+    def client_host(self, name: str, place: str) -> Host: ...
+    def membership(self, host: Host) -> Membership | None: ...
 
 
 class SimWorld:
     """The world of one client process. `name`: its name in the simulation. `place`: the network's host that it runs on.
     `within`: the process that it belongs to, if it has none of its own."""
 
-    def __init__(self, cluster: Cluster, name: str, place: str, within: Host | None = None) -> None:
+    def __init__(self, cluster: ClientCluster, name: str, place: str, within: Host | None = None) -> None:
         self.name = name
         self.warn: Callable[[str], None] | None = None
         self._within = within

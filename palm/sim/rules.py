@@ -5,14 +5,12 @@ What lies where, and when, is the business of `palm.sim.network`.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-from typing import TYPE_CHECKING, Protocol
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import Protocol
 
 from palm.errors import BadRequest
 from palm.sim.draws import Distribution, Fixed
-
-if TYPE_CHECKING:
-    from palm.sim.network import Rule
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,6 +55,19 @@ class Ends:
             if found and src.strip() and dst.strip():
                 return cls(src.strip(), dst.strip(), both)
         raise BadRequest(f"a link is written `a -> b` or `a <-> b`, not {text!r}")
+
+
+@dataclass(eq=False, slots=True)
+class Rule:
+    """An action on some links, from when it was laid until it is lifted. `bitten` counts the frames that it touched,
+    and the connections that it broke or kept from coming up: a fault that bit nothing proves nothing."""
+
+    name: str
+    ends: Ends
+    action: Action
+    bitten: int = 0
+    active: bool = True
+    _held: list[Callable[[], None]] = field(default_factory=list)
 
 
 class FrameFate:

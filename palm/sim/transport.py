@@ -5,14 +5,11 @@ one. How its links live and break is `palm.sim.connections`.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
 from functools import partial
-from random import Random
-from typing import Literal, Protocol
+from typing import Literal
 
-from palm.core.limits import MAX_FRAME_BYTES, QUEUED_BYTES, STANDING_BYTES, STANDING_NS
+from palm.core.limits import STANDING_BYTES, STANDING_NS
 from palm.errors import PayloadTooLarge
-from palm.ports.host import Timer
 from palm.ports.transport import (
     Address,
     Arrival,
@@ -28,6 +25,8 @@ from palm.ports.transport import (
 )
 from palm.runtime.link_handover import FAREWELL_S, LinkHandover
 from palm.sim.connections import Connection, Fabric
+from palm.sim.endpoint import Process
+from palm.sim.endpoint import TransportSettings as TransportSettings
 from palm.sim.kernel import NANOSECONDS, Future
 from palm.sim.listening import Listening
 from palm.sim.network import Pipe
@@ -35,41 +34,6 @@ from palm.sim.processor import Processor
 from palm.wire.codec import messages_in
 
 LOOK_NS = 1_000_000
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class TransportSettings:
-    """The limits of a transport. Times in seconds."""
-
-    hold_when_refused: bool = False
-    hold_frames: int = 1000
-    connect_timeout_s: float = 2.0
-    high_water_frames: int = 2000
-    """Limit for unread frames in one direction of a link: the marks of 1,000 at both ends together."""
-    high_water_bytes: int = QUEUED_BYTES
-    """The same limit in bytes. It also applies to frames that wait for a link."""
-    max_frame_bytes: int = MAX_FRAME_BYTES
-    drain: int = 256
-
-
-class Process(Protocol):
-    """What a transport needs of the simulated process that it lives in."""
-
-    name: str
-    place: str
-    """The network's host on which the process runs."""
-    life: int
-    frozen: bool
-
-    @property
-    def processor(self) -> Processor | None: ...
-
-    def call_soon(self, callback: Callable[[], None]) -> None: ...
-    def call_at(self, when: int, callback: Callable[[], None]) -> Timer: ...
-    def now(self) -> int: ...
-    def call_next(self, callback: Callable[[], None]) -> None: ...
-    def perform(self, callback: Callable[[], None]) -> None: ...
-    def draw(self, name: str, ordinal: int = 0) -> Random: ...
 
 
 class SimTransport:
@@ -290,6 +254,10 @@ class SimTransport:
         await gone
 
     # -- from connections ----------------------------------------------------------------------------------------
+
+    def admits(self, peer: Peer, address: Address) -> bool:
+        """Return whether `peer` may connect to this transport at `address`."""
+        return self.listening.admits(peer, address)
 
     def served(self, connection: Connection) -> None:
         """A peer has connected to this process."""

@@ -8,22 +8,41 @@ from __future__ import annotations
 import json
 import logging
 from dataclasses import asdict
-from typing import TYPE_CHECKING, Any, Callable, Mapping
+from typing import Any, Callable, Mapping, Protocol
 
+from palm.core.parallel.butterfly import ButterflyNode
+from palm.core.server.node import ServerNode
 from palm.core.text.names import BUILT_IN
 from palm.observe.log_ring import KEPT, LogRing
+from palm.ports.host import Host
 from palm.runtime.user_code.results import RefusedResult
-
-if TYPE_CHECKING:
-    from palm.runtime.server_instance import ServerInstance
 
 BuiltIn = Callable[[bytes], bytes]
 
 _QUERY = {"last": int, "level": str, "text": str, "trace": str}
 
 
+class _Settings(Protocol):
+    @property
+    def pid(self) -> int: ...
+
+
+class Inspected(Protocol):
+    """The parts of a `ServerInstance` that the built-in functions report on."""
+
+    name: str
+    host: Host
+
+    @property
+    def node(self) -> ServerNode | ButterflyNode: ...
+    @property
+    def settings(self) -> _Settings: ...
+    def function_stats(self) -> dict[str, dict[str, object]]: ...
+    def executor_state(self) -> Mapping[str, int]: ...
+
+
 class BuiltIns:
-    def __init__(self, serving: ServerInstance, ring: LogRing) -> None:
+    def __init__(self, serving: Inspected, ring: LogRing) -> None:
         self._serving = serving
         self._ring = ring
         self.functions: Mapping[str, BuiltIn] = {

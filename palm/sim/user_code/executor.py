@@ -15,20 +15,52 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from random import Random
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import Any, NoReturn, Protocol
 
 from palm.core.message import Status
+from palm.ports.host import Timer
 from palm.sim.draws import Distribution, DrawKey
-from palm.sim.kernel import NANOSECONDS, Future
+from palm.sim.kernel import NANOSECONDS, Future, Kernel
+from palm.sim.processor import Processor
 from palm.sim.user_code import sandbox
-from palm.sim.user_code.stacks import GreenletExit, greenlet
-
-if TYPE_CHECKING:
-    from palm.sim.host import Host
+from palm.sim.user_code.eventloop import SimEventLoop
+from palm.sim.user_code.stacks import GreenletExit, Stacks, greenlet
 
 LOOK_NS = 1_000_000
 _BUSY_DRAW = 1 << 62  # set in an ordinal: a draw of its own, which leaves the service times as they are
 _COST_DRAW = 1 << 61
+
+
+@dataclass(eq=False, slots=True)
+class Slowdown:
+    """Other programs use the processor, too: calls of user code take longer by a time drawn from `by`. `bitten` counts
+    these calls."""
+
+    by: Distribution
+    bitten: int = 0
+
+
+class UserCodeHost(Protocol):
+    """The parts of a simulated process (`palm.sim.host.Host`) that running user code needs."""
+
+    kernel: Kernel
+    stacks: Stacks
+    label: str
+    place: str
+    alive: bool
+    busy: tuple[Slowdown, ...]
+    processor: Processor | None
+
+    def now(self) -> int: ...
+    def wall(self) -> int: ...
+    def call_soon(self, callback: Callable[[], None]) -> None: ...
+    def call_at(self, when: int, callback: Callable[[], None]) -> Timer: ...
+    def perform(self, callback: Callable[[], None]) -> None: ...
+    def loop(self) -> SimEventLoop: ...
+    def pause(self, duration: int) -> None: ...
+    def compute(self, duration: int) -> None: ...
+    def wait_in(self, waiting: list[Callable[[], None]], limit: int | None) -> None: ...
+    def crash(self) -> None: ...
 
 
 class UserSurroundings:
@@ -39,7 +71,7 @@ class UserSurroundings:
 
     refuses = True
 
-    def __init__(self, host: Host, name: str) -> None:
+    def __init__(self, host: UserCodeHost, name: str) -> None:
         self._host = host
         self.pid = DrawKey(host.kernel.seed, f"{host.label}/pid").random(0).randrange(2, 1 << 22)
         self._key = DrawKey(host.kernel.seed, f"{host.label}/{name}/user")
@@ -52,7 +84,7 @@ class UserSurroundings:
         self._random = None
 
     @property
-    def process(self) -> Host:
+    def process(self) -> UserCodeHost:
         return self._host
 
     @property
@@ -123,7 +155,7 @@ class SimExecutor:
         "_surroundings",
     )
 
-    def __init__(self, host: Host, name: str, service: Distribution) -> None:
+    def __init__(self, host: UserCodeHost, name: str, service: Distribution) -> None:
         self._host = host
         self._service = service
         self._key = DrawKey(host.kernel.seed, f"{host.label}/{name}/service")

@@ -1,0 +1,29 @@
+"""The built-in payload generators that a scenario can name."""
+
+from __future__ import annotations
+
+from typing import Callable, Iterator, Mapping
+
+from palm.sim.draws import DrawKey
+
+_SYLLABLES = ("ba", "den", "fi", "gor", "ha", "ka", "lim", "mo", "nes", "pu", "ra", "sol", "ti", "vu", "wen", "zo")
+
+
+def _numbers(key: DrawKey) -> Iterator[bytes]:
+    number = 0
+    while True:
+        yield b"%d" % number
+        number += 1
+
+
+def _words(key: DrawKey) -> Iterator[bytes]:
+    number = 0
+    while True:
+        random = key.random(number)
+        words = ("".join(random.choices(_SYLLABLES, k=random.randint(1, 3))) for _ in range(random.randint(3, 12)))
+        yield " ".join(words).encode()
+        number += 1
+
+
+GENERATORS: Mapping[str, Callable[[DrawKey], Iterator[bytes]]] = {"numbers": _numbers, "words": _words}
+"""`numbers`: 0, 1, 2 ... as text, so that each message tells its place. `words`: lines of 3 to 12 made-up words."""

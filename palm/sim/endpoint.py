@@ -1,0 +1,47 @@
+"""The settings of a simulated transport, and its interface to the process that owns it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from random import Random
+from typing import Protocol
+
+from palm.core.limits import MAX_FRAME_BYTES, QUEUED_BYTES
+from palm.ports.host import Timer
+from palm.sim.processor import Processor
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class TransportSettings:
+    """The limits of a transport. Times in seconds."""
+
+    hold_when_refused: bool = False
+    hold_frames: int = 1000
+    connect_timeout_s: float = 2.0
+    high_water_frames: int = 2000
+    """Limit for unread frames in one direction of a link: the marks of 1,000 at both ends together."""
+    high_water_bytes: int = QUEUED_BYTES
+    """The same limit in bytes. It also applies to frames that wait for a link."""
+    max_frame_bytes: int = MAX_FRAME_BYTES
+    drain: int = 256
+
+
+class Process(Protocol):
+    """What a transport needs of the simulated process that it lives in."""
+
+    name: str
+    place: str
+    """The network's host on which the process runs."""
+    life: int
+    frozen: bool
+
+    @property
+    def processor(self) -> Processor | None: ...
+
+    def call_soon(self, callback: Callable[[], None]) -> None: ...
+    def call_at(self, when: int, callback: Callable[[], None]) -> Timer: ...
+    def now(self) -> int: ...
+    def call_next(self, callback: Callable[[], None]) -> None: ...
+    def perform(self, callback: Callable[[], None]) -> None: ...
+    def draw(self, name: str, ordinal: int = 0) -> Random: ...
