@@ -72,7 +72,7 @@ BUGS = (
     Planted(
         "suspects-one-by-one",
         "core.client.load_balancer:LoadBalancer._may_try",
-        instead("FEW", "1"),
+        instead("MAX_SUSPECTS", "1"),
         "of what an instance had when it died, each of the others gets one message at a time",
         {"registered/crash-with-many": "latency"},
     ),
@@ -158,7 +158,7 @@ BUGS = (
     Planted(
         "no-dedup-of-parts",
         "core.client.answers:gathered",
-        never("rows"),
+        never("open_messages"),
         "a part of a message that has ended is taken, and ends it again",
         {"flow/fan-out": "KeyError"},
     ),

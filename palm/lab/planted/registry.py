@@ -36,7 +36,7 @@ BUGS = (
     Planted(
         "renewal-missed-until-the-next-is-due",
         "runtime.registry.registration:Registration._keep",
-        without("RETRY", "_renew"),
+        without("RETRY_DELAY_NS", "_renew"),
         "a lease whose renewal failed is renewed again only a whole period later",
         {"registry/two-outages": "never deposed server clean"},
     ),

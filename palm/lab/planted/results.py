@@ -85,7 +85,7 @@ BUGS = (
     Planted(
         "sink-meets-anywhere",
         "core.server.forwarder:Forwarder._to_sink",
-        instead("meeting_place", "max(links.values(), key=lambda link: link.heard_at, default=None)"),
+        instead("sink_instance_for", "max(links.values(), key=lambda link: link.heard_at, default=None)"),
         "parts that belong together go to different instances of a sink, each of which waits for the rest",
         {"flow/zip": "exactly-once"},
     ),

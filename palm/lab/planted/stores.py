@@ -30,7 +30,7 @@ BUGS = (
     Planted(
         "said-anew-every-second",
         "core.store.other_copies:OtherCopies._say_to",
-        first("if now >= other.sent_at + AGAIN: other.word = None"),
+        first("if now >= other.sent_at + RESEND_AFTER_NS: other.word = None"),
         "what a copy has not answered in a second is said anew, and an answer to what was said before does not count",
         {"store/slow-link": "exactly-once"},
     ),
