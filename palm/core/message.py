@@ -444,6 +444,12 @@ class Early(NamedTuple):
     results: tuple[bytes, ...]
 
 
+class Monitoring(NamedTuple):
+    """A message of `palm.wire.monitoring`, still encoded. The driver passes it to its owner; nodes never see it."""
+
+    body: bytes
+
+
 Control = (
     Hello
     | Welcome
@@ -459,6 +465,7 @@ Control = (
     | LostMessages
     | Leave
     | Early
+    | Monitoring
 )
 
 PROTOCOL_VERSION = 1
@@ -500,6 +507,8 @@ class Instance:
     """For a reduction: a result comes for so many messages each; 0: at the end of the job."""
     moving: bool = False
     """It listens at a new address, and some links to the previous one are still open."""
+    monitoring: bool = False
+    """Whether it understands `Monitoring` messages. Releases up to 0.2.0 do not."""
 
     @property
     def place(self) -> Address:

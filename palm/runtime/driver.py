@@ -13,7 +13,7 @@ from typing import Callable, Iterable, Iterator, Protocol, Sequence
 
 from palm.core.effect import Dial, Effect, HangUp, Send, SendControl
 from palm.core.event import BatchReceived, Bounced, ControlReceived, Event, LinkClosed, Malformed, Tick
-from palm.core.message import Batch, Control, Frame, Header, Peer, Ping
+from palm.core.message import Batch, Control, Frame, Header, Monitoring, Peer, Ping
 from palm.core.node import Node
 from palm.errors import BadFrame
 from palm.ports.host import Host, Timer
@@ -83,6 +83,8 @@ class Driver:
         """Decides whether a peer may say that; None: every peer may say anything."""
         self.on_gone: Callable[[Peer, bool], None] = lambda peer, was_up: None
         """Called with each peer whose host refuses connections, and whether it was linked a moment ago."""
+        self.on_monitoring: Callable[[Peer, bytes], None] = lambda peer, body: None
+        """Called with the sender and body of each `Monitoring` message."""
 
     def start(self) -> None:
         self._host.transport.start(self._arrive)
@@ -148,6 +150,8 @@ class Driver:
         if isinstance(said, list):
             for batch in said:
                 self._inbox.append(BatchReceived(peer, batch))
+        elif isinstance(said, Monitoring):
+            self.on_monitoring(peer, said.body)
         else:
             self._inbox.append(ControlReceived(peer, said))
 

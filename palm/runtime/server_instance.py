@@ -36,6 +36,7 @@ from palm.ports.child import StartChild
 from palm.ports.host import Host
 from palm.ports.storage import Storage
 from palm.runtime.driver import Driver, Instrument
+from palm.runtime.instance_monitor import InstanceMonitor
 from palm.runtime.registry.dead_instances import DeadInstances
 from palm.runtime.registry.directory import Directory
 from palm.runtime.registry.election import Election
@@ -194,6 +195,14 @@ class ServerInstance:
         if self._rights is not None:
             self.driver.may_send = self._rights.may_send
             self.store.denial_reason = self._rights.denial_reason
+        self.monitor = InstanceMonitor(
+            host,
+            self._invoker.stats_of,
+            self.ring,
+            rejected=lambda: self.node.counters.turned_away,
+            is_operator=lambda peer: self._rights is None or self._rights.may_read_logs(peer),
+        )
+        self.driver.on_monitoring = self.monitor.on_message
         self._inside = inside
         if inside is not None:
             inside.server = name
@@ -237,6 +246,7 @@ class ServerInstance:
             started_ms=host.wall() // 1_000_000,
             role="worker" if traits.kind.parallel else "",
             every=traits.every,
+            monitoring=True,
         )
         self.registration = Registration(
             host,

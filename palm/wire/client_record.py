@@ -9,6 +9,10 @@ LONGEST_TEXT = 2_000
 LONGEST_TEXTS = 60_000
 """Of all jobs together, as every server of a secure cluster keeps the records of all clients."""
 
+MAX_ROUTES = 200
+"""Routes that a client counts separately. Any others are added up under `OTHER_ROUTES`."""
+OTHER_ROUTES = "(other)"
+
 
 class JobRecord(NamedTuple):
     number: int
@@ -24,6 +28,21 @@ class JobRecord(NamedTuple):
     """Messages that its source has given so far."""
     source_ended: bool = False
     """There will be no more than `sent`."""
+
+
+class RouteCounts(NamedTuple):
+    """How many messages of one route ended in which way, as their caller saw it."""
+
+    succeeded: int = 0
+    failed: int = 0
+    expired: int = 0
+    dead_lettered: int = 0
+    cancelled: int = 0
+    redelivered: int = 0
+    """Not an outcome: how often messages were sent again."""
+
+    def plus(self, other: RouteCounts) -> RouteCounts:
+        return RouteCounts(*(mine + theirs for mine, theirs in zip(self, other, strict=True)))
 
 
 class ClientRecord(NamedTuple):

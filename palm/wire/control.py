@@ -13,6 +13,7 @@ from palm.core.message import (
     JobId,
     Leave,
     LostMessages,
+    Monitoring,
     Over,
     Peer,
     Ping,
@@ -77,6 +78,8 @@ def encode_control(word: ControlWord) -> bytes:
             body = pb.Control(pull=pb.Pull(**word._asdict()))
         case Leave():
             body = pb.Control(leave=pb.Leave())
+        case Monitoring():
+            body = pb.Control(monitoring=word.body)
         case LostMessages():
             body = pb.Control(
                 exposed=pb.Exposed(
@@ -167,6 +170,8 @@ def decode_control(raw: bytes) -> ControlWord:
             return Pull(pull.term, min(pull.credit, _MOST_CREDIT), pull.has, in_touch_ms, pull.unable)
         case "leave":
             return Leave()
+        case "monitoring":
+            return Monitoring(control.monitoring)
         case "over":
             return Over(control.over.incarnation, _job_number(control.over.pipeline))
         case "exposed":

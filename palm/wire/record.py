@@ -94,6 +94,8 @@ def encode_instance(instance: Instance) -> bytes:
         record["every"] = instance.every
     if instance.moving:
         record["moving"] = True
+    if instance.monitoring:
+        record["monitoring"] = True
     return json.dumps(record, separators=(",", ":")).encode()
 
 
@@ -125,6 +127,7 @@ def decode_instance(key: str, value: bytes) -> Instance | None:
             outputs=_outputs(record.get("outputs", {})),
             every=_number(record.get("every", 0)),
             moving=bool(record.get("moving", False)),
+            monitoring=bool(record.get("monitoring", False)),
         )
     except (ValueError, TypeError, KeyError, AttributeError, OverflowError, RecursionError):
         return None

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from palm.core.message import Failure
+from palm.runtime.user_code.function_stats import FunctionStats
 from palm.runtime.user_code.options import Options
 from palm.runtime.user_code.retries import MAX_BACKOFF_NS, Retries
 from palm.sim.world import World
@@ -15,14 +16,14 @@ FAILURE = Failure("HANDLER_RAISED", "KeyError", "'x'", "", "one", "f")
 
 def pause(backoff_ns: int, tries: int, *, expires: int | None = None) -> int | str:
     """How long the next try is put off, or how the message ends."""
-    world, ran = World(7), list[int]()
+    world, ran, stats = World(7), list[int](), FunctionStats()
     host = world.host("one")
     world.kernel.complete(world.kernel.sleep(S))
-    retries = Retries(host, "f", Options(retries=9, backoff_ns=backoff_ns))
+    retries = Retries(host, "f", Options(retries=9, backoff_ns=backoff_ns), stats)
     ended = retries.later(tries, FAILURE, expires, lambda: ran.append(host.now()))
-    assert retries.count == (ended is None)
+    assert stats.retried == stats.awaiting_retry == (ended is None)
     world.kernel.complete(world.kernel.sleep(2 * MAX_BACKOFF_NS))
-    assert len(ran) == (ended is None)
+    assert len(ran) == (ended is None) and stats.awaiting_retry == 0
     return ran[0] - S if ended is None else ended.text
 
 

@@ -20,6 +20,7 @@ from palm.core.message import (
     Leave,
     Leg,
     LostMessages,
+    Monitoring,
     Over,
     Payload,
     PayloadForm,
@@ -126,6 +127,7 @@ CONTROLS: st.SearchStrategy[Control] = st.one_of(
     st.builds(LostMessages, UINT64, UINT64, NAMES, PEERS, st.lists(UINT64, max_size=5).map(tuple), st.booleans()),
     st.builds(Cancel, st.builds(JobId, PEERS, UINT64, UINT64), st.lists(UINT64, max_size=5).map(tuple)),
     st.just(Leave()),
+    st.builds(Monitoring, st.binary()),
     st.builds(
         Early, UINT64, UINT64, UINT64, st.integers(0, 60_000), st.lists(st.binary(), min_size=1, max_size=5).map(tuple)
     ),

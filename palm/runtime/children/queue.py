@@ -73,7 +73,7 @@ class ChildQueue:
         self.batch = options.batch
         """The most messages of one call. None: the function takes a single message, not a list."""
         self.timeout_ns = options.timeout_ns
-        self.retries = Retries(host, name, options)
+        self.retries = Retries(host, name, options, invoker.stats_of[name])
         self.late = 0
         """Always 0: a child whose function takes too long is killed, so no outcome comes late."""
         self._children = children
@@ -232,6 +232,7 @@ class ChildBatch:
         for group in self._left:
             invocation = group.invocation
             ends = [invoker.outcomes.overdue(name, timeout_ns, invocation.attempt(place)) for place in group.places]
+            invoker.stats_of[name].ran += timeout_ns * len(ends)
             invoker.finish_soon(invocation, group.places, ends)
         self._left.clear()
         kill()

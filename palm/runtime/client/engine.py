@@ -16,6 +16,7 @@ from palm.core.route import Route
 from palm.errors import AuthRefused, PalmError, RegistryError
 from palm.observe.ledger import Ledger
 from palm.ports.host import Host
+from palm.runtime.client.tally import Tally
 from palm.runtime.driver import Driver, Instrument
 from palm.runtime.registry.dead_instances import DeadInstances
 from palm.runtime.registry.directory import Directory
@@ -77,7 +78,7 @@ class ClientEngine:
         self._unreached = None if warn is None else UnreachableServers(host, post, warn, self._is_awaited)
         post = self._unreached.post if self._unreached else post
         self.membership = membership
-        self._on_behalf = on_behalf
+        self.on_behalf = on_behalf
         if membership is not None:
             post = membership.hide_open(post, warn or log)
         self.directory = Directory(host, cluster, post, log=log)
@@ -96,6 +97,11 @@ class ClientEngine:
         """By job: who gets results of messages that have not ended."""
         self._cancelled: dict[int, int] = {}
         """By job: messages that the caller cancelled."""
+        self._abort_errors: dict[int, PalmError] = {}
+        """By job that `abort` is cancelling: the error that it ends with."""
+        self.tally = Tally(self.node.jobs, self.ledger)
+        self.on_closing: Callable[[], None] = lambda: None
+        """Called by `aclose` when the jobs have been cancelled and the links are still open."""
 
     async def start(self) -> None:
         """Register the client. The revision of its record makes its job ids unique. Raises RegistryError."""
@@ -148,8 +154,8 @@ class ClientEngine:
         it."""
         peer = self.host.transport.peer
         places = [operator_key(self.cluster, peer)]
-        if self._on_behalf:
-            places.append(caller_key(self.cluster, self._on_behalf, peer))
+        if self.on_behalf:
+            places.append(caller_key(self.cluster, self.on_behalf, peer))
         for key in places:
             if self.registration.key == key or await self.registration.move(key):
                 return
@@ -157,6 +163,7 @@ class ClientEngine:
     async def aclose(self, linger_s: float = 0.5) -> None:
         for number in list(self._sinks):
             self.cancel(number)
+        self.on_closing()
         if self._unreached is not None:
             self._unreached.close()
         await self.directory.aclose()
@@ -226,8 +233,16 @@ class ClientEngine:
         """Cancel the job, or only these messages."""
         self.driver.post_now(Cancelled(number, sequences))
 
+    def abort(self, number: int, error: PalmError) -> None:
+        """Cancel a job that its caller still wants. The job ends with `error`, so that it does not look complete."""
+        job = self.node.jobs.get(number)
+        if number in self._sinks and job is not None and not job.ended:
+            self._abort_errors[number] = error
+            self.cancel(number)
+
     def close(self, number: int) -> None:
         """Forget an ended job."""
+        self.tally.close(number)
         self._sinks.pop(number, None)
         self._early.pop(number, None)
         self._cancelled.pop(number, None)
@@ -303,7 +318,7 @@ class ClientEngine:
         elif isinstance(effect, Ready):
             sink.ready()
         else:
-            sink.ended(effect.error)
+            sink.ended(self._abort_errors.pop(effect.number, effect.error))
 
     def _count_cancelled(self, number: int, count: int) -> None:
         self._cancelled[number] = self._cancelled.get(number, 0) + count

@@ -47,7 +47,7 @@ class FunctionQueue:
         self._most = options.concurrency or (1 if self._batched else NEVER)
         if not awaits and not self._threads and not self._batched:
             self._most = NEVER
-        self.retries = Retries(host, name, options)
+        self.retries = Retries(host, name, options, invoker.stats_of[name])
         self._queue: deque[RunningMessage] = deque()
         """Messages that have not begun, in the order in which they will."""
         self._given: deque[deque[FunctionCall]] = deque()
@@ -159,6 +159,7 @@ class FunctionQueue:
         call.over = True
         for item in call.items:
             item.invocation.unwanted = {*item.invocation.unwanted, item.index}
+        self._invoker.stats_of[self._name].ran += timeout_ns * len(call.items)
         failures = [(item, self._invoker.outcomes.overdue(self._name, timeout_ns, item.attempt)) for item in call.items]
         self._ended(failures)
         if cancel is not None:
@@ -170,13 +171,13 @@ class FunctionQueue:
         ends: list[tuple[RunningMessage, Any]] = []
         stats = self._invoker.stats_of[self._name]
         for call, outcomes in ended:
-            stats.ran += call.ran * len(call.items)
             if call.timer is not None:
                 call.timer.cancel()
             if call.over:
                 self.late += not self._awaits and outcomes[0] is not Status.CANCELLED
                 continue
             call.over = True
+            stats.ran += call.ran * len(call.items)
             for item, outcome in zip(call.items, outcomes, strict=True):
                 if isinstance(outcome, Raised):
                     expires, again = item.invocation.effect.expires, partial(self._requeue, item)

@@ -1,59 +1,102 @@
-"""Counts what each function of an instance has done, for `_stats`. Counts once for many messages, to cost little."""
+"""Counts what each function of an instance has done, for `_stats` and the metrics. To keep the cost low, messages that
+end together are counted in one step."""
 
 from __future__ import annotations
 
-from palm.core.message import Failure, FunctionCounts, Payload
+from typing import Sequence
+
+from palm.core.message import Failure, FunctionCounts, Payload, Status
 from palm.core.text.printable import one_line
 from palm.errors import place_in, raised
 from palm.observe.quantiles import Quantiles
 
 MS = 1_000_000
 
+_FAILURES = (Status.FAILED, Status.DEAD_LETTERED, Status.UNKNOWN_FATE)
+
 
 class FunctionStats:
-    """The counts of one function. The latency of a message goes from its arrival at the function to its end, with
-    waiting."""
+    """The counts of one function. A message's latency runs from its arrival at the function to its end, so it includes
+    the time in the queue."""
 
-    __slots__ = ("count", "failed", "in_flight", "latency", "longest", "took", "ran", "_error")
+    __slots__ = (
+        "count",
+        "failed",
+        "in_flight",
+        "latency",
+        "longest",
+        "took",
+        "ran",
+        "retried",
+        "retried_at",
+        "awaiting_retry",
+        "_queued_us",
+        "_error",
+    )
 
     def __init__(self) -> None:
         self.count = 0
-        """Messages that have ended. `failed` of them failed: 0 <= failed <= count."""
+        """Messages that have ended here. A message that was cancelled or handed back before it ran does not count."""
         self.failed = 0
+        """0 <= failed <= count: messages that raised, timed out, or killed their child process."""
         self.in_flight = 0
-        """Messages that run or wait for the function."""
+        """Messages that are running or waiting for the function."""
         self.latency = Quantiles()
         self.longest = 0
         """The longest latency (ns)."""
         self.took = 0
         """The sum of all latencies (ns)."""
         self.ran = 0
-        """The part of `took` in the function itself. Each message of a batch counts the time of the whole batch."""
+        """Time in the function itself (ns). Each message of a batch counts the time of the whole batch. Callers add to
+        it before they call `record_ends` for the same messages."""
+        self.retried = 0
+        self.retried_at: int | None = None
+        """When the function last raised an error that is retried."""
+        self.awaiting_retry = 0
+        """Messages that are waiting for their next try."""
+        self._queued_us = 0
         self._error: tuple[Failure, int] | None = None
-        """The last one, and when it was."""
+        """The last error and its time."""
 
-    def ended(self, count: int, failed: int, took: int) -> None:
-        self.count += count
-        self.failed += failed
+    @property
+    def traceback(self) -> str:
+        """The traceback of the last error, or "" if there is none."""
+        return "" if self._error is None else self._error[0].remote_traceback
+
+    def record_ends(self, payloads: Sequence[Payload], statuses: Sequence[int] | None, took: int, now: int) -> None:
+        """Count messages that ended `took` ns after they arrived. `statuses` is None if all of them succeeded."""
+        count = len(payloads)
         self.in_flight -= count
-        self.longest = max(self.longest, took)
-        self.latency.add(took, count)
-        self.took += took * count
+        if statuses is not None:
+            count -= statuses.count(Status.CANCELLED)
+            for status in _FAILURES:
+                if failed := statuses.count(status):
+                    self.failed += failed
+                    if isinstance(failure := payloads[statuses.index(status)], Failure):
+                        self._error = failure, now
+        if count:
+            self.count += count
+            self.longest = max(self.longest, took)
+            self.latency.add(took, count)
+            self.took += took * count
 
-    def raised(self, payload: Payload, now: int) -> None:
-        """What one of the failed messages ended with."""
-        if isinstance(payload, Failure):
-            self._error = payload, now
+    def record_retry(self, failure: Failure, now: int) -> None:
+        self.retried += 1
+        self.retried_at = now
+        self._error = failure, now
 
     def counts(self, name: str, now: int) -> FunctionCounts:
-        took_us, ran_us = self.took // 1_000, min(self.ran, self.took) // 1_000
+        """Return the totals. Neither the function time nor the queue time (`took_us - ran_us`) ever decreases."""
+        # `ran` is ahead of `took` while a message that has run is waiting for a retry.
+        took_us = self.took // 1_000
+        self._queued_us = max(self._queued_us, took_us - self.ran // 1_000)
         counts = FunctionCounts(
-            name, self.count, self.failed, self.in_flight, took_us, ran_us, self.latency.by_length()
+            name, self.count, self.failed, self.in_flight, took_us, took_us - self._queued_us, self.latency.by_length()
         )
         if self._error is None:
             return counts
         failure, at = self._error
-        return counts._replace(error=_in_words(failure), error_ago_us=(now - at) // 1_000)
+        return counts._replace(error=_summary(failure), error_ago_us=(now - at) // 1_000)
 
     def as_dict(self) -> dict[str, object]:
         latency = {f"p{round(share * 100)}": self.latency.at(share) / MS for share in (0.5, 0.9, 0.99)}
@@ -65,7 +108,7 @@ class FunctionStats:
         }
 
 
-def _in_words(failure: Failure) -> str:
-    """The place first, as the text may be long."""
-    place, what = place_in(failure.remote_traceback), raised(failure.kind, failure.text)
-    return one_line(f"{place}: {what}" if place else what)
+def _summary(failure: Failure) -> str:
+    """One line that starts with the source location, because the text may be cut off."""
+    location, error = place_in(failure.remote_traceback), raised(failure.kind, failure.text)
+    return one_line(f"{location}: {error}" if location else error)

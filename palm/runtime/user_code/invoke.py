@@ -110,6 +110,7 @@ class Invoker:
         """By invocation: places and outcomes of messages that have ended since the node was told last."""
         self._queues: dict[str, FunctionQueue | ChildQueue] = {}
         """By function, for those that have options."""
+        self._timed_until = 0
         self.stats_of = {name: FunctionStats() for name in self._functions}
         """By function. Each function has an entry."""
         for name, function in self._functions.items():
@@ -247,7 +248,7 @@ class Invoker:
         """By function."""
         stats = {name: one.as_dict() for name, one in self.stats_of.items()}
         for name, queue in self._queues.items():
-            stats[name] |= {"retried": queue.retries.count, "late": queue.late}
+            stats[name] |= {"retried": self.stats_of[name].retried, "late": queue.late}
         return stats
 
     # -- used by calls ------------------------------------------------------------------------------------------------
@@ -261,6 +262,15 @@ class Invoker:
         if effect.batch.header.task != TaskKind.PART or effect.expires is None:
             return None
         return max(0, effect.expires - self._host.now()) + CANCEL_DELAY_NS
+
+    def record_run_time(self, call: _Call) -> None:
+        """Credit the time since the executor last returned outcomes to this call's function.
+
+        The executor runs one message at a time, so this is accurate without reading the clock for every message.
+        """
+        now = self._host.now()
+        self.stats_of[call.name].ran += now - max(call.began, call.entered, self._timed_until)
+        self._timed_until = now
 
     def finish(self, call: _Call, outcomes: list[Any], first: int) -> None:
         self._post(self._finished(call, call.effect.batch.sequences[first : first + len(outcomes)], outcomes))
@@ -288,11 +298,8 @@ class Invoker:
         if call.left == 0:
             self._close(call.effect.batch.header.job, call)
         finished = _told(call.effect, sequences, outcomes)
-        failed = 0 if finished.statuses is None else finished.statuses.count(Status.FAILED)
         stats, now = self.stats_of[called(call.effect.batch.header)], self._host.now()
-        stats.ended(len(outcomes), failed, now - call.began)
-        if failed and finished.statuses is not None:
-            stats.raised(finished.payloads[finished.statuses.index(Status.FAILED)], now)
+        stats.record_ends(finished.payloads, finished.statuses, now - call.began, now)
         return finished
 
     def finish_all(self, call: RunningFold, sequences: list[int], payloads: list[Payload], statuses: list[int]) -> None:
@@ -301,10 +308,8 @@ class Invoker:
         now = self._host.now()
         took = now - call.began
         stats = self.stats_of[called(header)]
-        stats.ended(len(sequences), statuses.count(Status.FAILED), took)
-        if Status.FAILED in statuses:
-            stats.raised(payloads[statuses.index(Status.FAILED)], now)
-        stats.ran += took * len(sequences)  # nobody looks at the clock within
+        stats.ran += took * len(sequences)  # a fold does not time its messages separately
+        stats.record_ends(payloads, statuses, took, now)
         self._post(Finished(call.effect.ticket, sequences, payloads, statuses))  # which are encoded in place
 
 
@@ -317,6 +322,7 @@ class _Call:
         "effect",
         "function",
         "began",
+        "entered",
         "first",
         "left",
         "abandoned",
@@ -332,6 +338,8 @@ class _Call:
         self.effect = effect
         self.function = invoker.outcomes.function(name)
         self.began = invoker.now()
+        self.entered = 0
+        """When the first item began to run."""
         self.first = 0
         """The first item that was not reported yet."""
         self.left = len(effect.batch)
@@ -370,12 +378,10 @@ class _Call:
         expires, is_watched = effect.expires is not None, invoker.begins is not None
         most = invoker.max_payload_bytes if invoker.outcomes.are_plain(effect.batch.header) else -1
         """Bytes of a result that is the outcome as it is."""
-        last, entered = self.left - 1, 0
 
         def run_all(indices: Sequence[int]) -> list[object]:
-            nonlocal entered
             if current() is not work:
-                entered = entered or invoker.now()
+                self.entered = self.entered or invoker.now()
                 CURRENT.set(work)
                 RING.set(invoker.ring)
             outcomes: list[object] = []
@@ -399,8 +405,6 @@ class _Call:
                 ) as error:  # whatever user code raises is the message's outcome: CancelledError, SystemExit
                     outcome = invoker.outcomes.raised(self.name, error, self.attempt(index))
                 outcomes.append(outcome)
-            if indices[-1] == last:  # a clock for each message would cost more
-                invoker.stats_of[self.name].ran += invoker.now() - entered
             return outcomes
 
         return run_all
@@ -441,6 +445,7 @@ class _Call:
             self.invoker.finish_soon(self, places, [Status.CANCELLED] * len(places))
 
     def done(self, outcomes: list[Any]) -> None:
+        self.invoker.record_run_time(self)
         first = self.first
         self.first += len(outcomes)
         if not self.withdrawn:

@@ -1,0 +1,91 @@
+"""Adds up a client's ledgers by route, and counts the messages that wait in the client for each server."""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import Callable, Mapping, Sized
+
+from palm.core.client.jobs import JobState
+from palm.core.route import Route
+from palm.observe.ledger import Ledger
+from palm.wire.client_record import MAX_ROUTES, OTHER_ROUTES, RouteCounts
+
+
+def route_text(route: Route) -> str:
+    return " -> ".join(map(str, route))
+
+
+class Tally:
+    """The message counts of one client. `jobs` is the node's table of jobs, and `ledger_of` returns a job's ledger."""
+
+    def __init__(self, jobs: Mapping[int, JobState], ledger_of: Callable[[int], Ledger | None]) -> None:
+        self.totals: dict[int, int] = {}
+        """By job: the length of its source, if the source has one."""
+        self.queues: dict[int, Sized] = {}
+        """By job for single calls: the calls that have not been passed to the node yet."""
+        self._jobs = jobs
+        self._ledger_of = ledger_of
+        self._closed: dict[str, RouteCounts] = {}
+        """By route: the counts that belong to no open job. Has an entry for every route that is counted separately."""
+
+    def close(self, number: int) -> None:
+        """Keep the counts of a job that the node is about to forget."""
+        self.totals.pop(number, None)
+        self.queues.pop(number, None)
+        if (job := self._jobs.get(number)) is not None:
+            self.add(job.whole_route, self.counts_of(number))
+
+    def add(self, route: Route, counts: RouteCounts) -> None:
+        """Count outcomes that no ledger has, such as a call whose caller stopped waiting."""
+        label = self._label(route)
+        self._closed[label] = self._closed[label].plus(counts)
+
+    def by_route(self) -> dict[str, RouteCounts]:
+        """Return the counts since the client started. None of them ever decreases."""
+        labels = {number: self._label(job.whole_route) for number, job in self._jobs.items() if job.parent is None}
+        counts = dict(self._closed)
+        for number, label in labels.items():
+            counts[label] = counts[label].plus(self.counts_of(number))
+        return counts
+
+    def counts_of(self, number: int) -> RouteCounts:
+        """Return the counts of one job. Unlike in its ledger, a result counts before the caller has taken it."""
+        job, ledger = self._jobs[number], self._ledger_of(number)
+        assert ledger is not None, "every job that the node knows has a ledger"
+        return RouteCounts(
+            succeeded=ledger.delivered + job.untaken_ok,
+            failed=ledger.failed - ledger.cancelled,
+            expired=ledger.expired,
+            dead_lettered=ledger.dead_lettered,
+            cancelled=ledger.cancelled,
+            redelivered=job.retries,
+        )
+
+    def backlog(self) -> dict[str, int]:
+        """By server: messages that wait in this client and whose route passes through that server."""
+        backlog: Counter[str] = Counter()
+        for number, job in self._jobs.items():
+            if not job.ended and (count := self.backlog_of(number)):
+                stages = job.whole_route if job.parent is None else job.route
+                backlog.update({stage.server: count for stage in stages})
+        return dict(backlog)
+
+    def backlog_of(self, number: int) -> int:
+        """Count the messages of a job that are not at any instance, including the rest of a source with a length."""
+        job = self._jobs[number]
+        unsent = len(job.open_messages) - sum(flight.left for flight in job.flights())
+        if number in self.queues:
+            return unsent + len(self.queues[number])
+        if job.source_ended or job.endless:
+            return unsent
+        if number in self.totals:
+            return unsent + max(0, self.totals[number] - job.sent)
+        # A generator is not read until its servers exist. Count it as one, so that an autoscaler starts them.
+        return unsent if job.ready else 1
+
+    def _label(self, route: Route) -> str:
+        label = route_text(route)
+        if label not in self._closed and len(self._closed) >= MAX_ROUTES:
+            label = OTHER_ROUTES
+        self._closed.setdefault(label, RouteCounts())
+        return label

@@ -1,0 +1,119 @@
+"""An instance's part in monitoring: it answers status queries, and relays between clients and observers.
+
+`palm.wire.monitoring` describes the protocol. None of it passes through the instance's node.
+"""
+
+from __future__ import annotations
+
+import logging
+from typing import Callable, Mapping
+
+from palm.core.message import Peer
+from palm.observe.log_ring import LogRing
+from palm.ports.host import Host
+from palm.runtime.user_code.function_stats import FunctionStats
+from palm.wire.monitoring import (
+    MAX_REPORT_BYTES,
+    CancelJob,
+    ClientReport,
+    FunctionDetails,
+    InstanceReport,
+    LogEntry,
+    RelayedReport,
+    StatusQuery,
+    decode_monitoring,
+    encode_monitoring,
+)
+
+KEEP_REPORT_NS = 120_000_000_000
+"""How long a client's last report is kept, so that observers still get the final counts of a client that has exited."""
+
+MAX_KEPT_BYTES = 8 * 1024 * 1024
+"""Limit for all kept reports, which must fit into one frame. The oldest are dropped first."""
+
+REPORT_OVERHEAD_BYTES = 128
+MAX_LOG_LINES = 100
+MAX_TRACEBACKS = 32
+MAX_TRACEBACK_LENGTH = 8_000
+
+
+class InstanceMonitor:
+    """Handles the monitoring messages that reach one instance.
+
+    `rejected` returns how many messages the instance has refused. `is_operator` decides whether a peer may read logs
+    and cancel jobs.
+    """
+
+    def __init__(
+        self,
+        host: Host,
+        stats: Mapping[str, FunctionStats],
+        ring: LogRing,
+        *,
+        rejected: Callable[[], int],
+        is_operator: Callable[[Peer], bool],
+    ) -> None:
+        self.usage: Callable[[], tuple[float, int] | None] = lambda: None
+        """Returns CPU seconds and resident bytes. Set by real processes only."""
+        self._host = host
+        self._stats = stats
+        self._ring = ring
+        self._rejected = rejected
+        self._is_operator = is_operator
+        self._reports: dict[Peer, tuple[int, bytes]] = {}
+        """Each client's latest report and its arrival time, oldest first."""
+        self._kept_bytes = 0
+
+    def on_message(self, peer: Peer, body: bytes) -> None:
+        send = self._host.transport.send
+        match decode_monitoring(body):
+            case ClientReport(record) if len(record) <= MAX_REPORT_BYTES:
+                self._keep_report(peer, record)
+            case StatusQuery() as query:
+                send(peer, encode_monitoring(self._answer(query, self._is_operator(peer))))
+            case CancelJob() as cancel if cancel.client in self._reports and self._is_operator(peer):
+                send(Peer(cancel.client), encode_monitoring(cancel))
+
+    def _keep_report(self, client: Peer, record: bytes) -> None:
+        now = self._host.now()
+        if client in self._reports:
+            self._drop_report(client)
+        self._reports[client] = now, record
+        self._kept_bytes += len(record) + REPORT_OVERHEAD_BYTES
+        while True:
+            oldest, (arrived_at, _) = next(iter(self._reports.items()))
+            if self._kept_bytes <= MAX_KEPT_BYTES and now - arrived_at <= KEEP_REPORT_NS:
+                return
+            self._drop_report(oldest)
+
+    def _drop_report(self, client: Peer) -> None:
+        self._kept_bytes -= len(self._reports.pop(client)[1]) + REPORT_OVERHEAD_BYTES
+
+    def _answer(self, query: StatusQuery, may_read_logs: bool) -> InstanceReport:
+        now = self._host.now()
+        cpu_s, memory_bytes = self.usage() or (None, None)
+        max_age_ns = min(query.max_age_ms * 1_000_000, KEEP_REPORT_NS)
+        clients = [
+            RelayedReport(client, (now - arrived_at) // 1_000_000, record)
+            for client, (arrived_at, record) in self._reports.items()
+            if now - arrived_at <= max_age_ns
+        ]
+        lines = self._ring.query(max(0, min(query.log_lines, MAX_LOG_LINES))) if may_read_logs else []
+        logs = [LogEntry(line.at_ms, logging.getLevelName(line.level), _encodable(line.text)) for line in lines]
+        functions = self._function_details(now, may_read_logs)
+        return InstanceReport(query.number, self._rejected(), cpu_s, memory_bytes, functions, clients, logs)
+
+    def _function_details(self, now: int, with_tracebacks: bool) -> dict[str, FunctionDetails]:
+        details: dict[str, FunctionDetails] = {}
+        for name, stats in self._stats.items():
+            if stats.retried or stats.traceback:
+                ago_ms = None if stats.retried_at is None else (now - stats.retried_at) // 1_000_000
+                shown = with_tracebacks and len(details) < MAX_TRACEBACKS
+                traceback = _encodable(stats.traceback[-MAX_TRACEBACK_LENGTH:]) if shown else ""
+                details[name] = FunctionDetails(stats.retried, stats.awaiting_retry, ago_ms, traceback)
+        return details
+
+
+def _encodable(text: str) -> str:
+    """Escape lone surrogates, which users' text may contain and UTF-8 cannot."""
+    return text.encode(errors="backslashreplace").decode()

@@ -1,0 +1,103 @@
+"""Monitoring messages: how backlog, progress and cancellation travel over the links that clients already have.
+
+Clients do not listen, so an observer (the gateway, `palm why`) cannot ask them anything. Instead each client sends a
+`ClientReport` to one instance that it is connected to, and observers collect the reports from all instances. A
+`CancelJob` takes the same path in the opposite direction.
+
+The messages are MessagePack inside a `Monitoring` control message. Unknown fields and message types are ignored, so
+later releases can add both.
+"""
+
+from __future__ import annotations
+
+import msgspec
+from msgspec import Struct
+
+from palm.core.message import Frame, Monitoring
+from palm.wire.control import encode_control
+
+MAX_REPORT_BYTES = 512 * 1024
+"""Size limit for one client's report. `palm.wire.client_record` keeps reports below it."""
+
+
+class ClientReport(Struct, tag="report"):
+    """From a client to an instance: the client's current record, as `palm.wire.client_record` encodes it."""
+
+    record: bytes
+
+
+class StatusQuery(Struct, tag="query"):
+    """From an observer to an instance, which answers with `InstanceReport`.
+
+    Only client reports that arrived within the last `max_age_ms` are returned. `log_lines` asks for that many of the
+    latest log records.
+    """
+
+    number: int
+    max_age_ms: int
+    log_lines: int = 0
+
+
+class FunctionDetails(Struct, omit_defaults=True):
+    """Counts of one function since its instance started, in addition to `palm.core.message.FunctionCounts`."""
+
+    retried: int = 0
+    awaiting_retry: int = 0
+    """Messages that are waiting for their next try now."""
+    retry_ago_ms: int | None = None
+    """Time since the function last raised an error that is retried."""
+    traceback: str = ""
+    """Traceback of the last error. Empty if the observer may not read logs."""
+
+
+class RelayedReport(Struct):
+    """A client's latest report, and how long ago it reached the instance."""
+
+    client: str
+    age_ms: int
+    record: bytes
+
+
+class LogEntry(Struct):
+    at_ms: int
+    level: str
+    text: str
+
+
+class InstanceReport(Struct, tag="status", omit_defaults=True):
+    """An instance's answer to the `StatusQuery` with the same `number`."""
+
+    number: int
+    rejected: int = 0
+    """Messages that it has refused because it was full or draining."""
+    cpu_s: float | None = None
+    """CPU time of the process and its children. None in the simulator, like `memory_bytes`."""
+    memory_bytes: int | None = None
+    functions: dict[str, FunctionDetails] = {}
+    clients: list[RelayedReport] = []
+    logs: list[LogEntry] = []
+
+
+class CancelJob(Struct, tag="cancel"):
+    """From an operator to an instance, which passes it on to the client that owns the job."""
+
+    client: str
+    number: int
+
+
+MonitoringMessage = ClientReport | StatusQuery | InstanceReport | CancelJob
+
+_DECODER: msgspec.msgpack.Decoder[MonitoringMessage] = msgspec.msgpack.Decoder(MonitoringMessage)
+
+
+def encode_monitoring(message: MonitoringMessage) -> Frame:
+    """Return the frame to pass to `Transport.send`."""
+    return (encode_control(Monitoring(msgspec.msgpack.encode(message))),)
+
+
+def decode_monitoring(body: bytes) -> MonitoringMessage | None:
+    """Decode the body of a `Monitoring` message. Returns None if it is malformed or of an unknown type."""
+    try:
+        return _DECODER.decode(body)
+    except (msgspec.DecodeError, UnicodeError, RecursionError):
+        return None
