@@ -36,6 +36,7 @@ __all__ = [
     "DeadLettered",
     "DeadlineExpired",
     "FateUnknown",
+    "Forbidden",
     "HandlerFailed",
     "Job",
     "JobCancelled",

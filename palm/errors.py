@@ -80,6 +80,10 @@ class MessageFailed(PalmError):
     sequence: int | None = None
 
 
+class Forbidden(MessageFailed):
+    """The caller is not allowed to call the function, so it did not run. See `callers=` of `palm.function`."""
+
+
 class HandlerFailed(MessageFailed):
     """The function raised an exception. Definite: PALM does not run the message again by itself.
 

@@ -10,6 +10,7 @@ from palm.core.message import PartFailed as PartFailed
 from palm.errors import DeadLettered as DeadLettered
 from palm.errors import DeadlineExpired as DeadlineExpired
 from palm.errors import FateUnknown as FateUnknown
+from palm.errors import Forbidden as Forbidden
 from palm.errors import HandlerFailed as HandlerFailed
 from palm.errors import JobCancelled as JobCancelled
 from palm.errors import MessageFailed as MessageFailed

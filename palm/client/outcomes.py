@@ -11,6 +11,7 @@ from palm.errors import (
     DeadLettered,
     DeadlineExpired,
     FateUnknown,
+    Forbidden,
     HandlerFailed,
     JobCancelled,
     MessageFailed,
@@ -29,7 +30,7 @@ def error_of(sequence: int, status: int, payload: Any, route: Route) -> PalmErro
         if failure.reason == "NO_FUNCTION":
             return NoSuchFunction(failure.text)
         if failure.reason == "BAD_REQUEST":
-            error = MessageFailed(failure.text)
+            error = (Forbidden if failure.kind == "Forbidden" else MessageFailed)(failure.text)
         else:
             error = HandlerFailed(
                 kind=failure.kind,

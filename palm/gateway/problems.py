@@ -15,6 +15,7 @@ from palm.errors import HandlerFailed, PalmError
 
 STATUS: Mapping[type[PalmError], int] = {
     errors.BadRequest: 400,
+    errors.Forbidden: 403,
     errors.NoSuchFunction: 404,
     errors.PayloadTooLarge: 413,
     # The payload was read, and the function's type did not fit it.

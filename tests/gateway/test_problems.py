@@ -13,6 +13,7 @@ from palm.gateway.problems import details, status_of
     ("error", "status", "definite"),
     [
         (errors.BadName("x"), 400, True),
+        (errors.Forbidden("x"), 403, True),
         (errors.NoSuchFunction("x"), 404, True),
         (errors.PayloadTooLarge("x"), 413, True),
         (errors.MessageFailed("x"), 422, True),

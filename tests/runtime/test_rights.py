@@ -69,7 +69,7 @@ def test_a_function_that_names_its_callers_is_for_them_and_operators(rights: Rig
 def test_what_is_refused_fails_as_a_whole() -> None:
     """And says why, and where."""
     refused = refusal(Invoke(3, batch_of(4, 5), None), "not for you", "bank", Peer("me"))
-    failure = Failure("BAD_REQUEST", "BadRequest", "not for you", "", "bank", "f", "me")
+    failure = Failure("BAD_REQUEST", "Forbidden", "not for you", "", "bank", "f", "me")
     assert refused == Finished(3, [4, 5], [failure] * 2, [Status.FAILED] * 2)
 
 

@@ -9,7 +9,7 @@ import pytest
 
 import palm
 from palm import RegisteredServer
-from palm.errors import AuthRefused, BadRequest, MessageFailed, PalmError
+from palm.errors import AuthRefused, BadRequest, Forbidden, MessageFailed, PalmError
 from palm.runtime.client.engine import ClientEngine
 from palm.runtime.client.running_jobs import JobNotes
 from palm.runtime.security.secure_mode import open_again, secure, security
@@ -64,7 +64,7 @@ def test_a_function_that_names_its_callers_runs_for_nobody_else(sim: Simulation)
     assert client.operate(stand_with_clients)
     sim.run(1)
     assert client.call("echo.echo", b"x") == b"x"
-    with pytest.raises(MessageFailed, match="echo.pay is not for a client: it is for operators and shop, echo"):
+    with pytest.raises(Forbidden, match="echo.pay is not for a client: it is for operators and shop, echo"):
         client.call("echo.pay", b"x")
     with pytest.raises(PalmError, match="echo._store is not for a client"):
         client.store("echo").get("a")

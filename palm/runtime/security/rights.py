@@ -81,5 +81,5 @@ def refusal(effect: Invoke, why: str, server: str, peer: Peer) -> Finished:
     """The event that fails messages which must not run."""
     sequences = effect.batch.sequences
     function = effect.batch.header.target.function
-    failure: Payload = Failure("BAD_REQUEST", "BadRequest", why, "", server, function, peer)
+    failure: Payload = Failure("BAD_REQUEST", "Forbidden", why, "", server, function, peer)
     return Finished(effect.ticket, sequences, [failure] * len(sequences), [Status.FAILED] * len(sequences))

@@ -50,6 +50,7 @@ public class PalmException extends RuntimeException {
             case "DeadlineExpired" -> new DeadlineExpired(text, definite);
             case "DeadLettered" -> new DeadLettered(text, definite);
             case "FateUnknown" -> new FateUnknown(text, definite);
+            case "Forbidden" -> new Forbidden(text, definite);
             case "JobCancelled" -> new JobCancelled(text, definite);
             case "StoreRefused" -> new StoreRefused(text, definite);
             case "StoreUnavailable" -> new StoreUnavailable(text, definite);
@@ -180,6 +181,13 @@ public class PalmException extends RuntimeException {
     /** It may or may not have run, and must not run twice. */
     public static class FateUnknown extends MessageFailed {
         FateUnknown(String text, boolean definite) {
+            super(text, definite);
+        }
+    }
+
+    /** The caller is not allowed to call the function. */
+    public static class Forbidden extends MessageFailed {
+        Forbidden(String text, boolean definite) {
             super(text, definite);
         }
     }
