@@ -33,8 +33,20 @@ def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:
     parser.add_argument("--host", default="127.0.0.1", help="address to listen on (default: %(default)s)")
     parser.add_argument("--port", type=port, default=8080, metavar="N", help="0: any free one (default: %(default)s)")
     parser.add_argument("--grpc-port", type=port, metavar="N", help="serve gRPC, too, at this port; 0: any free one")
+    parser.add_argument("--token-file", metavar="FILE", help="file with a bearer token that allows everything")
     parser.add_argument(
-        "--token-file", default="", metavar="FILE", help="who asks must send what is in it: Authorization: Bearer ..."
+        "--read-token-file", metavar="FILE", help="file with a token that can only view the dashboard and the metrics"
+    )
+    parser.add_argument("--call-token-file", metavar="FILE", help="file with a token that can only call functions")
+    parser.add_argument(
+        "--operator-token-file", metavar="FILE", help="file with a token that can view and operate, but not call"
+    )
+    parser.add_argument(
+        "--public-url",
+        action="append",
+        default=[],
+        metavar="URL",
+        help="URL at which browsers reach the gateway through a proxy; may be repeated",
     )
     parser.add_argument("--tls-cert", default="", metavar="FILE", help="serve HTTPS with this certificate (PEM)")
     parser.add_argument("--tls-key", default="", metavar="FILE", help="its key (PEM), where that is another file")
@@ -77,11 +89,19 @@ async def _serve(args: argparse.Namespace) -> None:
     from palm.client.dead_letters import default_folder
     from palm.gateway.remote import RemoteClient
     from palm.gateway.serve import Listening, serve
+    from palm.gateway.tokens import Scope
 
+    token_files = {
+        Scope.ALL: args.token_file,
+        Scope.READ: args.read_token_file,
+        Scope.CALL: args.call_token_file,
+        Scope.OPERATE: args.operator_token_file,
+    }
     listening = Listening(
         host=args.host,
         port=args.port,
-        token_file=args.token_file,
+        token_files={scope: file for scope, file in token_files.items() if file},
+        public_urls=args.public_url,
         tls_cert=args.tls_cert,
         tls_key=args.tls_key,
         behind_proxy=args.behind_proxy,

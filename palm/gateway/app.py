@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
-import time
-from collections.abc import AsyncIterator
-from pathlib import Path
+from collections.abc import Collection
 
 from aiohttp import web
 
@@ -15,16 +13,13 @@ from palm.core.limits import MAX_PAYLOAD_BYTES
 from palm.gateway import job
 from palm.gateway import request_params as asked
 from palm.gateway.dead_letters import Letters
-from palm.gateway.guard import guarded
-from palm.gateway.history import History
-from palm.gateway.live import Live
-from palm.gateway.metrics import CONTENT_TYPE, exposition
+from palm.gateway.guard import access_control
+from palm.gateway.monitoring import Monitoring
 from palm.gateway.openapi import openapi
-from palm.gateway.page import page
 from palm.gateway.problems import in_problems, refusal
 from palm.gateway.remote import RemoteClient
 from palm.gateway.stream import Streams
-from palm.gateway.watch import ClusterWatch
+from palm.gateway.tokens import Scope, Tokens
 
 HEADERS = {
     # What functions answer is bytes, and no browser is to find a page in them.
@@ -39,47 +34,35 @@ READY_S = 0.8
 
 
 class Gateway:
-    def __init__(self, client: RemoteClient, namespace: str, *, token: str = "") -> None:
+    def __init__(self, client: RemoteClient, namespace: str, tokens: Tokens, public_urls: Collection[str]) -> None:
         self._client = client
-        self._watch = ClusterWatch(client, History(Path(default_folder(), f"hour-{namespace}.json")))
-        self._streams = Streams(client)
         store = DeadLetterStore(default_folder(), namespace)
-        self._live = Live(self._watch, store, namespace)
+        self._monitoring = Monitoring(client, store, namespace)
+        self._streams = Streams(client)
         letters = Letters(store, client)
-        self.app = web.Application(middlewares=[in_problems, guarded(token)], client_max_size=MAX_PAYLOAD_BYTES)
+        routes = [
+            (Scope.CALL, web.post("/call/{route}", self._call)),
+            (Scope.CALL, web.post("/job/{route}", self._job)),
+            (Scope.CALL, web.post("/stream/{route}", self._stream)),
+            (Scope.CALL, web.get("/stream", self._streams.serve)),
+            (Scope.OPERATE, web.get(r"/dead-letters/{id:\d{1,18}}", letters.read)),
+            (Scope.OPERATE, web.delete(r"/dead-letters/{id:\d{1,18}}", letters.purge)),
+            (Scope.OPERATE, web.post(r"/dead-letters/{id:\d{1,18}}/replay", letters.replay)),
+            (Scope.NONE, web.get("/openapi.json", self._openapi)),
+            (Scope.NONE, web.get("/healthz", self._health)),
+            (Scope.NONE, web.get("/readyz", self._ready)),
+            *self._monitoring.routes(),
+        ]
+        guard = access_control(tokens, {route.handler: scope for scope, route in routes}, public_urls)
+        self.app = web.Application(middlewares=[in_problems, guard], client_max_size=MAX_PAYLOAD_BYTES)
         self.app.on_response_prepare.append(_add_headers)
-        self.app.cleanup_ctx.append(self._watching)
-        self.app.add_routes(
-            [
-                web.get("/", page),
-                web.get("/events", self._live.stream),
-                web.get("/hour", self._hour),
-                web.get(r"/dead-letters/{id:\d{1,18}}", letters.read),
-                web.delete(r"/dead-letters/{id:\d{1,18}}", letters.purge),
-                web.post(r"/dead-letters/{id:\d{1,18}}/replay", letters.replay),
-                web.post("/call/{route}", self._call),
-                web.post("/job/{route}", self._job),
-                web.post("/stream/{route}", self._stream),
-                web.get("/stream", self._streams.serve),
-                web.get("/instances", self._instances),
-                web.get("/metrics", self._metrics),
-                web.get("/openapi.json", self._openapi),
-                web.get("/healthz", self._health),
-                web.get("/readyz", self._ready),
-            ]
-        )
+        self.app.cleanup_ctx.append(self._monitoring.run)
+        self.app.add_routes(route for _, route in routes)
 
     def stop(self) -> None:
         """End the requests that only watch or wait. The server then waits for the others."""
-        self._live.is_stopping = True
+        self._monitoring.stop()
         self._streams.leave()
-
-    async def _watching(self, app: web.Application) -> AsyncIterator[None]:
-        staying = asyncio.create_task(self._watch.stay())
-        yield
-        staying.cancel()
-        await asyncio.wait({staying})
-        await self._watch.keep()
 
     async def _call(self, request: web.Request) -> web.StreamResponse:
         result = await self._client.call(
@@ -92,17 +75,6 @@ class Gateway:
 
     async def _stream(self, request: web.Request) -> web.StreamResponse:
         return await job.serve_stream(request, self._client)
-
-    async def _instances(self, request: web.Request) -> web.Response:
-        standings = await self._watch.look()
-        return _json([standing.as_dict(time.time()) for standing in standings])
-
-    async def _hour(self, request: web.Request) -> web.Response:
-        return web.Response(body=self._watch.hour.as_json(time.time()), content_type="application/json")
-
-    async def _metrics(self, request: web.Request) -> web.Response:
-        text = exposition(await self._watch.look(), self._watch.activity.totals.of)
-        return web.Response(body=text.encode(), headers={"Content-Type": CONTENT_TYPE})
 
     async def _openapi(self, request: web.Request) -> web.Response:
         instances = await self._client.instances()

@@ -1,78 +1,96 @@
-"""Decides who may use the gateway: with a token, only those who have it, and never a web page of another origin.
+"""Access control for HTTP requests: the token must have the route's scope, and cross-origin requests are rejected.
 
-Without a token the gateway listens on loopback only. But a browser on that machine reaches it for every page that it
-shows. So requests with another `Origin` are refused, and those with a foreign `Host` too, against DNS rebinding.
+Without a token the gateway listens on loopback only, but any web page in a browser on that machine can still reach it.
+The origin check stops cross-site request forgery, and the `Host` check stops DNS rebinding.
 """
 
 from __future__ import annotations
 
-import hmac
+from collections.abc import Collection, Mapping
 from urllib.parse import urlsplit
 
 from aiohttp import web
 from aiohttp.typedefs import Handler, Middleware
 
 from palm.core.peers.address import is_loopback
-from palm.core.text.lines import in_utf8
-from palm.errors import BadRequest
 from palm.gateway.problems import refusal
+from palm.gateway.tokens import Scope, Tokens, require_scope
 
-OPEN = frozenset({"/", "/healthz", "/readyz"})
-"""Addresses that need no token, as they show nothing of the cluster: probes have none, nor has a browser that opens the
-page."""
+_GRANTED = "palm.scopes"
 
-
-def token_in(file: str) -> str:
-    """Read the token from a file. Raises BadRequest if there is none."""
-    try:
-        with open(file, "rb") as opened:
-            token = in_utf8(opened.read()).decode("ascii").strip()
-    except OSError as error:
-        raise BadRequest(f"the token's file {file}: {error.strerror}") from error
-    except UnicodeDecodeError as error:
-        raise BadRequest(f"{file} holds no token: other characters than ASCII are in it") from error
-    if not token or not token.isprintable() or " " in token:
-        raise BadRequest(f"{file} holds no token: one line without spaces is needed (openssl rand -hex 32)")
-    return token
+PUBLIC_PATHS = frozenset({"/", "/healthz", "/readyz"})
+"""Paths that need no token. They show nothing about the cluster, and neither probes nor a browser's first request can
+send one."""
 
 
-def guarded(token: str) -> Middleware:
+def access_control(tokens: Tokens, scopes: Mapping[Handler, Scope], public_urls: Collection[str]) -> Middleware:
+    """Return middleware that rejects unauthorized requests before their body is read.
+
+    Args:
+        tokens: The accepted tokens.
+        scopes: The scope that each handler requires. For any other handler, every valid token is enough.
+        public_urls: URLs under which a proxy serves this gateway.
+    """
+    public_hosts = {_without_default_port(urlsplit(url).netloc) for url in public_urls}
+
     @web.middleware
-    async def guard(request: web.Request, handler: Handler) -> web.StreamResponse:
-        return _refused(request, token) or await handler(request)
+    async def check_access(request: web.Request, handler: Handler) -> web.StreamResponse:
+        rejection = _check_origin(request, public_hosts, tokens.are_required)
+        if rejection is not None:
+            return rejection
+        granted = request[_GRANTED] = tokens.scopes_of(request.headers.get("Authorization", ""))
+        if not granted and request.path not in PUBLIC_PATHS:
+            detail = "the token is missing or wrong: send the header Authorization: Bearer TOKEN"
+            return refusal(401, detail, {"WWW-Authenticate": "Bearer"})
+        if granted != Scope.ALL:
+            required = scopes.get(request.match_info.handler, Scope.NONE)
+            require_scope(granted, required, f"{request.method} {request.path:.200}")
+        return await handler(request)
 
-    return guard
+    return check_access
 
 
-def _refused(request: web.Request, token: str) -> web.Response | None:
+def granted_scopes(request: web.Request) -> Scope:
+    """Return the scopes of the request's token."""
+    granted: Scope = request[_GRANTED]
+    return granted
+
+
+def _check_origin(request: web.Request, public_hosts: set[str], has_tokens: bool) -> web.Response | None:
+    host = _without_default_port(request.headers.get("Host", ""))
     try:
-        host = urlsplit(f"//{request.headers.get('Host', '')}")
-        name = host.hostname or ""
+        name = urlsplit(f"//{host}").hostname or ""
     except ValueError:
-        return refusal(400, "the Host header is no host")
-    if not token and not is_loopback(name):
-        return refusal(403, f"Host is {name!r:.200}: without a token the gateway answers to localhost only")
-    if _is_foreign(request, host.netloc):
-        return refusal(403, "a page of another origin may not ask: call the gateway from its own origin, or a server")
-    if token and request.path not in OPEN and not holds(request.headers.get("Authorization", ""), token):
+        return refusal(400, "the Host header is malformed")
+    if not (has_tokens or is_loopback(name) or host in public_hosts):
         return refusal(
-            401, "the token is missing or wrong: Authorization: Bearer TOKEN", {"WWW-Authenticate": "Bearer"}
+            403, f"Host is {name!r:.200}: without a token, the gateway serves only localhost and --public-url"
+        )
+    if _is_cross_origin(request, host, public_hosts):
+        return refusal(
+            403,
+            "requests from a web page of another origin are not allowed. If a proxy serves this gateway under the "
+            "page's origin, make it pass the Host header with its port, or name that origin with --public-url",
         )
     return None
 
 
-def _is_foreign(request: web.Request, host: str) -> bool:
-    origin = request.headers.get("Origin")
-    if origin is not None:
-        # Not the scheme: TLS may end at a proxy before us.
-        return origin.partition("://")[2].lower() != host.lower()
-    if request.headers.get("Sec-Fetch-Site", "none") in ("none", "same-origin"):
+def _is_cross_origin(request: web.Request, host: str, public_hosts: set[str]) -> bool:
+    # Scripts cannot set Sec-Fetch-Site, and it is still right when a proxy has replaced Host.
+    site = request.headers.get("Sec-Fetch-Site")
+    if site == "same-origin":
         return False
-    # Images and scripts say no Origin. To follow a link to our page is no request of the other page's.
-    return request.path != "/" or request.headers.get("Sec-Fetch-Mode") != "navigate"
+    if site not in (None, "none"):
+        return request.path != "/" or request.headers.get("Sec-Fetch-Mode") != "navigate"  # a link to the dashboard
+    origin = request.headers.get("Origin")
+    if origin is None:
+        return False
+    # A page of another origin cannot set X-Forwarded-Host, because its preflight request is rejected.
+    forwarded = _without_default_port(request.headers.get("X-Forwarded-Host", "").partition(",")[0].strip())
+    # The scheme is ignored, because TLS may end at a proxy.
+    page_host = _without_default_port(origin.partition("://")[2])
+    return not page_host or page_host not in {host, forwarded, *public_hosts}
 
 
-def holds(authorization: str, token: str) -> bool:
-    """Whether the header contains the token."""
-    scheme, _, given = authorization.partition(" ")
-    return scheme.lower() == "bearer" and hmac.compare_digest(given.strip().encode(errors="replace"), token.encode())
+def _without_default_port(host: str) -> str:
+    return host.lower().removesuffix(":80").removesuffix(":443")

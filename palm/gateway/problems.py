@@ -86,7 +86,7 @@ async def in_problems(request: web.Request, handler: Handler) -> web.StreamRespo
     except ConnectionError:
         raise  # nobody is there to be told
     except Exception:  # a fault of ours: its words are for the log
-        log.exception("%s %s failed", request.method, request.rel_url)
+        log.exception("%s %s failed", request.method, request.path)
         return refusal(500, "the gateway failed; its log says why")
 
 

@@ -9,6 +9,8 @@ from aiohttp import web
 from palm.client.client_core import check_seconds
 from palm.core.route import RouteText
 from palm.errors import BadRequest
+from palm.gateway.guard import granted_scopes
+from palm.gateway.tokens import require_route
 
 TIMEOUT = "Palm-Timeout"
 
@@ -16,9 +18,11 @@ _TRACEPARENT = re.compile(r"(?!ff)[0-9a-f]{2}-(?!0{32})([0-9a-f]{32})-(?!0{16})[
 
 
 def route(request: web.Request) -> RouteText:
-    """`srv.f`, or several stages: `first.f,second.g`."""
+    """Return the route: `srv.f`, or `first.f,second.g`. Raises Forbidden if the token may not call it."""
     text = request.match_info["route"]
-    return [stage.strip() for stage in text.split(",")] if "," in text else text.strip()
+    stages = [stage.strip() for stage in text.split(",")] if "," in text else text.strip()
+    require_route(granted_scopes(request), stages)
+    return stages
 
 
 def timeout(request: web.Request) -> float | None:

@@ -17,10 +17,10 @@ import grpc.aio
 from palm.client.jobs import runner_of
 from palm.core.limits import MAX_PAYLOAD_BYTES
 from palm.errors import BadRequest, MessageFailed, PalmError
-from palm.gateway.guard import holds
 from palm.gateway.job import Numbered
 from palm.gateway.problems import log, status_of
 from palm.gateway.remote import RemoteClient
+from palm.gateway.tokens import Scope, Tokens, require_route, require_scope
 from palm.net.system.forks import no_grpc_in_children
 from palm.wire import gateway as wire
 
@@ -43,9 +43,9 @@ MAX_MESSAGE_BYTES = MAX_PAYLOAD_BYTES + (1 << 16)
 
 
 class RpcServer:
-    def __init__(self, client: RemoteClient, token: str) -> None:
+    def __init__(self, client: RemoteClient, tokens: Tokens) -> None:
         self._client = client
-        self._token = token
+        self._tokens = tokens
         with no_grpc_in_children():
             self._server = grpc.aio.server(
                 options=[
@@ -81,20 +81,22 @@ class RpcServer:
 
     async def _call(self, data: bytes, context: Context) -> bytes:
         try:
-            self._check(context)
+            scopes = self._authorize(context)
             begin, payload = wire.asked(data)
             if begin is None or payload is None:
                 raise BadRequest("a call has `begin` and a payload")
+            require_route(scopes, begin.route)
             return wire.result(0, await self._client.answer(begin, payload))
         except PalmError as error:
             await _abort(context, error)
 
     async def _job(self, requests: AsyncIterator[bytes], context: Context) -> AsyncIterator[bytes]:
         try:
-            self._check(context)
+            scopes = self._authorize(context)
             begin, first = wire.asked(await anext(requests, b""))
             if begin is None:
                 raise BadRequest("the first message of a job has `begin`")
+            require_route(scopes, begin.route)
 
             async def payloads() -> AsyncIterator[bytes]:
                 if first is not None:
@@ -127,10 +129,12 @@ class RpcServer:
         except PalmError as error:
             await _abort(context, error)
 
-    def _check(self, context: Context) -> None:
-        given = dict(context.invocation_metadata() or ()).get("authorization", "")
-        if self._token and not holds(str(given), self._token):
-            raise _Unauthenticated("the token is missing or wrong: authorization: Bearer TOKEN")
+    def _authorize(self, context: Context) -> Scope:
+        scopes = self._tokens.scopes_of(str(dict(context.invocation_metadata() or ()).get("authorization", "")))
+        if not scopes:
+            raise _Unauthenticated("the token is missing or wrong: send the metadata authorization: Bearer TOKEN")
+        require_scope(scopes, Scope.CALL, "calling functions")
+        return scopes
 
 
 class _Unauthenticated(PalmError):

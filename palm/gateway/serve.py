@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import re
 import ssl
-from dataclasses import dataclass
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
 from typing import Callable
 
 from aiohttp import web
@@ -12,9 +14,10 @@ from aiohttp import web
 from palm.core.peers.address import is_loopback
 from palm.errors import BadRequest
 from palm.gateway.app import Gateway
-from palm.gateway.guard import token_in
+from palm.gateway.http_log import hide_request_text
 from palm.gateway.remote import RemoteClient
 from palm.gateway.rpc import RpcServer
+from palm.gateway.tokens import Scope, Tokens
 
 DRAIN_S = 30.0
 """How long running requests may take after the gateway was told to stop, as with `palm run`."""
@@ -26,7 +29,8 @@ class Listening:
 
     host: str
     port: int
-    token_file: str = ""
+    token_files: Mapping[Scope, str] = field(default_factory=dict)
+    public_urls: Sequence[str] = ()
     tls_cert: str = ""
     tls_key: str = ""
     behind_proxy: bool = False
@@ -35,11 +39,14 @@ class Listening:
     """None: without gRPC."""
 
     def __post_init__(self) -> None:
-        if not is_loopback(self.host) and not self.token_file:
+        if not is_loopback(self.host) and not self.token_files:
             raise BadRequest(
                 f"--host {self.host or repr('')} lets others in: name a file with a token that they have to send "
                 "(--token-file), or leave it at 127.0.0.1"
             )
+        for url in self.public_urls:
+            if not re.fullmatch(r"https?://[\w.\[\]:-]+(/.*)?", url):
+                raise BadRequest(f"--public-url {url!r} is not a URL such as https://palm.example.com")
         if self.tls_key and not self.tls_cert:
             raise BadRequest("--tls-key is the key of a certificate: name that, too (--tls-cert)")
         if not (is_loopback(self.host) or self.tls_cert or self.behind_proxy):
@@ -64,13 +71,14 @@ async def serve(
 ) -> None:
     """Serve until `stop`. `is_ready` is called with the addresses. Raises BadRequest, and OSError if an address cannot
     be used."""
-    token = token_in(listening.token_file) if listening.token_file else ""
+    tokens = Tokens(listening.token_files)
+    hide_request_text()
     tls = listening.tls()
-    gateway = Gateway(client, namespace, token=token)
+    gateway = Gateway(client, namespace, tokens, listening.public_urls)
     # A client that goes away cancels its handler, and by that its call or job.
     runner = web.AppRunner(gateway.app, handler_cancellation=True, access_log=None, shutdown_timeout=DRAIN_S)
     await runner.setup()
-    rpc = None if listening.grpc_port is None else RpcServer(client, token)
+    rpc = None if listening.grpc_port is None else RpcServer(client, tokens)
     try:
         site = web.TCPSite(runner, listening.host, listening.port, ssl_context=tls)
         await site.start()

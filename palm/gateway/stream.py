@@ -11,8 +11,10 @@ from aiohttp import WSCloseCode, WSMsgType, web
 
 from palm.core.limits import MAX_PAYLOAD_BYTES
 from palm.errors import BadFrame, BadRequest, PalmError
+from palm.gateway.guard import granted_scopes
 from palm.gateway.problems import log
 from palm.gateway.remote import RemoteClient, RemoteJob
+from palm.gateway.tokens import Scope, require_route
 from palm.wire import gateway as wire
 
 MAX_MESSAGE_BYTES = 2 * MAX_PAYLOAD_BYTES
@@ -32,7 +34,7 @@ class Streams:
     async def serve(self, request: web.Request) -> web.StreamResponse:
         socket = web.WebSocketResponse(heartbeat=HEARTBEAT_S, max_msg_size=MAX_MESSAGE_BYTES, compress=False)
         await socket.prepare(request)
-        stream = Stream(socket, self._client)
+        stream = Stream(socket, self._client, granted_scopes(request))
         self._open.add(stream)
         try:
             await stream.run()
@@ -47,7 +49,8 @@ class Streams:
 
 
 class Stream:
-    def __init__(self, socket: web.WebSocketResponse, client: RemoteClient) -> None:
+    def __init__(self, socket: web.WebSocketResponse, client: RemoteClient, scopes: Scope) -> None:
+        self._scopes = scopes
         self._socket = socket
         self._client = client
         self._jobs: dict[int, RemoteJob] = {}
@@ -96,6 +99,7 @@ class Stream:
 
     async def _serve(self, number: int, begin: wire.Begin, payloads: list[bytes]) -> None:
         try:
+            require_route(self._scopes, begin.route)
             if begin.call:
                 if len(payloads) != 1:
                     raise BadRequest(f"call {number} has {len(payloads)} payloads; one is needed")

@@ -12,8 +12,8 @@ import pytest
 from aiohttp import ClientSession, TCPConnector
 
 from palm.errors import BadRequest
-from palm.gateway.guard import token_in
 from palm.gateway.serve import Listening
+from palm.gateway.tokens import Scope, read_token
 from tests.gateway.conftest import Served, gateway
 from tests.support.aio import in_loop
 from tests.support.cluster import cluster, palm
@@ -36,6 +36,11 @@ TOKEN = "correct-horse"
         ({"Origin": "https://other.example"}, 403),
         ({"Origin": "null"}, 403),
         ({"Sec-Fetch-Site": "same-origin"}, 200),
+        ({"Sec-Fetch-Site": "same-origin", "Origin": "https://proxy.example"}, 200),
+        ({"Origin": "https://proxy.example", "X-Forwarded-Host": "proxy.example:443, inner.example"}, 200),
+        ({"Origin": "https://other.example", "X-Forwarded-Host": "proxy.example"}, 403),
+        ({"Sec-Fetch-Site": "same-origin", "Host": "rebound.example"}, 403),
+        ({"Sec-Fetch-Site": "cross-site", "Origin": "OWN"}, 403),
         ({"Sec-Fetch-Site": "cross-site"}, 403),
         ({"Sec-Fetch-Site": "same-site", "Sec-Fetch-Mode": "navigate"}, 403),
     ],
@@ -91,9 +96,9 @@ def test_it_lets_others_in_only_with_a_token_and_tls(host: str) -> None:
     with pytest.raises(BadRequest, match="--token-file"):
         Listening(host=host, port=0)
     with pytest.raises(BadRequest, match="--tls-cert"):
-        Listening(host=host, port=0, token_file="token")
-    Listening(host=host, port=0, token_file="token", tls_cert="cert.pem")
-    Listening(host=host, port=0, token_file="token", behind_proxy=True)
+        Listening(host=host, port=0, token_files={Scope.READ: "token"})
+    Listening(host=host, port=0, token_files={Scope.READ: "token"}, tls_cert="cert.pem")
+    Listening(host=host, port=0, token_files={Scope.READ: "token"}, behind_proxy=True)
     Listening(host="127.0.0.1", port=0)
 
 
@@ -102,14 +107,15 @@ def test_a_token_is_read_as_people_save_it(encoding: str, tmp_path: Path) -> Non
     """The mark that an editor puts before it is no part of it."""
     file = tmp_path / "token"
     file.write_text("0123abcd\n", encoding=encoding, newline="\r\n")
-    assert token_in(str(file)) == "0123abcd"
+    assert read_token(str(file)) == "0123abcd"
 
 
 @pytest.mark.parametrize(
     ("options", "says"),
     [
         (["--token-file", "nowhere"], "nowhere"),
-        (["--token-file", "/dev/null"], "holds no token"),
+        (["--token-file", "/dev/null"], "does not contain a token"),
+        (["--public-url", "palm.example"], "is not a URL"),
         (["--tls-key", "key.pem"], "--tls-cert"),
         (["--tls-cert", "/dev/null"], "cannot be used"),
     ],

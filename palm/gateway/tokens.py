@@ -1,0 +1,99 @@
+"""Bearer tokens and their scopes: viewing a cluster, calling its functions and operating it are separate rights."""
+
+from __future__ import annotations
+
+import hmac
+from collections.abc import Mapping
+from enum import Flag, auto
+
+from palm.core.route import RouteText, parse_route
+from palm.core.text.lines import in_utf8
+from palm.errors import BadRequest, Forbidden
+
+
+class Scope(Flag):
+    """The rights that a token grants, or that a route requires."""
+
+    NONE = 0
+    READ = auto()
+    """View the dashboard, the instances and the metrics."""
+    CALL = auto()
+    """Call functions."""
+    OPERATE = auto()
+    """Change the state of the cluster, and see the payloads of dead letters."""
+    ALL = READ | CALL | OPERATE
+
+
+OPTIONS = {
+    Scope.READ: "--read-token-file",
+    Scope.CALL: "--call-token-file",
+    Scope.OPERATE: "--operator-token-file",
+    Scope.ALL: "--token-file",
+}
+"""The option of `palm gateway` that names the token for each scope."""
+
+
+class Tokens:
+    """The tokens that a gateway accepts. If there are none, every request has all scopes.
+
+    Args:
+        files: The token file for each scope. An operator token can also read.
+
+    Raises:
+        BadRequest: A file does not contain a token, or two files contain the same one.
+    """
+
+    def __init__(self, files: Mapping[Scope, str]) -> None:
+        self._scopes: dict[bytes, Scope] = {}
+        for scope, file in files.items():
+            token = read_token(file).encode()
+            if token in self._scopes:
+                raise BadRequest(f"{OPTIONS[scope]} {file} repeats the token of another file: give each its own token")
+            self._scopes[token] = scope | Scope.READ if Scope.OPERATE in scope else scope
+
+    @property
+    def are_required(self) -> bool:
+        return bool(self._scopes)
+
+    def scopes_of(self, authorization: str) -> Scope:
+        """Return the scopes that an `Authorization` header grants: `Scope.NONE` if the token is missing or wrong."""
+        if not self._scopes:
+            return Scope.ALL
+        scheme, _, token = authorization.partition(" ")
+        if scheme.lower() != "bearer":
+            return Scope.NONE
+        given = token.strip().encode(errors="replace")
+        return next((scope for known, scope in self._scopes.items() if hmac.compare_digest(given, known)), Scope.NONE)
+
+
+def require_scope(granted: Scope, required: Scope, action: str) -> None:
+    """Raise Forbidden unless `granted` includes `required`. `action` completes the phrase "does not allow"."""
+    if required not in granted:
+        raise Forbidden(f"this token does not allow {action}: use the token from the gateway's {OPTIONS[required]}")
+
+
+def require_route(granted: Scope, route: RouteText) -> None:
+    """Raise Forbidden unless `granted` allows calling every stage of `route`.
+
+    Built-in functions expose a server's logs and its store, so the right to call does not cover them.
+    """
+    if granted == Scope.ALL:
+        return
+    require_scope(granted, Scope.CALL, "calling functions")
+    for stage in parse_route(route):
+        if stage.function.startswith("_") and stage.function != "_ping":
+            require_scope(granted, Scope.ALL, f"calling the built-in function {stage}")
+
+
+def read_token(file: str) -> str:
+    """Read a token from a file. Raises BadRequest if the file does not contain one."""
+    try:
+        with open(file, "rb") as opened:
+            token = in_utf8(opened.read()).decode("ascii").strip()
+    except OSError as error:
+        raise BadRequest(f"cannot read the token file {file}: {error.strerror}") from error
+    except UnicodeDecodeError:  # not chained: the exception holds the file's content
+        raise BadRequest(f"{file} does not contain a token: it has non-ASCII characters") from None
+    if not token or not token.isprintable() or " " in token:
+        raise BadRequest(f"{file} does not contain a token: write one line without spaces (openssl rand -hex 32)")
+    return token
