@@ -71,7 +71,10 @@ class Drained(Struct):
 
 
 class Retire(Struct):
-    """A client asks this instance to drain and end, as SIGTERM would."""
+    """A client asks this instance to drain and end, as SIGTERM would. The fields are those of its `Leave`."""
+
+    restart: int = 0
+    start_timeout_ms: int = 0
 
 
 class ActivityReport(Struct):

@@ -414,7 +414,26 @@ class Pull(NamedTuple):
 
 
 class Leave(NamedTuple):
-    """Asks an instance to drain, and to end."""
+    """Asks an instance to drain and exit.
+
+    If `restart` is not 0, the instance first starts a replacement, and drains only if that serves within
+    `start_timeout_ms`. It reports on the request, by this number, in its `RestartStatus`.
+    """
+
+    restart: int = 0
+    start_timeout_ms: int = 0
+
+
+class RestartStatus(NamedTuple):
+    """The part of an instance's registry record that `palm restart` reads.
+
+    `state` is "possible", "impossible", "starting" or "failed". The last two refer to `request`, the number in a
+    `Leave`. `detail` says why a restart is impossible or has failed.
+    """
+
+    state: str
+    request: int = 0
+    detail: str = ""
 
 
 class LostMessages(NamedTuple):
@@ -507,6 +526,8 @@ class Instance:
     """For a reduction: a result comes for so many messages each; 0: at the end of the job."""
     moving: bool = False
     """It listens at a new address, and some links to the previous one are still open."""
+    restart: RestartStatus | None = None
+    """None if it does not understand `palm restart`, and would take the request for a plain drain."""
     monitoring: bool = False
     """Whether it understands `Monitoring` messages. Releases up to 0.2.0 do not."""
 

@@ -6,8 +6,8 @@ or a power cut a batch is there or not, and never a half of it. `done` waits for
 LMDB holds in memory all that a transaction writes. So a batch that is large, as a whole copy of a store is, goes into a
 copy of the file, in many transactions, and that takes the file's place.
 
-The processes of one machine may share a base directory: each claims a place of its own below it, the first that is
-free.
+The processes of one machine may share a base directory: each claims a free place of its own below it. A restart leaves
+outdated replicas in the places of the old processes, so the place of the most recent store primary is claimed first.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ import shutil
 import sys
 import threading
 from collections import deque
+from contextlib import suppress
 from itertools import chain
 from pathlib import Path
 from queue import SimpleQueue
@@ -44,6 +45,9 @@ longer to copy the file than to write the batch."""
 
 TOGETHER_BYTES = 16 << 20
 """Size of one transaction within a large batch."""
+
+PRIMARY = "primary"
+"""An empty file in a place. Its modification time is when the replica there last acted as the store's primary."""
 
 DATA = "data.mdb"
 """LMDB's name for the data file."""
@@ -75,6 +79,11 @@ class LmdbStorage:
             os.close(self._claim)
             where = f"the store of {server!r} cannot open {self.path}"
             raise StorageError(f"{where}: {_why(error)} ({_WAY_OUT})") from error
+
+    def mark_as_primary(self) -> None:
+        """Note that the registry lists this replica as complete, so that the next process prefers it."""
+        with suppress(OSError):  # a full disk is reported by the next write
+            (self.path / PRIMARY).touch()
 
     def _open(self) -> lmdb.Environment:
         _reserve(self.path / "lock.mdb")
@@ -226,10 +235,16 @@ def _reserve(lock: Path) -> None:
         file.write(bytes(max(0, LOCK_BYTES - file.tell())))
 
 
+def _last_primary_ns(place: Path) -> int:
+    try:
+        return (place / PRIMARY).stat().st_mtime_ns
+    except FileNotFoundError:
+        return 0
+
+
 def _claim(base: Path, server: str) -> tuple[Path, int]:
-    """Take the first place that no living process has. Its lock ends with the process."""
-    for number in range(PLACES):
-        path = base / server / str(number)
+    """Take a place that no living process has. Its lock ends with the process."""
+    for path in sorted((base / server / str(number) for number in range(PLACES)), key=_last_primary_ns, reverse=True):
         path.mkdir(parents=True, exist_ok=True)
         claim = os.open(path / "claim", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:

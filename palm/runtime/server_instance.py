@@ -24,7 +24,7 @@ from palm.core.effect import (
 from palm.core.event import ClientGone, Deposed, DrainAsked, Occupied, Unable
 from palm.core.kinds import Traits, kind_named
 from palm.core.limits import MAX_IN_FLIGHT
-from palm.core.message import Address, Instance, Peer
+from palm.core.message import Address, Instance, Peer, RestartStatus
 from palm.core.parallel.butterfly import ButterflyNode
 from palm.core.server.node import ServerNode
 from palm.core.store.key_value import StoreCopy
@@ -43,6 +43,7 @@ from palm.runtime.registry.election import Election
 from palm.runtime.registry.registration import LEASE_TTL_S, RENEW_INTERVAL_NS, Registration
 from palm.runtime.security.rights import Rights, refusal
 from palm.runtime.security.secure_listener import SecureListener
+from palm.runtime.store_handover import StoreHandover
 from palm.runtime.store_io import StoreIO
 from palm.runtime.user_code.builtins import BuiltIns
 from palm.runtime.user_code.fold import Reducing
@@ -88,6 +89,8 @@ class ServingSettings:
     drain_s: float = 30.0
     """How long a draining instance waits for the messages that it has."""
     pid: int = 0
+    restart: RestartStatus | None = None
+    """Whether `palm restart` can replace this instance. None where nothing starts processes."""
 
 
 class ServerInstance:
@@ -144,6 +147,9 @@ class ServerInstance:
             log=self._log,
             warn=self._warn,
         )
+        self.handover = StoreHandover(host, settings.cluster, name, self.store)
+        self.on_restart: Callable[[Retire], None] = lambda request: None
+        """Called, perhaps several times for one request, when `palm restart` asks for a replacement."""
         self._has_disk = storage is not None
         deaths = DeadInstances(host, settings.cluster, self.driver)
         self._guarding = guarding
@@ -246,6 +252,7 @@ class ServerInstance:
             started_ms=host.wall() // 1_000_000,
             role="worker" if traits.kind.parallel else "",
             every=traits.every,
+            restart=settings.restart,
             monitoring=True,
         )
         self.registration = Registration(
@@ -315,6 +322,8 @@ class ServerInstance:
         if self._record is not None:
             self._record = replace(self._record, draining=True)
             await self._say_goodbye(self._show())
+        while self.handover.is_waiting_for_successor():
+            await self.host.sleep(POLL_INTERVAL_NS)
         begin = self.host.now()
         until = begin + int(self.settings.drain_s * 1e9)
         while self.host.now() < until:
@@ -326,6 +335,8 @@ class ServerInstance:
             await self.host.sleep(POLL_INTERVAL_NS)
         if self.election is not None:
             await self._say_goodbye(self._resign(self.election))
+        if not await self.handover.wait(until):
+            self._warn(f"{self.name} exits before another instance has a replica of its store (raise --drain)")
         drained = self._drained
         await self.host.sleep(LINGER_NS)
         if self._lifecycle.on_stop is not None:
@@ -383,6 +394,12 @@ class ServerInstance:
         self._say_loud(text)
         self.ring.add(LogLine(self.host.wall() // 1_000_000, logging.WARNING, "palm.server", text))
 
+    def show_restart(self, status: RestartStatus) -> None:
+        """Publish the progress of a restart in this instance's registry record."""
+        if self._record is not None:
+            self._record = replace(self._record, restart=status)
+            self.host.spawn(self._show(), "show restart")
+
     async def _show(self) -> None:
         if self.registration is not None and self._record is not None:
             await self.registration.update(encode_instance(self._record))
@@ -431,7 +448,10 @@ class ServerInstance:
             word = effect.pong._replace(functions=functions)
             self.host.transport.send(effect.peer, (encode_control(word),))
         elif isinstance(effect, Retire):
-            self._on_retire()
+            if effect.restart:
+                self.on_restart(effect)
+            else:
+                self._on_retire()
         else:
             self.store_io.perform(effect)
 

@@ -52,6 +52,8 @@ class StoreIO:
         self._revision = 0
         """Revision of the store's record when it was last read or written. 0: there is none."""
         self._tasks: list[Task] = []
+        self.on_enlisted: Callable[[], None] = lambda: None
+        """Called each time this instance, as primary, has written a record that lists its own replica."""
 
     async def load(self) -> tuple[str, StoreCopy]:
         """Return the name of the copy on disk, and its rows. A new disk gets a name. Raises StorageError."""
@@ -140,6 +142,7 @@ class StoreIO:
             await self._host.sleep(RETRY_DELAY_NS)
         else:
             self._revision = revision
+            self.on_enlisted()
         self._post(Enlisted(effect.term, effect.record, revision))
 
     async def _write(self, record: StoreRecord, term: int, revision: int) -> Revision | None:

@@ -77,7 +77,7 @@ def encode_control(word: ControlWord) -> bytes:
         case Pull():
             body = pb.Control(pull=pb.Pull(**word._asdict()))
         case Leave():
-            body = pb.Control(leave=pb.Leave())
+            body = pb.Control(leave=pb.Leave(**word._asdict()))
         case Monitoring():
             body = pb.Control(monitoring=word.body)
         case LostMessages():
@@ -169,7 +169,7 @@ def decode_control(raw: bytes) -> ControlWord:
             in_touch_ms = min(pull.in_touch_ms, _LONGEST_TOUCH_MS)
             return Pull(pull.term, min(pull.credit, _MOST_CREDIT), pull.has, in_touch_ms, pull.unable)
         case "leave":
-            return Leave()
+            return Leave(control.leave.restart, control.leave.start_timeout_ms)
         case "monitoring":
             return Monitoring(control.monitoring)
         case "over":

@@ -304,8 +304,12 @@ class Pull(_message.Message):
     def __init__(self, term: _Optional[int] = ..., credit: _Optional[int] = ..., has: _Optional[int] = ..., in_touch_ms: _Optional[int] = ..., unable: bool = ...) -> None: ...
 
 class Leave(_message.Message):
-    __slots__ = ()
-    def __init__(self) -> None: ...
+    __slots__ = ("restart", "start_timeout_ms")
+    RESTART_FIELD_NUMBER: _ClassVar[int]
+    START_TIMEOUT_MS_FIELD_NUMBER: _ClassVar[int]
+    restart: int
+    start_timeout_ms: int
+    def __init__(self, restart: _Optional[int] = ..., start_timeout_ms: _Optional[int] = ...) -> None: ...
 
 class Exposed(_message.Message):
     __slots__ = ("incarnation", "pipeline", "server", "instance", "sequence", "suspect", "kept")

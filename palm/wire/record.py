@@ -11,12 +11,13 @@ import re
 from dataclasses import replace
 from typing import Any, get_args
 
-from palm.core.message import Instance, Peer, Role
+from palm.core.message import Instance, Peer, RestartStatus, Role
 from palm.core.peers.address import is_key, with_key, without_key
 from palm.core.text.names import is_name
 from palm.wire.header import is_peer
 
 MAX_RECORD_BYTES = 4 * 1024
+_MAX_DETAIL = 800
 _SECURE = "secure "
 _FOR_OLDER = " (the cluster is secure, and this release of PALM too old for it)"
 """Appended to the host's name. Releases that do not know keys show it when they cannot connect."""
@@ -96,6 +97,17 @@ def encode_instance(instance: Instance) -> bytes:
         record["moving"] = True
     if instance.monitoring:
         record["monitoring"] = True
+    if instance.restart is not None:
+        # A record over the limit would hide the instance, so the explanation is shortened until it fits.
+        for length in (_MAX_DETAIL, _MAX_DETAIL // 8, 0):
+            status = instance.restart._replace(detail=instance.restart.detail[:length])
+            encoded = _json({**record, "restart": status._asdict()})
+            if len(encoded) <= MAX_RECORD_BYTES:
+                return encoded
+    return _json(record)
+
+
+def _json(record: dict[str, object]) -> bytes:
     return json.dumps(record, separators=(",", ":")).encode()
 
 
@@ -127,6 +139,7 @@ def decode_instance(key: str, value: bytes) -> Instance | None:
             outputs=_outputs(record.get("outputs", {})),
             every=_number(record.get("every", 0)),
             moving=bool(record.get("moving", False)),
+            restart=_restart_status(record.get("restart")),
             monitoring=bool(record.get("monitoring", False)),
         )
     except (ValueError, TypeError, KeyError, AttributeError, OverflowError, RecursionError):
@@ -152,6 +165,12 @@ def _number(said: object) -> int:
     if not isinstance(said, int) or not 0 <= said < 2**63:
         raise ValueError(f"{said!r:.80} is no term, and no count")
     return said
+
+
+def _restart_status(value: Any) -> RestartStatus | None:
+    if value is None:
+        return None
+    return RestartStatus(str(value["state"]), _number(value.get("request", 0)), str(value.get("detail", "")))
 
 
 def _outputs(said: Any) -> tuple[tuple[str, tuple[str, ...]], ...]:

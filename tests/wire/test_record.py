@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from palm.core.message import Instance, Peer
+from palm.core.message import Instance, Peer, RestartStatus
 from palm.wire.client_record import ClientRecord, JobRecord, decode_client, encode_client
 from palm.wire.record import (
     MAX_RECORD_BYTES,
@@ -194,3 +194,12 @@ def test_any_json_in_any_field_is_read_or_refused(field: str, value: object) -> 
 def test_any_bytes_are_no_record(value: bytes) -> None:
     """None of them is believed, and none raises."""
     assert decode_instance(KEY, value) is None
+
+
+@pytest.mark.parametrize("detail", ["it does not load", "\N{SNOWMAN}" * 10_000])
+def test_restart_status_is_shortened_to_fit_the_record(detail: str) -> None:
+    """A record over the limit would be ignored, and the instance would vanish from the cluster."""
+    found = decode_instance(KEY, encode_instance(replace(GOOD, restart=RestartStatus("failed", 7, detail))))
+    assert found is not None and found.restart is not None
+    assert found.restart[:2] == ("failed", 7) and len(found.restart.detail) > 15
+    assert detail.startswith(found.restart.detail)

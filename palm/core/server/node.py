@@ -288,7 +288,11 @@ class ServerNode:
                     return [Abandon(JobId(peer, incarnation, number), frozenset(sequences), is_over=False)]
                 return []
             case Leave():
-                return [Retire()] if peer in self._callers else [self._stranger(peer)]
+                return (
+                    [Retire(control.restart, control.start_timeout_ms)]
+                    if peer in self._callers
+                    else [self._stranger(peer)]
+                )
         return self._onward.heard(peer, control, now)
 
     def _greeted(self, peer: Peer, hello: Hello, now: int) -> list[Effect]:

@@ -48,4 +48,11 @@ BUGS = (
         "who leads first after the registry has lost its data begins an empty store, whatever callers know",
         {"store/newcomer": "exactly-once"},
     ),
+    Planted(
+        "replica-leaves-before-the-handover",
+        "runtime.store_handover:StoreHandover._is_needed",
+        result("False"),
+        "draining instances exit with the only replicas while a new instance is still copying the store",
+        {"store/handover": "exactly-once"},
+    ),
 )
