@@ -2,12 +2,12 @@
 
 Everything that a process will do later goes through `perform`, which asks whether the process is running, frozen or
 dead at that moment. So a crash is a fence before it is anything else: from then on nothing of the process reaches the
-world, and only then are its coroutines and stacks closed, whose `finally` blocks run into nothing.
+world, and its user code is never resumed, so no `finally` block of it runs.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import dataclass
 from functools import partial
 from math import ceil
@@ -24,11 +24,12 @@ from palm.sim.processor import Processor
 from palm.sim.registry.client import SimRegistry
 from palm.sim.transport import SimTransport, TransportSettings
 from palm.sim.user_code import sandbox
+from palm.sim.user_code.effects import Observer
 from palm.sim.user_code.eventloop import SimEventLoop, event_loop
 from palm.sim.user_code.executor import SimExecutor, UserSurroundings
 from palm.sim.user_code.executor import Slowdown as Slowdown
 from palm.sim.user_code.import_time import EPOCH_NS
-from palm.sim.user_code.stacks import GreenletExit, Stacks
+from palm.sim.user_code.stacks import Stacks
 
 _MILLION = 1_000_000
 
@@ -176,7 +177,6 @@ class Host:
     __slots__ = (
         "_attached",
         "_crashed",
-        "_executors",
         "_lets_go",
         "_late",
         "_loop",
@@ -191,6 +191,7 @@ class Host:
         "label",
         "life",
         "name",
+        "observers",
         "place",
         "processor",
         "registry",
@@ -214,6 +215,7 @@ class Host:
         settings: TransportSettings = TransportSettings(),
         listen: Address | None = None,
         processor: Processor | None = None,
+        observers: Sequence[Observer] = (),
     ) -> None:
         self.kernel = kernel
         self.stacks = stacks
@@ -233,11 +235,12 @@ class Host:
         self.clock = SimClock(kernel, process.clock_offset, process.drift_ppm)
         self.processor = processor
         """Computes the processor time that it needs. None: nothing takes processor time."""
+        self.observers = observers
+        """Called before and after each effect of its user code."""
         self.world_changed = fabric.changed
         self._service = service
         self._late: list[Callable[[], None]] = []
         self._tasks: dict[Task, None] = {}
-        self._executors: list[SimExecutor] = []
         self._lets_go: list[Callable[[], None]] = []
         self._loop: SimEventLoop | None = None
         self._crashed: Callable[[Host], None] | None = None
@@ -293,9 +296,7 @@ class Host:
 
     def executor(self, name: str) -> Executor:
         """Runs one item at a time, with the service time that the host was made with."""
-        executor = SimExecutor(self, name, self._service)
-        self._executors.append(executor)
-        return executor
+        return SimExecutor(self, name, self._service)
 
     # -- what happens to it --------------------------------------------------------------------------------------
 
@@ -307,12 +308,11 @@ class Host:
         self.alive = False
         self.kernel.trace.record(self.label, self.place, "crash")
         self._late.clear()
+        self.stacks.at_close(lambda: self)  # its objects must not be finalized while the run continues
         if self.processor is not None:
             self.processor.crash()
         self.transport.crash()
         self.registry.crash()
-        for executor in self._executors:
-            executor.crash()
         if self._loop is not None:
             self._loop.crash()
         for task in list(self._tasks):
@@ -454,16 +454,20 @@ class Host:
         return wake
 
     def park(self) -> None:
-        """Leave the present stack until it is woken. Raises GreenletExit if the process dies meanwhile."""
+        """Leave the present stack until it is woken. Never returns if the process dies meanwhile."""
         if not self.alive:
-            raise GreenletExit
+            self.stacks.abandon()
         seen = sandbox.enter(None)
         try:
             self.stacks.park()
         finally:
             sandbox.enter(seen)
-        if not self.alive:
-            raise GreenletExit
+
+    def block(self, duration: int) -> None:
+        """Block the calling thread or event loop for `duration` ns, and for as long as the process is frozen."""
+        if self.stacks.can_park:
+            self.call_at(self.now() + duration, partial(self.stacks.resume, self.stacks.current()))
+            self.park()
 
     def wait_in(self, waiting: list[Callable[[], None]], limit: int | None) -> None:
         """Leave the present stack until the function that is put into `waiting` is called, or for `limit` ns."""

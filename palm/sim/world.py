@@ -17,6 +17,7 @@ from palm.sim.processor import FREE, Costs, Machine
 from palm.sim.registry.client import RegistrySettings, SimRegistry
 from palm.sim.registry.server import PLACE, RegistryServer
 from palm.sim.transport import TransportSettings
+from palm.sim.user_code.effects import Observer
 from palm.sim.user_code.stacks import Stacks
 
 
@@ -30,6 +31,8 @@ class World:
         self.registry = RegistryServer(self.network, members=registry_members)
         self.fabric = Fabric(self.network)
         self.stacks = Stacks()
+        self.observers: list[Observer] = []
+        """Called before and after each effect of user code: see `palm.sim.user_code.effects`."""
         self.processes: dict[str, Host] = {}
         """By name: the latest life of each process."""
         self._machines: dict[str, Machine] = {}
@@ -70,6 +73,7 @@ class World:
             settings=settings,
             listen=listen,
             processor=None if costs == FREE else self.machine(place).processor(costs),
+            observers=self.observers,
         )
         return host
 

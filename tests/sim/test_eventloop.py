@@ -183,7 +183,7 @@ def test_a_thread_dies_with_its_process() -> None:
     host.executor("e").execute_async(run, [None], lambda _, outcome: seen.append("an outcome"))
     host.kernel.call_at(S, host.crash)
     host.kernel.run()
-    assert seen == ["over"]
+    assert seen == []
 
 
 @pytest.mark.parametrize(
@@ -220,8 +220,8 @@ def test_a_blocking_sleep_in_an_async_handler_is_refused() -> None:
     assert "await asyncio.sleep" in inside(body)[0]
 
 
-def test_a_crash_closes_coroutines_behind_the_fence() -> None:
-    """Their `finally` blocks run, waits in them do not, and their outcome reaches nobody."""
+def test_a_crash_leaves_coroutines_suspended() -> None:
+    """Their `finally` blocks do not run, and their outcome reaches nobody."""
     host = World(7).host("one")
     seen: list[str] = []
 
@@ -236,7 +236,7 @@ def test_a_crash_closes_coroutines_behind_the_fence() -> None:
     host.executor("e").execute_async(run, [1, 2], lambda index, outcome: seen.append("done"))
     host.kernel.call_at(S, host.crash)
     host.kernel.run()
-    assert seen == ["finally", "finally"]
+    assert seen == []
 
 
 def test_a_frozen_process_has_frozen_coroutines() -> None:

@@ -292,7 +292,7 @@ def test_a_crash_in_the_middle_of_a_batch_loses_the_rest() -> None:
     host.executor("e").execute("f", run, [1, 2, 3], pieces.append)
     host.kernel.call_at(5 * S // 4, host.crash)
     host.kernel.run()
-    assert pieces == [[1]] and called == [1, 2] and ended == ["1 at 0.5", "2 at 1.25"]
+    assert pieces == [[1]] and called == [1, 2] and ended == ["1 at 0.5"]
 
 
 def test_what_user_code_waits_for_is_a_part_of_its_service_time() -> None:

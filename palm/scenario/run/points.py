@@ -8,7 +8,6 @@ from palm.scenario.actions.processes import Point
 from palm.sim.history import Entry, EntryKind
 from palm.sim.host import Host
 from palm.sim.user_code.sandbox import process_at_work
-from palm.sim.user_code.stacks import GreenletExit
 
 
 class SimUserCode:
@@ -19,7 +18,7 @@ class SimUserCode:
 
     def crash(self) -> NoReturn:
         self._host.crash()
-        raise GreenletExit
+        self._host.stacks.abandon()
 
     def pause(self, duration: int) -> None:
         self._host.pause(duration)

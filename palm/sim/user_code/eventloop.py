@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from asyncio import events, tasks
+from collections import deque
 from collections.abc import Awaitable, Callable
 from contextvars import Context
 from functools import partial
@@ -20,7 +21,7 @@ from palm.ports.host import Timer
 from palm.sim.kernel import NANOSECONDS
 from palm.sim.user_code import sandbox
 from palm.sim.user_code.refused import refusal
-from palm.sim.user_code.stacks import GreenletExit, Stacks, greenlet
+from palm.sim.user_code.stacks import GreenletExit, Stacks
 from palm.sim.user_code.surroundings import Surroundings
 
 Ts = TypeVarTuple("Ts")
@@ -52,8 +53,10 @@ class SimEventLoop(asyncio.AbstractEventLoop):
         self._surroundings = surroundings
         self._tasks: dict[asyncio.Task[Any], None] = {}
         self._numbers = count(1)
-        self._threads: dict[greenlet, None] = {}
-        """The stacks that stand for threads of `run_in_executor`."""
+        self._ready: deque[asyncio.Handle] = deque()
+        """The callback that is running, followed by those that became due while it was blocked."""
+        self._outer: tuple[asyncio.AbstractEventLoop | None, asyncio.Task[Any] | None] = (None, None)
+        self._blocked_task: asyncio.Task[Any] | None = None
         self._running = False
         self._closed = False
         self._exception_handler: Callable[[asyncio.AbstractEventLoop, dict[str, Any]], object] | None = None
@@ -72,21 +75,35 @@ class SimEventLoop(asyncio.AbstractEventLoop):
         return task
 
     def crash(self) -> None:
-        """Close every coroutine where it waits. Their `finally` blocks run; the caller has made them harmless."""
+        """Stop for good. The coroutines stay suspended until the world is closed."""
         self._closed = True
-        tasks, self._tasks = self._tasks, {}
-        previous = sandbox.enter(self._surroundings)
-        try:
-            for task in tasks:
-                task._log_destroy_pending = False  # type: ignore[attr-defined]  # of asyncio.Task: it dies on purpose
-                try:
-                    task.get_coro().close()
-                except (Exception, asyncio.CancelledError):  # the dead have nothing to say
-                    pass
-            for stack in list(self._threads):
-                self._scheduler.stacks.kill(stack)
-        finally:
-            sandbox.enter(previous)
+        for task in self._tasks:
+            task._log_destroy_pending = False  # type: ignore[attr-defined]  # of asyncio.Task: it dies on purpose
+        self._scheduler.stacks.at_close(self._close_coroutines)
+
+    def enter(self) -> None:
+        """Become the thread's running loop."""
+        outer = events._get_running_loop()
+        # Since Python 3.14 a thread has one current task, whichever loop it belongs to.
+        outer_task = None if outer is None else asyncio.current_task(outer)
+        if outer is not None and outer_task is not None:
+            tasks._leave_task(outer, outer_task)
+        self._outer = outer, outer_task
+        events._set_running_loop(self)
+        self._running = True
+        if self._blocked_task is not None:
+            tasks._enter_task(self, self._blocked_task)
+
+    def leave(self) -> None:
+        """Undo `enter`, at the end of a callback or while it blocks."""
+        self._blocked_task = asyncio.current_task(self)
+        if self._blocked_task is not None:
+            tasks._leave_task(self, self._blocked_task)
+        self._running = False
+        outer, outer_task = self._outer
+        events._set_running_loop(outer)
+        if outer is not None and outer_task is not None:
+            tasks._enter_task(outer, outer_task)
 
     # -- what asyncio's own parts ask of a loop ------------------------------------------------------------------
 
@@ -164,6 +181,8 @@ class SimEventLoop(asyncio.AbstractEventLoop):
         self._exception_handler = handler
 
     def call_exception_handler(self, context: dict[str, Any]) -> None:
+        if self._closed:
+            return
         if self._exception_handler is not None:
             self._exception_handler(self, context)
         else:
@@ -194,26 +213,37 @@ class SimEventLoop(asyncio.AbstractEventLoop):
     def _call(self, handle: asyncio.Handle) -> None:
         if handle.cancelled() or self._closed:
             return
-        outer = events._get_running_loop()
-        # Since Python 3.14 a thread has one current task, whatever loop it is of.
-        around = None if outer is None else asyncio.current_task(outer)
-        if outer is not None and around is not None:
-            tasks._leave_task(outer, around)
+        self._ready.append(handle)
+        if len(self._ready) == 1:
+            self._scheduler.stacks.start(self._run_ready, is_loop=True)
+
+    def _run_ready(self) -> None:
+        """Run callbacks on a stack, so that a blocking effect such as a commit blocks this loop and nothing else."""
         previous = sandbox.enter(self._surroundings)
-        events._set_running_loop(self)
-        self._running = True
+        self.enter()
         try:
-            handle._run()
+            while self._ready and not self._closed:
+                try:
+                    if not self._ready[0].cancelled():
+                        self._ready[0]._run()
+                finally:
+                    self._ready.popleft()
         finally:
-            self._running = False
-            events._set_running_loop(outer)
+            self.leave()
             sandbox.enter(previous)
-            if outer is not None and around is not None:
-                tasks._enter_task(outer, around)
+
+    def _close_coroutines(self) -> None:
+        previous = sandbox.enter(self._surroundings)
+        try:
+            for task in list(self._tasks):
+                try:
+                    task.get_coro().close()
+                except BaseException:  # a library's clean-up failed or was aborted, in a process that is dead anyway
+                    pass
+        finally:
+            sandbox.enter(previous)
 
     def _run_beside(self, future: asyncio.Future[Any], func: Callable[..., Any], args: tuple[Any, ...]) -> None:
-        stack = self._scheduler.stacks.current()
-        self._threads[stack] = None
         previous = sandbox.enter(self._surroundings)
         try:
             result = func(*args)
@@ -224,7 +254,6 @@ class SimEventLoop(asyncio.AbstractEventLoop):
         else:
             self.call_soon(_end, future, future.set_result, result)
         finally:
-            del self._threads[stack]
             sandbox.enter(previous)
 
     def _forget(self, task: asyncio.Task[Any]) -> None:

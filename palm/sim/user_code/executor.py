@@ -118,7 +118,7 @@ class UserSurroundings:
 
     def exit(self) -> NoReturn:
         self._host.crash()
-        raise GreenletExit
+        self._host.stacks.abandon()
 
 
 NOT_RUN = (Status.EXPIRED, Status.CANCELLED)
@@ -234,22 +234,6 @@ class SimExecutor:
 
         look()
         return await ended
-
-    def crash(self) -> None:
-        """Nothing that waits here runs any more, and what was running ends where it is parked."""
-        self._queue.clear()
-        if self._stack is not None:
-            previous = sandbox.enter(self._surroundings)
-            try:
-                self._host.stacks.kill(self._stack)
-            finally:
-                sandbox.enter(previous)
-        for stack, surroundings in list(self._beside.items()):
-            previous = sandbox.enter(surroundings)
-            try:
-                self._host.stacks.kill(stack)
-            finally:
-                sandbox.enter(previous)
 
     def _next(self) -> None:
         if self._queue and self._stack is None:

@@ -1,78 +1,114 @@
-"""Stacks that user code can leave in the middle, so that plain blocking code waits in simulated time.
+"""Stacks (greenlets) on which user code can block while the simulation continues.
 
-A handler may block (in a call to another server, in `time.sleep`) while the world goes on. A thread each would cost
-55 us per switch; a greenlet from a pool costs 0.6. This file knows nothing of hosts: whoever parks a stack resumes it.
+A switch between threads costs 55 us; one between pooled greenlets costs 0.6 us. This module does not know about hosts:
+the code that parks a stack also resumes it. The stack of a killed process is never resumed. It stays parked, with
+everything it refers to, until the world is closed, so no `finally` block or finalizer runs in the meantime.
 """
 
 from __future__ import annotations
 
-import logging
+from asyncio import events
 from collections.abc import Callable
+from typing import NoReturn, Protocol, cast
 
 from greenlet import GreenletExit, getcurrent, greenlet
 
-POOLED = 64
-"""Idle stacks that are kept; each is worth 10 us and holds about 10 KB."""
+from palm.sim.user_code.surroundings import outside_user_code
+from palm.sim.user_code.unwinding import skip_frames, user_code_skipped
+
+MAX_IDLE_STACKS = 64
+"""Size of the pool. Reusing a stack saves 10 us, and an idle one holds about 10 KB."""
+
+
+class RunningLoop(Protocol):
+    """An event loop that is the thread's running loop between `enter` and `leave`."""
+
+    def enter(self) -> None: ...
+    def leave(self) -> None: ...
 
 
 class Stacks:
-    """The stacks of one world, all of one thread."""
+    """The stacks of one world. All belong to one thread."""
 
     def __init__(self) -> None:
         self._idle: list[greenlet] = []
-        self._busy: dict[greenlet, None] = {}
+        self._busy: dict[greenlet, bool] = {}
+        """For each running or parked stack, whether it runs a callback of an event loop."""
+        self._finalizers: list[Callable[[], object]] = []
+        self._is_closing = False
 
-    def start(self, body: Callable[[], None]) -> greenlet:
-        """Run `body` on a stack of its own until it parks or ends. What it raises comes out here, or out of
-        `resume`."""
+    def start(self, body: Callable[[], None], *, is_loop: bool = False) -> greenlet:
+        """Run `body` on its own stack until it parks or ends. Its exceptions are raised here, or by `resume`."""
         stack = self._idle.pop() if self._idle else greenlet(self._live)
-        self._busy[stack] = None
+        stack.gr_context = None  # context variables of the previous body must not leak
+        self._busy[stack] = is_loop
         self._switch(stack, body)
         return stack
 
     @property
     def inside(self) -> bool:
-        """The caller is on one of these stacks."""
+        """Whether the caller is on a stack that stands for a thread, where blocking is normal."""
+        return self._busy.get(getcurrent()) is False
+
+    @property
+    def can_park(self) -> bool:
+        """Whether the caller is on any of these stacks, including that of an event loop."""
         return getcurrent() in self._busy
 
     def current(self) -> greenlet:
-        """The stack that the caller is on, to `resume` later."""
+        """Return the caller's stack, to `resume` it later."""
         stack = getcurrent()
         assert stack in self._busy, "only a running body has a stack"
         return stack
 
     def park(self) -> None:
-        """Leave the current stack until somebody resumes it."""
-        parent = getcurrent().parent
-        assert parent is not None, "only a running body has a stack"
-        parent.switch()
+        """Leave the current stack until it is resumed."""
+        if self._is_closing:
+            raise GreenletExit
+        stack = getcurrent()
+        assert stack.parent is not None, "only a running body has a stack"
+        if not self._busy.get(stack):
+            stack.parent.switch()
+            return
+        loop = cast(RunningLoop, events.get_running_loop())
+        loop.leave()
+        try:
+            stack.parent.switch()
+        finally:
+            loop.enter()
+
+    def abandon(self) -> NoReturn:
+        """Stop the calling code for good, because its process is dead."""
+        if self.can_park:
+            with outside_user_code():
+                while True:
+                    self.park()
+        raise GreenletExit
 
     def resume(self, stack: greenlet) -> None:
-        """Go on with a parked stack until it parks again or ends."""
+        """Continue a parked stack until it parks again or ends."""
         self._switch(stack, None)
 
-    def kill(self, stack: greenlet) -> None:
-        """Raise GreenletExit where the stack is parked. Its `finally` blocks run; the caller has made them harmless.
-        Nothing is logged meanwhile, as a killed process says nothing."""
-        if stack not in self._busy or stack is getcurrent():
-            return
-        stack.parent = getcurrent()
-        disabled = logging.root.manager.disable
-        logging.disable()
-        try:
-            stack.throw(GreenletExit)
-        finally:
-            logging.disable(disabled)
-        self._busy.pop(stack, None)
+    def at_close(self, finalize: Callable[[], object]) -> None:
+        """Keep `finalize` and what it refers to alive until `close`, which calls it with user code switched off."""
+        self._finalizers.append(finalize)
 
     def close(self) -> None:
-        """End all stacks, the parked ones where they are. A parked stack is never collected, nor is what it refers to:
-        a world that is not closed stays in memory."""
-        for stack in list(self._busy):
-            self.kill(stack)
-        for stack in self._idle:
-            stack.parent = getcurrent()
-            stack.throw(GreenletExit)
+        """Free all stacks without running user code. The garbage collector never frees a parked stack."""
+        self._is_closing = True
+        with outside_user_code(), user_code_skipped():
+            for stack in [*self._busy, *self._idle]:
+                if stack is not getcurrent():
+                    stack.parent = getcurrent()
+                    skip_frames(stack.gr_frame)
+                    try:
+                        stack.throw(GreenletExit)
+                    except Exception:  # a library's clean-up failed, in a process that is dead anyway
+                        pass
+                    stack.gr_context = None  # the collector misses cycles through a stack that it saw parked
+            for finalize in self._finalizers:
+                finalize()
+        self._busy.clear()
         self._idle.clear()
 
     def _switch(self, stack: greenlet, body: Callable[[], None] | None) -> None:
@@ -88,7 +124,7 @@ class Stacks:
         while True:
             body()
             self._busy.pop(stack, None)
-            if len(self._idle) >= POOLED:
+            if len(self._idle) >= MAX_IDLE_STACKS or self._is_closing:
                 return
             self._idle.append(stack)
             assert stack.parent is not None, "a stack was switched to by somebody"

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from random import Random
 from typing import NoReturn, Protocol
 
@@ -71,3 +72,13 @@ thread = _Thread()
 def around() -> Surroundings | None:
     """None in the real world, where another thread of this process (a progress display, a real run) may live."""
     return thread.current
+
+
+@contextmanager
+def outside_user_code() -> Iterator[None]:
+    """Run the block in the real world, with real clocks and files."""
+    before, thread.current = thread.current, None
+    try:
+        yield
+    finally:
+        thread.current = before

@@ -1,0 +1,63 @@
+"""Finds the message and the source line on whose behalf user code is running."""
+
+from __future__ import annotations
+
+import linecache
+import sys
+from contextvars import ContextVar
+from types import FrameType
+from typing import Any, NamedTuple
+
+from palm.core.message import Header
+from palm.runtime.user_code.envelope import CURRENT, Envelope
+from palm.sim.user_code.blame import is_users
+
+
+class Message(NamedTuple):
+    """A message that a function is handling; for a batch, the first one. `header.target` names the function."""
+
+    header: Header
+    sequence: int
+    attempt: int
+    payload: Any
+
+
+class SourceLine(NamedTuple):
+    """A line of the user's code."""
+
+    file: str
+    line: int
+
+    @property
+    def text(self) -> str:
+        return linecache.getline(self.file, self.line).strip()
+
+
+class Origin(NamedTuple):
+    message: Message | None
+    source: SourceLine | None
+
+
+_NOWHERE = Origin(None, None)
+INHERITED: ContextVar[Origin] = ContextVar("palm.sim.origin", default=_NOWHERE)
+"""In a worker thread, the origin of the code that handed it its current work."""
+
+
+def current_origin() -> Origin:
+    """Return the current message and the innermost line of the user's own code."""
+    inherited = INHERITED.get()
+    work = CURRENT.get()
+    message = inherited.message
+    if work is not None:
+        batch, index = work.batch, work.index
+        message = Message(batch.header, batch.sequences[index], Envelope(work, index).attempt, batch.payloads[index])
+    return Origin(message, _users_line() or inherited.source)
+
+
+def _users_line() -> SourceLine | None:
+    frame: FrameType | None = sys._getframe(1)
+    while frame is not None:
+        if is_users(frame.f_code.co_filename):
+            return SourceLine(frame.f_code.co_filename, frame.f_lineno)
+        frame = frame.f_back
+    return None
