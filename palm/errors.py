@@ -1,8 +1,8 @@
-"""PALM's only exception tree.
+"""All of PALM's exceptions.
 
-Each class says whether the failure is *definite* (the thing asked for did not happen and will not) or *indefinite*
-(it may have happened). Only indefinite failures are retried by PALM. Messages name the thing, the limit, the value and
-the way out; they are shown to users as they are.
+A failure is *definite* if the operation did not happen and never will, and *indefinite* if it may have happened. PALM
+retries only indefinite failures. Messages are shown to users unchanged, so each gives the offending value, the limit
+and how to fix the problem.
 """
 
 from __future__ import annotations
@@ -14,68 +14,79 @@ from typing import Any, ClassVar, Iterable
 
 
 class PalmError(Exception):
-    """The base class of all errors that PALM raises on purpose. They can be pickled."""
+    """The base class of all PALM errors. They can be pickled.
+
+    Attributes:
+        definite: False if the operation may have taken effect despite the error.
+    """
 
     definite: ClassVar[bool] = True
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return copyreg.__newobj__, (type(self), *self.args), self.__dict__  # type: ignore[attr-defined]  # not in its stub
+        return copyreg.__newobj__, (type(self), *self.args), self.__dict__  # type: ignore[attr-defined]  # not in the stubs
 
 
 def did_you_mean(name: str, known: Iterable[str]) -> str:
-    """`" (did you mean 'x'?)"` when `known` holds a near name, else the empty string."""
-    from difflib import get_close_matches  # only for mistakes: each command imports this file
+    """Return `" (did you mean 'x'?)"` if `known` has a name similar to `name`, and "" otherwise."""
+    from difflib import get_close_matches  # imported lazily to keep command startup fast
 
     near = get_close_matches(name, list(known), n=1, cutoff=0.5)
     return f" (did you mean {near[0]!r}?)" if near else ""
 
 
-# -- what a caller asked for cannot be served ------------------------------------------------------------------------
+# -- requests that cannot be served -----------------------------------------------------------------------------------
 
 
 class BadRequest(PalmError):
-    """An argument or a field is not of the form that PALM takes; names the field and the form."""
+    """An argument or field is invalid. The message says which one, and what is expected."""
 
 
 class BadName(BadRequest):
-    """A server, function, namespace or client name outside `[A-Za-z0-9_-]{1,128}`."""
+    """A server, function, namespace or client name does not match `[A-Za-z0-9_-]{1,128}`."""
 
 
 class NoSuchServer(PalmError):
-    """No live instance has that server name. The text lists the names that exist."""
+    """No running instance has the requested server name. The message lists the servers that exist."""
 
 
 class NoSuchFunction(PalmError):
-    """The server has no function of that name. The text lists its functions."""
+    """The server has no function with the requested name. The message lists its functions."""
 
 
 class StartFailed(PalmError):
-    """A server's own `on_start` raised: the instance was not registered, and its process ends."""
+    """A server's `on_start` raised an exception, so the process exits without registering."""
 
 
 class NameTaken(PalmError):
-    """Instances of another kind serve under that name. The text names one of them, and the way out."""
+    """The server name is already used by instances of a different kind of server."""
 
 
 class PayloadTooLarge(PalmError):
-    """A payload is over `max_payload_bytes`. The text names both sizes, and the way out."""
+    """A payload or result exceeds `max_payload_bytes`. The message gives both sizes."""
 
 
 class WaitTimeout(PalmError):
-    """The caller's own time-out has passed. The text says what was waited for. No message is lost by it."""
+    """The caller's timeout passed. The message says what it was waiting for.
+
+    A job keeps running after this error, and you can continue to wait for it.
+    """
 
     definite = False
 
 
 class ClientClosed(PalmError):
-    """The client was used after `close`, or closed under a running job."""
+    """The client was used after `close`, or was closed while a job was running."""
 
 
-# -- how a message can end, other than by its result ------------------------------------------------------------------
+# -- messages that end without a result -------------------------------------------------------------------------------
 
 
 class MessageFailed(PalmError):
-    """A message ended without a result. `sequence` is its place in the job, counted from 0."""
+    """A message ended without a result. Its subclasses give the specific reasons.
+
+    Attributes:
+        sequence: The message's index in its job, starting at 0.
+    """
 
     sequence: int | None = None
 
@@ -85,11 +96,17 @@ class Forbidden(MessageFailed):
 
 
 class HandlerFailed(MessageFailed):
-    """The function raised an exception. Definite: PALM does not run the message again by itself.
+    """The server function raised an exception. PALM does not run the message again unless the function has `retries`.
 
-    `kind` is the type name of the exception, `text` its text, `remote_traceback` its traceback as text, and `place` the
-    file and line in the user's own code. `server`, `function`, `instance` and `attempt` say where it ran, and at which
-    attempt.
+    Attributes:
+        kind: The name of the exception's type, such as `"KeyError"`.
+        text: The exception's message.
+        remote_traceback: The traceback from the server, as text.
+        place: The file and line in your own code that raised it.
+        server: The server's name.
+        function: The function's name.
+        instance: The id of the instance that ran it.
+        attempt: The delivery attempt that failed, starting at 1.
     """
 
     def __init__(
@@ -104,7 +121,7 @@ class HandlerFailed(MessageFailed):
         attempt: int = 1,
     ) -> None:
         self.place = place_in(remote_traceback)
-        # What a leader finds missing was at no single instance.
+        # `instance` is empty if the leader detected the failure, such as a missing part.
         where = (f"{self.place}; " if self.place else "") + (f"instance {instance}, " if instance else "")
         super().__init__(f"{server}.{function} raised {raised(kind, text)} ({where}attempt {attempt})")
         self.kind = kind
@@ -117,19 +134,21 @@ class HandlerFailed(MessageFailed):
 
 
 def raised(kind: str, text: str) -> str:
-    """An exception as Python says it: that of a bare `assert` has no text."""
+    """Format an exception the way Python does, without a colon if it has no message."""
     return f"{kind}: {text}" if text else kind
 
 
 def place_in(trace: str) -> str:
-    """`"FILE, line N"` of `frame_in`; empty where there is none."""
+    """Return `"FILE, line N"` for the frame that `frame_in` finds, or "" if there is none."""
     frame = frame_in(trace)
     return "" if frame is None else "{}, line {}".format(*frame)
 
 
 def frame_in(trace: str) -> tuple[str, int] | None:
-    """File and line: the last place of a traceback outside of libraries; of any, where there is no other. Those
-    of Java and JavaScript begin with the last."""
+    """Return the file and line of the innermost frame in user code, or else of the innermost frame.
+
+    Python, Java and JavaScript tracebacks are understood. The latter two list the innermost frame first.
+    """
     frames = [
         (not _LIBRARY.search(file) and not file.startswith(PACKAGE), file, line) for file, line in _PLACE.findall(trace)
     ] or [
@@ -144,26 +163,29 @@ def frame_in(trace: str) -> tuple[str, int] | None:
 
 _PLACE = re.compile(r'^[ |]*File "([^"\n]+)", line (\d+)', re.MULTILINE)
 _LIBRARY = re.compile(r"/(site|dist)-packages/|/lib(64)?/python\d|^[^/]")
-"""Compiled libraries name their files as their makers had them: `pandas/_libs/tslibs/parsing.pyx`."""
+"""Matches library files. Compiled extensions report relative paths, such as `pandas/_libs/tslibs/parsing.pyx`."""
 _JAVA_PLACE = re.compile(r"^\s+at (?:\S*/)?([^\s/(]+)\(([^\s():]+):(\d+)\)", re.MULTILINE)
 _JAVASCRIPT_PLACE = re.compile(r"^ +at (?:(.+) \()?(?:file://)?(/[^\n]+):(\d+):\d+\)?$", re.MULTILINE)
 _JAVA_LIBRARIES = ("java.", "javax.", "jdk.", "sun.", "io.palm.")
 PACKAGE = f"{os.path.dirname(__file__)}/"
-"""What files of PALM begin with."""
+"""The path prefix of PALM's own source files."""
 
 
 class DeadlineExpired(MessageFailed):
-    """The deadline of the message passed before its result came. Stages do not begin such a message."""
+    """The message's deadline passed before its result arrived. Servers do not start an expired message."""
 
 
 class DeadLettered(MessageFailed):
-    """PALM has given up the message: too many instances died with it, or none answered."""
+    """PALM gave up on the message, because instances kept dying while running it or none answered.
+
+    The payload is saved on the client's machine. List such messages with `palm dlq ls`.
+    """
 
     definite = False
 
 
 class FateUnknown(MessageFailed):
-    """An instance was lost that may have run the message, and the message must not run twice."""
+    """An `at_most_once` message was on an instance that was lost, so it may or may not have run."""
 
     definite = False
 
@@ -178,34 +200,35 @@ class JobCancelled(MessageFailed):
 
 
 class RegistryError(PalmError):
-    """The registry did not do what was asked; the subclass says what is known about it."""
+    """A registry operation failed. The subclass says whether it may have taken effect."""
 
     definite = False
 
 
 class RegistryUnavailable(RegistryError):
-    """No endpoint of the registry answered. The text names the endpoints, the operation, the time spent and the way
-    out."""
+    """No registry (etcd) endpoint answered. The message lists the endpoints that were tried."""
 
 
 class RegistryTimeout(RegistryError):
-    """An endpoint was there but did not answer within the deadline. The operation may have been applied."""
+    """A registry endpoint was reachable but did not answer in time. The operation may have been applied."""
 
 
 class RegistryRefused(RegistryError):
-    """The registry answered that it will not: an invalid request, too large a value, no space."""
+    """The registry rejected the request, because it is invalid or too large, or the registry is out of space."""
 
     definite = True
 
 
 class AuthRefused(RegistryError):
-    """User, password, certificate or permission was refused; repeating it does not help."""
+    """The registry rejected the user, password or certificate, or denied permission. Retrying will not help."""
 
     definite = True
 
 
 class Compacted(RegistryError):
-    """The revision asked for is gone; list again and watch from the list's revision + 1."""
+    """The requested revision has been compacted. List the keys again, and watch from the next revision after the
+    list.
+    """
 
     definite = True
 
@@ -221,46 +244,50 @@ class LeaseLost(RegistryError):
 
 
 class Indefinite(RegistryError):
-    """A transaction that may have been applied; read back a value of your own before repeating it."""
+    """A transaction may or may not have been applied. Read back what it wrote before repeating it."""
 
 
 # -- stores -----------------------------------------------------------------------------------------------------------
 
 
 class StoreRefused(PalmError):
-    """The store refused the operation: a key or value is over its limit, or a disk is full. The text names the thing,
-    the limit and the way out. If the leader changed at that moment, the next one may have done it."""
+    """The store rejected the operation, because a key or value is too large or a disk is full.
+
+    If the leader changed at the same moment, the new leader may still have applied the operation.
+    """
 
 
 class StoreUnavailable(PalmError):
-    """The store could not serve in time. The text says what it waits for, and whether a write may have been done."""
+    """The store was unavailable until the timeout. The message says why, and whether a write may still take effect."""
 
     definite = False
 
 
 class WatchGap(PalmError):
-    """A watch is too far behind, or the store began anew, so that changes are missing. List the keys, and watch from
-    there."""
+    """A watch has missed changes, because it fell too far behind or the store restarted empty.
+
+    List the keys again and start a new watch.
+    """
 
 
 class StorageError(PalmError):
-    """The directory of a store cannot be used: names it and says why."""
+    """A store's directory cannot be used. The message gives the path and the reason."""
 
 
 # -- the wire and files -----------------------------------------------------------------------------------------------
 
 
 class BadFrame(PalmError):
-    """Bytes from a socket that are not a PALM frame; counted and dropped, never passed on."""
+    """Received bytes are not a valid PALM frame. Such frames are counted and dropped."""
 
 
 class ScenarioError(PalmError):
-    """A scenario file that cannot be run; names file, line, key and what was expected."""
+    """A scenario file is invalid. The message gives the file, line and key, and what was expected."""
 
 
 class BadRecord(PalmError):
-    """A file that is no recording of a run, or holds too little; names file, line and what was expected."""
+    """A recording is invalid or has too little data. The message gives the file and line, and what was expected."""
 
 
 class HarnessError(PalmError):
-    """The simulator itself failed: verdict 3, never a finding about the code under test."""
+    """The simulator itself failed (exit status 3). This says nothing about the code under test."""

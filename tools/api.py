@@ -1,10 +1,12 @@
-"""Write docs/api.md from docstrings: `python tools/api.py`. A test fails while the page is another one."""
+"""Generate docs/api.md from the public docstrings: `python tools/api.py`. A test fails if the page is out of date.
+
+Docstrings are in Google style: a summary, paragraphs, then sections such as `Args:`, `Returns:` and `Raises:`.
+"""
 
 from __future__ import annotations
 
 import inspect
 import re
-import sys
 import textwrap
 from pathlib import Path
 from types import ModuleType
@@ -12,68 +14,112 @@ from typing import Any, Iterator
 
 PAGE = Path(__file__).parents[1] / "docs" / "api.md"
 
-HEAD = """# API
+HEAD = """# API reference
 
-What `palm` and `palm.testing` offer, from their docstrings. The other pages explain it with examples.
-`python tools/api.py` writes this page.
+Everything that you can import from `palm` and `palm.testing`. Signatures are shown without type annotations.
+This page is generated from the docstrings by `python tools/api.py`.
 """
 
-FOR_CALLERS = {"Job": ("ledger", "emitted", "dead_letters", "cancel", "wait")}
-"""Of classes whose other members are for PALM itself."""
+NOT_CONSTRUCTED = ("AsyncStore", "Job", "Ledger", "Store")
+"""Classes whose instances come from a method, so that their constructor is not part of the API."""
 
-GIVEN = ("AsyncStore", "Job", "Ledger", "Store")
-"""Classes that users get from a method, and do not call."""
+LISTS = ("Args", "Attributes", "Raises")
+SECTION = re.compile(r"^(Args|Attributes|Raises|Returns|Yields|Examples?):\n((?:(?: .*)?\n)+)", re.MULTILINE)
+ITEM = re.compile(r"^([\w.*]+(?:, [\w.*]+)*): (.*(?:\n .*)*)", re.MULTILINE)
 
 
 def text() -> str:
-    import palm
-    import palm.testing
-
+    """Return the whole page."""
     parts = [HEAD]
-    for module in (palm, palm.testing):
+    for module in modules():
         parts.append(f"## `{module.__name__}`\n")
-        parts += [part for name in module.__all__ for part in _entry(module, name)]
+        parts.append(", ".join(f"[{name}](#{name.lower()})" for name in _ordered(module)) + "\n")
+        parts += [part for name in _ordered(module) for part in _entry(name, getattr(module, name))]
     return "\n".join(parts)
 
 
-def _entry(module: ModuleType, name: str) -> Iterator[str]:
-    one = getattr(module, name)
-    yield f"### {name}\n"
-    if inspect.isclass(one) and issubclass(one, Exception):
-        yield _words(one)
+def modules() -> list[ModuleType]:
+    import palm
+    import palm.testing
+
+    return [palm, palm.testing]
+
+
+def members(owner: object) -> Iterator[tuple[str, Any]]:
+    """Yield the public methods and properties that a class defines, except those documented as "Internal:"."""
+    if not inspect.isclass(owner) or issubclass(owner, Exception):
         return
-    if name not in GIVEN:
-        shown = textwrap.fill(f"{name}{_signature(one)}", 100, subsequent_indent="    ", break_on_hyphens=False)
-        yield f"```text\n{shown}\n```\n"
-    yield _words(one)
-    if inspect.isclass(one):
-        for member, value in vars(one).items():
-            if member.startswith("_") or not (callable(value) or isinstance(value, property)):
-                continue
-            if member not in FOR_CALLERS.get(name, (member,)) or member in ("operate", "perform") or not value.__doc__:
-                continue
-            kind = "" if isinstance(value, property) else _signature(value)
-            yield f"`{name}.{member}{kind}`  \n{_words(value)}"
+    for name, value in vars(owner).items():
+        value = getattr(value, "__func__", value)
+        is_member = inspect.isfunction(value) or isinstance(value, property)
+        if is_member and not name.startswith("_") and not (value.__doc__ or "").startswith("Internal:"):
+            yield name, value
 
 
-def _signature(one: Any) -> str:
-    """Without types, which editors show, and without defaults that are objects."""
+def sections(value: object) -> dict[str, str]:
+    """Return the dedented body of each section of a docstring, by its title."""
+    return {title: textwrap.dedent(body).strip() for title, body in SECTION.findall(_docstring(value))}
+
+
+def _ordered(module: ModuleType) -> list[str]:
+    """Return the module's public names: classes and functions first, then exceptions."""
+
+    def is_error(name: str) -> bool:
+        value = getattr(module, name)
+        return inspect.isclass(value) and issubclass(value, Exception)
+
+    return sorted(module.__all__, key=lambda name: (is_error(name), name != "Client", name.lower()))
+
+
+def _entry(name: str, value: Any) -> Iterator[str]:
+    yield f"### {name}\n"
+    if inspect.isclass(value) and issubclass(value, Exception):
+        yield f"Subclass of `{value.__base__.__name__}`.\n"
+    elif name not in NOT_CONSTRUCTED:
+        yield _signature(name, value)
+    yield _markdown(value)
+    for member, method in members(value):
+        if method.__doc__:
+            yield f"#### {name}.{member}\n"
+            if not isinstance(method, property):
+                yield _signature(member, method)
+            yield _markdown(method)
+
+
+def _signature(name: str, value: Any) -> str:
+    """Format a call signature without annotations. Defaults that have no literal form become `...`."""
     try:
-        signature = inspect.signature(one)
+        signature = inspect.signature(value)
     except (TypeError, ValueError):
         return ""
     parameters = [
         parameter.replace(annotation=inspect.Parameter.empty)
         for parameter in signature.parameters.values()
-        if parameter.name != "self"
+        if parameter.name not in ("self", "cls")
     ]
-    shown = signature.replace(parameters=parameters, return_annotation=inspect.Signature.empty)
-    return re.sub(r"<[^>]*>", "...", str(shown))
+    bare = signature.replace(parameters=parameters, return_annotation=inspect.Signature.empty)
+    prefix = "class " if inspect.isclass(value) else "async " if inspect.iscoroutinefunction(value) else ""
+    line = prefix + name + re.sub(r"<[^>]*>", "...", str(bare))
+    return f"```text\n{textwrap.fill(line, 100, subsequent_indent='    ', break_on_hyphens=False)}\n```\n"
 
 
-def _words(one: Any) -> str:
-    return (inspect.getdoc(one) or "").strip() + "\n"
+def _markdown(value: object) -> str:
+    return SECTION.sub(_section, _docstring(value)).strip() + "\n"
+
+
+def _section(match: re.Match[str]) -> str:
+    title, body = match[1], textwrap.dedent(match[2]).strip()
+    if title.startswith("Example"):
+        return f"**{title}**\n\n```py\n{body}\n```\n\n"
+    items = ITEM.findall(body) if title in LISTS else []
+    if not items:
+        return f"**{title}:** {' '.join(body.split())}\n\n"
+    return f"**{title}**\n\n" + "".join(f"- `{name}`: {' '.join(words.split())}\n" for name, words in items) + "\n"
+
+
+def _docstring(value: object) -> str:
+    return (inspect.getdoc(value) or "").strip() + "\n"
 
 
 if __name__ == "__main__":
-    sys.exit(0 if PAGE.write_text(text(), encoding="utf-8") else 1)
+    PAGE.write_text(text(), encoding="utf-8")

@@ -9,12 +9,20 @@ from palm.runtime.user_code.script import taker
 
 
 def run_server(server: type[object], name: str | None = None, functions: Sequence[str] | None = None) -> None:
-    """Serve `server` under `name` until told to stop; the last line of a server script. By default `SomeServer` is
-    called `some_server`.
+    """Run a server until it is told to stop. Call this as the last line of a server script.
 
-    `functions` names the methods that may be called; None offers all public methods that the class defines itself and
-    that take one payload. Reads its options from the command line (`python server.py run --help`) and ends the process:
-    0 after a clean drain.
+    Start the script with `palm run server.py` or `python server.py run`. Options come from the command line. The
+    process exits when the server stops, with status 0 after a clean drain.
+
+    Args:
+        server: The server class.
+        name: The name that clients use. By default, `SomeServer` is named `some_server`.
+        functions: The names of the methods to serve. Defaults to all public methods that the class defines and
+            that take one payload.
+
+    Example:
+        if __name__ == "__main__":
+            run_server(Text, "text", ["upper"])
     """
     take = taker()
     if take is not None:
@@ -28,9 +36,9 @@ def run_server(server: type[object], name: str | None = None, functions: Sequenc
 def _directory() -> str:
     try:
         return os.getcwd()
-    except OSError:  # it was removed
+    except OSError:  # the directory was deleted
         return ""
 
 
 _STARTED_IN = _directory()
-"""The directory at the start. Paths on the command line are relative to it, even if the script changes directory."""
+"""The initial working directory. Command-line paths are relative to it, even if the script changes directory."""

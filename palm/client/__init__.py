@@ -1,1 +1,1 @@
-"""What users call: `Client`, `AsyncClient`, their jobs, results and stores."""
+"""The client API: `Client`, `AsyncClient`, and their jobs, results and stores."""

@@ -1,6 +1,6 @@
-"""`AsyncClient`: the twin of `palm.client.client.Client` for coroutines. What both decide is `palm.client.client_core`;
-here is how it waits: on futures of the running loop, which other threads reach by `call_soon_threadsafe`. It starts no
-thread itself.
+"""`AsyncClient`, the asyncio version of `palm.client.client.Client`.
+
+The shared logic is in `palm.client.client_core`. This module only does the waiting, on futures of the running loop.
 """
 
 from __future__ import annotations
@@ -32,11 +32,20 @@ Value = TypeVar("Value")
 
 
 class AsyncClient(ClientConnection):
-    """Streams jobs through the servers of a cluster, for coroutines. Use it in an `async with` block, or call `aclose`.
+    """The asyncio version of `Client`. Use it in an `async with` block, or await `aclose` when done.
 
-    Arguments, results, errors and time limits are those of `palm.Client`. Payloads may come from an iterable or an
-    async iterable. An async iterable runs as a task of your event loop; a plain one runs in a thread, so it may block.
-    A client belongs to one event loop. Several tasks may use it, but the results of one job belong to one task.
+    It takes the same arguments as `Client`, and its methods have the same arguments, results and errors. Payloads can
+    also come from an async iterable, which runs as a task on your event loop. A plain iterable is read in a thread, so
+    it may block.
+
+    A client belongs to one event loop. Tasks can share it, but only one task may iterate over the results of a given
+    job.
+
+    Example:
+        async with AsyncClient() as client:
+            print(await client.call("text.upper", b"hello"))
+            async for result in client.map([b"one", b"two"], "text.upper"):
+                print(result)
     """
 
     async def __aenter__(self) -> Self:
@@ -49,13 +58,11 @@ class AsyncClient(ClientConnection):
         await self._end(at_once=kind is not None and issubclass(kind, KeyboardInterrupt | asyncio.CancelledError))
 
     async def connect(self) -> ClientEngine:
-        """Connect now rather than at the first use. Raises RegistryUnavailable or AuthRefused; the next use tries
-        again."""
+        """Connect to the registry now instead of on first use. See `Client.connect`."""
         return await perform(self._core.connect)
 
     async def aclose(self) -> None:
-        """Close the client. Jobs whose results nobody has begun to take run to their end first; all others are
-        cancelled. May be called again."""
+        """Close the client, after waiting for jobs whose results you never started to read. See `Client.close`."""
         await self._end(at_once=False)
 
     async def _end(self, at_once: bool) -> None:
@@ -140,7 +147,10 @@ class AsyncClient(ClientConnection):
         trace: bytes = b"",
         session: str = "",
     ) -> AsyncJob[Any]:
-        """Describe a job, as `Client.job` does. Nothing is sent before `submit`."""
+        """Create a job from an iterable or async iterable of payloads. See `Client.job`.
+
+        The job's `wait` method must be awaited.
+        """
         check_source(payloads, is_async=True)  # before the route, so that swapped arguments get a clear error
         runner = self._core.new_runner(
             payloads,
@@ -175,10 +185,10 @@ class AsyncClient(ClientConnection):
     def submit(
         self, job: AsyncJob[Any] | None = None, *, timeout: float | None = None, progress: bool = False
     ) -> AsyncResults[Any]:
-        """Start the job, or the last one that this task described. `async for` gives its results.
+        """Start a job and return an async iterator over its results. See `Client.submit`.
 
-        Returns at once: an error is raised by the first `anext`, or by `await job.wait()`. Every message runs even if
-        nobody iterates, as with `Client.submit`.
+        This method returns immediately, so a connection error is raised by the iterator or by `await job.wait()`. The
+        default job is the last one that this task created.
         """
         described = self._core.to_submit(job)
         runner = runner_of(described)
@@ -254,8 +264,7 @@ class AsyncClient(ClientConnection):
         timeout: float | None = None,
         progress: bool = False,
     ) -> AsyncResults[Any]:
-        """`job` and `submit` in one: the results of `payloads` through `route`. The `job` of what it returns has the
-        ledger."""
+        """Send many messages and return an async iterator over their results. See `Client.map`."""
         job = self.job(payloads, route, ordered=ordered, errors=errors, returns=returns)
         return self.submit(job, timeout=timeout, progress=progress)
 
@@ -284,7 +293,7 @@ class AsyncClient(ClientConnection):
         deadline: float | None = None,
         trace: bytes = b"",
     ) -> Any:
-        """Send one message and return its result, as `Client.call` does."""
+        """Send one message and return its result. See `Client.call`."""
         return await perform(lambda wake: self._core.call(wake, route, payload, timeout, deadline, trace, returns))
 
     @overload
@@ -312,7 +321,7 @@ class AsyncClient(ClientConnection):
         deadline: float | None = None,
         trace: bytes = b"",
     ) -> AsyncResults[Any]:
-        """Send one message, and iterate over its results while the function yields them, as `Client.stream` does."""
+        """Send one message and return an async iterator over its results as they are yielded. See `Client.stream`."""
         job = self.job([payload], route, returns=returns, deadline=deadline, trace=trace)
         runner_of(job).stream_results()
         return self.submit(job, timeout=timeout)
@@ -320,28 +329,27 @@ class AsyncClient(ClientConnection):
     # -- the store ----------------------------------------------------------------------------------------------------
 
     def store(self, server: str, *, timeout: float | None = None) -> AsyncStore:
-        """The key-value store of that server. `timeout` (seconds) limits each operation."""
+        """Get an `AsyncStore` for a server's key-value store. See `Client.store`."""
         return AsyncStore(Operations(self._core, server, "", timeout), self.perform)
 
     async def perform(self, steps: Callable[[Wake], Steps[Value]]) -> Value:
-        """Await what steps (`palm.client.client_core`) wait for."""
+        """Internal: run steps (see `palm.client.client_core`), awaiting while they wait."""
         return await perform(steps)
 
-    # -- who lives ----------------------------------------------------------------------------------------------------
+    # -- inspecting the cluster ---------------------------------------------------------------------------------------
 
     async def instances(self) -> list[Instance]:
-        """All instances of the cluster, as the registry shows them now."""
+        """List the cluster's instances from the registry. See `Client.instances`."""
         return await perform(self._core.instances)
 
     async def survey(self) -> Cluster:
-        """All instances with their present state. Connects to each of them, which takes a second or two."""
+        """Ask every instance for its current state. See `Client.survey`."""
         return await perform(self._core.survey)
 
     async def running_jobs(self) -> list[RunningJob]:
-        """The jobs of all clients that have run for five seconds, and what each waits for."""
+        """List the jobs that have been running for at least five seconds. See `Client.running_jobs`."""
         return await perform(self._core.running_jobs)
 
     async def drain(self, server: str, *, instance: str = "", timeout: float = 35.0) -> list[Departure]:
-        """Drain all instances of `server`, or the one whose id begins with `instance`. Returns how far each is when all
-        have left, or after `timeout` seconds."""
+        """Ask instances of a server to finish their current work and exit. See `Client.drain`."""
         return await perform(lambda wake: self._core.drain(wake, server, instance, timeout))

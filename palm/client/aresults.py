@@ -1,7 +1,4 @@
-"""The results of a submitted job, for coroutines, and how these wait.
-
-They wait on futures of the running loop, which other threads reach by `call_soon_threadsafe`.
-"""
+"""The asyncio side of a job: its result iterator, its payload feed, and a signal that other threads can set."""
 
 from __future__ import annotations
 
@@ -23,32 +20,31 @@ if TYPE_CHECKING:
     from palm.client.progress import Bar
 
 RESULTS_PER_TURN = 128
-"""How many results are handed out in a row before other tasks of the loop run."""
+"""The iterator yields to other tasks after this many results in a row."""
 
 Value = TypeVar("Value")
 
 
 class AsyncJob(Job[Result]):
-    """A `palm.Job` of an `AsyncClient`."""
+    """A `palm.Job` created by an `AsyncClient`. Its `wait` method is a coroutine."""
 
-    async def wait(self, timeout: float | None = None) -> Ledger:  # type: ignore[override]  # the same, and no thread waits
-        """Wait until all messages have ended, and return the ledger, as `palm.Job.wait` does."""
+    async def wait(self, timeout: float | None = None) -> Ledger:  # type: ignore[override]  # async on purpose
+        """Wait until every message of the job has finished. See `Job.wait`."""
         ledger: Ledger = await self._wait_for_end(timeout)
         return ledger
 
 
 class AsyncResults(AsyncIterator[Result]):
-    """The results of a submitted job, as they come. `job.ledger` has the counts at any time. A cancelled `anext` loses
-    no result.
+    """An async iterator over the results of a submitted job. Cancelling a pending `anext` loses no result.
 
-    The results wait for whoever holds this object. Dropping it after the first `anext`, as `break` in a loop over
-    `client.submit()` does, cancels the job. If it is dropped before, the job runs to its end without a caller.
+    Dropping the iterator after the first `anext`, as `break` does, cancels the job. If it is dropped before that, the
+    job runs to completion and its results are discarded.
     """
 
     def __init__(
         self, job: Job[Result], wait: ResultWait, signal: AsyncSignal, owner: object, bar: Bar | None = None
     ) -> None:
-        """`owner` is the client, which lives as long as its results."""
+        """`owner` is the client, which is kept alive for as long as its results are."""
         self.job: AsyncJob[Result] = job  # type: ignore[assignment]  # an AsyncClient makes only AsyncJobs
         self._runner = wait.job
         self._wait = wait
@@ -80,15 +76,15 @@ class AsyncResults(AsyncIterator[Result]):
                 if is_result or self._wait.should_yield(value):
                     if self._bar is not None:
                         self._bar.step()
-                    return value  # type: ignore[no-any-return]  # an error only where errors="yield" asked for it
+                    return value  # type: ignore[no-any-return]  # an error only with errors="yield"
         except BaseException:  # re-raised
             if self._bar is not None:
-                self._bar.stop()  # the line belongs to whoever speaks next
-            del self  # a traceback that is kept must not keep the job
+                self._bar.stop()  # free the terminal line for the traceback
+            del self  # so that a saved traceback does not keep the job alive
             raise
 
     async def aclose(self) -> None:
-        """Stop: messages that have not ended are cancelled, and no more results come."""
+        """Cancel the job's unfinished messages and end the iteration."""
         self._runner.stop()
 
     def __del__(self) -> None:
@@ -98,7 +94,7 @@ class AsyncResults(AsyncIterator[Result]):
 
 
 def feed_maker(world: ClientWorld, job: JobRunner) -> FeedMaker | None:
-    """Returns the feed maker for a source that only the running loop can read; None for other sources."""
+    """Return a feed factory if the job's source is an async iterable, and None otherwise."""
     source = job.source
     if not isinstance(source, AsyncIterable):
         return None
@@ -111,13 +107,13 @@ def running_loop() -> asyncio.AbstractEventLoop:
         return asyncio.get_running_loop()
     except RuntimeError:
         raise RuntimeError(
-            "AsyncClient belongs to a running event loop of asyncio, and there is none: use asyncio.run, or `Client`; "
-            "on trio, `Client` by trio.to_thread.run_sync"
+            "AsyncClient needs a running asyncio event loop, and there is none: use asyncio.run, or `Client`; "
+            "with trio, call `Client` through trio.to_thread.run_sync"
         ) from None
 
 
 class AsyncSignal:
-    """Lets a coroutine wait for other threads: any thread may call `open`, and one task of the loop calls `wait`."""
+    """Wakes a coroutine from any thread. Any thread may call `set`, and one task of the loop calls `wait`."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
@@ -143,7 +139,7 @@ class AsyncSignal:
             self._waiter.set_result(None)
 
     async def wait(self, timeout_s: float | None) -> bool:
-        """Wait for `open`. Returns False if `timeout_s` passed first."""
+        """Wait for `set` and reset the signal. Returns False if `timeout_s` passed first."""
         if not self._is_set:
             self._waiter = self._loop.create_future()
             timer = None if timeout_s is None else self._loop.call_later(timeout_s, self._expire)
@@ -158,9 +154,9 @@ class AsyncSignal:
 
 
 class AsyncFeed:
-    """Reads an async source in a task of the caller's loop, as far as payloads are demanded.
+    """Reads an async iterable of payloads in a task on the user's loop, as far as the engine demands.
 
-    Payloads for the host's thread wait in a deque. The thread is called once for all that gather before it answers.
+    Payloads wait in a deque for the I/O thread, which is notified once per batch and not once per payload.
     """
 
     def __init__(
@@ -184,7 +180,7 @@ class AsyncFeed:
         self._announced = False
         self._task: asyncio.Task[None] | None = None
 
-    # -- Feed: on the host's thread -----------------------------------------------------------------------------------
+    # -- Feed: called on the I/O thread -------------------------------------------------------------------------------
 
     def demand(self, count: int, until_bytes: int) -> None:
         if self._loop.is_closed():
@@ -195,7 +191,7 @@ class AsyncFeed:
         _call_soon(self._loop, self._cancel)
 
     def _fetch(self, withheld: int = 0) -> None:
-        self._announced = False  # before the drain: who appends from now on announces it again
+        self._announced = False  # cleared before draining, so that any later append notifies again
         buffer = self._buffer
         if buffer or withheld:
             self._offer([buffer.popleft() for _ in range(len(buffer))], withheld)
@@ -219,8 +215,8 @@ class AsyncFeed:
         try:
             await self._pull(source)
         except asyncio.CancelledError:
-            error = loop_is_over()  # or the job is, which asks for no reason
-        except BaseException as raised:  # whatever the source raises is handed to the caller, who owns it
+            error = loop_is_over()  # or the job has ended, in which case the error is ignored
+        except BaseException as raised:  # any exception from the source is re-raised to the user
             error = raised
         try:
             self._world.submit(lambda: self._finish(error))
@@ -228,7 +224,7 @@ class AsyncFeed:
             if close is not None:
                 await close()
         except ClientClosed:
-            pass  # nobody wants to know any more
+            pass  # the job has already stopped
 
     def _finish(self, error: BaseException | None) -> None:
         self._fetch()
@@ -258,7 +254,7 @@ class AsyncFeed:
 
 
 async def perform(steps: Callable[[Wake], Steps[Value]], signal: AsyncSignal | None = None) -> Value:
-    """Run the steps, and await what they wait for."""
+    """Run steps to completion, awaiting the signal whenever they wait."""
     signal = signal or AsyncSignal(running_loop())
     running = steps(signal.set)
     try:
@@ -274,7 +270,7 @@ async def perform(steps: Callable[[Wake], Steps[Value]], signal: AsyncSignal | N
 
 def loop_is_over() -> ClientClosed:
     return ClientClosed(
-        "its source is async, and the event loop is over: `await job.wait()` first, or use `async with`"
+        "the job's payloads are async, and the event loop has stopped: `await job.wait()` first, or use `async with`"
     )
 
 
@@ -282,4 +278,4 @@ def _call_soon(loop: asyncio.AbstractEventLoop, callback: Callable[[], None]) ->
     try:
         loop.call_soon_threadsafe(callback)
     except RuntimeError:
-        pass  # the caller's loop is closed: nobody waits on it
+        pass  # the loop is closed, so nothing is waiting on it

@@ -1,8 +1,8 @@
-"""Single calls. There is one permanent job for each route and trace, so that a call costs a message and not a job.
+"""Single calls. Calls with the same route and trace id share one long-lived job, so a call costs only a message.
 
-A lone call is sent at once. While others are under way, calls of one turn of the host's loop are sent together, and
-calls that no instance would take wait here. So fifty thousand callers are some hundred frames, and not so many that no
-link holds them.
+A lone call is sent immediately. While others are in flight, the calls made in one event loop iteration are sent as a
+batch, and calls beyond the servers' capacity wait here. Fifty thousand concurrent callers thus produce a few hundred
+frames instead of overflowing the connections.
 """
 
 from __future__ import annotations
@@ -21,19 +21,19 @@ from palm.errors import MessageFailed, PalmError
 from palm.runtime.client.engine import ClientEngine
 
 WINDOW = 1 << 24
-"""The window of the job does not limit calls: each caller waits for its own."""
+"""Effectively unlimited, since each caller waits for its own result."""
 
 MAX_CANCEL_BATCH = 4_096
-"""The most messages that one `cancel` names."""
+"""The maximum number of messages in one cancel request."""
 
 DEADLINE_TOLERANCE_NS = 20_000_000
-"""Calls that are sent together share a deadline if theirs are at most this far apart (ns): the latest of them."""
+"""Calls whose deadlines are at most this far apart are sent in one batch, with the latest of their deadlines."""
 
 Answer = Callable[["bytes | PalmError"], None]
 
 
 class CallJob:
-    """The job for all calls along one route. All methods run on the host's thread."""
+    """The job that carries all calls on one route. All methods run on the I/O thread."""
 
     def __init__(
         self,
@@ -72,12 +72,14 @@ class CallJob:
         return not self._waiting and not self._unsent
 
     def end(self) -> None:
-        """End the job: no more calls will come."""
+        """End the job, because no more calls will use it."""
         self._engine.source_ended(self.number)
 
     def call(self, payload: bytes, answer: Answer, expires: int) -> None:
-        """Send the payload. `answer` gets the result or the error, by host time `expires` at the latest once the
-        servers of the route are there."""
+        """Send a payload, and pass its result or error to `answer`.
+
+        Once the route's servers are available, `answer` is called by host time `expires` at the latest.
+        """
         if self.error is not None:
             answer(self.error)
             return
@@ -93,7 +95,7 @@ class CallJob:
             self._engine.host.call_soon(self._send)
 
     def _send(self) -> None:
-        """Send the gathered calls, as far as there is room for them."""
+        """Send as many of the waiting calls as there is room for."""
         self._is_send_scheduled = False
         unsent = self._unsent
         room = min(len(unsent), self._room())
@@ -101,7 +103,7 @@ class CallJob:
             return
         going = [(expires, payload, answer) for answer, (payload, expires) in islice(unsent.items(), room)]
         now = self._engine.host.now()
-        # Callers with one patience stay in the order in which they came.
+        # The sort is stable, so calls with the same timeout keep their order.
         going.sort(key=itemgetter(0))
         for together in _group_by_deadline(going):
             for _, _, answer in together:
@@ -113,14 +115,14 @@ class CallJob:
             self._engine.offer(self.number, [payload for _, payload, _ in together], max(1, expires - now))
 
     def _room(self) -> int:
-        """How many more calls the present instances can take."""
+        """Return how many more calls the current instances can accept."""
         waiting = len(self._waiting)
         if waiting + len(self._unsent) <= MAX_IN_FLIGHT:
             return len(self._unsent)
         return MAX_IN_FLIGHT * max(1, self._engine.instances_of(self._route[0].server)) - waiting
 
     def forget(self, answer: Answer) -> None:
-        """The caller has given up: its message need not be sent, nor run. Many callers may give up at one moment."""
+        """Cancel a call whose caller has stopped waiting. Cancellations are batched, as many can happen at once."""
         if self._unsent.pop(answer, None) is not None:
             return
         if not self._abandoned:
@@ -140,7 +142,7 @@ class CallJob:
         self._send_soon()
 
     def demand(self, count: int, until_bytes: int) -> None:
-        """Nothing to do: calls are not read from a source."""
+        """Do nothing: calls are not read from a source."""
 
     def deliver(self, outcomes: Deliver) -> None:
         sequences, payloads, statuses = outcomes.sequences, outcomes.payloads, outcomes.statuses
@@ -158,9 +160,9 @@ class CallJob:
                 size += len(payload)
             elif status == Status.MANY and isinstance(payload, tuple):
                 where = " -> ".join(map(str, self._route))
-                came = f"{len(payload)} results" if payload else "0 results (as of a function that returns None)"
+                came = f"{len(payload)} results" if payload else "0 results (did the function return None?)"
                 value = MessageFailed(
-                    f"call to {where}: {came}, and a call has one: use stream, or `palm job` in a shell"
+                    f"call to {where}: {came}, but a call needs exactly one: use stream, or `palm job` in a shell"
                 )
                 value.sequence = sequence
                 ok += 1
@@ -184,7 +186,7 @@ class CallJob:
 
 
 def _group_by_deadline(going: list[tuple[int, bytes, Answer]]) -> Iterator[list[tuple[int, bytes, Answer]]]:
-    """Groups of calls whose deadlines are near each other."""
+    """Split calls, sorted by deadline, into groups that can share a deadline."""
     first = 0
     for place, (expires, _, _) in enumerate(going):
         if expires - going[first][0] > DEADLINE_TOLERANCE_NS:

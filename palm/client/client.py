@@ -1,7 +1,6 @@
-"""What users call: `Client`. Its twin for coroutines is `palm.client.aclient`; what both decide is
-`palm.client.client_core`.
+"""`Client`, the blocking API for sending messages to a cluster.
 
-A client opens a world (a thread with an event loop, or the simulator), and jobs stream through it.
+`palm.client.aclient` is the asyncio version, and `palm.client.client_core` has the logic that both share.
 """
 
 from __future__ import annotations
@@ -32,17 +31,39 @@ Value = TypeVar("Value")
 
 
 class Client(ClientConnection):
-    """Streams jobs through the servers of a cluster. Use it in a `with` block, or call `close`.
+    """Sends calls and jobs to the servers of a cluster. Use it in a `with` block, or call `close` when done.
 
-    `etcd` is an endpoint `host:port`, several separated by commas, or a sequence of them. Default: the environment
-    variable PALM_ETCD, then 127.0.0.1:2379. `namespace` is the name of the cluster. `timeout` (seconds) is the default
-    for all waits. `ready_timeout` is how long to wait for the servers of a route to appear, if that is to be shorter.
-    `dead_letters` is the folder for dead letters, which `palm dlq` reads (default: PALM_DLQ, then palm in the user's
-    state directory; "" keeps none). `record` is a file to which a recording for `palm calibrate` is appended (default:
-    PALM_RECORD; "" records nothing).
+    The client connects on first use, and tries again on the next use if that fails. It is thread-safe, but only one
+    thread may iterate over the results of a given job. It reconnects by itself in a forked child.
 
-    A client connects at its first use. If that fails, the next use tries again. Several threads may use a client, but
-    the results of one job belong to one thread.
+    Args:
+        etcd: The registry's address as `"host:port"`. Give several as a list or separated by commas. Defaults to
+            the `PALM_ETCD` environment variable, then `127.0.0.1:2379`.
+        namespace: The name of the cluster. Clusters with different names can share one etcd.
+        name: The name under which `palm why` and the dashboard show this client.
+        timeout: The default timeout in seconds for calls, results and store operations.
+        ready_timeout: Seconds to wait for the servers of a route to appear. Defaults to `timeout`, or else to 30
+            for jobs and 60 for calls.
+        window: The maximum number of messages that each job has in flight, including results you have not read.
+        window_bytes: The same limit in bytes.
+        max_payload_bytes: The size limit for one payload, at most 63 MiB.
+        user: The etcd user name.
+        password: The etcd password.
+        ca: Path of the CA certificate for TLS connections to etcd.
+        cert: Path of the client certificate for etcd.
+        key: Path of that certificate's private key.
+        dead_letters: The directory that dead letters are saved in, or `""` to not save them. Defaults to the
+            `PALM_DLQ` environment variable, then `~/.local/state/palm`.
+        record: A file to append timings to, for `palm calibrate`. Defaults to the `PALM_RECORD` environment
+            variable; `""` turns recording off.
+        world: Internal: the simulator passes its simulated network here.
+
+    Raises:
+        palm.errors.BadRequest: An argument is invalid.
+
+    Example:
+        with Client() as client:
+            print(client.call("text.upper", b"hello"))
     """
 
     def __enter__(self) -> Self:
@@ -53,13 +74,22 @@ class Client(ClientConnection):
         self._end(at_once=kind is not None and issubclass(kind, KeyboardInterrupt))
 
     def connect(self) -> ClientEngine:
-        """Connect now rather than at the first use. Raises RegistryUnavailable or AuthRefused; the next use tries
-        again."""
+        """Connect to the registry now instead of on first use.
+
+        Returns:
+            An internal object that programs can ignore.
+
+        Raises:
+            RegistryUnavailable: No registry endpoint answered.
+            palm.errors.AuthRefused: etcd rejected the credentials.
+        """
         return self.perform(self._core.connect)
 
     def close(self) -> None:
-        """Close the client. Jobs whose results nobody has begun to take run to their end first; all others are
-        cancelled. May be called again."""
+        """Close the client. Closing it again has no effect.
+
+        This waits for submitted jobs whose results you never started to read, and cancels all other jobs.
+        """
         self._end(at_once=False)
 
     def _end(self, at_once: bool) -> None:
@@ -142,14 +172,34 @@ class Client(ClientConnection):
         trace: bytes = b"",
         session: str = "",
     ) -> Job[Any]:
-        """Describe a job: `payloads`, any iterable, to be sent along `route`, a list of `"server.function"`.
+        """Create a job that sends many messages along one route. Nothing is sent until you call `submit`.
 
-        Nothing is sent before `submit`; an iterator is then read in another thread.
+        Args:
+            payloads: Any iterable of payloads, including an endless generator. It is read in another thread, and
+                only as fast as you consume the results. Each payload is bytes or a value, as for `call`.
+            route: `"server.function"`, or a list of these for a pipeline.
+            ordered: Yield results in the order of the payloads, instead of as they finish.
+            errors: How to report a failed message. `"raise"` raises its error from the iterator, which you can
+                continue to use. `"yield"` yields the error in place of the result. `"skip"` only counts it in the
+                ledger.
+            returns: The type to decode results as. By default they are bytes.
+            deadline: Seconds that each message may take, counted from when it is first sent. Servers do not start
+                it after that, and it fails with `DeadlineExpired`.
+            at_most_once: Never resend a message that may have run. It fails with `FateUnknown` instead.
+            window: The maximum number of messages in flight. Defaults to the client's `window`.
+            trace: A 16-byte trace id that functions and their logs see with each message.
+            session: The name of the store session that functions get as `self.session`.
 
-        `ordered`: results come in the order sent. `errors`: see `Job`. `deadline`: how many seconds each message has
-        from its first sending. `window`: how many messages may be under way at one time. `trace`: 16 bytes that
-        functions and logs see with each message. `session`: whose keys functions find in `self.session`. `returns`: the
-        type of the results, if they are not bytes. Payloads may be values, as with `call`.
+        Returns:
+            The job, to pass to `submit`.
+
+        Raises:
+            TypeError: `payloads` is not an iterable, or is a single string or bytes object.
+            palm.errors.BadRequest: The route or an option is invalid.
+
+        Example:
+            job = client.job(range(100), "maths.square", returns=int, deadline=5)
+            total = sum(client.submit(job))
         """
         check_source(payloads)  # before the route, so that swapped arguments get a clear error
         runner = self._core.new_runner(
@@ -181,16 +231,28 @@ class Client(ClientConnection):
     def submit(
         self, job: Job[Any] | None = None, *, timeout: float | None = None, progress: bool = False
     ) -> Results[Any]:
-        """Start the job, or the last one that this thread described, and return an iterator over its results.
+        """Start a job and return an iterator over its results.
 
-        Every message runs even if nobody iterates: `client.submit()` alone sends the job and drops its results, and
-        `job.wait()` waits for it. `Job` says who gets the results.
+        Every message runs even if you never iterate, so `client.submit()` on its own is fire-and-forget. If you start
+        iterating and stop early, the job is cancelled.
 
-        `timeout` (seconds) limits the wait for each result. After `WaitTimeout`, which says what was waited for, you
-        may iterate on. Without `timeout`, a wait ends when no stage shows a sign of life for a minute. `progress` shows
-        a bar on a terminal.
+        The iterator raises `MessageFailed` for a failed message (see `errors` of `job`), `NoSuchServer` or
+        `NoSuchFunction` for a wrong route, and `WaitTimeout`. You can continue iterating after a timeout.
+
+        Args:
+            job: The job to start. Defaults to the last one that this thread created.
+            timeout: Seconds to wait for each result. Defaults to the client's `timeout`. If neither is set, a wait
+                times out when no server has made progress for a minute.
+            progress: Show a progress bar if stderr is a terminal.
+
+        Returns:
+            An iterator of results. Its `job` attribute is the job, and its `close()` method cancels it.
+
+        Raises:
+            RegistryUnavailable: The client could not connect. You can submit the job again.
+            ValueError: There is no job, or it was already submitted.
         """
-        self.connect()  # first: where that fails, the job can be submitted again
+        self.connect()  # first, so that the job can be submitted again if connecting fails
         job = self._core.to_submit(job)
         runner = runner_of(job)
         wait = ResultWait(self._core, runner, timeout)
@@ -265,8 +327,30 @@ class Client(ClientConnection):
         timeout: float | None = None,
         progress: bool = False,
     ) -> Results[Any]:
-        """`job` and `submit` in one: the results of `payloads` through `route`. The `job` of what it returns has the
-        ledger."""
+        """Send many messages and iterate over their results. A shortcut for `job` followed by `submit`.
+
+        Unlike the built-in `map`, results come in the order in which they finish unless you pass `ordered=True`.
+
+        Args:
+            payloads: Any iterable of payloads. It is read only as fast as you consume the results.
+            route: `"server.function"`, or a list of these for a pipeline.
+            ordered: Yield results in the order of the payloads.
+            errors: `"raise"`, `"yield"` or `"skip"`: how to report a failed message, as for `job`.
+            returns: The type to decode results as. By default they are bytes.
+            timeout: Seconds to wait for each result, as for `submit`.
+            progress: Show a progress bar if stderr is a terminal.
+
+        Returns:
+            An iterator of results, like that of `submit`. Its `job.ledger` has the message counts.
+
+        Raises:
+            RegistryUnavailable: The client could not connect.
+            palm.errors.BadRequest: The route or an option is invalid.
+
+        Example:
+            for line in client.map(["one", "two"], "text.upper", returns=str):
+                print(line)
+        """
         job = self.job(payloads, route, ordered=ordered, errors=errors, returns=returns)
         return self.submit(job, timeout=timeout, progress=progress)
 
@@ -295,11 +379,30 @@ class Client(ClientConnection):
     ) -> Any:
         """Send one message and return its result.
 
-        Raises the error if the message has no result; `WaitTimeout` after `timeout` seconds (60), or `DeadlineExpired`
-        after `deadline` seconds if that is sooner: no stage begins the message later than that.
+        Args:
+            route: `"server.function"`, or a list of these for a pipeline.
+            payload: Bytes, or a value such as a string, number, list, dataclass or protobuf message. A value is
+                encoded according to its type.
+            returns: The type to decode the result as. By default it is bytes.
+            timeout: Seconds to wait for the result. Defaults to the client's `timeout`, then 60.
+            deadline: Seconds after which the message expires. Servers do not start it after that.
+            trace: A 16-byte trace id that functions and their logs see with the message.
 
-        The payload is bytes or a value: a `str`, a number, a dataclass, a protobuf message. It is sent by its own type.
-        `returns` is the type of the result if it is not bytes, as in the function's type hint.
+        Returns:
+            The function's result.
+
+        Raises:
+            HandlerFailed: The function raised an exception.
+            MessageFailed: The message failed in another way, or the function did not give exactly one result.
+            DeadlineExpired: The deadline passed.
+            WaitTimeout: The timeout passed. The function may still have run.
+            NoSuchServer: No instance of a server on the route appeared in time.
+            NoSuchFunction: The server does not have the function.
+            PayloadTooLarge: The payload exceeds `max_payload_bytes`.
+            RegistryUnavailable: The client could not connect.
+
+        Example:
+            total = client.call("shop.total", [1.5, 2.0], returns=float)
         """
         core = self._core
         if not core.is_connected:
@@ -335,12 +438,32 @@ class Client(ClientConnection):
         deadline: float | None = None,
         trace: bytes = b"",
     ) -> Results[Any]:
-        """Send one message, and iterate over its results while the function yields them: tokens of a language model,
-        for example.
+        """Send one message and iterate over its results while the function is still yielding them.
 
-        `timeout` (seconds) limits the wait for each result, as with `submit`; the other arguments are those of `call`.
-        To stop before the end (`break`, `close`) cancels the message. If an instance is lost, another one runs the
-        function again, and no result comes twice; a function that then gives other results ends in `MessageFailed`.
+        Use this for output that should be shown as it is produced, such as the tokens of a language model. Stopping
+        early, with `break` or `close()`, cancels the message.
+
+        If the instance dies, another one runs the function again, and results that you already have are skipped. If
+        that run yields different results, the iterator raises `MessageFailed`.
+
+        Args:
+            route: `"server.function"`, or a list of these for a pipeline.
+            payload: Bytes or a value, as for `call`.
+            returns: The type to decode results as. By default they are bytes.
+            timeout: Seconds to wait for each result, as for `submit`.
+            deadline: Seconds after which the message expires.
+            trace: A 16-byte trace id that functions and their logs see with the message.
+
+        Returns:
+            An iterator of results, like that of `submit`.
+
+        Raises:
+            RegistryUnavailable: The client could not connect.
+            palm.errors.BadRequest: The route or an option is invalid.
+
+        Example:
+            for token in client.stream("chat.answer", "Why?", returns=str):
+                print(token, end="", flush=True)
         """
         job = self.job([payload], route, returns=returns, deadline=deadline, trace=trace)
         runner_of(job).stream_results()
@@ -349,35 +472,79 @@ class Client(ClientConnection):
     # -- the store ----------------------------------------------------------------------------------------------------
 
     def store(self, server: str, *, timeout: float | None = None) -> Store:
-        """The key-value store of that server. `timeout` (seconds) limits each operation."""
+        """Get a handle on a server's key-value store.
+
+        Args:
+            server: The server's name.
+            timeout: Seconds to wait for each operation. Defaults to the client's `timeout`, then 60.
+
+        Returns:
+            The store. Nothing is sent until you use it.
+
+        Raises:
+            palm.errors.BadRequest: The name or the timeout is invalid.
+        """
         return Store(Operations(self._core, server, "", timeout), self.perform)
 
-    # -- who lives ----------------------------------------------------------------------------------------------------
+    # -- inspecting the cluster ---------------------------------------------------------------------------------------
 
     def instances(self) -> list[Instance]:
-        """All instances of the cluster, as the registry shows them now."""
+        """List the cluster's instances from the registry, without contacting them.
+
+        Returns:
+            One record per instance, with attributes such as `server`, `host` and `role`.
+
+        Raises:
+            RegistryUnavailable: No registry endpoint answered.
+        """
         return self.perform(self._core.instances)
 
     def survey(self) -> Cluster:
-        """All instances with their present state. Connects to each of them, which takes a second or two."""
+        """Ask every instance for its current state, as `palm ps` does. This can take a second or two.
+
+        Returns:
+            A list with one status per instance. Notebooks show it as a table.
+
+        Raises:
+            RegistryUnavailable: No registry endpoint answered.
+        """
         return self.perform(self._core.survey)
 
     def running_jobs(self) -> list[RunningJob]:
-        """The jobs of all clients that have run for five seconds, and what each waits for."""
+        """List the jobs of all clients that have been running for at least five seconds, as `palm why` does.
+
+        Returns:
+            One record per job, with its progress and what it is waiting for.
+
+        Raises:
+            RegistryUnavailable: No registry endpoint answered.
+        """
         return self.perform(self._core.running_jobs)
 
     def drain(self, server: str, *, instance: str = "", timeout: float = 35.0) -> list[Departure]:
-        """Drain all instances of `server`, or the one whose id begins with `instance`. Returns how far each is when all
-        have left, or after `timeout` seconds."""
+        """Ask instances of a server to finish their current work and exit, as `palm drain` does.
+
+        Args:
+            server: The server's name.
+            instance: The id of one instance, or a prefix of it. By default all instances are drained.
+            timeout: Seconds to wait for the instances to leave.
+
+        Returns:
+            One record per instance, saying whether it has left.
+
+        Raises:
+            NoSuchServer: The server has no running instance.
+            palm.errors.BadRequest: `instance` matches no instance or several, or this client may not drain.
+            RegistryUnavailable: No registry endpoint answered.
+        """
         return self.perform(lambda wake: self._core.drain(wake, server, instance, timeout))
 
     def operate(self, work: Callable[[ClientEngine], Awaitable[Value]]) -> Value:
-        """Run `work` on the client's thread and return its result. For the commands of PALM itself, as in
-        `palm.runtime.security.secure_mode`."""
+        """Internal: run `work` on the I/O thread and return its result. Used by commands such as `palm secure`."""
         engine = self.connect()
         return self.perform(lambda wake: self._core.run(wake, lambda: work(engine)))
 
     def perform(self, steps: Callable[[Wake], Steps[Value]]) -> Value:
-        """Run the steps (`palm.client.client_core`), and block the caller's thread while they wait."""
+        """Internal: run steps (see `palm.client.client_core`), blocking the calling thread while they wait."""
         gate = self._core.world.gate()
         return perform(steps(gate.set), gate)

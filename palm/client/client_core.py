@@ -1,9 +1,9 @@
-"""What `Client` and `AsyncClient` share: connecting, calling and waiting, written once as steps.
+"""The logic that `Client` and `AsyncClient` share: connecting, calling and waiting.
 
-A step is a generator that decides and does not wait itself. It yields how long to wait (seconds; None: without limit),
-and is told whether `open` was called meanwhile. What it returns or raises is the caller's. `palm.client.client` blocks
-a thread for the wait, `palm.client.aclient` awaits a future. Any thread may call `open`; the step then looks for itself
-what has happened.
+It is written as *steps*: generators that never block. A step yields the number of seconds to wait (None for no limit)
+and receives True if `wake` was called during the wait. Its return value or exception goes to the user. `Client` drives
+steps by blocking a thread, and `AsyncClient` by awaiting a future. Any thread may call `wake`; the step then checks
+what has changed.
 """
 
 from __future__ import annotations
@@ -43,42 +43,43 @@ from palm.runtime.client.world import ClientWorld
 CALL_TIMEOUT_S = 60.0
 
 SLACK = 1.05
-"""The deadline of a call's message is this much longer than its caller waits, as the caller's own error says more."""
+"""A call's message expires this factor later than the call times out, because the timeout error is more informative."""
 
 MAX_WINDOW_OPTION = 1_000_000
 MAX_WINDOW_BYTES_OPTION = 1 << 40
 
 MAX_IDLE_CALL_JOBS = 64
-"""How many permanent jobs for calls are kept while nobody calls."""
+"""The number of idle `CallJob`s that are kept for reuse."""
 
 CLOSE_TIMEOUT_S = 10.0
-"""A host's thread that does not answer for this long is gone."""
+"""How long closing a client waits for the I/O thread to stop."""
 
 HINT_S = 5.0
-"""After this time, a wait for missing servers says so: a name may be wrong."""
+"""A wait for missing servers logs a warning after this time, since the name may be misspelled."""
 HINT_AGAIN_S = 10.0
-"""Other waits for the same servers do not say so within this time."""
+"""Minimum interval between warnings about the same missing servers."""
 
 LIST_SERVERS_TIMEOUT_S = 2.0
-"""How long an error or a warning about missing servers waits for the names of those that exist: its caller has waited
-for as long as it wanted to, or gets no result meanwhile."""
+"""How long an error about a missing server waits for the list of existing servers. It is short because the caller's own
+timeout has already passed.
+"""
 
 POLL_INTERVAL_S = 1.0
-"""How often a wait checks whether its job stalls, or the client was closed."""
+"""How often a wait checks whether its job has stalled or the client was closed."""
 
 Value = TypeVar("Value")
 Runner = TypeVar("Runner", bound=JobRunner)
 Wake = Callable[[], None]
 Steps = Generator["float | None", bool, Value]
 OnConnected = Callable[["ClientEngine | None", "PalmError | None"], None]
-"""Gets the engine, or the error if there is none."""
+"""Receives the engine after a successful connection, or the error after a failed one."""
 
 
 def check_seconds(name: str, value: float | None) -> float | None:
-    """Returns `value` if it is a time above 0, or None. Otherwise `BadRequest` names the argument."""
+    """Return `value` if it is a positive number of seconds or None, and raise `BadRequest` otherwise."""
     try:
         is_time = value is None or 0 < value < 1e9
-    except TypeError:  # a text, as from an environment variable, or a timedelta
+    except TypeError:  # a string (from an environment variable, say) or a timedelta
         is_time = False
     if not is_time:
         raise BadRequest(f"{name} is {value!r:.80}; a number of seconds above 0 is needed, or None")
@@ -86,21 +87,25 @@ def check_seconds(name: str, value: float | None) -> float | None:
 
 
 def check_count(name: str, value: int, most: int) -> int:
-    """Returns `value` if it is a whole number from 1 to `most`. Otherwise `BadRequest` names the argument."""
+    """Return `value` if it is an integer from 1 to `most`, and raise `BadRequest` otherwise."""
     if not isinstance(value, int) or isinstance(value, bool) or not 1 <= value <= most:
         raise BadRequest(f"{name} is {value!r:.80}; a whole number from 1 to {most} is needed")
     return value
 
 
 def check_trace(trace: bytes) -> bytes:
-    """Returns `trace` if it is a trace id or empty. Otherwise raises `BadRequest`."""
+    """Return `trace` if it is a 16-byte trace id or empty, and raise `BadRequest` otherwise."""
     if not isinstance(trace, bytes) or len(trace) not in (0, 16):
         raise BadRequest(f"trace is {trace!r:.80}; 16 bytes are needed, or none")
     return trace
 
 
 class ClientCore:
-    """One client's connection, jobs and calls. Safe to use from several threads."""
+    """One client's connection to the cluster, with its running jobs and calls. Thread-safe.
+
+    The protocol runs in a `ClientEngine` on the I/O thread. This class starts the engine on first use, passes work to
+    it from the user's threads, and turns waits that take too long into errors that explain the cause.
+    """
 
     def __init__(
         self,
@@ -113,7 +118,7 @@ class ClientCore:
         max_payload_bytes: int,
         letters: DeadLetterStore | None = None,
     ) -> None:
-        """`letters` stores dead letters; None: they are not stored."""
+        """`letters` is the store for dead letters, or None to not store them."""
         self.world = world
         self.timeout = check_seconds("timeout", timeout)
         self.ready_timeout = check_seconds("ready_timeout", ready_timeout)
@@ -122,20 +127,22 @@ class ClientCore:
         self._window_bytes = check_count("window_bytes", window_bytes, MAX_WINDOW_BYTES_OPTION)
         self._max_payload_bytes = check_count("max_payload_bytes", max_payload_bytes, MOST_PAYLOAD_BYTES)
         self._letters = letters
-        self._lock = threading.RLock()  # a client that is thrown away closes it in the middle of anything
+        self._lock = threading.RLock()  # reentrant: garbage collection can close a discarded client at any point
         self._engine: ClientEngine | None = None
         self._connecting: list[OnConnected] = []
         self._jobs: dict[int, JobRunner] = {}
         self._calls: dict[tuple[Route, bytes], CallJob] = {}
         self._hinted: dict[tuple[str, ...], float] = {}
-        """Servers that were said to be missing, and when. Thousands of jobs may wait for the same one."""
+        """When each set of missing servers was last warned about. Thousands of jobs may wait for the same server."""
         self._latest: Job[Any] | None = None
         self._latest_of: WeakKeyDictionary[object, Job[Any]] = WeakKeyDictionary()
         self.is_closed = False
 
     def connect(self, wake: Wake, timeout: float | None = None) -> Steps[ClientEngine]:
-        """The engine, which the first use starts. Raises RegistryUnavailable or AuthRefused, and WaitTimeout after
-        `timeout` seconds; the next use tries again."""
+        """Return the engine, starting it on first use.
+
+        Raises RegistryUnavailable, AuthRefused, or WaitTimeout after `timeout` seconds. The next use tries again.
+        """
         if self._engine is not None and not self.is_closed:
             return self._engine
         told: list[tuple[ClientEngine | None, PalmError | None]] = []
@@ -154,9 +161,9 @@ class ClientCore:
                 break
             if self.is_closed:
                 raise closed()
-            if left_s <= 0:  # else the registry adapter's own deadline ends this
+            if left_s <= 0:  # without a timeout, the registry client's own deadline ends the loop
                 raise WaitTimeout(
-                    f"no answer from the registry within {timeout:g} s (is etcd running where PALM_ETCD says?)"
+                    f"no answer from the registry within {timeout:g} s (is etcd running at the address in PALM_ETCD?)"
                 )
         engine, error = told[0]
         if engine is None:
@@ -164,7 +171,7 @@ class ClientCore:
         return engine
 
     def when_connected(self, tell: OnConnected) -> None:
-        """Call `tell` when the client is connected, or could not connect. May be called on the host's thread."""
+        """Call `tell` once the client has connected or failed to. The callback may run on the I/O thread."""
         with self._lock:
             if self.is_closed:
                 raise closed()
@@ -177,7 +184,7 @@ class ClientCore:
         elif first:
             try:
                 self.world.begin(self._started)
-            except BaseException:  # a Ctrl-C, too: the next use would wait for this one for ever
+            except BaseException:  # includes Ctrl-C; otherwise the next use would wait forever for this attempt
                 self._started(None, None)
                 raise
 
@@ -187,7 +194,7 @@ class ClientCore:
 
     @property
     def has_jobs(self) -> bool:
-        """Whether jobs run: a blocked call must not stop the world then."""
+        """Whether any job is running. A blocking call must leave the event loop to the I/O thread in that case."""
         return bool(self._jobs)
 
     def _started(self, engine: ClientEngine | None, error: PalmError | None) -> None:
@@ -198,7 +205,7 @@ class ClientCore:
             tell(engine, error)
 
     def reset_after_fork(self) -> None:
-        """This process is a fork. Connection, jobs and calls belong to the parent, so begin without them."""
+        """Forget the connection, jobs and calls in a forked child, because they belong to the parent."""
         self._lock = threading.RLock()
         self._engine, self._connecting, self._calls = None, [], {}
         for job in self.jobs:
@@ -206,7 +213,7 @@ class ClientCore:
         self._jobs = {}
 
     def close(self) -> bool:
-        """Stop all sources, and report what was taken. Returns True at the first call: that caller ends the world."""
+        """Stop reading all payload sources. Returns True on the first call, whose caller must stop the world."""
         with self._lock:
             if self.is_closed:
                 return False
@@ -220,7 +227,7 @@ class ClientCore:
 
     @property
     def jobs(self) -> list[JobRunner]:
-        """The submitted jobs that are not over."""
+        """The jobs that have been submitted and are not over."""
         return list(self._jobs.values())
 
     def new_runner(
@@ -238,7 +245,7 @@ class ClientCore:
         kind: type[Runner],
         returns: Any = None,
     ) -> Runner:
-        """Describe a job of the class `kind`. Nothing is sent before `start`."""
+        """Validate a job's options and create its runner, of class `kind`. Nothing is sent before `start`."""
         return kind(
             payloads,
             parse_route(route),
@@ -261,18 +268,17 @@ class ClientCore:
         self._latest = self._latest_of[_caller()] = job
 
     def to_submit(self, job: Job[Any] | None) -> Job[Any]:
-        """The given job, or the last one that this thread or task described. Marks it as submitted; each job can be
-        submitted once."""
+        """Mark a job as submitted and return it. The default is the last job that this thread or task created."""
         job = job or self._latest_of.get(_caller()) or self._latest
         if job is None:
-            raise ValueError("there is no job: describe one with client.job(payloads, route)")
+            raise ValueError("there is no job to submit: create one with client.job(payloads, route)")
         if not isinstance(job, Job):
             raise TypeError(
-                f"submit takes what client.job(payloads, route) gave, not {job!r:.80}; call sends one message"
+                f"submit takes a job from client.job(payloads, route), not {job!r:.80}; use call for one message"
             )
         runner = runner_of(job)
         if runner.was_submitted:
-            raise ValueError("the job was submitted before: describe a new one")
+            raise ValueError("the job was already submitted: create a new one")
         runner.was_submitted = True
         if self._latest is job:
             self._latest = None
@@ -280,7 +286,7 @@ class ClientCore:
         return job
 
     def start(self, job: JobRunner, wake: Wake, make_feed: FeedMaker | None = None) -> None:
-        """Begin to send once the client is connected. `open` is called whenever there is something new."""
+        """Start sending once the client is connected. `wake` is called whenever the job has news."""
         self._jobs[id(job)] = job
         job.attach(wake, self.forget, make_feed)
 
@@ -307,8 +313,7 @@ class ClientCore:
         trace: bytes = b"",
         returns: Any = None,
     ) -> Steps[Any]:
-        """Send one message, and return its result or raise its error. After `deadline` seconds the message expires, and
-        the caller hears so. `returns`: the type of a result that is not bytes."""
+        """Send one message and return its result, or raise its error. See `Client.call` for the arguments."""
         stages = parse_route(route)
         values = None if returns is None else Values(returns)
         message = encoded_payload(payload, self._max_payload_bytes, f"the payload of a call to {stages[0]}")
@@ -357,22 +362,22 @@ class ClientCore:
         if isinstance(value, bytes):
             return value if values is None else values.result(0, value, stages[-1])
         if isinstance(value, DeadlineExpired) and not waits_to_the_end:
-            # The caller was woken late: its own time was over before that of the message, which it never set.
+            # The caller woke up late. Its timeout passed first, and it never asked for a deadline.
             raise (yield from self._call_timeout_error(wake, engine, calls, stages, limit_s))
         raise value
 
     def _call_job(self, engine: ClientEngine, route: Route, trace: bytes, text: RouteText) -> CallJob:
-        """The permanent job for calls along this route. On the host's thread."""
+        """Return the long-lived job for calls on this route, creating it if needed. Runs on the I/O thread."""
         standing = self._calls.pop((route, trace), None)
         if standing is None or standing.error is not None:
             standing = CallJob(engine, route, trace, letters=self._letters, route_text=text)
             if len(self._calls) >= MAX_IDLE_CALL_JOBS:
                 self._end_idle_calls()
-        self._calls[route, trace] = standing  # the latest is the last
+        self._calls[route, trace] = standing  # the dict is in order of last use
         return standing
 
     def _end_idle_calls(self) -> None:
-        """End jobs for calls that nobody uses. If each message has a trace of its own, there is a job for each."""
+        """End the least recently used idle call jobs. Calls with distinct trace ids each create one."""
         idle = [key for key, standing in self._calls.items() if standing.is_idle]
         for key in idle[: 1 + len(self._calls) - MAX_IDLE_CALL_JOBS]:
             self._calls.pop(key).end()
@@ -381,13 +386,13 @@ class ClientCore:
         try:
             self.world.submit(lambda: calls[0].forget(answer) if calls else None)
         except PalmError:
-            pass  # the client is closed: nothing waits any more
+            pass  # the client is closed, so there is nothing to cancel
 
     def _call_timeout_error(
         self, wake: Wake, engine: ClientEngine, calls: list[CallJob], route: Route, waited_s: float
     ) -> Steps[PalmError]:
         if not calls:
-            return WaitTimeout(f"call to {route[0]}: the client's thread did not answer within {waited_s:g} s")
+            return WaitTimeout(f"call to {route[0]}: the client's I/O thread did not respond within {waited_s:g} s")
         waited_s, number = round(waited_s, 2), calls[0].number
         missing = yield from self.ask(wake, lambda: engine.node.missing(number))
         if missing:
@@ -398,32 +403,32 @@ class ClientCore:
         described = yield from self.ask(wake, lambda: engine.describe(number))
         return WaitTimeout(f"no answer from {' -> '.join(map(str, route))} within {waited_s:g} s: {described}")
 
-    # -- who lives ----------------------------------------------------------------------------------------------------
+    # -- inspecting the cluster ---------------------------------------------------------------------------------------
 
     def instances(self, wake: Wake) -> Steps[list[Instance]]:
-        """All instances of the cluster, as the registry shows them now."""
+        """List the instances in the registry."""
         engine = yield from self.connect(wake)
         return (yield from self.run(wake, engine.instances))
 
     def survey(self, wake: Wake) -> Steps[Cluster]:
-        """All instances with their present state."""
+        """List all instances and ask each for its current state."""
         engine = yield from self.connect(wake)
         return Cluster((yield from self.run(wake, lambda: survey(engine))))
 
     def running_jobs(self, wake: Wake) -> Steps[list[RunningJob]]:
-        """The jobs of all clients that have run for five seconds."""
+        """List the jobs of all clients that have been running for at least five seconds."""
         engine = yield from self.connect(wake)
         return (yield from self.run(wake, lambda: running_jobs(engine)))
 
     def drain(self, wake: Wake, server: str, instance: str, timeout: float) -> Steps[list[Departure]]:
-        """Drain instances of the server. Returns how far each is when all have left, or after `timeout` seconds."""
+        """Drain instances of a server, and return their progress once all have left or `timeout` has passed."""
         patience = round((check_seconds("timeout", timeout) or 0) * 1e9)
         check_name("server", server)
         engine = yield from self.connect(wake)
         return (yield from self.run(wake, lambda: drain(engine, server, instance, patience)))
 
     def hint(self, wake: Wake, engine: ClientEngine, number: int, left_s: float) -> Steps[None]:
-        """Warn which servers a job waits for."""
+        """Log a warning that names the missing servers that job `number` is waiting for."""
         if self.world.warn is None:
             return
         missing = yield from self.ask(wake, lambda: engine.node.missing(number))
@@ -435,25 +440,25 @@ class ClientCore:
             self.world.warn(f"waiting for {left_s:.0f} s more: {error}")
 
     def no_such_server(self, wake: Wake, missing: list[str], waited_s: float) -> Steps[PalmError]:
-        """The error for servers that did not appear. It lists those that exist, and names similar ones."""
+        """Build the error for servers that did not appear. It lists the existing servers and suggests similar names."""
         engine = yield from self.connect(wake)
         try:
             instances = yield from self.run(wake, engine.instances, LIST_SERVERS_TIMEOUT_S)
         except PalmError as error:
             return NoSuchServer(f"no live instance of server {', '.join(missing)} after {waited_s:g} s; {error}")
-        # One that was asked for may be registered, and passed over.
+        # A missing server can still be in the registry, if the client has found it unusable.
         known = sorted({instance.server for instance in instances} - set(missing))
         names = ", ".join(repr(name) + did_you_mean(name, known) for name in missing)
-        there = f"there are {', '.join(known)}" if known else "no server is registered"
+        there = f"registered servers: {', '.join(known)}" if known else "no server is registered"
         return NoSuchServer(
             f"no live instance of server {names} after {waited_s:g} s; {there} "
             "(start it with `palm run`, and check --etcd and --namespace on both sides)"
         )
 
-    # -- on the host's thread -----------------------------------------------------------------------------------------
+    # -- running code on the I/O thread -------------------------------------------------------------------------------
 
     def ask(self, wake: Wake, question: Callable[[], Value]) -> Steps[Value]:
-        """Call `question` on the host's thread, and return its value."""
+        """Call `question` on the I/O thread and return its value."""
         answers: list[Value] = []
 
         def ask() -> None:
@@ -465,11 +470,11 @@ class ClientCore:
             if not (yield POLL_INTERVAL_S) and not answers:
                 if self.is_closed:
                     raise closed()
-                self.world.submit(wake)  # raises where it has ended; with thousands of jobs it may only be late
+                self.world.submit(wake)  # raises if the I/O thread has stopped; otherwise it is just busy
         return answers[0]
 
     def run(self, wake: Wake, make: Callable[[], Awaitable[Value]], limit_s: float = inf) -> Steps[Value]:
-        """Run a coroutine that asks the registry on the host, and return its value or raise its error."""
+        """Run a coroutine on the I/O thread and return its value, or raise its error."""
         engine = yield from self.connect(wake)
         begin = engine.host.now()
         values: list[Value] = []
@@ -490,7 +495,7 @@ class ClientCore:
             left_s = limit_s - (engine.host.now() - begin) / 1e9
             if left_s <= 0:
                 raise WaitTimeout(f"the registry has not answered for {limit_s:g} s")
-            yield min(POLL_INTERVAL_S, left_s)  # registry calls have deadlines of their own
+            yield min(POLL_INTERVAL_S, left_s)  # registry requests have their own deadlines
             if self.is_closed:
                 raise closed()
         if errors:
@@ -499,7 +504,7 @@ class ClientCore:
 
 
 def _caller() -> object:
-    """The running task, or else the thread."""
+    """Return the current asyncio task, or the current thread if there is none."""
     try:
         return asyncio.current_task() or threading.current_thread()
     except RuntimeError:

@@ -1,4 +1,4 @@
-"""The arguments that `Client` and `AsyncClient` share, and the real world that they connect to."""
+"""The constructor that `Client` and `AsyncClient` share, and the setup of their connection to a real cluster."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ from palm.core.text.names import check_name
 from palm.runtime.client.world import ClientWorld
 
 REGISTRY_S = 5.0
-"""The time-out of a request to the registry, over all endpoints, unless the caller's `timeout` is shorter."""
+"""Timeout for one registry request across all endpoints, unless the client's `timeout` is shorter."""
 
 
 class ClientConnection:
-    """Connects a client to its cluster: in the real world, or in the given `world`."""
+    """The base class of both clients. Connects to a real cluster, or to the given `world` in the simulator."""
 
     def __init__(
         self,
@@ -65,12 +65,12 @@ class ClientConnection:
         )
         if world is None:
             finish_at_exit(self._core)
-            # One that is thrown away keeps no thread and no lease. Its open jobs and their results hold it.
+            # Free the thread and lease of a client that is garbage-collected. Result iterators keep it alive.
             finalize(self, _close_discarded, self._core).atexit = False
 
     @classmethod
     def of(cls, core: ClientCore) -> Self:
-        """A client that uses this core together with others. They close it."""
+        """Create a client on an existing `ClientCore`. The core's owner remains responsible for closing it."""
         client = cls.__new__(cls)
         client._core = core
         return client
@@ -79,7 +79,7 @@ class ClientConnection:
         return f"<{self._state()}, jobs: {len(self._core.jobs)}>"
 
     def _repr_html_(self) -> str:
-        """The present state, for a notebook. Asks nobody."""
+        """Render the client's jobs for a notebook, without any network request."""
         return table(self._state(), [row_of(job) for job in self._core.jobs])
 
     def _state(self) -> str:
@@ -107,8 +107,10 @@ def open_world(
     record: str | None = None,
     on_callers_loop: bool = False,
 ) -> ClientWorld:
-    """Open the real world. Its modules are imported here, as a simulated client needs neither ZeroMQ nor gRPC. `record`
-    is the file of a recording; None: that of PALM_RECORD, if it is set. `on_callers_loop`: see `NetWorld`."""
+    """Create the world for a real cluster. It is imported lazily, as simulated clients need neither ZeroMQ nor gRPC.
+
+    `record` is the recording file, and defaults to PALM_RECORD. For `on_callers_loop`, see `NetWorld`.
+    """
     import logging
 
     from palm.net.client_world import NetWorld
@@ -135,13 +137,13 @@ def open_world(
 
 
 def dead_letters_in(folder: str | None, namespace: str) -> DeadLetterStore | None:
-    """The store of dead letters in that folder. None: the default folder; "": no store."""
+    """Return the dead letter store in `folder`. None selects the default folder, and "" means no store."""
     folder = default_folder() if folder is None else folder
     return DeadLetterStore(folder, namespace) if folder else None
 
 
 def endpoints_of(etcd: str | Sequence[str] | None) -> tuple[str, ...]:
-    """The endpoints of `etcd`; without it those of PALM_ETCD, or the local default."""
+    """Split `etcd` into endpoints. None selects PALM_ETCD, then the local default."""
     if etcd is None:
         etcd = os.environ.get("PALM_ETCD") or "127.0.0.1:2379"
     return tuple(part.strip() for part in etcd.split(",")) if isinstance(etcd, str) else tuple(etcd)

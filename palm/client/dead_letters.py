@@ -1,8 +1,7 @@
-"""Keeps dead letters in a small SQLite file in the user's state directory.
+"""Saves dead letters in a small SQLite file in the user's state directory, where `palm dlq` reads them.
 
-A client stores each dead-lettered message with its payload, its route and the evidence, and `palm dlq` reads them.
-Every call opens the file anew, so any thread and any process may use it. What is kept is written by a thread of its
-own: a disk may take seconds for large payloads, and the client has heartbeats to send.
+Each operation opens the file again, so any thread or process can use it. Writes run in a background thread, because
+large payloads can take seconds and the I/O thread must keep sending heartbeats.
 """
 
 from __future__ import annotations
@@ -25,13 +24,13 @@ from palm.errors import BadRequest
 FILE = "dead-letters.sqlite3"
 MAX_LETTERS = 10_000
 MAX_BYTES = 256 * 1024 * 1024
-"""The most bytes of payloads. The oldest letters of all namespaces are deleted first."""
+"""Limit on the total size of payloads. The oldest letters are deleted first, whatever their namespace."""
 
 WRITE_WAIT_S = 0.1
-"""How long a client waits until its letters are written. Its heartbeats wait, too."""
+"""How long the I/O thread waits for a write to finish. Heartbeats are delayed by this much at most."""
 
 LOCK_TIMEOUT_S = 10.0
-"""How long to wait for another process: `palm dlq purge` may write all letters that are left anew."""
+"""How long to wait for another process's lock. `palm dlq purge` can rewrite the whole file."""
 
 SCHEMA = """
 CREATE TABLE IF NOT EXISTS letter (
@@ -42,7 +41,7 @@ CREATE TABLE IF NOT EXISTS letter (
 
 
 class DeadLetter(NamedTuple):
-    """A message that PALM has given up: its place in the job, its payload, its route, and why."""
+    """A message that PALM gave up on: its index in the job, its payload, its route and the reason."""
 
     sequence: int
     payload: bytes
@@ -51,8 +50,7 @@ class DeadLetter(NamedTuple):
 
 
 class Kept(NamedTuple):
-    """A stored letter. `at_s` is Unix time, `payload_bytes` the size of the payload, which may have been left out
-    here."""
+    """A saved dead letter. `at_s` is Unix time. `payload_bytes` is set even if the payload was not loaded."""
 
     id: int
     at_s: float
@@ -64,14 +62,14 @@ class Kept(NamedTuple):
 
 
 class _Writer:
-    """Writes in a thread, one after the other. It ends when nothing is left, and Python waits for that at the end."""
+    """Runs writes in order in a background thread. The thread exits when idle, and Python joins it at exit."""
 
     def __init__(self) -> None:
         self._begin()
         os.register_at_fork(after_in_child=self._begin)
 
     def _begin(self) -> None:
-        """Also in a forked child: what waits is its parent's."""
+        """Reset the state. Also runs in a forked child, since pending writes belong to the parent."""
         self._lock = Lock()
         self._waiting: deque[Callable[[], None]] = deque()
         self._thread: Thread | None = None
@@ -84,7 +82,7 @@ class _Writer:
                 self._thread.start()
 
     def wait(self, most_s: float | None = None) -> None:
-        """Until all that was added before is written, or for so long at most."""
+        """Wait until all pending writes are done, or for `most_s` seconds at most."""
         thread = self._thread
         if thread is not None:
             thread.join(most_s)
@@ -103,7 +101,7 @@ _WRITER = _Writer()
 
 
 def default_folder() -> str:
-    """PALM_DLQ, else `palm` in the user's state directory."""
+    """Return PALM_DLQ if it is set, and otherwise `palm` in the user's state directory."""
     named = os.environ.get("PALM_DLQ")
     if named:
         return named
@@ -112,7 +110,7 @@ def default_folder() -> str:
 
 
 class DeadLetterStore:
-    """The dead letters of one namespace in a folder. The file is made with the first letter."""
+    """The saved dead letters of one namespace. The file is created when the first letter is saved."""
 
     def __init__(self, folder: str, namespace: str, *, most: int = MAX_LETTERS, most_bytes: int = MAX_BYTES) -> None:
         self.path = Path(folder) / FILE
@@ -121,8 +119,10 @@ class DeadLetterStore:
         self._most_bytes = most_bytes
 
     def keep(self, client: str, job: int, letters: Sequence[DeadLetter]) -> None:
-        """Have these letters stored, before the process ends or reads any; where the disk is not slow, at once. Never
-        raises if the file cannot be written: the job has its letters, too."""
+        """Save letters in the background. They are written before this process reads the store or exits.
+
+        A write error is only logged, since the job still has its letters in memory.
+        """
         who = (time.time(), self._namespace, client, job)
         rows = [(*who, one.sequence, json.dumps(plain(one.route)), one.evidence, one.payload) for one in letters]
         _WRITER.add(partial(self._write, rows))
@@ -141,12 +141,12 @@ class DeadLetterStore:
                 self._evict_oldest(store)
         except (OSError, sqlite3.Error) as error:
             log = logging.getLogger("palm.client")
-            log.warning("%d dead letters are not kept in %s: %s", len(rows), self.path, error)
+            log.warning("%d dead letters could not be saved in %s: %s", len(rows), self.path, error)
 
     def _evict_oldest(self, store: sqlite3.Connection) -> None:
         store.execute("DELETE FROM letter WHERE id <= (SELECT MAX(id) FROM letter) - ?", (self._most,))
         if self._used_bytes(store) <= self._most_bytes:
-            return  # nor are its payloads more, so nobody need add them up
+            return  # the payloads are smaller than the file, so there is no need to sum them
         total, *_ = store.execute("SELECT COALESCE(SUM(LENGTH(payload)), 0) FROM letter").fetchone()
         while total > self._most_bytes:
             oldest, size = store.execute("SELECT id, LENGTH(payload) FROM letter ORDER BY id LIMIT 1").fetchone()
@@ -160,24 +160,24 @@ class DeadLetterStore:
         return int(size * (pages - free))
 
     def all(self) -> list[Kept]:
-        """All letters of the namespace, the oldest first. Raises BadRequest where the file cannot be read."""
+        """Return the namespace's letters, oldest first. Raises BadRequest if the file cannot be read."""
         return self._select("payload")
 
     def headings(self) -> list[Kept]:
-        """All letters without their payloads, which may be hundreds of megabytes."""
+        """Return the namespace's letters without their payloads, which can add up to hundreds of megabytes."""
         return self._select("x''")
 
     def get(self, ids: Sequence[int]) -> list[Kept]:
-        """These letters, in the given order. BadRequest names one that does not exist."""
+        """Return the letters with these ids, oldest first. Raises BadRequest if one does not exist."""
         known = {one.id for one in self.headings()}
         for one in ids:
             if one not in known:
-                there = f"there are {min(known)} to {max(known)}" if known else "there is none"
+                there = f"the ids are {min(known)} to {max(known)}" if known else "there are none"
                 raise BadRequest(f"no dead letter {one} in namespace {self._namespace!r} of {self.path}; {there}")
         return [letter for one in sorted(set(ids)) for letter in self._select("payload", one)]
 
     def remove(self, ids: Sequence[int]) -> int:
-        """Delete these letters, and return how many there were. The file shrinks unless somebody is writing to it."""
+        """Delete letters and return how many existed. The file shrinks unless another process is writing to it."""
         _WRITER.wait()
         if self._is_new:
             return 0
@@ -190,14 +190,15 @@ class DeadLetterStore:
                             "DELETE FROM letter WHERE id = ? AND namespace = ?", (one, self._namespace)
                         ).rowcount
                 if count:
-                    with suppress(sqlite3.OperationalError):  # in use, or no room for a second file: the next one does
+                    # locked, or the disk is full; the next removal tries again
+                    with suppress(sqlite3.OperationalError):
                         store.execute("VACUUM")
                 return count
         except sqlite3.Error as error:
             raise self._unreadable(error) from error
 
     def _select(self, payload: str, number: int | None = None) -> list[Kept]:
-        """All letters of the namespace, or only one. `payload` is the SQL expression read as its payload."""
+        """Load the namespace's letters, or only letter `number`. `payload` is the SQL expression for the payload."""
         _WRITER.wait()
         if self._is_new:
             return []
@@ -217,25 +218,25 @@ class DeadLetterStore:
 
     @property
     def _is_new(self) -> bool:
-        """Whether the file is empty: no letter was stored yet, or the disk was full."""
+        """Whether the file is missing or empty, because nothing was saved yet or the disk was full."""
         return not self.path.exists() or self.path.stat().st_size == 0
 
     def _open(self) -> sqlite3.Connection:
         new = not self.path.exists()
         store = sqlite3.connect(self.path, timeout=LOCK_TIMEOUT_S)
         if new:
-            os.chmod(self.path, 0o600)  # payloads are nobody else's business
+            os.chmod(self.path, 0o600)  # payloads may be confidential
         return store
 
     def _unreadable(self, error: sqlite3.Error) -> BadRequest:
-        return BadRequest(f"{self.path} cannot be read as a store of dead letters: {error} (name another with --dlq)")
+        return BadRequest(f"{self.path} cannot be read as a store of dead letters: {error} (choose another with --dlq)")
 
 
 def plain(route: object) -> object:
-    """The route as JSON can hold it."""
+    """Convert a route to plain lists and dicts, for JSON."""
     if isinstance(route, str):
         return route
     if isinstance(route, Mapping):
         return {name: plain(branch) for name, branch in route.items()}
-    assert isinstance(route, Sequence), "a route's parts are text, branches by name, and lists of these"
+    assert isinstance(route, Sequence), "a route consists of strings, mappings and lists"
     return [plain(part) for part in route]

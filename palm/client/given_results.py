@@ -1,4 +1,4 @@
-"""The results of a message that its caller gets while the function goes on."""
+"""Deduplicates the partial results that `Client.stream` delivers while a function is still running."""
 
 from __future__ import annotations
 
@@ -11,19 +11,22 @@ from palm.errors import MessageFailed
 
 
 class GivenResults:
-    """Remembers what the caller was given. So each result comes once and in its place, whatever is lost or comes twice:
-    the answer to the message has all of them."""
+    """Remembers which results of a streamed message the caller has received.
+
+    Partial results can be lost or repeated, but the final answer contains all of them. Comparing both with this record
+    lets the caller receive each result once and in order.
+    """
 
     def __init__(self) -> None:
         self._given: tuple[bytes, ...] = ()
         self._differs = False
-        """The function runs again, and gives other results. Only the answer can tell which ones count."""
+        """Whether a second run of the function produced different results. The final answer decides which count."""
 
     def next(self, early: Early) -> Chunk | None:
-        """Those of the results that come next; None if there are none."""
+        """Return the results in `early` that directly follow those already given, or None if there are none."""
         known = len(self._given) - early.first
         if known < 0:
-            return None  # those before them were lost
+            return None  # earlier results were lost
         self._differs |= self._given[early.first :][: len(early.results)] != early.results[:known]
         new = early.results[known:]
         if self._differs or not new:
@@ -32,7 +35,7 @@ class GivenResults:
         return [early.sequence], [PartialResults(new)], [Status.MANY]
 
     def rest(self, answer: Chunk, route: Route) -> tuple[Chunk, MessageFailed | None]:
-        """What the caller has not been given, and an error if that does not go on from what it was given."""
+        """Return the results of the final answer not yet given, and an error if it contradicts those that were."""
         sequences, payloads, statuses = answer
         if not self._given or statuses is not None and statuses[0] not in (Status.OK, Status.MANY):
             return answer, None
@@ -42,8 +45,8 @@ class GivenResults:
         if results[:count] == self._given:
             return (sequences, [results[count:]], [Status.MANY]), None
         error = MessageFailed(
-            f"message to {' -> '.join(map(str, route))}: the function ran again and gave other results than those that "
-            f"you have ({count}): drop these, and ask again (or have it give the same results each time)"
+            f"message to {' -> '.join(map(str, route))}: the function ran again and its results differ from the "
+            f"{count} already received: discard those and call it again (or make the function deterministic)"
         )
         error.sequence = sequences[0]
         return (sequences, [()], [Status.MANY]), error

@@ -1,8 +1,4 @@
-"""A job as its caller sees it: an iterator of results with a ledger.
-
-`Job` stands between the host's thread, which delivers results, and the caller's, which takes them. `palm.client.client`
-opens it.
-"""
+"""The machinery behind a `Job`: feeds payloads to the engine and buffers results for the caller."""
 
 from __future__ import annotations
 
@@ -29,27 +25,26 @@ from palm.runtime.client.engine import ClientEngine
 from palm.runtime.client.world import ClientWorld, Feed, Offer
 
 CALLER, NOBODY = "caller", "nobody"
-"""Who takes the results of a job."""
+"""Who consumes a job's results: the caller's iterator, or nobody, in which case they are discarded."""
 
 MAX_DEAD_LETTERS = 1_000
-"""How many dead letters a job keeps for its caller."""
+"""The number of dead letters that a job keeps in memory."""
 
 FeedMaker = Callable[[Offer, Callable[["BaseException | None"], None]], Feed]
-"""Makes the feed of a job. Gets two callbacks, for payloads and for the end of the source. Called on the host's
-thread."""
+"""Creates the feed that reads a job's payloads. It is called on the I/O thread with two callbacks: one for payloads and
+one for the end of the source.
+"""
 
 
 class JobRunner:
-    """A job: its options, its ledger and its end. Made by `Client.job`, and started by `Client.submit`.
+    """Connects one job in the engine, on the I/O thread, with the caller's thread that consumes its results.
 
-    `errors` says what happens to messages that end without a result. "raise": the error is raised from `next`, and a
-    later `next` goes on with the rest. "yield": the error object comes in place of the result. "skip": only the ledger
-    counts them.
+    Results are buffered, up to the job's window, until the caller pops them. The first `pop` claims the results for the
+    caller, and abandoning them after that cancels the job. If they are abandoned before, the job runs unattended:
+    results are discarded and failures are logged.
 
-    Results wait, up to a window of them, for whoever holds the iterator that `submit` returned. From its first `next`
-    on the results belong to that iterator: to stop then, by `break`, `close` or dropping it, cancels the job. If nobody
-    has begun to iterate, the job runs to its end without a caller as soon as the iterator is dropped, `wait` is called,
-    the client is closed, or the program ends.
+    No lock is used. When two threads can race, each sets its own flag before it reads the other's, so that at least one
+    of them sees both.
     """
 
     def __init__(
@@ -92,9 +87,9 @@ class JobRunner:
         self.is_ready = False
         self.has_ended = False
         self.is_over = False
-        """The job has ended, and nobody will take any more results."""
+        """Whether the job has ended and no more results will be consumed."""
         self.error: BaseException | None = None
-        """Why the whole job failed: it was refused, or its source raised. Raised after the last result."""
+        """Why the whole job failed (it was refused, or its source raised). Raised after the last result."""
 
         self.engine: ClientEngine | None = None
         self._world: ClientWorld | None = None
@@ -103,12 +98,12 @@ class JobRunner:
         self._wake: Callable[[], None] = lambda: None
         self._watchers: list[Callable[[], None]] = []
         self._forget: Callable[[JobRunner], None] = lambda job: None
-        self._consumer: dict[str, str] = {}  # of one entry: `setdefault` decides it for all threads
+        self._consumer: dict[str, str] = {}  # holds one entry, so that `setdefault` decides atomically between threads
         self._source_has_ended = False
         self._lost_source: PalmError | None = None
         self._is_taking = False
         self.is_abandoned = False
-        """Nobody will take any more results."""
+        """Whether the caller has given up on the remaining results."""
         self._is_cancelled = False
         self._unattended: UnattendedLog | None = None
         self._given: GivenResults | None = None
@@ -117,25 +112,29 @@ class JobRunner:
         self._last_ledger = Ledger()
         self._emitted = 0
 
-    # -- for whoever opens it -----------------------------------------------------------------------------------------
+    # -- setup and consumption ----------------------------------------------------------------------------------------
 
     def stream_results(self) -> None:
-        """Give the results of its one message while the function goes on. They are the caller's from the beginning, so
-        dropping them cancels the job. Called before the job is submitted."""
+        """Deliver the results of the job's only message while its function is still running.
+
+        Call this before submitting. The results belong to the caller from the start, so dropping them cancels the job.
+        """
         self._given = GivenResults()
         self._consumer["is"] = CALLER
 
     def attach(
         self, wake: Callable[[], None], forget: Callable[[JobRunner], None], make_feed: FeedMaker | None = None
     ) -> None:
-        """Called before the job is opened. `wake` is called when there is something new; for outcomes, only after `pop`
-        found none. `forget` is called when the job is over and nobody has taken its results. `make_feed` reads the
-        source if the world's own feed cannot."""
+        """Set the job's callbacks, before it is opened.
+
+        `wake` is called when the job's state changes, and when outcomes arrive after `pop` returned None. `forget` is
+        called when an unattended job is over. `make_feed` replaces the world's default way to read the source.
+        """
         self._wake, self._forget, self._make_feed = wake, forget, make_feed
 
     def open(self, world: ClientWorld, engine: ClientEngine) -> None:
-        """Open the job, on the host's thread."""
-        self._world, self.engine = world, engine  # before the looks at what was asked for meanwhile
+        """Open the job in the engine. Runs on the I/O thread."""
+        self._world, self.engine = world, engine  # set before the flags below are read: see the class docstring
         self.number = engine.new_number()
         engine.open(
             self.number,
@@ -158,7 +157,7 @@ class JobRunner:
         self._notify()
 
     def pop(self) -> Outcome | None:
-        """The next outcome, in the wanted order; None if there is none now."""
+        """Return the next outcome, in order if the job is ordered, or None if none is available yet."""
         if not self._is_taking and not self._claim_results():
             return None
         buffer = self.buffer
@@ -171,11 +170,11 @@ class JobRunner:
         return ResultBuffer(self.route, ordered=self.ordered, piece=self._piece)
 
     def report_taken(self) -> None:
-        """Report what was taken. Called before the caller waits, and from time to time."""
+        """Tell the engine which outcomes were consumed. Called periodically, and before the caller waits."""
         self.report(*self.buffer.count())
 
     def report(self, outcomes: int, results: int, payload_bytes: int) -> None:
-        """The caller has taken this many outcomes. `results` of them are results, with `payload_bytes`."""
+        """Free window space for `outcomes` consumed outcomes, of which `results` succeeded with `payload_bytes`."""
         if not outcomes or self._world is None or self.engine is None or self.number is None:
             return
         engine, number = self.engine, self.number
@@ -190,9 +189,9 @@ class JobRunner:
         try:
             self._world.submit(report)
         except ClientClosed:
-            pass  # its window does not matter any more
+            pass  # the window no longer matters
 
-    # -- JobSink: on the host's thread --------------------------------------------------------------------------------
+    # -- JobSink: called by the engine on the I/O thread --------------------------------------------------------------
 
     def ready(self) -> None:
         self.is_ready = True
@@ -240,7 +239,7 @@ class JobRunner:
 
     def _put(self, chunk: Chunk, in_order: bool = True) -> None:
         if self.buffer.put(chunk, in_order) and self.engine is not None:
-            # Soon, not now: a caller that wakes while this thread has work only gets into its way.
+            # Deferred, because a caller that wakes while this thread is still busy only competes for the GIL.
             self.engine.host.call_soon(self._wake)
 
     def ended(self, error: PalmError | None) -> None:
@@ -248,7 +247,7 @@ class JobRunner:
             self.error = error
         if self._feed is not None:
             self._feed.stop()
-            self._feed = None  # it holds us: who lets go of a job waits for no garbage collector
+            self._feed = None  # breaks a reference cycle, so that a dropped job is freed at once
         self._refresh_ledger()
         self.has_ended = True
         if self._unattended is not None:
@@ -280,36 +279,35 @@ class JobRunner:
             self._last_ledger = self.engine.ledger(self.number) or self._last_ledger
             self._emitted = max(self._emitted, self.engine.emitted(self.number))
 
-    # -- for callers --------------------------------------------------------------------------------------------------
+    # -- behind the public Job, and for the client --------------------------------------------------------------------
 
     @property
     def ledger(self) -> Ledger:
-        """The counts now. Results that were taken a moment ago, up to a quarter of a window, still count as in
-        flight."""
+        """See `Job.ledger`."""
         self._refresh_ledger()
         return self._last_ledger
 
     @property
     def emitted(self) -> int:
-        """How many results reductions have given so far, in all stages."""
+        """See `Job.emitted`."""
         self._refresh_ledger()
         return self._emitted
 
     @property
     def dead_letters(self) -> list[DeadLetter]:
-        """The last 1,000 dead letters of the job, each with payload, route and evidence. `palm dlq` has all of them."""
+        """See `Job.dead_letters`."""
         return list(self._dead)
 
     def cancel(self) -> None:
-        """Cancel the job: messages in flight end as failed (`JobCancelled`), and the servers are told."""
-        self._is_cancelled = True  # before the look: who opens it looks at this after it
+        """See `Job.cancel`."""
+        self._is_cancelled = True  # set before `number` is read; `open` does the reverse
         if self._world is not None and self.engine is not None and self.number is not None and not self.has_ended:
             engine, number = self.engine, self.number
             self._world.submit(lambda: engine.cancel(number))
 
     def fail_source(self, error: PalmError) -> None:
-        """The source can give nothing more, because of `error`."""
-        self._lost_source = error  # before the look: who opens it looks at this after it
+        """End the job's source with `error`, because it can no longer be read."""
+        self._lost_source = error  # set before `_world` is read; `open` does the reverse
         if self._world is not None:
             self._world.submit(lambda: self._source_ended(error))
 
@@ -318,31 +316,33 @@ class JobRunner:
             self._feed.stop()
 
     def describe(self) -> str:
-        """What the job waits for, in words."""
+        """Describe what the job is waiting for, for error messages."""
         if self.engine is None or self.number is None:
             return "the job was not submitted"
         return self.engine.describe(self.number)
 
-    # -- who takes the results ----------------------------------------------------------------------------------------
+    # -- ownership of the results -------------------------------------------------------------------------------------
 
     @property
     def is_taken(self) -> bool:
-        """Whether somebody has begun to take the results."""
+        """Whether the caller has started consuming the results."""
         return self._consumer.get("is") == CALLER
 
     def stop(self) -> None:
-        """Cancel the job: nobody wants more results. From any thread."""
+        """Cancel the job and discard its remaining results. Thread-safe."""
         self._consumer.setdefault("is", CALLER)
         self.abandon_results()
         self.cancel()
 
     def abandon_results(self) -> None:
-        """Nobody will take any more results. Cancels the job if its results were being taken; otherwise it runs to its
-        end. From any thread; may be called again."""
+        """Give up the remaining results. Thread-safe and idempotent.
+
+        This cancels the job if the caller had started consuming them. Otherwise the job runs to completion.
+        """
         self._consumer.setdefault("is", NOBODY)
         if self.is_abandoned or self.is_over:
             return
-        self.is_abandoned = True  # before the look: who opens it looks at this after it
+        self.is_abandoned = True  # set before `_world` is read; `open` does the reverse
         self._is_taking = False
         if self.is_taken:
             self.report_taken()
@@ -353,29 +353,29 @@ class JobRunner:
             if self._world is not None:
                 self._world.submit(self._drop_results)
         except ClientClosed:
-            pass  # nothing of it runs any more
+            pass  # the job has already stopped
 
     def _log_start_error(self) -> None:
-        """Log the error of a job that never began, as nobody will ask for it."""
+        """Log the error of a job that never started, since no caller will see it."""
         if self.error is not None and not (self.is_taken or self._watchers):
             error, self.error = self.error, None
             log_reason(logging.getLogger("palm.client"), self.route, error)
 
     def disown_after_fork(self) -> None:
-        """This process is a fork, and the job belongs to its parent."""
+        """Mark the job as over in a forked child, because it belongs to the parent."""
         self.buffer = self._new_buffer()
         self.is_over = self.has_ended = True
         self.error = ClientClosed(f"the job to {self.route[0]} belongs to the process that submitted it")
 
     def watch(self, watcher: Callable[[], None]) -> None:
-        """Call `watcher` on the host's thread when the job was opened, and when it has ended."""
+        """Call `watcher` on the I/O thread when the job is opened and when it ends."""
         self._watchers.append(watcher)
 
     def _drop_results(self) -> None:
-        """On the host's thread, once."""
+        """Start discarding results. Runs on the I/O thread, and has an effect only once."""
         if self._unattended is not None or self.is_over or self.engine is None or self.number is None:
             return
-        # Who has taken some and stops knows what that costs, and is told of no failures.
+        # A caller that stops iterating cancels the job on purpose, so its failures are not logged.
         told = not self.is_taken and self.errors != "skip"
         self._unattended = UnattendedLog(self.route, logging.getLogger("palm.client") if told else None)
         buffer, self.buffer = self.buffer, self._new_buffer()
@@ -389,7 +389,7 @@ class JobRunner:
             self._close()
 
     def _drop(self, chunk: Chunk) -> None:
-        """Count outcomes as taken, and log failures."""
+        """Count the outcomes as consumed and log the failures among them."""
         assert self.engine is not None and self.number is not None and self._unattended is not None, "it was opened"
         sequences, payloads, statuses = chunk
         if statuses is None:
@@ -401,7 +401,7 @@ class JobRunner:
             self._unattended.failures(sequences, payloads, statuses, self.engine.host.now())
 
     def _close(self) -> None:
-        """The job has ended and nobody takes its results. They count as delivered."""
+        """Finish an unattended job that has ended. Its remaining results count as delivered."""
         if self.is_over:
             return
         ledger = self.ledger
@@ -413,40 +413,41 @@ class JobRunner:
         if self._unattended is not None:
             self._unattended.end(self._last_ledger, None if self._watchers else self.error)
 
-    # -- taking -------------------------------------------------------------------------------------------------------
+    # -- claiming results and reading the source ----------------------------------------------------------------------
 
     def _claim_results(self) -> bool:
-        """Called at the first look for a result, and after the last one. Returns whether the caller takes the
-        results."""
+        """Claim the results for the caller. Returns False if the caller has since abandoned them."""
         if self._consumer.setdefault("is", CALLER) != CALLER:
             raise PalmError(
-                f"the results of the job to {self.route[0]} were dropped, as nobody had begun to take them: iterate "
-                "before the client is closed, and instead of job.wait()"
+                f"the results of the job to {self.route[0]} were dropped because nothing was iterating over them: "
+                "iterate before closing the client, and do not call job.wait() first"
             )
         self._is_taking = not self.is_abandoned
         return self._is_taking
 
     @property
     def _is_source_in_memory(self) -> bool:
-        """Whether reading the source takes neither time nor memory: a single payload, or a list of bytes. The first one
-        tells what the others are."""
+        """Whether the source can be read without blocking or encoding: one payload, or a list of bytes.
+
+        Only the first element's type is checked.
+        """
         source: Any = self.source
         return type(source) in (list, tuple) and (len(source) < 2 or type(source[0]) is bytes)
 
     def _encoded_payloads(self) -> Iterator[bytes]:
-        """The source, with every payload checked before it is PALM's."""
+        """Iterate over the source, encoding each payload and checking its size."""
         limit = self.max_payload_bytes
-        assert isinstance(self.source, Iterable), "the feed of any other is its client's"
+        assert isinstance(self.source, Iterable), "AsyncClient supplies the feed for async sources"
         for place, payload in enumerate(self.source):
-            if type(payload) is not bytes or len(payload) > limit:  # `encode` costs a call
+            if type(payload) is not bytes or len(payload) > limit:  # fast path: skip the call to `encode`
                 payload = self.encode(place, payload)
             yield payload
 
     def encode(self, place: int, payload: object) -> bytes:
-        """Message `place` of the job as bytes. Raises TypeError or PayloadTooLarge if it cannot be sent."""
+        """Encode the payload with index `place`. Raises TypeError or PayloadTooLarge if it cannot be sent."""
         what = f"message {place} of the job to {self.route[0]}"
         return encoded_payload(payload, self.max_payload_bytes, what)
 
 
 def closed() -> ClientClosed:
-    return ClientClosed("the client is closed: make a new one, or use it inside its `with` block")
+    return ClientClosed("the client is closed: create a new one, or use it inside its `with` block")

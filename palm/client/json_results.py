@@ -1,4 +1,4 @@
-"""Results in JSON, for the command line and the gateway."""
+"""Converts results to JSON, for the command line and the gateway."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import base64
 
 
 def as_json(result: bytes) -> dict[str, str]:
-    """The result for JSON, which has no bytes: UTF-8 as `text`, anything else as `base64`."""
+    """Return `{"text": ...}` if the result is valid UTF-8, and `{"base64": ...}` otherwise."""
     try:
         return {"text": result.decode()}
     except UnicodeDecodeError:

@@ -1,4 +1,4 @@
-"""Reads the payloads of a job from a list. That never waits, so it needs no thread, and thousands of jobs can do it."""
+"""Reads a job's payloads from a list. This never blocks, so thousands of such jobs can run without a thread each."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from palm.runtime.client.world import Offer
 
 
 class ListFeed:
-    """A `Feed` for payloads that are there already. `soon` calls a function later on the host's thread."""
+    """A `Feed` for payloads that are already in memory. `soon` schedules a callback on the I/O thread."""
 
     def __init__(
         self,
@@ -26,7 +26,7 @@ class ListFeed:
         self._demanded = 0
         self._until_bytes = self._offered_bytes = 0
         self._pulled: list[bytes] = []
-        """Payloads that were read from the list and not offered yet. The list keeps them in memory in any case."""
+        """Payloads that have been read from the list but not yet offered to the engine."""
         self._error: BaseException | None = None
         self._is_over = False
 
@@ -46,7 +46,7 @@ class ListFeed:
         payloads = self._pulled
         try:
             payloads.extend(islice(self._payloads, max(0, count - len(payloads))))
-        except Exception as wrong:  # a payload that is none: the caller's, as any error of a source
+        except Exception as wrong:  # an invalid payload is re-raised to the user, like any error from a source
             self._error = wrong
         has_all = len(payloads) < count
         fitting = self._fitting(payloads[:count])

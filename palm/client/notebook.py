@@ -1,4 +1,4 @@
-"""Shows clients, jobs and clusters in notebooks, as tables. All text is escaped."""
+"""Renders clients, jobs and clusters as HTML tables for notebooks. All text is escaped."""
 
 from __future__ import annotations
 
@@ -14,19 +14,19 @@ if TYPE_CHECKING:
 
 
 def table(title: str, rows: Sequence[Mapping[str, object]]) -> str:
-    """An HTML table. All rows must have the keys of the first."""
+    """Render an HTML table. All rows must have the same keys."""
     head = "".join(f"<th>{_text(name)}</th>" for name in rows[0]) if rows else ""
     body = "".join(f"<tr>{''.join(f'<td>{_text(value)}</td>' for value in row.values())}</tr>" for row in rows)
     return f"<p>{_text(title)}</p>" + f"<table><thead><tr>{head}</tr></thead><tbody>{body}</tbody></table>" * bool(rows)
 
 
 def row_of(job: JobRunner) -> dict[str, object]:
-    """The route and the progress of a job."""
+    """Return a table row with a job's route, state and message counts."""
     ledger = job.ledger
     if job.has_ended:
-        state = "results wait" if ledger.in_flight else "over"
+        state = "results unread" if ledger.in_flight else "finished"
     else:
-        state = "runs" if job.was_submitted else "not submitted"
+        state = "running" if job.was_submitted else "not submitted"
     counts = {name.replace("_", " "): count for name, count in ledger._asdict().items()}
     return {"route": " → ".join(map(str, job.route)), "state": state, **counts}
 
@@ -36,11 +36,11 @@ def _text(value: object) -> str:
 
 
 class Cluster(list[InstanceStatus]):
-    """All instances with their state when they were asked."""
+    """A list of instances, each with its state at the time of the survey."""
 
     def _repr_html_(self) -> str:
         return table(
-            "Cluster" if self else "Cluster: no server is there",
+            "Cluster" if self else "Cluster: no servers",
             [
                 {
                     "server": one.instance.server,

@@ -1,15 +1,15 @@
-"""What callers may say of a job, a `map` and a `call`: the same for `Client` and `AsyncClient`."""
+"""Types for the keyword arguments of `job`, `map` and `call`, shared by `Client` and `AsyncClient`."""
 
 from __future__ import annotations
 
 from typing import Literal, TypedDict
 
 Errors = Literal["raise", "yield", "skip"]
-"""What becomes of a message that ends without a result: see `Job`."""
+"""How a job reports failed messages: see `Client.job`."""
 
 
 class JobOptions(TypedDict, total=False):
-    """Of `job`. What its result's type depends on stands in its signature."""
+    """The options of `job` that do not affect its result type."""
 
     ordered: bool
     deadline: float | None
@@ -20,7 +20,7 @@ class JobOptions(TypedDict, total=False):
 
 
 class MapOptions(TypedDict, total=False):
-    """Of `map`."""
+    """The options of `map` that do not affect its result type."""
 
     ordered: bool
     timeout: float | None
@@ -28,7 +28,7 @@ class MapOptions(TypedDict, total=False):
 
 
 class CallOptions(TypedDict, total=False):
-    """Of `call`."""
+    """The options of `call` and `stream` that do not affect their result type."""
 
     timeout: float | None
     deadline: float | None

@@ -1,4 +1,4 @@
-"""The exceptions for messages that ended without a result."""
+"""Converts the status of a failed message into the exception that the caller sees."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from palm.wire.failure import decode_failure
 
 
 def error_of(sequence: int, status: int, payload: Any, route: Route) -> PalmError:
-    """The exception for a message that ended without a result."""
+    """Return the exception for a message that ended without a result."""
     error: PalmError
     where = " -> ".join(map(str, route))
     if status == Status.FAILED:
@@ -42,9 +42,9 @@ def error_of(sequence: int, status: int, payload: Any, route: Route) -> PalmErro
                 attempt=failure.attempt,
             )
     elif status == Status.EXPIRED:
-        error = DeadlineExpired(f"message {sequence} to {where}: its deadline passed before its result came")
+        error = DeadlineExpired(f"message {sequence} to {where}: its deadline passed before the result arrived")
     elif status == Status.DEAD_LETTERED:
-        error = DeadLettered(f"message {sequence} to {where}: its attempts are used up ({evidence_of(payload)})")
+        error = DeadLettered(f"message {sequence} to {where}: no attempts are left ({evidence_of(payload)})")
     elif status == Status.CANCELLED:
         error = JobCancelled(f"message {sequence} to {where}: the job was cancelled while it was in flight")
     else:
@@ -58,18 +58,18 @@ def error_of(sequence: int, status: int, payload: Any, route: Route) -> PalmErro
 
 
 def evidence_of(payload: Payload) -> str:
-    """Why the message was given up, in words."""
+    """Return the reason why a message was dead-lettered, as text."""
     failure = payload.failure if isinstance(payload, DeadLetterPayload) else payload
     if isinstance(failure, bytes):
         failure = decode_failure(failure)
     text = failure.text if isinstance(failure, Failure) else ""
-    return text or "the instances that took it died, or none answered"
+    return text or "the instances that ran it died, or none answered"
 
 
 def dead_letters_of(
     sequences: Sequence[int], payloads: list[Payload], statuses: list[int] | None, route: RouteText
 ) -> list[DeadLetter]:
-    """The dead letters among these outcomes."""
+    """Return the dead letters among these outcomes."""
     if statuses is None or Status.DEAD_LETTERED not in statuses:
         return []
     return [
@@ -80,7 +80,7 @@ def dead_letters_of(
 
 
 def named(payload: Payload, key: bytes | None) -> Payload:
-    """The failure with the key of its reduction's result, if it has one."""
+    """Add the reduction key, if there is one, to the text of a failure."""
     if key is None or not isinstance(payload, bytes | Failure) or not payload:
         return payload
     failure = payload if isinstance(payload, Failure) else decode_failure(payload)

@@ -1,6 +1,6 @@
-"""Converts payloads and results of callers, and checks the size of payloads.
+"""Encodes a caller's payloads, checks their size, and decodes results.
 
-A payload is encoded by its own type. A result is decoded as the type that `returns=` names; without that it is bytes.
+A payload is encoded according to its own type. A result is decoded as the type given in `returns=`, or left as bytes.
 """
 
 from __future__ import annotations
@@ -12,11 +12,11 @@ from palm.errors import BadRequest, MessageFailed, PayloadTooLarge
 from palm.wire.payloads import BadPayload, codec_of, encode_value, in_words
 
 _codec = lru_cache(maxsize=256)(codec_of)
-"""Cached, as making a decoder takes longer than decoding."""
+"""Cached, because building a decoder takes longer than decoding a value."""
 
 
 class Values:
-    """Converts the results of one job or call."""
+    """Decodes the results of one job or call into the `returns` type."""
 
     __slots__ = ("_codec",)
 
@@ -24,24 +24,24 @@ class Values:
         try:
             self._codec = _codec(returns)
         except TypeError as error:
-            raise BadRequest(f"returns is {in_words(returns)}: {error}; name a type that JSON has, or bytes") from error
+            raise BadRequest(f"returns is {in_words(returns)}: {error}; use bytes or a JSON-compatible type") from error
 
     def result(self, sequence: int, result: bytes, where: object) -> Any:
-        """Decode the result. Raises MessageFailed if it is no such value; `where` says where it comes from."""
+        """Decode a result from stage `where`. Raises MessageFailed if it is not of the expected type."""
         if self._codec is None:
             return result
         try:
             return self._codec.decode(result)
         except BadPayload as error:
             failed = MessageFailed(
-                f"the result of message {sequence} from {where} is no {self._codec.kind}, which `returns` asks for: "
+                f"the result of message {sequence} from {where} is not the {self._codec.kind} that `returns` asks for: "
                 f"{error} (it is {result!r:.80})"
             )
             failed.sequence = sequence
             raise failed from error
 
     def outcome(self, sequence: int, result: bytes, where: object) -> tuple[Any, bool]:
-        """The decoded value and True, or the error and False."""
+        """Return `(value, True)`, or `(error, False)` if the result cannot be decoded."""
         try:
             return self.result(sequence, result, where), True
         except MessageFailed as error:
@@ -49,7 +49,7 @@ class Values:
 
 
 def encoded_payload(value: object, limit_bytes: int, what: str) -> bytes:
-    """The value as it is sent. Raises TypeError or PayloadTooLarge, which name `what`, if it cannot be."""
+    """Encode a payload. Raises TypeError or PayloadTooLarge, with `what` as the subject, if it cannot be sent."""
     try:
         payload = encode_value(value)
     except (TypeError, ValueError) as error:

@@ -1,4 +1,4 @@
-"""A progress bar on a terminal for `progress=True`; silent elsewhere."""
+"""The progress bar for `progress=True`. It is shown only on a terminal."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ RATE_OVER_S = 5.0
 
 
 class ResultRate:
-    """Results per second over the last `RATE_OVER_S`."""
+    """Measures results per second over the last `RATE_OVER_S` seconds."""
 
     def __init__(self) -> None:
         self._seen = deque([(0.0, 0)])
@@ -30,9 +30,9 @@ class ResultRate:
 
 
 class Bar:
-    """Counts results. Shown with the first one, and again after each `stop`."""
+    """A bar that counts results. It appears with the first result, and again with the first after each `stop`."""
 
-    _progress: Progress | None = None  # also where Ctrl-C came while it was made
+    _progress: Progress | None = None  # a default for `__del__`, in case Ctrl-C interrupts `__init__`
 
     def __init__(self, job: JobRunner) -> None:
         self._count = 0
@@ -67,7 +67,7 @@ def _progress(job: JobRunner) -> Progress:
     from rich.text import Text
 
     class Rate(ProgressColumn):
-        """Looked at with each refresh, whether a result has come or not."""
+        """A column with the current rate, updated on every refresh even if no result has arrived."""
 
         pace = ResultRate()
 
@@ -84,7 +84,7 @@ def _progress(job: JobRunner) -> Progress:
         refresh_per_second=REFRESH_HZ,
     )
     try:
-        total = len(job.source)  # type: ignore[arg-type]  # a generator has no length: then the bar only counts
+        total = len(job.source)  # type: ignore[arg-type]  # a generator has no length, so its bar has no total
     except TypeError:
         total = None
     progress.add_task(" -> ".join(map(str, job.route)), total=total)

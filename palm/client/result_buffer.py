@@ -1,5 +1,7 @@
-"""Holds outcomes between the host's thread, which delivers them in chunks, and the caller's, which takes one at a time.
-Restores their order where the job asks for it."""
+"""Buffers outcomes between the I/O thread, which delivers them in chunks, and the caller, which reads them singly.
+
+It also restores the order of results for ordered jobs.
+"""
 
 from __future__ import annotations
 
@@ -14,53 +16,58 @@ from palm.core.route import Route
 from palm.errors import PalmError
 
 Chunk = tuple[Sequence[int], list[Payload], "list[int] | None"]
-"""Sequences, payloads and statuses. Without statuses, all are results."""
+"""Sequence numbers, payloads and statuses. The statuses are None if all messages succeeded."""
 
 Outcome = tuple[int, "bytes | PalmError"]
 
 
 class PartialResults(tuple[bytes, ...]):
-    """The next results of a message that has not ended: it does not count as taken with the last of these."""
+    """Results of a message that is still running. Consuming them does not count the message as consumed."""
 
 
 class ResultBuffer:
-    """`put` and `untouched` are called on the host's thread, all other methods on the caller's."""
+    """A queue of one job's outcomes that counts what the caller has consumed, so that the window can be freed.
+
+    `put` and `untouched` are called on the I/O thread, and all other methods on the caller's thread.
+    """
 
     def __init__(self, route: Route, *, ordered: bool, piece: int) -> None:
         self.piece = piece
-        """How many outcomes of a chunk are counted together."""
+        """The number of outcomes that are counted in one step."""
         self.taken = 0
-        """Outcomes that were taken and counted, and not yet reported."""
+        """The number of outcomes that have been consumed and counted, but not yet reported."""
         self.next_sequence = 0
-        """For ordered results: the message whose result comes next."""
+        """In an ordered job, the sequence number of the next message to deliver."""
         self.ready: deque[bytes] = deque()
-        """Results that `pop` need not look at. The caller takes them before it calls `pop` again."""
+        """Plain results that the caller can read directly. It must empty this queue before calling `pop` again."""
         self._route = route
         self._ordered = ordered
         self._chunks: deque[Chunk] = deque()
-        # The chunk at hand: below `_at` it was taken, below `_counted` that is counted, at `_stop` to be looked after.
+        # The current chunk: consumed below `_at`, counted below `_counted`, and next counted at `_stop`.
         self._sequences: Sequence[int] = ()
         self._values: Sequence[bytes | PalmError | Results] = ()
         self._at = self._counted = self._stop = 0
         self._is_plain = False
-        """These are results that need no order."""
+        """Whether the current chunk has only successful results and the job is unordered."""
         self._is_caller_waiting = True
-        # The results of one message, where it has not exactly one: it counts as taken with the last of them.
+        # The results of a message that has none or several. It counts as consumed with its last result.
         self._many: Results | None = None
         self._early: dict[int, bytes | PalmError | Results] = {}
-        # What ended before a reduction has no place in the order of results.
+        # Messages that failed before a reduction have no position in the order of results.
         self._unordered: deque[Chunk] = deque()
         self._rest: deque[bytes] = deque()
         self._ok = self._bytes = 0
 
     def put(self, chunk: Chunk, in_order: bool = True) -> bool:
-        """Add a chunk. Returns whether the caller may be waiting: it has found nothing since the last `put`.
-        `in_order`: see `Deliver`."""
+        """Add a chunk, and return True if the caller found the buffer empty and may need waking.
+
+        For `in_order`, see `Deliver`.
+        """
         if in_order or not self._ordered:
             self._chunks.append(chunk)
         else:
             sequences, payloads, statuses = chunk
-            assert statuses is not None, "what is good is part of a result"
+            assert statuses is not None, "only failures are outside the order of a reduction"
             self._unordered.extend(
                 ([one], [payload], [status]) for one, payload, status in zip(sequences, payloads, statuses, strict=True)
             )
@@ -68,11 +75,11 @@ class ResultBuffer:
         return was_waiting
 
     def untouched(self) -> list[Chunk]:
-        """All chunks, if nothing was taken yet."""
+        """Return all chunks. Valid only if nothing has been consumed yet."""
         return [*self._chunks, *self._unordered]
 
     def pop(self) -> Outcome | None:
-        """The next outcome, in the wanted order; None if there is none now."""
+        """Return the next outcome, in order if the job is ordered, or None if none is available yet."""
         if self._ordered:
             return self._pop_ordered()
         at = self._at
@@ -81,17 +88,19 @@ class ResultBuffer:
                 return None
             at = self._at
         self._at = at + 1
-        return self._sequences[at], self._values[at]  # type: ignore[return-value]  # Results stand where it is ordered
+        return self._sequences[at], self._values[at]  # type: ignore[return-value]  # tuples occur only in ordered jobs
 
     def prefetch(self) -> None:
-        """Put what lies at hand into `ready`, where all are results that need no order."""
+        """Move the available part of the current chunk to `ready`, if it is plain."""
         if self._is_plain:
             self.ready.extend(self._values[self._at : self._stop])  # type: ignore[arg-type]  # bytes only
             self._at = self._stop
 
     def pop_results(self, most: int, until_bytes: int) -> tuple[Sequence[int], Sequence[bytes], int]:
-        """What lies at hand, at most so many and about so many bytes, where all are results that need no order:
-        sequences, payloads, and the bytes of these."""
+        """Pop up to `most` results, of about `until_bytes` in total, if the current chunk is plain.
+
+        Returns their sequence numbers, their payloads and their total size.
+        """
         if not self._is_plain:
             return (), (), 0
         self._count_piece()
@@ -109,19 +118,19 @@ class ResultBuffer:
         return self._sequences[at : self._at], values, size
 
     def count(self) -> tuple[int, int, int]:
-        """What was taken since the last call: outcomes, results among them, and their bytes."""
+        """Return the number of outcomes, successful results and result bytes consumed since the last call."""
         self._count_piece()
         taken = self.taken, self._ok, self._bytes
         self.taken = self._ok = self._bytes = 0
         return taken
 
     def _advance(self) -> bool:
-        """Continue with the next piece of this chunk, or with the next chunk. Returns False if there is none."""
+        """Move to the next part of this chunk, or to the next chunk. Returns False if there is none."""
         self._count_piece()
         while self._at == len(self._values):
             self._sequences, self._values = (), ()
             self._at = self._counted = self._stop = 0
-            self._is_caller_waiting = True  # before the look: who delivers after it wakes us
+            self._is_caller_waiting = True  # set before the check, so that any later `put` wakes the caller
             if not self._chunks:
                 return False
             self._is_caller_waiting = False
@@ -136,15 +145,17 @@ class ResultBuffer:
         return True
 
     def _advance_to_multi_result(self, sequences: Sequence[int], payloads: list[Payload], statuses: list[int]) -> None:
-        """For a chunk in which messages have several results: continue with all messages before the first of these, or
-        with the results of that one."""
+        """Start on a chunk in which some messages have several results.
+
+        It takes the messages before the first of those, or that message's results if it comes first.
+        """
         cut = statuses.index(Status.MANY) or 1
         if len(sequences) > cut:
             self._chunks.appendleft((sequences[cut:], payloads[cut:], statuses[cut:]))
         results = payloads[0]
         if statuses[0] == Status.MANY and isinstance(results, tuple):
             self._sequences = [sequences[0]] * len(results)
-            self._values = self._many = results  # type: ignore[assignment]  # a caller's are bytes only
+            self._values = self._many = results  # type: ignore[assignment]  # results for a caller are always bytes
             if not results:
                 self._count_piece()
         else:
@@ -155,7 +166,7 @@ class ResultBuffer:
         self, sequences: Sequence[int], payloads: list[Payload], statuses: Sequence[int] | None
     ) -> Sequence[bytes | PalmError | Results]:
         if statuses is None:
-            return payloads  # type: ignore[return-value]  # without statuses all are results
+            return payloads  # type: ignore[return-value]  # without statuses, all are results
         return [
             payload  # type: ignore[misc]  # bytes, or a tuple of them
             if status in (Status.OK, Status.MANY)
@@ -168,7 +179,7 @@ class ResultBuffer:
         if self._unordered and not self._rest:
             sequences, payloads, statuses = self._unordered.popleft()
             [error] = self._to_values(sequences, payloads, statuses)
-            assert isinstance(error, PalmError), "what is good is part of a result"
+            assert isinstance(error, PalmError), "only failures are outside the order of a reduction"
             self._count((error,))
             return sequences[0], error
         while not self._rest:
@@ -193,7 +204,7 @@ class ResultBuffer:
         return self.next_sequence - 1, result
 
     def _count_piece(self) -> None:
-        """Count what was taken of this chunk. Ordered results are counted one by one instead."""
+        """Count the consumed part of the current chunk. Ordered results are counted one at a time instead."""
         if self._ordered:
             return
         at = self._at - len(self.ready)
@@ -204,7 +215,7 @@ class ResultBuffer:
         self._counted = at
 
     def _count_many(self) -> None:
-        """The last result of a message with several was taken, so the message counts as taken."""
+        """Count a message with several results as consumed, now that its last result is."""
         assert self._many is not None
         if type(self._many) is not PartialResults:
             self.taken += 1

@@ -1,5 +1,4 @@
-"""Waits for the next result of a job, with time-outs and hints about missing servers. For `Client` and
-`AsyncClient`."""
+"""Waits for a job's next result or its end, with timeouts and warnings about missing servers. Used by both clients."""
 
 from __future__ import annotations
 
@@ -11,14 +10,14 @@ from palm.observe.ledger import Ledger
 from palm.runtime.client.engine import ClientEngine
 
 READY_TIMEOUT_S = 30.0
-"""How long a job waits for its servers to appear, by default."""
+"""The default time that a job waits for its servers to appear."""
 
 STALL_TIMEOUT_S = 60.0
-"""A wait without a time-out ends when no stage has shown a sign of life for this long."""
+"""A wait without a timeout fails when no stage has made progress for this long."""
 
 
 class ResultWait:
-    """The waits of one submitted job."""
+    """The steps that wait on one submitted job."""
 
     def __init__(self, core: ClientCore, job: JobRunner, timeout: float | None) -> None:
         self.job = job
@@ -28,18 +27,18 @@ class ResultWait:
         self._hinted = False
 
     def should_yield(self, error: PalmError) -> bool:
-        """Whether the caller gets this error in the place of a result. Raises it for `errors="raise"`."""
+        """Return whether the iterator should yield this error. Raises it if the job has `errors="raise"`."""
         if self.job.errors == "raise":
             raise error
         return self.job.errors == "yield"
 
     def take_error(self) -> BaseException | None:
-        """Why the whole job failed, or None. Returned once."""
+        """Return and clear the error that failed the whole job, if any."""
         error, self.job.error = self.job.error, None
         return error
 
     def wait(self, wake: Wake) -> Steps[Outcome | None]:
-        """The next outcome; None at the end of the job. Raises WaitTimeout or NoSuchServer."""
+        """Wait for the next outcome. Returns None at the end of the job, and raises WaitTimeout or NoSuchServer."""
         job = self.job
         engine = job.engine or (yield from self._started(wake))
         if engine is None:
@@ -48,7 +47,7 @@ class ResultWait:
         job.report_taken()
         begin = now()
         while True:
-            ended = job.has_ended  # read before the look: nothing is delivered after it
+            ended = job.has_ended  # read before `pop`, as nothing is delivered once it is set
             outcome = job.pop()
             if outcome is not None:
                 return outcome
@@ -68,8 +67,7 @@ class ResultWait:
                 raise closed()
 
     def wait_for_end(self, wake: Wake, timeout_s: float | None) -> Steps[Ledger]:
-        """Wait until every message has ended, and return the ledger. Drops the results if nobody has begun to take
-        them."""
+        """Wait until every message has ended, and return the ledger. Unclaimed results are discarded."""
         job = self.job
         job.watch(wake)
         if not job.is_taken:
@@ -83,7 +81,7 @@ class ResultWait:
             waited_s = (now() - begin) / 1e9
             if timeout_s is not None and waited_s >= timeout_s:
                 described = yield from self._core.ask(wake, job.describe)
-                raise WaitTimeout(f"the job is not over after {timeout_s:g} s, and goes on: {described}")
+                raise WaitTimeout(f"the job is still running after {timeout_s:g} s: {described}")
             left_s = self._ready_s - waited_s if not job.is_ready else self._time_to_stall(engine, waited_s)
             if left_s <= 0:
                 raise (yield from self._timeout_error(wake, waited_s))
@@ -98,7 +96,7 @@ class ResultWait:
         return job.ledger
 
     def _started(self, wake: Wake) -> Steps[ClientEngine | None]:
-        """The engine, once the client is connected; None if it could not connect."""
+        """Wait for the client to connect, and return the engine, or None if connecting failed."""
         while self.job.engine is None and not self.job.has_ended:
             if self._core.is_closed:
                 raise closed()
@@ -106,7 +104,7 @@ class ResultWait:
         return self.job.engine
 
     def _hint(self, wake: Wake, engine: ClientEngine, left_s: float) -> Steps[bool]:
-        """Say once which servers are missing. Returns whether it did so now."""
+        """Warn about missing servers, once per job. Returns whether this call did so."""
         job = self.job
         if self._hinted or job.number is None or job.is_ready:
             return False
@@ -115,7 +113,7 @@ class ResultWait:
         return True
 
     def _time_left(self, engine: ClientEngine, waited_s: float) -> float:
-        """How many seconds are left of the present wait."""
+        """Return the seconds left before the current wait times out."""
         job = self.job
         if not job.is_ready:
             return min(self._ready_s, self._timeout or self._ready_s) - waited_s
@@ -135,7 +133,7 @@ class ResultWait:
         engine = job.engine
         waited_s = round(waited_s, 1)
         if number is None or engine is None:
-            return WaitTimeout(f"no result within {waited_s:g} s: the client's thread does not answer")
+            return WaitTimeout(f"no result within {waited_s:g} s: the client's I/O thread is not responding")
         missing = yield from core.ask(wake, lambda: engine.node.missing(number))
         if missing and not job.is_ready:
             job.cancel()
@@ -144,7 +142,7 @@ class ResultWait:
         return WaitTimeout(f"no result within {waited_s:g} s: {described}")
 
     def _finish(self, wake: Wake) -> Steps[None]:
-        """The last outcome was taken. The ledger must add up."""
+        """Close the job after its last outcome was consumed, and check that the ledger adds up."""
         core, job, number = self._core, self.job, self.job.number
         engine = job.engine
         job.report_taken()

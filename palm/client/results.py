@@ -1,4 +1,4 @@
-"""The results of a submitted job, for callers that may block."""
+"""The blocking iterator over a job's results."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ Value = TypeVar("Value")
 
 
 class Results(Iterator[Result]):
-    """The results of a submitted job, as they come. `job.ledger` has the counts at any time.
+    """An iterator over the results of a submitted job. Its `job` attribute is the job.
 
-    The results wait for whoever holds this object. Dropping it after the first `next`, as `break` in a loop over
-    `client.submit()` does, cancels the job. If it is dropped before, the job runs to its end without a caller.
+    Dropping the iterator after the first `next`, as `break` does, cancels the job. If it is dropped before that, the
+    job runs to completion and its results are discarded.
     """
 
     def __init__(self, job: Job[Result], wait: ResultWait, gate: Signal, owner: object, bar: Bar | None = None) -> None:
-        """`owner` is the client, which lives as long as its results."""
+        """`owner` is the client, which is kept alive for as long as its results are."""
         self.job = job
         self._runner = wait.job
         self._wait = wait
@@ -36,9 +36,9 @@ class Results(Iterator[Result]):
 
     def __next__(self) -> Result:
         try:
-            return self._runner.buffer.ready.popleft()  # type: ignore[return-value]  # no errors are among them
+            return self._runner.buffer.ready.popleft()  # type: ignore[return-value]  # never holds errors
         except IndexError:
-            pass  # the next one needs a look
+            pass  # take the slow path
         job, wait = self._runner, self._wait
         try:
             while True:
@@ -54,15 +54,15 @@ class Results(Iterator[Result]):
                         self._bar.step()
                     elif job.values is None:
                         job.buffer.prefetch()
-                    return value  # type: ignore[no-any-return]  # an error only where errors="yield" asked for it
+                    return value  # type: ignore[no-any-return]  # an error only with errors="yield"
         except BaseException:  # re-raised
             if self._bar is not None:
-                self._bar.stop()  # the line belongs to whoever speaks next
-            del self  # a traceback that is kept must not keep the job
+                self._bar.stop()  # free the terminal line for the traceback
+            del self  # so that a saved traceback does not keep the job alive
             raise
 
     def close(self) -> None:
-        """Stop: messages that have not ended are cancelled, and no more results come."""
+        """Cancel the job's unfinished messages and end the iteration."""
         self._runner.stop()
 
     def __del__(self) -> None:
@@ -75,7 +75,7 @@ class Results(Iterator[Result]):
 
 
 def perform(steps: Steps[Value], gate: Signal) -> Value:
-    """Run the steps, and block while they wait."""
+    """Run steps to completion, blocking on the signal whenever they wait."""
     try:
         wait_s = next(steps)
         while True:

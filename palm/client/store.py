@@ -1,7 +1,7 @@
-"""The clients of a server's key-value store: `Store`, and `AsyncStore` for coroutines.
+"""`Store` and `AsyncStore`, the handles on a server's key-value store.
 
-An operation is a message to the server's leader, with identity, retries and deadline like any other. What both classes
-share is in `Operations`, as steps (see `palm.client.client_core`).
+Each operation is an ordinary message to the server's leader, so it is retried and deduplicated like any other.
+`Operations` implements them as steps (see `palm.client.client_core`) that both classes share.
 """
 
 from __future__ import annotations
@@ -15,24 +15,26 @@ from palm.errors import PalmError, StoreRefused, StoreUnavailable, WaitTimeout, 
 from palm.wire.store import read_reply, write_request
 
 RETRY_INTERVAL_S = 0.05
-"""How long to wait before a store that cannot serve is asked again. It has waited itself before it said so."""
+"""The pause before retrying an unavailable store. It is short because the store itself waits before it says so."""
 
 DIAGNOSIS_S = 2.5
-"""A store that cannot serve holds a read for 2 s before it says why."""
+"""Time reserved for asking why a write timed out. An unavailable store holds a read for 2 s before it explains."""
 
 Value = TypeVar("Value")
 
 
 class Version(NamedTuple):
-    """A moment of a store. `number` counts its writes. `epoch` grows when the store begins anew."""
+    """A point in a store's history. `number` counts writes, and `epoch` increases when the store restarts empty."""
 
     epoch: int
     number: int
 
 
 class Change(NamedTuple):
-    """One change that a watch saw. "set" has the whole new value. "drop" says that every key with the prefix `key` was
-    deleted. To continue after this change, watch from its `version`."""
+    """One change reported by a watch. To resume after it, pass its `version` to `watch(after=...)`.
+
+    A "set" carries the whole new value. A "drop" means that every key with the prefix `key` was deleted.
+    """
 
     kind: Literal["set", "delete", "drop"]
     key: str
@@ -41,7 +43,7 @@ class Change(NamedTuple):
 
 
 class Operations:
-    """The steps of all operations, on the keys of one session or of the whole store."""
+    """The steps of every store operation, on the whole store or on the keys of one session."""
 
     def __init__(self, core: ClientCore, server: str, prefix: str, timeout: float | None) -> None:
         self.core = core
@@ -57,8 +59,8 @@ class Operations:
     def set(self, wake: Wake, value: bytes, key: str | None) -> Steps[str]:
         if isinstance(value, str) and isinstance(key, bytes):
             raise TypeError(
-                f"the store of {self.server!r} got the key {value!r:.200} as its value: set takes the value first, "
-                "put(key, value) the key"
+                f"the store of {self.server!r} got the key {value!r:.200} as its value: set takes the value first; "
+                "use put(key, value)"
             )
         made = key is None
         full = self.prefix if key is None else self._key(key)
@@ -91,7 +93,7 @@ class Operations:
         return Version(reply.epoch, reply.version)
 
     def changes(self, wake: Wake, prefix: str, after: Version) -> Steps[tuple[list[Change], Version]]:
-        """The changes after that version, and the version to continue from. May be empty after a while."""
+        """Return the changes after a version, and the version to resume from. A quiet store returns no changes."""
         full = self.prefix + self._text(prefix, "prefix")
         reply = yield from self._request(wake, Request(Op.WATCH, full, after=after.number, epoch=after.epoch))
         changes = [self._change(change, reply.epoch) for change in reply.changes]
@@ -103,14 +105,16 @@ class Operations:
 
     def _key(self, key: str) -> str:
         if not self._text(key, "key"):
-            raise StoreRefused(f"a key of the store of {self.server!r} is 1 to 512 bytes of text, this one is empty")
+            raise StoreRefused(
+                f"a key of the store of {self.server!r} must be 1 to 512 bytes of text, but this one is empty"
+            )
         return self.prefix + key
 
     def _text(self, text: object, what: str) -> str:
         if not isinstance(text, str):
             hint = ": decode it, e.g. key.decode()" if isinstance(text, bytes) else ", e.g. str(key)"
             kind = type(text).__name__
-            raise TypeError(f"a {what} of the store of {self.server!r} is {kind}, text (str) is needed{hint}")
+            raise TypeError(f"a {what} of the store of {self.server!r} is {kind}, but text (str) is needed{hint}")
         return text
 
     def _bytes(self, value: object, key: str | None) -> bytes:
@@ -118,12 +122,12 @@ class Operations:
             hint = ": encode it, e.g. text.encode()" if isinstance(value, str) else ""
             raise TypeError(
                 f"the value for {key!r:.200} in the store of {self.server!r} is {type(value).__name__}, "
-                f"bytes are needed{hint}"
+                f"but bytes are needed{hint}"
             )
         return value
 
     def _request(self, wake: Wake, request: Request) -> Steps[Reply]:
-        """Send a request, and repeat it while the store cannot serve and there is time left."""
+        """Send a request, and retry until the timeout for as long as the store is unavailable."""
         wrong = denial_reason(request)
         if wrong:
             raise StoreRefused(f"store of {self.server!r}: {wrong}")
@@ -138,7 +142,7 @@ class Operations:
             if left_s <= 0:
                 raise StoreUnavailable(f"{waits_for} (waited {limit_s:g} s)")
             try:
-                # Of a write's time something is left to ask why it was not answered.
+                # Reserve part of a write's timeout for asking why it was not answered.
                 call_s = max(0.75 * left_s, left_s - DIAGNOSIS_S) if writes else left_s
                 raw = yield from self.core.call(wake, self._route, payload, call_s)
             except WaitTimeout as error:
@@ -157,25 +161,27 @@ class Operations:
             yield min(RETRY_INTERVAL_S, max(0.001, left_s))
 
     def _diagnose(self, wake: Wake, left_s: float) -> Steps[str]:
-        """What the store waits for, if it says so. A write may have been done, or may still be."""
+        """Ask the store why a write timed out. Returns "" if it gives no reason."""
         ask = write_request(Request(Op.WATCH))
         try:
             reply = read_reply((yield from self.core.call(wake, self._route, ask, left_s)))
         except PalmError:
             return ""
-        return f"{reply.text}; the write may be done yet" if reply.code == Code.WAITING else ""
+        return f"{reply.text}; the write may still take effect" if reply.code == Code.WAITING else ""
 
 
 def changes_in(store: _StoreBase, prefix: str, after: Version) -> Any:
-    """`Operations.changes` of a `Store`; of an `AsyncStore` it is to be awaited."""
+    """Call `Operations.changes` on a store. For an `AsyncStore`, the result must be awaited."""
     return store._perform(lambda wake: store._operations.changes(wake, prefix, after))
 
 
 Perform = Callable[[Callable[[Wake], Steps[Any]]], Any]
-"""Runs steps, and returns their value or an awaitable of it."""
+"""Runs steps and returns their value, or an awaitable of it."""
 
 
 class _StoreBase:
+    """The state that `Store` and `AsyncStore` share."""
+
     def __init__(self, operations: Operations, perform: Perform) -> None:
         self._operations = operations
         self._perform = perform
@@ -187,72 +193,163 @@ class _StoreBase:
 
 
 class Store(_StoreBase):
-    """The key-value store of a server. Keys are text, values bytes. Made by `client.store("my_server")`.
+    """A server's replicated key-value store. Get it from `Client.store`, or from `self.store` in a server.
 
-    Each operation is linearizable for its key: it happens at one moment between call and return, whichever instance
-    leads. `timeout` (seconds) limits each operation. After that, `WaitTimeout` or `StoreUnavailable` says what was
-    waited for, and a write may have been done. `StoreRefused` is raised for a key or value over its limit, and for a
-    full disk.
+    Keys are strings of up to 512 bytes, and values are bytes of up to 16 MiB. Operations on a key are linearizable:
+    each takes effect at one instant between its call and its return, even during a failover.
+
+    Any operation can raise `StoreUnavailable` or `WaitTimeout` if the store does not answer in time. A write that times
+    out may still take effect.
+
+    Example:
+        store = client.store("guests")
+        store.put("ann", b"table 4")
+        assert store.get("ann") == b"table 4"
     """
 
     def get(self, key: str) -> bytes | None:
-        """The value; None if there is no such key. An empty value is `b""`."""
+        """Read a value.
+
+        Args:
+            key: The key to read.
+
+        Returns:
+            The value, or None if the key does not exist.
+
+        Raises:
+            StoreRefused: The key is empty or too long.
+        """
         value: bytes | None = self._perform(lambda wake: self._operations.get(wake, key))
         return value
 
     def set(self, value: bytes, key: str | None = None) -> str:
-        """Write the value, and return its key. Without a key, the store makes one that is free."""
+        """Write a value, optionally under a generated key. Prefer `put` if you have a key.
+
+        Args:
+            value: The value to write.
+            key: The key. If it is None, the store generates an unused one.
+
+        Returns:
+            The key.
+
+        Raises:
+            StoreRefused: The key or value is too large, or a disk is full.
+        """
         made: str = self._perform(lambda wake: self._operations.set(wake, value, key))
         return made
 
     def put(self, key: str, value: bytes) -> None:
-        """Write the value under that key. The same as `set`, with the key first."""
+        """Write a value, replacing any previous one.
+
+        Args:
+            key: The key to write.
+            value: The new value.
+
+        Raises:
+            StoreRefused: The key or value is too large, or a disk is full.
+        """
         self.set(value, key)
 
     def append(self, value: bytes, key: str) -> int:
-        """Append to the value of the key, which may be missing. Returns the new length."""
+        """Append to a value atomically. A missing key is created.
+
+        Args:
+            value: The bytes to append.
+            key: The key to append to.
+
+        Returns:
+            The new length of the value in bytes.
+
+        Raises:
+            StoreRefused: The key or the resulting value is too large, or a disk is full.
+        """
         size: int = self._perform(lambda wake: self._operations.append(wake, value, key))
         return size
 
     def delete(self, key: str) -> bool:
-        """Delete the key. Returns whether there was one."""
+        """Delete a key.
+
+        Args:
+            key: The key to delete.
+
+        Returns:
+            True if the key existed.
+
+        Raises:
+            StoreRefused: The key is empty or too long.
+        """
         was: bool = self._perform(lambda wake: self._operations.delete(wake, key))
         return was
 
     def list(self, prefix: str = "") -> list[str]:
-        """The keys with that prefix, in order. Read in pages of 1,000 keys, each at one moment."""
+        """List keys. They are read in pages of 1,000, so a longer list is not a consistent snapshot.
+
+        Args:
+            prefix: List only the keys that start with this.
+
+        Returns:
+            The keys in sorted order.
+        """
         keys: list[str] = self._perform(lambda wake: self._operations.keys(wake, prefix))
         return keys
 
     def now(self) -> Version:
-        """The present version of the store, for `watch(after=...)`."""
+        """Get the store's current version.
+
+        Returns:
+            A version to pass to `watch(after=...)`.
+        """
         version: Version = self._perform(self._operations.now)
         return version
 
     def watch(self, prefix: str = "", *, after: Version | None = None, timeout: float | None = None) -> Watch:
-        """Iterate over the changes of keys with that prefix, each once and in order, from now on or after a version.
+        """Watch keys for changes. Each change is reported once, in order.
 
-        `timeout` (seconds) limits the wait for the next change; after `WaitTimeout` you may iterate on. None waits for
-        ever. Raises `WatchGap` if changes are missing: then list the keys, and watch from there.
+        The iterator raises `WatchGap` if it has fallen too far behind. In that case, list the keys again and start a
+        new watch.
+
+        Args:
+            prefix: Watch only the keys that start with this.
+            after: Report the changes after this version. Defaults to the current version.
+            timeout: Seconds to wait for each change before the iterator raises `WaitTimeout`, after which you can
+                continue iterating. None waits forever.
+
+        Returns:
+            An endless iterator of changes. Each has a `kind` (`"set"`, `"delete"`, or `"drop"` for a whole
+            session), a `key`, a `value` and a `version`.
+
+        Example:
+            for change in store.watch("guest/"):
+                print(change.kind, change.key)
         """
         return Watch(self._operations, self._perform, prefix, after or self.now(), timeout)
 
     def session(self, name: str) -> StoreSession:
-        """The store of one session: the keys that begin with `name/`, without that prefix."""
+        """Get a view of the keys that start with `name/`, with that prefix hidden.
+
+        Args:
+            name: The session's name: up to 128 letters, digits, `_` or `-`.
+
+        Returns:
+            A store with one extra method, `drop()`, which deletes all of the session's keys and returns their number.
+
+        Raises:
+            palm.errors.BadRequest: The name is invalid.
+        """
         return StoreSession(self._session_operations(name), self._perform)
 
 
 class StoreSession(Store):
-    """The keys of one session."""
+    """A view of the keys of one session."""
 
     def drop(self) -> int:
-        """Delete every key of the session at once. Returns how many there were."""
+        """Delete all of the session's keys atomically, and return how many there were."""
         count: int = self._perform(self._operations.drop)
         return count
 
 
 class _WatchBase(Generic[Value]):
-    """The common part of both kinds of watches."""
+    """The logic that `Watch` and `AsyncWatch` share."""
 
     def __init__(
         self, operations: Operations, perform: Perform, prefix: str, after: Version | None, timeout: float | None
@@ -267,11 +364,11 @@ class _WatchBase(Generic[Value]):
 
     @property
     def version(self) -> Version | None:
-        """All changes up to this version were seen. `watch(after=...)` continues from it."""
+        """The version up to which all changes have been reported. Pass it to `watch(after=...)` to resume."""
         return self._handed if self._ready else self._version
 
     def _next(self, wake: Wake) -> Steps[Change]:
-        """The next change."""
+        """Wait for the next change."""
         begin: int | None = None
         while not self._ready:
             if self._version is None:
@@ -292,7 +389,7 @@ class _WatchBase(Generic[Value]):
 
 
 class Watch(_WatchBase[Change], Iterator[Change]):
-    """An endless iterator of changes."""
+    """An endless iterator of a store's changes."""
 
     def __iter__(self) -> Self:
         return self
@@ -303,43 +400,45 @@ class Watch(_WatchBase[Change], Iterator[Change]):
 
 
 class AsyncStore(_StoreBase):
-    """`Store` for coroutines. Made by `AsyncClient.store`."""
+    """The asyncio version of `Store`. Get it from `AsyncClient.store`, or from `self.astore` in a server."""
 
     async def get(self, key: str) -> bytes | None:
-        """The value; None if there is no such key."""
+        """Read a value. See `Store.get`."""
         return await self._await(lambda wake: self._operations.get(wake, key))
 
     async def set(self, value: bytes, key: str | None = None) -> str:
-        """Write the value, and return its key. Without a key, the store makes one that is free."""
+        """Write a value, optionally under a generated key. See `Store.set`."""
         return await self._await(lambda wake: self._operations.set(wake, value, key))
 
     async def put(self, key: str, value: bytes) -> None:
-        """Write the value under that key. The same as `set`, with the key first."""
+        """Write a value, replacing any previous one. See `Store.put`."""
         await self.set(value, key)
 
     async def append(self, value: bytes, key: str) -> int:
-        """Append to the value of the key. Returns the new length."""
+        """Append to a value atomically. See `Store.append`."""
         return await self._await(lambda wake: self._operations.append(wake, value, key))
 
     async def delete(self, key: str) -> bool:
-        """Delete the key. Returns whether there was one."""
+        """Delete a key. See `Store.delete`."""
         return await self._await(lambda wake: self._operations.delete(wake, key))
 
     async def list(self, prefix: str = "") -> list[str]:
-        """The keys with that prefix, in order."""
+        """List keys in sorted order. See `Store.list`."""
         return await self._await(lambda wake: self._operations.keys(wake, prefix))
 
     async def now(self) -> Version:
-        """The present version of the store, for `watch(after=...)`."""
+        """Get the store's current version. See `Store.now`."""
         return await self._await(self._operations.now)
 
     def watch(self, prefix: str = "", *, after: Version | None = None, timeout: float | None = None) -> AsyncWatch:
-        """Iterate over the changes of keys with that prefix, as `Store.watch` does; without `after`, from the first
-        `anext` on."""
+        """Return an async iterator of changes. See `Store.watch`.
+
+        Without `after`, the watch starts when you first iterate.
+        """
         return AsyncWatch(self._operations, self._perform, prefix, after, timeout)
 
     def session(self, name: str) -> AsyncStoreSession:
-        """The store of one session: the keys that begin with `name/`, without that prefix."""
+        """Get a view of the keys of one session. See `Store.session`."""
         return AsyncStoreSession(self._session_operations(name), self._perform)
 
     async def _await(self, steps: Callable[[Wake], Steps[Value]]) -> Value:
@@ -348,15 +447,15 @@ class AsyncStore(_StoreBase):
 
 
 class AsyncStoreSession(AsyncStore):
-    """The keys of one session."""
+    """An asyncio view of the keys of one session."""
 
     async def drop(self) -> int:
-        """Delete every key of the session at once. Returns how many there were."""
+        """Delete all of the session's keys atomically, and return how many there were."""
         return await self._await(self._operations.drop)
 
 
 class AsyncWatch(_WatchBase[Change], AsyncIterator[Change]):
-    """An endless iterator of changes."""
+    """An endless async iterator of a store's changes."""
 
     def __aiter__(self) -> Self:
         return self

@@ -1,5 +1,4 @@
-"""Lets jobs whose results nobody takes run to their end when their client is closed, also when the program itself ends
-without closing it."""
+"""Finishes fire-and-forget jobs when their client is closed, or when the program exits without closing it."""
 
 from __future__ import annotations
 
@@ -24,7 +23,7 @@ _cores: WeakSet[ClientCore] = WeakSet()
 
 
 def finish(core: ClientCore, wake: Wake) -> Steps[None]:
-    """Wait for the jobs whose results nobody has begun to take, and cancel the others. Errors are logged."""
+    """Wait for the jobs whose results were never claimed, and cancel the others. Errors are logged."""
     if all(job.is_taken for job in core.jobs):
         return
     for job in core.jobs:
@@ -34,30 +33,31 @@ def finish(core: ClientCore, wake: Wake) -> Steps[None]:
         job = waiting[0]
         try:
             yield from ResultWait(core, job, None).wait_for_end(wake, None)
-        except Exception as error:  # whatever a source raises: the other jobs go on
+        except Exception as error:  # an exception from one job's source must not stop the other jobs
             log_reason(logging.getLogger("palm.client"), job.route, error)
             job.cancel()
         core.forget(job)
 
 
 def finish_at_exit(core: ClientCore) -> None:
-    """Call `finish` for the core when the program ends, unless it was closed before. In a forked child, the core
-    begins anew."""
+    """Arrange for `finish` to run at exit unless the client is closed first, and for a reset after a fork."""
     _cores.add(core)
     _watch()
 
 
 @cache
 def _watch() -> None:
-    """Register the calls. `atexit` would be too late: threads can no longer be started then, and each source is read in
-    one."""
+    """Register the exit and fork hooks.
+
+    `atexit` would be too late: threads can no longer be started by then, and each source is read in a thread.
+    """
     os.register_at_fork(after_in_child=_reset_after_fork)
-    import concurrent.futures.thread  # noqa: F401  # its own comes after ours: sources may use it to their end
+    import concurrent.futures.thread  # noqa: F401  # its exit hook must run after ours, as sources may use it
 
     try:
         threading._register_atexit(_end_all)  # type: ignore[attr-defined]  # as concurrent.futures does
     except RuntimeError:
-        pass  # the program ends already
+        pass  # the interpreter is already shutting down
 
 
 def _reset_after_fork() -> None:
@@ -73,7 +73,8 @@ def _end_all() -> None:
             continue
         stopped: list[JobRunner] = []
         hint = threading.Timer(
-            HINT_S, lambda: log.warning("the program has ended, and its jobs go on: Ctrl-C stops them")
+            HINT_S,
+            lambda: log.warning("the program is waiting for its jobs before it exits: press Ctrl-C to stop them"),
         )
         hint.daemon = True
         try:
@@ -86,7 +87,7 @@ def _end_all() -> None:
             is_interrupted = True
             stopped = [job for job in core.jobs if not job.is_taken]
         except PalmError as error:
-            log.error("a client did not end well: %s", error)
+            log.error("a client did not shut down cleanly: %s", error)
         finally:
             hint.cancel()
         if core.close():
@@ -98,9 +99,9 @@ def _end_all() -> None:
 
 
 def _end_as_interrupted() -> None:
-    """Let the process die of SIGINT once Python has cleaned up, as after any Ctrl-C: a shell then stops, too."""
+    """Make the process die of SIGINT after Python has cleaned up, so that a calling shell script stops too."""
     with suppress(KeyboardInterrupt):
-        exec("raise KeyboardInterrupt")  # Python remembers one that leaves the text of a program, even if it is caught
+        exec("raise KeyboardInterrupt")  # Python remembers an interrupt that escapes `exec`, even if it is then caught
 
 
 def _lose_async_sources(core: ClientCore) -> None:

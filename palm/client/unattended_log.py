@@ -1,4 +1,4 @@
-"""Logs failures of jobs whose results nobody takes: some while the job runs, and their number at its end."""
+"""Logs the failures of fire-and-forget jobs: a sample while the job runs, and the totals when it ends."""
 
 from __future__ import annotations
 
@@ -13,15 +13,17 @@ from palm.errors import PalmError
 from palm.observe.ledger import Ledger
 
 LOG_INTERVAL_NS = 10_000_000_000
-"""The time between two lines about failures, however many there are."""
+"""Minimum interval between two log lines about failed messages."""
 
 SILENT = (Status.OK, Status.MANY, Status.CANCELLED)
-"""Statuses that are not logged: whoever cancels a job knows it."""
+"""Statuses that are not logged. A cancellation is deliberate, so it is not a failure to report."""
 
 
 class UnattendedLog:
+    """Rate-limited logging of the failures of one job whose results are discarded."""
+
     def __init__(self, route: Route, log: Logger | None) -> None:
-        """`log` is None where nobody wants to hear of failures."""
+        """Nothing is logged if `log` is None."""
         self._route = route
         self._where = " -> ".join(map(str, route))
         self._log = log
@@ -29,7 +31,7 @@ class UnattendedLog:
         self._logged_at: int | None = None
 
     def failures(self, sequences: Sequence[int], payloads: list[Payload], statuses: Sequence[int], now: int) -> None:
-        """Some of these outcomes are failures."""
+        """Count the failures among these outcomes, and log the last one unless one was logged recently."""
         failed = [place for place, status in enumerate(statuses) if status not in SILENT]
         if self._log is None or not failed:
             return
@@ -42,19 +44,19 @@ class UnattendedLog:
         self._log.error("message %d of the job to %s: %s", sequences[last], self._where, one_line(error))
 
     def end(self, ledger: Ledger, error: BaseException | None) -> None:
-        """The job is over. `error` says why it failed as a whole, if nobody else gets that error."""
+        """Log the final counts if anything failed. `error` is the job's own error, unless a caller receives it."""
         if self._log is None:
             return
         if error is not None:
             log_reason(self._log, self._route, error)
         if self._failed or (error is not None and ledger.sent):
-            self._log.error("the job to %s is over, and not all of it went well: %s", self._where, ledger)
+            self._log.error("the job to %s finished with errors: %s", self._where, ledger)
 
 
 def log_reason(log: Logger, route: Route, error: BaseException) -> None:
-    """Log why a job did not run to its end. An error of its own source is logged with the traceback."""
+    """Log why a job stopped early. An exception from its payload iterator is logged with the traceback."""
     where = " -> ".join(map(str, route))
     if isinstance(error, PalmError):
-        log.error("the job to %s did not run to its end: %s", where, one_line(error))
+        log.error("the job to %s did not complete: %s", where, one_line(error))
     else:
-        log.error("the source of the job to %s raised, and the job ended there", where, exc_info=error)
+        log.error("the job to %s stopped because its payload iterator raised an exception", where, exc_info=error)

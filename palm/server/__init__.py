@@ -1,1 +1,1 @@
-"""The classes that users subclass."""
+"""The server base classes that users subclass."""

@@ -1,6 +1,6 @@
-"""Answers what functions in other languages ask: calls to other servers, and operations on their server's store.
+"""Executes requests from functions written in other languages: calls to other servers, and store operations.
 
-The instance makes these calls for them. Functions in Python use `self.call` and `self.store`.
+The Python instance that hosts such a function makes these requests on its behalf.
 """
 
 from __future__ import annotations
@@ -17,10 +17,10 @@ log = logging.getLogger("palm.server")
 
 
 async def answered(inside: ProcessContext, ask: FunctionRequest) -> bytes:
-    """The answer, as bytes for the process."""
+    """Execute a request and return the encoded reply for the worker process."""
     try:
         if ask.left_s is not None and ask.left_s <= 0:
-            raise DeadlineExpired(f"{ask.key} is not asked: the deadline of the message at hand has passed")
+            raise DeadlineExpired(f"{ask.key} was not requested: the deadline of the current message has passed")
         own = inside.keep(Nested, Nested)
         if ask.op == RequestKind.CALL:
             result = await own.aclient.call(
@@ -32,7 +32,7 @@ async def answered(inside: ProcessContext, ask: FunctionRequest) -> bytes:
         return answer(ask.number, await _found(store.session(ask.session) if ask.session else store, ask))
     except PalmError as error:
         return refusal(ask.number, error)
-    except Exception as error:  # without an answer the function would wait for ever
+    except Exception as error:  # without a reply, the function would wait forever
         log.exception("%s failed for a function", ask.op.name)
         return refusal(ask.number, PalmError(f"PALM failed: {type(error).__name__}: {error}"))
 

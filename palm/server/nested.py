@@ -1,5 +1,8 @@
-"""Calls from within functions: one client for each server process, made at the first use. A call inherits the trace id
-and the remaining deadline of the message that the function works on."""
+"""Calls and store operations made from inside a server function.
+
+Each server process has one client for these, created on first use. A call inherits the trace id and the remaining
+deadline of the message being processed.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +21,7 @@ from palm.runtime.user_code.process_context import ProcessContext, inside_of
 
 
 class Nested:
-    """Makes the calls for `self.call` and `self.acall`. `client` and `aclient` share one core."""
+    """The blocking and asyncio clients of one server process. They share one connection."""
 
     def __init__(self, inside: ProcessContext) -> None:
         self.core = ClientCore(
@@ -40,16 +43,14 @@ class Nested:
 
 
 def nested(server: object) -> Nested:
-    """The `Nested` of the process that serves this object."""
+    """Return the `Nested` of the process that runs this server object."""
     return inside_of(server).keep(Nested, Nested)
 
 
 def call(server: object, route: RouteText, payload: Any, returns: Any, timeout: float | None) -> Any:
     work = CURRENT.get()
     if work is not None and work.awaits:
-        raise BadRequest(
-            "self.call blocks, and an async handler that blocks stops all others: use `await self.acall(...)`"
-        )
+        raise BadRequest("self.call would block the event loop in an async function: use `await self.acall(...)`")
     deadline, trace = _inherited(work, route)
     client = nested(server).client
     return client.call(route, payload, returns=returns, timeout=timeout, deadline=deadline, trace=trace)
@@ -62,34 +63,32 @@ async def acall(server: object, route: RouteText, payload: Any, returns: Any, ti
 
 
 def store(server: object) -> Store:
-    """The store of the object's own server, for functions that may block."""
+    """Return a blocking handle on the server's own store."""
     client = nested(server).client
 
     def perform(steps: Callable[[Wake], Steps[object]]) -> object:
         work = CURRENT.get()
         if work is not None and work.awaits:
-            raise BadRequest(
-                "self.store blocks, and an async handler that blocks stops all others: use `await self.astore...`"
-            )
+            raise BadRequest("self.store would block the event loop in an async function: use `await self.astore...`")
         return client.perform(steps)
 
     return Store(Operations(nested(server).core, inside_of(server).server, "", _time_left()), perform)
 
 
 def astore(server: object) -> AsyncStore:
-    """The store of the object's own server, for coroutines."""
+    """Return an asyncio handle on the server's own store."""
     own = nested(server)
     return AsyncStore(Operations(own.core, inside_of(server).server, "", _time_left()), own.aclient.perform)
 
 
 def _time_left() -> float | None:
-    """The remaining time of the present message. If there is none, a very short time."""
+    """Return the seconds left until the current message's deadline (at least 1 ms), or None if it has none."""
     work = CURRENT.get()
     return None if work is None or work.expires is None else max(0.001, (work.expires - work.now()) / 1e9)
 
 
 def _inherited(work: Work | None, route: RouteText) -> tuple[float | None, bytes]:
-    """Remaining seconds, and the trace id."""
+    """Return the current message's remaining seconds and trace id. Raises DeadlineExpired if no time is left."""
     if work is None:
         return None, b""
     trace = work.batch.header.trace
@@ -97,5 +96,5 @@ def _inherited(work: Work | None, route: RouteText) -> tuple[float | None, bytes
         return None, trace
     left = work.expires - work.now()
     if left <= 0:
-        raise DeadlineExpired(f"{parse_route(route)[0]} is not called: the deadline of the message at hand has passed")
+        raise DeadlineExpired(f"{parse_route(route)[0]} was not called: the deadline of the current message has passed")
     return left / 1e9, trace

@@ -1,4 +1,4 @@
-"""From what a program in another language serves to a server class whose functions all run in its processes."""
+"""Builds a server class for a program in another language. All of its functions run in that program's processes."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ CLASSES: dict[str, type[RegisteredServer]] = {name: getattr(servers, name) for n
 
 
 def server_class(offers: Offers) -> type[RegisteredServer]:
-    """`BadRequest` names what is wrong with them."""
+    """Build the class for the functions that a program offers. Raises `BadRequest` if the offer is invalid."""
     if offers.kind not in CLASSES:
         raise BadRequest(f"a server cannot be a {offers.kind!r}; it can be {', '.join(CLASSES)}")
     if not offers.functions:
         raise BadRequest("the program serves no function")
     functions = {one.name: _function(one, folds=KINDS[offers.kind].folds) for one in offers.functions}
-    # Its own module, as what is in one of PALM's would be taken for PALM's.
+    # Claim to be in `__main__`, because methods defined in PALM's own modules are never served.
     members = {**offers.attributes, **functions, "__module__": "__main__"}
     return type(offers.name or "Server", (CLASSES[offers.kind],), members)
 
@@ -35,7 +35,7 @@ def _function(one: Function, *, folds: bool) -> Any:
 
     stands_for: Any = folds_elsewhere if folds and one.name not in _ALONE else runs_elsewhere
     stands_for.__name__, stands_for.__module__ = one.name, "__main__"
-    stands_for.__annotations__ = {}  # as it gets it: bytes, or those of all parts
+    stands_for.__annotations__ = {}  # no type hints, so that payloads pass through undecoded
     options: dict[str, Any] = {
         "retries": one.retries,
         "backoff": one.backoff_s,
@@ -50,4 +50,4 @@ def _function(one: Function, *, folds: bool) -> Any:
 
 
 _ALONE = ("key", "on_term")
-"""What a reducer has beside functions of two payloads."""
+"""The methods of a `ReduceServer` that do not take two payloads."""

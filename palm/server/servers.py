@@ -1,7 +1,7 @@
-"""The classes that users subclass.
+"""The server base classes.
 
-A server class is a plain object whose methods take and return bytes. Which of them may be called is decided when it is
-run. Nothing here knows sockets or the registry: `palm run` and the simulator run these classes.
+A server is a plain object whose methods handle messages. This module knows nothing about sockets or the registry: `palm
+run` and the simulator provide those.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ Value = TypeVar("Value")
 
 
 class MessageLog(logging.LoggerAdapter[logging.Logger]):
-    """Adds the present message to each line, if there is one."""
+    """A logger adapter that adds the current message's job, sequence number and trace id to each record."""
 
     def process(self, msg: Any, kwargs: MutableMapping[str, Any]) -> tuple[Any, MutableMapping[str, Any]]:
         work = CURRENT.get()
@@ -35,50 +35,72 @@ class MessageLog(logging.LoggerAdapter[logging.Logger]):
 
 
 class RegisteredServer:
-    """A server whose functions every client of the cluster can call by `"name.function"`.
+    """The basic server. Subclass it, and clients can call its methods as `"server_name.method"`.
 
-    A function is a method, `def` or `async def`, that takes one `bytes` and returns one `bytes`. If it yields, each
-    value is a result; if it returns None, there is no result, and the message ends there. Plain functions of an
-    instance run one at a time, so they may use `self` without locks. Coroutines run at the same time. If a function
-    raises, its message fails: the caller gets `HandlerFailed`, and the rest of the job goes on.
+    A function is a `def` or `async def` method that takes one payload and returns one result. Both are bytes unless
+    type hints say otherwise. A generator produces one result per `yield`, and returning None produces no result. An
+    exception fails only that message, and the caller gets `HandlerFailed`.
+
+    Each instance runs its `def` functions one at a time, so they can use `self` without locks. Its `async def`
+    functions run concurrently. If you run several instances, clients balance the load across them.
+
+    Attributes:
+        db: The directory given to `palm run --db`. It is not set without that option, and it never replaces a
+            `db` attribute that your `__init__` sets.
+        max_payload_bytes: Set this class attribute to allow results over 32 MiB, up to 63 MiB.
+
+    Example:
+        class Text(RegisteredServer):
+            def upper(self, line: str) -> str:
+                return line.upper()
     """
 
     kind = "RegisteredServer"
 
     db: Any
-    """The directory of `palm run --db`; missing without it. Or what the class itself keeps there, as a connection."""
 
     @property
     def message(self) -> Envelope:
-        """The message that the running function works on: client, job, sequence, part, attempt, deadline, trace."""
+        """The message being processed.
+
+        `client`, `job`, `sequence` and `part` identify it, and stay the same if it is redelivered. `cancelled` becomes
+        true when the result is no longer wanted. It also has `stage`, `attempt`, `tries`, `deadline_s`, `session` and
+        `trace`.
+        """
         return current()
 
     @property
     def messages(self) -> list[Envelope]:
-        """The messages that a function with `@palm.function(batch=...)` works on, in the order of its payloads."""
+        """The messages being processed by a function with `batch=...`, in the same order as its payloads."""
         return all_current()
 
     @property
     def log(self) -> logging.LoggerAdapter[logging.Logger]:
-        """A logger named after the class. Its lines carry job, sequence and trace id of the message."""
+        """A logger named after the class. Its records include the current job, sequence number and trace id."""
         return MessageLog(logging.getLogger(type(self).__name__))
 
     def on_start(self) -> Awaitable[None] | None:
-        """Override it to prepare the instance before it takes messages. If it raises, the process says so and ends.
+        """Override this to set up the instance before it accepts messages. It can be `def` or `async def`.
 
-        Do not use `self.store` or call this server's own functions here: the instance does not serve yet. Fill the
-        store in `on_term`.
+        If it raises, the process reports the error and exits. Do not use `self.store` or call this server's own
+        functions here, because the instance is not serving yet. Initialize the store in `on_term` instead.
         """
         return None
 
     def on_stop(self) -> Awaitable[None] | None:
-        """Override it to clean up after the drain, within ten seconds. Not called when the process is killed."""
+        """Override this to clean up after the instance has drained. It can be `def` or `async def`.
+
+        It has ten seconds to finish, and is not called if the process is killed.
+        """
         return None
 
     def on_term(self, term: int) -> Awaitable[None] | None:
-        """Override it to do something when this instance has become the leader of its server. Each new term is higher.
+        """Override this to act when this instance becomes its server's leader. It can be `def` or `async def`.
 
-        Only one instance is called at a time, so this is the place to fill `self.store`.
+        There is only one leader at a time, so this is the place to initialize `self.store`.
+
+        Args:
+            term: A number that increases with each new leader.
         """
         return None
 
@@ -96,12 +118,26 @@ class RegisteredServer:
     def call(self, route: RouteText, payload: object, *, returns: object, timeout: float | None = None) -> Any: ...
 
     def call(self, route: RouteText, payload: Any, *, returns: Any = None, timeout: float | None = None) -> Any:
-        """Send one message to another server (`"server.function"`, or a list of stages) and return its result, or raise
-        its error. Blocks this function, and nothing else in the process.
+        """Call another server from a `def` function and return the result.
 
-        The message has the trace id of the present one, and what is left of its deadline. `WaitTimeout` after `timeout`
-        seconds (60) says where the message was last seen. A server with one instance cannot call itself: its plain
-        functions run one at a time. `returns`: the type of the result if it is not bytes, as in `Client.call`.
+        The call inherits the trace id and the remaining deadline of the current message. Do not call your own server
+        this way if it has only one instance: `def` functions run one at a time, so the call would wait for itself.
+
+        Args:
+            route: `"server.function"`, or a list of these for a pipeline.
+            payload: Bytes or a value, as for `Client.call`.
+            returns: The type to decode the result as. By default it is bytes.
+            timeout: Seconds to wait for the result. Defaults to 60.
+
+        Returns:
+            The result of the call.
+
+        Raises:
+            PalmError: The call failed, with the same errors as `Client.call`.
+            palm.errors.BadRequest: This is an `async def` function, which must use `acall`.
+
+        Example:
+            count = self.call("stock.count", "rope", returns=int)
         """
         return nested.call(self, route, payload, returns, timeout)
 
@@ -121,61 +157,87 @@ class RegisteredServer:
     ) -> Any: ...
 
     async def acall(self, route: RouteText, payload: Any, *, returns: Any = None, timeout: float | None = None) -> Any:
-        """The same as `call`, for `async def` functions."""
+        """Call another server from an `async def` function. See `RegisteredServer.call`."""
         return await nested.acall(self, route, payload, returns, timeout)
 
     @property
     def store(self) -> Store:
-        """The key-value store of this server, shared by all its instances and clients; see `palm.Store`. An operation
-        blocks this function, and nothing else in the process, for at most what is left of the message's deadline."""
+        """This server's key-value `Store`, shared by all of its instances and clients. For `def` functions.
+
+        Operations time out when the current message's deadline passes.
+        """
         return nested.store(self)
 
     @property
     def astore(self) -> AsyncStore:
-        """The same as `store`, for `async def` functions."""
+        """This server's key-value store as an `AsyncStore`, for `async def` functions."""
         return nested.astore(self)
 
     @property
     def session(self) -> StoreSession:
-        """The keys of the session that the message was sent in (`client.job(..., session=NAME)`)."""
+        """The part of the store that belongs to the session named in `client.job(..., session=NAME)`.
+
+        Reading it raises `LookupError` if the current message was sent without a session.
+        """
         return nested.store(self).session(_session_of(self.message))
 
     @property
     def asession(self) -> AsyncStoreSession:
-        """The same as `session`, for `async def` functions."""
+        """The asyncio version of `session`, for `async def` functions."""
         return nested.astore(self).session(_session_of(self.message))
 
     def mark(self, name: str) -> None:
-        """Note that the code has reached the point `name`. This writes a line to the log. In the simulator it is an
-        event that a scenario can wait for (`when: {event: mark, name: NAME}`)."""
+        """Log that the code has reached a named point.
+
+        A simulator scenario can inject a fault at that moment, with `when: {event: mark, name: NAME}`.
+
+        Args:
+            name: The point's name: up to 128 letters, digits, `_` or `-`.
+
+        Raises:
+            palm.errors.BadRequest: The name is invalid.
+        """
         inside_of(self).marks(check_name("mark", name))
         self.log.info("mark %s", name)
 
 
 class ButterflyServer(RegisteredServer):
-    """A `RegisteredServer` for work that needs several processes: run as many as there are cores or machines.
+    """A server with one shared work queue: an elected leader distributes messages to the other instances.
 
-    The instances of one name elect a leader. The leader takes all messages and gives each worker as many as it can use;
-    while it is alone, it works itself. If the leader is lost, another instance replaces it. If a worker is lost, others
-    get its messages. So functions must not rely on which process runs them, nor on running only once.
+    Use it for CPU-heavy work or messages of uneven cost. The leader gives each worker only as many messages as it can
+    handle, and runs them itself if it is the only instance. If a worker dies, its messages go to the others. If the
+    leader dies, another instance takes over. Functions must therefore be safe to run on any instance, and more than
+    once.
     """
 
     kind = "ButterflyServer"
 
 
 class ScatterGatherServer(ButterflyServer):
-    """A parallel server that splits each message into parts, runs the function on all parts at the same time, and makes
-    one answer of the results.
+    """A parallel server that splits each message into parts, processes them on all workers and combines the results.
 
-    Define `scatter(self, payload)`, which yields 1 to 65,536 parts, and `gather(self, results)`. `gather` gets a tuple
-    with the function's result for each part, in the order of the parts, with None where there was no result. It returns
-    one result, yields several, or returns None. Both run on any worker, and possibly more than once. Their type hints
-    choose codecs, as those of functions do.
+    Define two extra methods. `scatter(self, payload)` yields 1 to 65,536 parts, and the function named in the route
+    runs on each part. `gather(self, results)` receives a tuple of the results in part order, with None for a part that
+    had no result. Like any function, it can return, yield or return None. Both methods can run on any worker and more
+    than once, and both can have type hints.
 
-    `partial` says what happens to the message when a part fails. "fail": it fails, with the number of that part and the
-    reason. "skip": `gather` gets the other results; if there are none, the message fails. "show": `gather` gets a
-    `PartFailed` in the place of the part. A part that takes longer than `part_deadline` seconds after `scatter` has
-    failed; None: only the deadline of the message counts.
+    Attributes:
+        partial: What to do when a part fails. `"fail"` (the default) fails the message. `"skip"` passes the
+            other results to `gather`, and fails only if there are none. `"show"` passes a `PartFailed` in place
+            of the result.
+        part_deadline: Seconds after `scatter` at which unfinished parts count as failed. With None (the default),
+            only the message's deadline applies.
+
+    Example:
+        class Count(ScatterGatherServer):
+            def scatter(self, text: str) -> Iterator[str]:
+                yield from text.splitlines()
+
+            def words(self, line: str) -> int:
+                return len(line.split())
+
+            def gather(self, counts: list[int]) -> int:
+                return sum(counts)
     """
 
     kind = "ScatterGatherServer"
@@ -184,32 +246,53 @@ class ScatterGatherServer(ButterflyServer):
 
 
 class ReduceServer(ButterflyServer):
-    """A server whose functions make one payload of two: `def add(self, a, b)`. All messages of a job become one result
-    for each key; with `every`, each `every` messages do.
+    """A parallel server that combines all messages of a job into one result, or into one result per key.
 
-    A function must be associative: f(f(a, b), c) = f(a, f(b, c)). The order of messages is kept, but they are combined
-    in any grouping. `palm.testing.check_reduction` looks for a counterexample. A single message is its own result. When
-    an instance is lost, its messages are combined again, and count once. Functions and `key` are plain methods.
+    Each function is a `def` method that takes two payloads and returns one of the same type. It must be associative,
+    `f(f(a, b), c) == f(a, f(b, c))`, because PALM keeps the order of messages but groups them freely.
+    `palm.testing.check_reduction` tests this. A lone message is returned unchanged. If an instance dies, its messages
+    are combined again and still count only once.
+
+    Attributes:
+        every: Produce results after each `every` messages. With None (the default), produce them at the end of
+            the job.
+
+    Example:
+        class Total(ReduceServer):
+            def add(self, one: int, other: int) -> int:
+                return one + other
     """
 
     kind = "ReduceServer"
     every: int | None = None
 
     def key(self, payload: Any) -> Any:
-        """Override it to get a result for each key. Returns bytes, text, or a value of its type hint. None is a key
-        like any other."""
+        """Override this to group messages by key, and get one result per key.
+
+        Args:
+            payload: The message's payload.
+
+        Returns:
+            The key, as bytes, a string, or the type in the method's return hint. None is a valid key.
+        """
         return None
 
 
 class SourceServer(RegisteredServer):
-    """A server with branches of the route behind it: `['a.split', [['b.left'], ['c.right']], 'd.join']`.
+    """A server after which a route can split into branches.
 
-    What a function returns goes to every branch, as a copy. `yield 'name', payload` (or to return that pair) sends a
-    result to one branch: the names are those of a mapping in the route, `{'even': ['b.left'], 'odd': ['c.right']}`, or
-    each branch's first stage. None goes nowhere: the message, or this part of it, ends without a result.
+    In the route `["a.split", [["b.left"], ["c.right"]]]`, each result of `a.split` is copied to both branches. To send
+    a result to only one, return or yield a pair `(branch_name, payload)`. A branch is named after its first stage,
+    unless the route gives names with a mapping such as `{"even": ["b.left"], "odd": ["c.right"]}`.
 
-    `outputs` may say which names a function uses, as `{"sort": ["even", "odd"]}`: then a route with other branches
-    behind it is refused before its first message, where a name without a branch would fail each message that gets it.
+    Attributes:
+        outputs: Optionally, the branch names that each function uses, such as `{"split": ["even", "odd"]}`. A
+            route with other branches is then rejected up front, instead of failing message by message.
+
+    Example:
+        class Numbers(SourceServer):
+            def split(self, number: int) -> tuple[str, int]:
+                return ("odd" if number % 2 else "even"), number
     """
 
     kind = "SourceServer"
@@ -217,15 +300,22 @@ class SourceServer(RegisteredServer):
 
 
 class SinkServer(RegisteredServer):
-    """A server in which branches of the route meet. All messages of a job go to one of its instances.
+    """A server that joins the branches of a route. All messages of a job go to the same instance.
 
-    `join` says how. "arrival": one call for each part, as it comes. "order": the same, one at a time (coroutines, too)
-    in the order in which the client sent the messages, the parts of each in the order of their paths; the sink must
-    not stand in a branch, and its functions cannot have `retries` or a `concurrency` above 1. "zip": one call for each
-    message that was split, with a tuple of all its parts in the order of their paths, None in the place of each that
-    was filtered out; where no branches end in it, of all parts of the message.
+    Attributes:
+        join: How the function is called. `"arrival"` (the default) calls it for each result as it arrives.
+            `"zip"` calls it once per original message, with a tuple of that message's results in branch order
+            and None for a branch that produced nothing. `"order"` calls it for one result at a time, in the
+            order in which the client sent the messages. An `"order"` sink cannot be inside a branch, and its
+            functions cannot have `retries` or a `concurrency` above 1.
+        consume: If True, return values are discarded and the messages count as delivered.
 
-    `consume` lets messages end here: what a function returns goes nowhere, and the message counts as delivered.
+    Example:
+        class Pairs(SinkServer):
+            join = "zip"
+
+            def add(self, parts: tuple[int, int]) -> int:
+                return sum(parts)
     """
 
     kind = "SinkServer"
@@ -236,7 +326,7 @@ class SinkServer(RegisteredServer):
 def _session_of(message: Envelope) -> str:
     if not message.session:
         raise LookupError(
-            f"message {message.sequence} of job {message.job} belongs to no session: the caller names one, as in "
+            f"message {message.sequence} of job {message.job} has no session: the caller must name one, as in "
             "client.job(payloads, route, session='NAME')"
         )
     return message.session

@@ -66,7 +66,7 @@ def test_a_store_that_cannot_be_written_is_a_warning(tmp_path: Path, caplog: pyt
         store = DeadLetterStore(str(tmp_path / "file"), "palm")
         store.keep("me", 1, [letter(0)])
         assert store.all() == []
-    assert "1 dead letters are not kept in" in caplog.text
+    assert "1 dead letters could not be saved in" in caplog.text
 
 
 def test_nobody_waits_for_the_disk_but_who_reads(tmp_path: Path) -> None:

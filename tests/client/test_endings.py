@@ -256,7 +256,7 @@ async def test_a_job_that_could_not_begin_says_why(caplog: pytest.LogCaptureFixt
     assert not caplog.messages
     client.map([b"x"], "letters.echo")
     await client.aclose()
-    assert "the job to letters.echo did not run to its end: no etcd endpoint served" in caplog.text
+    assert "the job to letters.echo did not complete: no etcd endpoint served" in caplog.text
 
 
 def test_a_call_waits_no_longer_for_the_registry_than_it_says() -> None:

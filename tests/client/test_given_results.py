@@ -54,4 +54,4 @@ def test_an_answer_that_does_not_begin_with_what_was_given_is_an_error() -> None
     for answer in ([b"x", b"b", b"c"], [b"a"], []):
         known = GivenResults()
         assert given(known, 0, b"a", b"b") == (b"a", b"b")
-        assert "gave other results" in rest(known, *answer)
+        assert "its results differ" in rest(known, *answer)

@@ -106,9 +106,9 @@ def test_a_job_is_submitted_once(client: Client) -> None:
     """A second submit says so; without a job it says that."""
     job = client.job([b"x"], "letters.echo")
     list(client.submit(job))
-    with pytest.raises(ValueError, match="was submitted before"):
+    with pytest.raises(ValueError, match="was already submitted"):
         client.submit(job)
-    with pytest.raises(TypeError, match="not 'letters.echo'; call sends one message"):
+    with pytest.raises(TypeError, match="not 'letters.echo'; use call for one message"):
         client.submit("letters.echo")  # type: ignore[call-overload]  # as with other tools
 
 
@@ -278,7 +278,7 @@ def test_a_long_wait_for_a_server_says_early_what_it_waits_for(
 def test_an_unknown_server_is_refused_after_its_time(client: Client) -> None:
     """It lists who lives, with the nearest name; the time is the caller's."""
     begin = time.monotonic()
-    with pytest.raises(NoSuchServer, match=r"'leters' \(did you mean 'letters'\?\) after 0.5 s; there are letters"):
+    with pytest.raises(NoSuchServer, match=r"'leters' \(did you mean 'letters'\?\) after 0.5 s; .* servers: letters"):
         client.call("leters.echo", b"x", timeout=0.5)
     with pytest.raises(NoSuchServer, match="did you mean 'letters'"):
         list(client.map([b"x"], "leters.echo", timeout=0.5))

@@ -138,5 +138,5 @@ def test_payloads_that_are_none_say_so_at_once(client: Client, payloads: Any, sa
 def test_an_async_client_without_a_loop_of_asyncio_says_what_to_do() -> None:
     """As on trio's."""
     connecting = AsyncClient("127.0.0.1:1", dead_letters="").connect()
-    with pytest.raises(RuntimeError, match="running event loop of asyncio, and there is none: .*trio.to_thread"):
+    with pytest.raises(RuntimeError, match="running asyncio event loop, and there is none: .*trio.to_thread"):
         connecting.send(None)

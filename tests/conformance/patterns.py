@@ -62,7 +62,7 @@ def a_call_takes_one_result(client: Client) -> None:
     assert client.call("work.count", b"1") == b"1.0"
     with pytest.raises(MessageFailed, match="3 results"):
         client.call("work.count", b"3")
-    with pytest.raises(MessageFailed, match="0 results .*returns None"):
+    with pytest.raises(MessageFailed, match="0 results .*return None"):
         client.call("work.none", b"3")
     with pytest.raises(HandlerFailed, match="returned list.*yield each"):
         client.call("work.listed", b"3")

@@ -24,7 +24,7 @@ def a_key_has_what_was_written_last(client: Client) -> None:
         assert store.set(b"one", "a") == "a" and store.get("a") == b"one"
         store.put("a", b"two")
         assert store.get("a") == b"two"
-        with pytest.raises(TypeError, match=r"takes the value first, put\(key, value\) the key"):
+        with pytest.raises(TypeError, match=r"takes the value first; use put\(key, value\)"):
             store.set("a", b"three")  # type: ignore[arg-type]  # as people type it
         assert store.set(b"", "a") == "a" and store.get("a") == b""
         assert store.delete("a") and not store.delete("a")
@@ -116,7 +116,7 @@ def a_large_value_comes_back_whole_and_one_over_the_limit_is_refused(client: Cli
         store.get("")
     with pytest.raises(TypeError, match="is bytes, text .str. is needed: decode it"):
         store.set(b"value", key=b"k")  # type: ignore[arg-type]  # the point
-    with pytest.raises(TypeError, match="is str, bytes are needed: encode it"):
+    with pytest.raises(TypeError, match="is str, but bytes are needed: encode it"):
         store.set("text", "a")  # type: ignore[arg-type]  # the mistake under test
     assert store.list() == ["whole"]
     store.drop()

@@ -147,7 +147,7 @@ def test_a_function_that_gives_other_results_when_it_runs_again_is_told_of() -> 
     Teller.ran.clear()
     with simulate(Teller, name="teller", instances=2) as sim:
         came = []
-        with pytest.raises(MessageFailed, match="gave other results than those that you have"):
+        with pytest.raises(MessageFailed, match="its results differ from the"):
             for result in sim.client().stream("teller.tell_anew", b""):
                 came.append(result)
                 if len(came) == 3:

@@ -297,7 +297,9 @@ def test_an_unknown_function_is_refused_with_what_there_is() -> None:
 def test_an_unknown_server_is_an_error_that_lists_the_servers() -> None:
     """After the timeout, not for ever."""
     with cluster() as sim:
-        with pytest.raises(NoSuchServer, match=r"'wroker' \(did you mean 'worker'\?\) after 3 s; there are worker"):
+        with pytest.raises(
+            NoSuchServer, match=r"'wroker' \(did you mean 'worker'\?\) after 3 s; registered servers: worker"
+        ):
             sim.client().call("wroker.shout", b"x", timeout=3)
         assert 3.0 <= sim.now < 5.0
 

@@ -59,7 +59,7 @@ def test_closing_the_client_waits_for_what_nobody_has_begun_to_take() -> None:
         results = client.map(numbers(), "mill.grind")
     assert sorted(Mill.ran) == sorted(numbers())
     assert results.job.ledger.delivered == COUNT
-    with pytest.raises(PalmError, match="were dropped, as nobody had begun to take them"):
+    with pytest.raises(PalmError, match="were dropped because nothing was iterating"):
         next(results)
 
 
@@ -78,7 +78,7 @@ def test_wait_ends_after_its_time_and_the_job_goes_on(sim: Simulation) -> None:
     job = client.job(numbers(), "mill.grind")
     client.submit()
     begin = sim.now
-    with pytest.raises(WaitTimeout, match="not over after 0.1 s, and goes on: .* in flight"):
+    with pytest.raises(WaitTimeout, match="still running after 0.1 s: .* in flight"):
         job.wait(0.1)
     assert sim.now - begin >= 0.1
     assert job.wait().delivered == COUNT
@@ -127,7 +127,7 @@ def test_failures_that_nobody_takes_are_said_now_and_then(sim: Simulation, caplo
         client.submit()
         job.wait()
         first, last = (record.getMessage() for record in caplog.records if record.name == "palm.client")
-        assert "is odd" in first and "not all of it went well: sent 100  delivered 50  failed 50" in last
+        assert "is odd" in first and "finished with errors: sent 100  delivered 50  failed 50" in last
         caplog.clear()
         client.map(numbers(100), "mill.odd", errors="skip").job.wait()
         assert "palm.client" not in {record.name for record in caplog.records}
@@ -157,7 +157,10 @@ def test_a_source_that_raises_is_told_of(sim: Simulation, caplog: pytest.LogCapt
     assert not caplog.messages
     client.map(broken(), "mill.grind")
     sim.run(5)
-    assert "LookupError: no more" in caplog.text and "the source of the job to mill.grind raised" in caplog.messages[0]
+    assert (
+        "LookupError: no more" in caplog.text
+        and "the job to mill.grind stopped because its payload iterator raised" in caplog.messages[0]
+    )
     assert Mill.ran == [b"1", b"1"]
 
 
