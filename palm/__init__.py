@@ -1,14 +1,14 @@
 """PALM: clusters of streaming RPC servers that lose no message, in production and in a simulator.
 
-Its names are loaded when the first of them is asked for: pytest and the command line import this package in many
-processes that need none.
+The public names are imported lazily, because pytest and the command line import this package in many processes that use
+none of them.
 """
 
 from importlib import import_module
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from palm.public import *  # noqa: F403  # its list is below
+    from palm.public import *  # noqa: F403  # listed in __all__ below
 else:
 
     def __getattr__(name):
@@ -16,14 +16,14 @@ else:
             return getattr(import_module("palm.public"), name)
         if not name.startswith("_"):
             try:
-                return import_module(f"palm.{name}")  # `import palm` is enough for `palm.errors`
+                return import_module(f"palm.{name}")  # makes `palm.errors` work after `import palm`
             except ModuleNotFoundError as error:
                 if error.name != f"palm.{name}":
                     raise
         raise AttributeError(f"module 'palm' has no attribute {name!r}")
 
     def __dir__():
-        """What prompts and notebooks complete."""
+        """Return the names for tab completion."""
         return sorted({*globals(), *__all__})
 
 

@@ -1,4 +1,4 @@
-"""What `palm` offers by name: one line each, here and in its `__all__`."""
+"""The public names of `palm`. Each is imported here and listed in `palm.__all__`."""
 
 from palm.cli.run_server import run_server as run_server
 from palm.client.aclient import AsyncClient as AsyncClient

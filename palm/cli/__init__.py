@@ -1,1 +1,1 @@
-"""The `palm` command, a file for each verb."""
+"""The `palm` command, with one module per subcommand."""

@@ -1,4 +1,4 @@
-"""`palm calibrate`: fits the simulator's times to the recording of a real run, and says how well they fit."""
+"""`palm calibrate`: fit the simulator's timings to a recording of a real run, and report the quality of the fit."""
 
 from __future__ import annotations
 
@@ -20,15 +20,19 @@ BAD_FILE = 3
 def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:
     parser = subparsers.add_parser("calibrate", help=ABOUT, description=ABOUT)
     parser.add_argument(
-        "recording", nargs="+", help="from `palm run --record FILE` or `palm simulate --world real --trace FILE`"
+        "recording",
+        nargs="+",
+        help="file written by `palm run --record FILE` or `palm simulate --world real --trace FILE`",
     )
-    parser.add_argument("--out", default="", metavar="FILE", help="write what a scenario takes as `calibration: FILE`")
+    parser.add_argument("--out", default="", metavar="FILE", help="output file, for a scenario's `calibration:` key")
     parser.set_defaults(run=run)
 
 
 def run(args: argparse.Namespace) -> int:
-    """0: fitted; 3: the file is no recording, or holds too little. The scenario fragment goes to stdout, or with --out
-    to a file. Then stdout gets what is known about the quality of the fit."""
+    """Write the calibration to stdout, or with --out to a file, in which case stdout gets a report on the fit.
+
+    Returns 0 on success, and 3 if a file is not a recording or has too little data.
+    """
     from palm.lab.calibrate import as_yaml, calibrate, report
     from palm.observe.record import read
 
@@ -47,5 +51,5 @@ def run(args: argparse.Namespace) -> int:
         say("calibrate", f"{error.filename}: {error.strerror}")
         return BAD_FILE
     tell("\n".join(report(found)))
-    tell(f"written to {args.out}: a scenario beside it takes it as `calibration: {Path(args.out).name}`")
+    tell(f"written to {args.out}; a scenario in the same directory can use `calibration: {Path(args.out).name}`")
     return 0

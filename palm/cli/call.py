@@ -1,4 +1,4 @@
-"""`palm call`: one message, and its result on stdout."""
+"""`palm call`: send one message and print its result."""
 
 from __future__ import annotations
 
@@ -28,12 +28,16 @@ ABOUT = SUBCOMMANDS["call"]
 
 def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:
     parser = subparsers.add_parser("call", help=ABOUT, description=ABOUT)
-    parser.add_argument("route", type=route, help="my_server.f, or several stages: first.f,second.g")
-    parser.add_argument("text", help="the message; '-' reads it from stdin")
+    parser.add_argument("route", type=route, help="function to call (my_server.f) or a pipeline (first.f,second.g)")
+    parser.add_argument("text", help="message to send; '-' reads it from stdin")
     parser.takes_words = True
-    parser.stray = "; put a text of several words in quotes"
+    parser.stray = "; put quotes around a message that contains spaces"
     parser.add_argument(
-        "--timeout", type=seconds, default=60.0, metavar="S", help="for the result (default: %(default)g s)"
+        "--timeout",
+        type=seconds,
+        default=60.0,
+        metavar="S",
+        help="seconds to wait for the result (default: %(default)g)",
     )
     add_wait_option(parser)
     add_client_options(parser)
@@ -41,7 +45,9 @@ def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:
 
 
 def run(args: argparse.Namespace) -> int:
-    """0: the result's bytes went to stdout, with a newline on a terminal; 1: an error went to stderr."""
+    """Write the result's bytes to stdout (plus a newline on a terminal) and return 0, or print an error and return
+    1.
+    """
     try:
         payload = sys.stdin.buffer.read() if args.text == "-" else os.fsencode(args.text)
         with open_client(args, timeout=args.timeout, wait=min(args.wait, args.timeout)) as client:

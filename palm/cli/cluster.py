@@ -1,4 +1,4 @@
-"""Code shared by the verbs that ask a cluster: the client, the route, text and bytes, and error messages."""
+"""Code shared by the subcommands that act as clients: options, route parsing, client setup and error output."""
 
 from __future__ import annotations
 
@@ -17,33 +17,37 @@ if TYPE_CHECKING:
     from palm.client.client import Client
 
 WAIT_S = 5.0
-"""Short, as somebody waits in front of the shell: a wrong name should be reported soon."""
+"""Default for --wait. It is short so that an interactive user soon learns of a mistyped server name."""
 
 
 def add_client_options(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("--json", action="store_true", help="print one JSON value on stdout")
+    parser.add_argument("--json", action="store_true", help="print the output as JSON")
     add_registry_options(parser)
     add_log_options(parser)
 
 
 def add_wait_option(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
-        "--wait", type=seconds, default=WAIT_S, metavar="S", help="for servers to appear (default: %(default)g s)"
+        "--wait",
+        type=seconds,
+        default=WAIT_S,
+        metavar="S",
+        help="seconds to wait for servers to register (default: %(default)g)",
     )
 
 
 def route(text: str) -> Route:
-    """`my_server.f` or `first.f,second.g`."""
+    """Parse a route argument such as `my_server.f` or `first.f,second.g`."""
     try:
         return parse_route([part.strip() for part in text.split(",")])
     except PalmError as error:
-        raise argparse.ArgumentTypeError(f"{error}; the route comes first, then what is sent") from error
+        raise argparse.ArgumentTypeError(f"{error}; the route comes first, then the message") from error
 
 
 def open_client(args: argparse.Namespace, *, timeout: float | None = None, wait: float | None = None) -> Client:
-    """A client for the options; the registry is asked at the first use. Raises BadRequest."""
+    """Create a client from the parsed options. It connects on first use. Raises BadRequest for invalid options."""
     from palm.cli.logs import set_up_logging
-    from palm.client.client import Client  # `--help`, and a wrong command line, do not wait for it
+    from palm.client.client import Client  # imported late to keep `--help` and usage errors fast
 
     set_up_logging(args)
     return Client(
@@ -66,7 +70,7 @@ def stages(route: Route) -> list[str]:
 
 
 def say_error(verb: str, error: Exception, *, debug: bool) -> None:
-    """Print the error in one line. A remote traceback is only shown on demand."""
+    """Print the error on one line, followed by the remote traceback if `debug` is set."""
     say(verb, error)
     if debug and isinstance(error, HandlerFailed):
         print(several_lines(error.remote_traceback), file=sys.stderr)

@@ -1,4 +1,4 @@
-"""`palm demo`: runs a whole cluster on this machine, and stops it again."""
+"""`palm demo`: start a small cluster on this machine, run a job on it and shut it down."""
 
 from __future__ import annotations
 
@@ -23,18 +23,20 @@ TOP = 8
 
 def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:
     parser = subparsers.add_parser("demo", help=ABOUT, description=ABOUT)
-    parser.add_argument("--json", action="store_true", help="print one JSON object on stdout")
+    parser.add_argument("--json", action="store_true", help="print the output as JSON")
     parser.set_defaults(run=run)
 
 
 def run(args: argparse.Namespace) -> int:
-    """0: the totals are those of a single process, and the counts of messages add up; 1: they do not, or something did
-    not start."""
+    """Return 0 if the totals match a single-process run and every message is accounted for.
+
+    Return 1 if either check fails or the cluster does not start.
+    """
     from palm.demo.run import run_demo
 
     signal.signal(signal.SIGTERM, _as_interrupt)
     if not args.json:
-        say("demo", "a registry and two servers start here, and Python's standard library goes through them")
+        say("demo", "starting a registry and two servers to analyse the Python standard library")
     try:
         report = run_demo(progress=not args.json)
     except (PalmError, OSError) as error:
@@ -48,7 +50,7 @@ def run(args: argparse.Namespace) -> int:
 
 
 def _as_interrupt(number: int, frame: FrameType | None) -> None:
-    """SIGTERM ends the demo, with its processes, as Ctrl-C does."""
+    """Treat SIGTERM like Ctrl-C, so that the demo stops its child processes."""
     raise KeyboardInterrupt
 
 
@@ -81,9 +83,9 @@ def _print(report: Report) -> None:
     console.print(table)
     console.print(f"{report.messages:,} messages in {report.seconds:.1f} s: {report.messages_per_s:,.0f} messages/s")
     console.print(f"ledger: {report.ledger}", soft_wrap=True)
-    if totals.unparsed:  # older Pythons have tests of their parser there
-        console.print(f"{len(totals.unparsed)} files are no valid Python: they failed, as they do in one process")
+    if totals.unparsed:  # older Python versions ship parser tests with invalid syntax
+        console.print(f"{len(totals.unparsed)} files are not valid Python; they fail in a single process too")
     if report.holds:
-        console.print("totals match the same work done in one process; the ledger adds up")
+        console.print("totals match a single-process run, and every message is accounted for")
     else:
-        console.print("[red]totals differ from the same work done in one process, or the ledger does not add up[/red]")
+        console.print("[red]totals differ from a single-process run, or messages are unaccounted for[/red]")

@@ -1,4 +1,4 @@
-"""`palm dlq`: lists, shows, replays and purges the dead letters that clients on this machine have kept."""
+"""`palm dlq`: list, show, replay or purge the dead letters that clients on this machine have saved."""
 
 from __future__ import annotations
 
@@ -25,43 +25,41 @@ ABOUT = SUBCOMMANDS["dlq"]
 def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:
     parser = subparsers.add_parser("dlq", help=ABOUT, description=ABOUT)
     verbs = parser.add_subparsers(metavar="ls|show|replay|purge", required=True)
-    ls = verbs.add_parser("ls", help="one line for each")
+    ls = verbs.add_parser("ls", help="list dead letters, one per line")
     _add_store_options(ls)
     ls.set_defaults(run=_safely(_ls))
-    show = verbs.add_parser("show", help="one with its route, its evidence and its payload")
-    show.add_argument("id", type=int)
-    show.add_argument("--payload", action="store_true", help="print the payload's bytes, and nothing else")
+    show = verbs.add_parser("show", help="show a dead letter's route, cause and payload")
+    show.add_argument("id", type=int, help="ID from `palm dlq ls`")
+    show.add_argument("--payload", action="store_true", help="print only the raw payload")
     _add_store_options(show)
     show.set_defaults(run=_safely(_show))
-    replay = verbs.add_parser(
-        "replay", help="stream them along their routes again, print the results, and remove what was delivered"
-    )
+    replay = verbs.add_parser("replay", help="resend dead letters, print the results and remove those that succeed")
     _add_choice(replay)
-    replay.add_argument("--timeout", type=seconds, default=60.0, metavar="S", help="for each next result")
+    replay.add_argument("--timeout", type=seconds, default=60.0, metavar="S", help="seconds to wait for each result")
     add_wait_option(replay)
     add_client_options(replay)
-    replay.add_argument("--dlq", default="", metavar="DIR", help="where they are kept")
+    replay.add_argument("--dlq", default="", metavar="DIR", help="dead-letter directory")
     replay.set_defaults(run=_safely(_replay))
-    purge = verbs.add_parser("purge", help="remove them")
+    purge = verbs.add_parser("purge", help="delete dead letters")
     _add_choice(purge)
     _add_store_options(purge)
     purge.set_defaults(run=_safely(_purge))
 
 
 def _add_store_options(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("--json", action="store_true", help="print one JSON value on stdout")
-    parser.add_argument("--namespace", type=name, default="palm", help="the cluster's name (default: %(default)s)")
-    parser.add_argument("--dlq", default="", metavar="DIR", help=f"where they are kept (default: {default_folder()})")
+    parser.add_argument("--json", action="store_true", help="print the output as JSON")
+    parser.add_argument("--namespace", type=name, default="palm", help="cluster name (default: %(default)s)")
+    parser.add_argument("--dlq", default="", metavar="DIR", help=f"dead-letter directory (default: {default_folder()})")
     parser.set_defaults(debug=False)
 
 
 def _add_choice(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("ids", type=int, nargs="*", metavar="ID")
-    parser.add_argument("--all", action="store_true", help="all of the namespace")
+    parser.add_argument("ids", type=int, nargs="*", metavar="ID", help="IDs from `palm dlq ls`")
+    parser.add_argument("--all", action="store_true", help="select all dead letters in the namespace")
 
 
 def _safely(verb: Any) -> Any:
-    """Run a subcommand. An expected error is one line on stderr, and exit code 1."""
+    """Wrap a subcommand so that a PalmError becomes one line on stderr and exit code 1."""
 
     def run(args: argparse.Namespace) -> int:
         try:
@@ -76,21 +74,18 @@ def _safely(verb: Any) -> Any:
 
 def _store(args: argparse.Namespace) -> DeadLetterStore:
     if os.path.isfile(args.dlq):
-        raise BadRequest(f"{args.dlq} is a file: --dlq names the folder that dead letters are in")
+        raise BadRequest(f"{args.dlq} is a file: --dlq expects the dead-letter directory")
     return DeadLetterStore(args.dlq or default_folder(), args.namespace)
 
 
 def _check_choice(args: argparse.Namespace) -> None:
     if bool(args.ids) == args.all:
-        raise BadRequest("name the letters by their ids, or say --all (`palm dlq ls` lists them)")
+        raise BadRequest("give either dead-letter IDs or --all (`palm dlq ls` lists them)")
 
 
 def _chosen(args: argparse.Namespace) -> list[Kept]:
     _check_choice(args)
     return _store(args).all() if args.all else _store(args).get(args.ids)
-
-
-# -- the verbs --------------------------------------------------------------------------------------------------------
 
 
 def _ls(args: argparse.Namespace) -> int:
@@ -102,7 +97,7 @@ def _ls(args: argparse.Namespace) -> int:
         since = age(time.time() - one.at_s)
         tell(f"{one.id:>6}  {since:>7}  {one.payload_bytes:>9} B  {_route(one)}  {one.letter.evidence}")
     if not letters:
-        say("dlq", f"no dead letters of namespace {args.namespace!r} in {_store(args).path}")
+        say("dlq", f"no dead letters for namespace {args.namespace!r} in {_store(args).path}")
     return 0
 
 
@@ -133,12 +128,12 @@ def _purge(args: argparse.Namespace) -> int:
 class _Replayed(NamedTuple):
     delivered: list[int]
     dead_again: list[int]
-    """Kept again as dead letters, with the new failure."""
+    """Messages that were dead-lettered again. They are stored as new entries, with the new failure."""
     failed: dict[int, str]
 
 
 def _replay(args: argparse.Namespace) -> int:
-    """0: all were delivered; 1: one was not."""
+    """Replay the selected dead letters. Return 0 if all were delivered, otherwise 1."""
     routes: dict[str, list[Kept]] = {}
     for one in _chosen(args):
         routes.setdefault(json.dumps(plain(one.letter.route)), []).append(one)
@@ -156,15 +151,16 @@ def _replay(args: argparse.Namespace) -> int:
         for number, text in total.failed.items():
             say("dlq", f"{number}: {text}")
         delivered, dead, failed = map(len, total)
-        say("dlq", f"{delivered} delivered, {dead} dead again, {failed} failed and kept")
+        say("dlq", f"{delivered} delivered, {dead} dead-lettered again, {failed} failed and kept")
     return 0 if not (total.dead_again or total.failed) else 1
 
 
 def _stream(
     client: Client, letters: list[Kept], args: argparse.Namespace, total: _Replayed, results: list[dict[str, str]]
 ) -> None:
-    """Replay the letters as one job. If the job fails as a whole, nobody knows which letters were delivered, so all of
-    them stay."""
+    """Replay the dead letters as one job. If the whole job fails, it is unknown which were delivered, so all are
+    kept.
+    """
     job = client.job([one.letter.payload for one in letters], letters[0].letter.route, errors="yield")
     bad: dict[int, PalmError] = {}
     for result in client.submit(job, timeout=args.timeout):

@@ -1,4 +1,4 @@
-"""`palm job`: sends each line as a message, and prints each result as a line as soon as it comes."""
+"""`palm job`: send each input line as a message, and print each result on its own line as it arrives."""
 
 from __future__ import annotations
 
@@ -37,31 +37,36 @@ FAILURES_LISTED = 100
 
 def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:
     parser = subparsers.add_parser("job", help=ABOUT, description=ABOUT)
-    parser.add_argument("route", type=route, help="my_server.f, or several stages: first.f,second.g")
-    parser.stray = "; a file of messages is named with --in FILE"
-    parser.add_argument("--in", dest="source", default="-", metavar="FILE", help="one message a line (default: stdin)")
-    parser.add_argument("--out", dest="target", default="-", metavar="FILE", help="one result a line (default: stdout)")
-    parser.add_argument("--ordered", action="store_true", help="results in the order of the messages")
+    parser.add_argument("route", type=route, help="function to call (my_server.f) or a pipeline (first.f,second.g)")
+    parser.stray = "; to read messages from a file, use --in FILE"
+    parser.add_argument(
+        "--in", dest="source", default="-", metavar="FILE", help="input file, one message per line (default: stdin)"
+    )
+    parser.add_argument(
+        "--out", dest="target", default="-", metavar="FILE", help="output file, one result per line (default: stdout)"
+    )
+    parser.add_argument("--ordered", action="store_true", help="print results in input order")
     parser.add_argument(
         "--errors",
         choices=["raise", "yield", "skip"],
         default="yield",
-        help="a message that fails ends the job, is named on stderr, or is only counted (default: %(default)s)",
+        help="action when a message fails: stop the job (raise), report it on stderr (yield) or only count it (skip); "
+        "default: %(default)s",
     )
-    parser.add_argument("--timeout", type=seconds, default=None, metavar="S", help="for each next result")
-    parser.add_argument("--record", default="", metavar="FILE", help="append what it does, for `palm calibrate`")
+    parser.add_argument("--timeout", type=seconds, default=None, metavar="S", help="seconds to wait for each result")
+    parser.add_argument("--record", default="", metavar="FILE", help="append a recording to FILE, for `palm calibrate`")
     add_wait_option(parser)
     add_client_options(parser)
     parser.set_defaults(run=run)
 
 
 def run(args: argparse.Namespace) -> int:
-    """0: every message was delivered; 1: one was not, or the job failed; 2: a file cannot be opened."""
+    """Return 0 if every message was delivered, 1 if a message or the job failed, and 2 if a file cannot be opened."""
     with ExitStack() as files:
         try:
             source = files.enter_context(_open_source(args.source))
             target = None
-            if not (args.json and args.target == "-"):  # then the results go into the one object on stdout
+            if not (args.json and args.target == "-"):  # otherwise the results are part of the JSON output
                 target = ResultWriter(args.target)
                 files.callback(target.close)
                 target.check_apart(source)
@@ -80,7 +85,7 @@ def _run(args: argparse.Namespace, source: RawIOBase, target: ResultWriter | Non
     failures = _Failures(args)
     job: Job | None = None
     code = 0
-    on_terminal = args.target == "-" and sys.stdout.isatty()  # where results are what moves, and no bar
+    on_terminal = args.target == "-" and sys.stdout.isatty()  # a progress bar would garble the results
     try:
         with open_client(args, wait=args.wait) as client:
             job = client.job(_messages(source, failures), stages(args.route), ordered=args.ordered, errors=args.errors)
@@ -95,7 +100,7 @@ def _run(args: argparse.Namespace, source: RawIOBase, target: ResultWriter | Non
                 if target is not None:
                     target.flush()
             finally:
-                # A ledger that says what became of the rest too: cancelled, and so ended.
+                # Closing cancels the remaining messages, so the final counts include them.
                 client.close()
     except (PalmError, OSError, TypeError) as error:
         if isinstance(error, BrokenPipeError):
@@ -116,7 +121,7 @@ def _run(args: argparse.Namespace, source: RawIOBase, target: ResultWriter | Non
 
 
 class _Failures:
-    """Reports messages that failed, by their line numbers. Lines that are too long to be sent count as well."""
+    """Reports failed messages by input line number, including lines that were too long to send."""
 
     def __init__(self, args: argparse.Namespace) -> None:
         self.listed: list[dict[str, Any]] = []
@@ -124,8 +129,8 @@ class _Failures:
         self._too_long: list[int] = []
 
     def too_long(self, line: int) -> None:
-        """Report a line that is too long. Raises the error if the first failure ends the job."""
-        error = PayloadTooLarge(f"line {line} is longer than {MAX_PAYLOAD_BYTES} bytes, and was not sent: split it")
+        """Report a line that is too long to send. With `--errors raise`, raise PayloadTooLarge instead."""
+        error = PayloadTooLarge(f"line {line} is longer than {MAX_PAYLOAD_BYTES} bytes and was not sent: split it")
         if self._errors == "raise":
             raise error
         self._too_long.append(line)
@@ -138,12 +143,12 @@ class _Failures:
             self._tell(None, error, str(error))
             return
         line = sequence + 1
-        for one in self._too_long:  # in their order
+        for one in self._too_long:  # in ascending order
             line += one <= line
         self._tell(line, error, f"line {line}: {error}")
 
     def counted(self, ledger: Ledger) -> Ledger:
-        """The job's counts, with the lines that were never sent."""
+        """Return the job's counts, with the lines that were never sent added as failures."""
         more = len(self._too_long)
         return ledger._replace(sent=ledger.sent + more, failed=ledger.failed + more)
 
@@ -178,13 +183,12 @@ def _rate(ledger: Ledger, elapsed_s: float) -> float:
 
 
 def _open_source(name: str) -> RawIOBase:
-    """Open the input without a buffer: a thread may still wait in `read` when the program ends, and would hold the
-    buffer's lock."""
+    """Open the input unbuffered. A thread may still be blocked in `read` at exit, and would hold the buffer's lock."""
     return open(0, "rb", buffering=0, closefd=False) if name == "-" else open(name, "rb", buffering=0)
 
 
 def _messages(source: RawIOBase, failures: _Failures) -> Iterator[bytes]:
-    """The lines, each as soon as it is complete."""
+    """Yield each input line as soon as it is complete."""
     for number, line in enumerate(lines(iter(lambda: source.read(READ_BYTES) or b"", b""), MAX_PAYLOAD_BYTES), 1):
         if len(line) <= MAX_PAYLOAD_BYTES:
             yield line

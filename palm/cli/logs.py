@@ -1,4 +1,4 @@
-"""Sets up the log of a verb that has `add_log_options`."""
+"""Logging setup for subcommands that use `add_log_options`."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ def set_up_logging(args: argparse.Namespace) -> None:
     handler = logging.StreamHandler()
     handler.setFormatter(_Printable("%(asctime)s %(levelname)-7s %(name)s %(message)s"))
     logging.basicConfig(level=level, handlers=[handler])
-    logging.getLogger("grpc").setLevel(max(level, logging.INFO))  # it names its event loop at every call
+    logging.getLogger("grpc").setLevel(max(level, logging.INFO))  # at DEBUG, gRPC logs its event loop on every call
 
 
 class _Printable(logging.Formatter):
-    """Escapes control characters, so that users' text cannot control the terminal."""
+    """Escapes control characters, so that logged text cannot send escape sequences to the terminal."""
 
     def format(self, record: logging.LogRecord) -> str:
         return several_lines(super().format(record))

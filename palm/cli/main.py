@@ -1,4 +1,4 @@
-"""The `palm` command: finds the verb and hands over."""
+"""Entry point of the `palm` command: parses the arguments and dispatches to a subcommand."""
 
 from __future__ import annotations
 
@@ -20,62 +20,67 @@ class _Judge(CommandParser):
 
 class _Version(argparse.Action):
     def __call__(self, parser: argparse.ArgumentParser, *_: object) -> None:
-        from importlib.metadata import version  # which takes as long as a call
+        from importlib.metadata import version  # imported late: it takes as long as a whole `palm call`
 
         print(f"palm {version('palm-cluster')}")
         parser.exit()
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """0: done; 1: it failed, with one line on stderr; 2: a wrong command line; `VERDICTS` have codes of their own."""
+    """Run the command and return its exit code: 0 for success, 1 for failure, 2 for a usage error.
+
+    The subcommands in `VERDICTS` have their own exit codes.
+    """
     _open_streams()
     if isinstance(sys.stdout, TextIOWrapper):
-        sys.stdout.reconfigure(errors="backslashreplace")  # of what the terminal's encoding has not, as on stderr
+        sys.stdout.reconfigure(errors="backslashreplace")  # escape unencodable characters, as stderr does
     try:
         code = _main(list(sys.argv[1:] if argv is None else argv))
         sys.stdout.flush()
         return code
-    except KeyboardInterrupt:  # while modules are imported, too
+    except KeyboardInterrupt:  # also covers Ctrl-C during imports
         return 130
     except BrokenPipeError:
         _forget_output()
         return 1
-    except OSError as error:  # a full disk behind stdout: what else is opened has its own message
+    except OSError as error:  # stdout is on a full disk; subcommands report errors for other files themselves
         _forget_output()
-        print(f"palm: the output cannot be written: {error.strerror}", file=sys.stderr)
+        print(f"palm: cannot write the output: {error.strerror}", file=sys.stderr)
         return 1
 
 
 def _open_streams() -> None:
-    """Open the standard streams that were closed when the process began, to nowhere. Otherwise the next file or socket
-    would get their number, and with it everything that is printed."""
+    """Point any standard stream that was closed at startup to the null device.
+
+    Otherwise the next file or socket opened would get its descriptor, and receive everything that is printed.
+    """
     for fd, name in enumerate(("stdin", "stdout", "stderr")):
         if getattr(sys, name) is None:
-            nowhere = os.open(os.devnull, os.O_RDWR)  # has the lowest number that is free
+            nowhere = os.open(os.devnull, os.O_RDWR)  # gets the lowest free descriptor
             os.set_inheritable(nowhere, True)
-            setattr(sys, name, open(nowhere, "w" if fd else "r", closefd=False))  # noqa: SIM115  # for life
+            setattr(sys, name, open(nowhere, "w" if fd else "r", closefd=False))  # noqa: SIM115  # stays open until exit
 
 
 def _forget_output() -> None:
-    """Nobody gets what Python would still flush at its end."""
+    """Discard buffered output, so that Python's flush at exit does not fail again."""
     os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
 
 
 def _main(arguments: list[str]) -> int:
     end_with_parent()
-    if arguments in (["help"], ["version"]):  # as other programs have it
+    if arguments in (["help"], ["version"]):  # accept `palm help` and `palm version`
         arguments = [f"--{arguments[0]}"]
-    # Only the verb that was asked for is imported: `palm run` should not wait for what `palm simulate` needs.
+    # Import only the requested subcommand, so that `palm run` does not pay for the imports of `palm simulate`.
     wanted = arguments[0] if arguments and arguments[0] in SUBCOMMANDS else None
     make = _Judge if wanted in VERDICTS else CommandParser
     parser = make(prog="palm", description="Clusters of streaming RPC servers that lose no message.")
-    subparsers = parser.add_subparsers(metavar="VERB", required=True)
+    subparsers = parser.add_subparsers(metavar="COMMAND", required=True)
     if wanted is None:
         parser.add_argument("--version", action=_Version, nargs=0, help="show program's version number and exit")
         for verb, about in SUBCOMMANDS.items():
             subparsers.add_parser(verb, help=about)
     else:
         import_module(f"palm.cli.{wanted}").add_parser(subparsers)
-    args = parser.parse_args(arguments)  # without a verb this ends the process: it is help, or a mistake
+    args = parser.parse_args(arguments)  # without a subcommand, prints help or an error and exits
     code: int = args.run(args)
     return code

@@ -1,4 +1,4 @@
-"""Options that several verbs share."""
+"""Options and argument types shared by several subcommands."""
 
 from __future__ import annotations
 
@@ -17,37 +17,43 @@ def add_registry_options(parser: argparse.ArgumentParser) -> None:
         metavar="HOST:PORT[,...]",
         help="etcd endpoints (default: $PALM_ETCD, then 127.0.0.1:2379)",
     )
-    group.add_argument("--namespace", type=name, default="palm", help="the cluster's name (default: %(default)s)")
+    group.add_argument("--namespace", type=name, default="palm", help="cluster name (default: %(default)s)")
     group.add_argument("--user", default="", help="etcd user; its password is read from $PALM_ETCD_PASSWORD")
-    group.add_argument("--ca", default="", metavar="FILE", help="CA certificate of etcd (PEM)")
-    group.add_argument("--cert", default="", metavar="FILE", help="our certificate for etcd (PEM)")
-    group.add_argument("--key", default="", metavar="FILE", help="its key (PEM)")
+    group.add_argument("--ca", default="", metavar="FILE", help="CA certificate used to verify etcd (PEM)")
+    group.add_argument("--cert", default="", metavar="FILE", help="client certificate for etcd (PEM)")
+    group.add_argument("--key", default="", metavar="FILE", help="private key for --cert (PEM)")
 
 
 def add_log_options(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("-d", "--debug", action="store_true", help="log everything")
-    parser.add_argument("-i", "--info", action="store_true", help="log what happens to links and leases")
+    parser.add_argument("-d", "--debug", action="store_true", help="log at DEBUG level")
+    parser.add_argument(
+        "-i", "--info", action="store_true", help="log at INFO level, including connection and lease events"
+    )
 
 
 def add_json_logs_option(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("--json-logs", action="store_true", help="say and log all as JSON, an event a line")
+    parser.add_argument(
+        "--json-logs", action="store_true", help="write all output and logs as JSON, one event per line"
+    )
 
 
 def endpoints(args: argparse.Namespace) -> tuple[str, ...]:
-    """The endpoints from the option or the environment. Empty if there are none."""
+    """Return the etcd endpoints from --etcd or $PALM_ETCD, or an empty tuple if neither is set."""
     named = args.etcd or os.environ.get("PALM_ETCD", "")
     return tuple(part.strip() for part in named.split(",") if part.strip())
 
 
 def password() -> str:
-    """The password, from the environment only, as everybody on the machine can see arguments."""
+    """Return the etcd password from the environment. There is no option for it, because other users can see
+    arguments.
+    """
     return os.environ.get("PALM_ETCD_PASSWORD", "")
 
 
 def name(text: str) -> str:
     if not is_name(text):
         raise argparse.ArgumentTypeError(
-            f"{text!r:.200} is not a name (1 to 128 of ASCII letters, digits, '_' and '-')"
+            f"{text!r:.200} is not a valid name (1 to 128 ASCII letters, digits, '_' and '-')"
         )
     return text
 

@@ -1,4 +1,4 @@
-"""Prints text for people. Text that others have written may be in it, so control characters are escaped."""
+"""Terminal output. Control characters are escaped, because the text may come from users or other processes."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ def say(verb: str, text: object) -> None:
 
 
 def tell(text: str) -> None:
-    """Print lines to stdout for people. Output for programs is printed without this."""
+    """Print human-readable text to stdout. Machine-readable output does not go through this function."""
     print(several_lines(text), flush=True)
 
 
 def put(payload: bytes) -> None:
-    """Print a payload to stdout: its bytes, or on a terminal what can be shown of them, with a newline."""
+    """Write a payload to stdout as raw bytes. On a terminal, escape it and end it with a newline."""
     if sys.stdout.isatty():
         payload = displayed(payload)
         payload += b"\n" * (not payload.endswith(b"\n"))
@@ -27,10 +27,10 @@ def put(payload: bytes) -> None:
 
 
 def displayed(payload: bytes) -> bytes:
-    """The text as it is shown on a terminal."""
+    """Return the payload with control characters and invalid UTF-8 escaped."""
     return several_lines(payload.decode(errors="backslashreplace")).encode()
 
 
 def shown(text: object) -> str:
-    """A text for a line of stdout. Escaped on a terminal only, as else a program may read it."""
+    """Return text for one line of stdout. It is escaped only on a terminal, so that pipes get the exact text."""
     return printable(text) if sys.stdout.isatty() else str(text)

@@ -1,4 +1,4 @@
-"""Writes files for verbs: always complete, and never over a file that the verb reads."""
+"""Output files for subcommands. They are replaced atomically where possible, and never overwrite an input file."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ from palm.errors import BadRequest, PalmError
 
 
 def check_apart(target: str, sources: Iterable[str]) -> None:
-    """Raise BadRequest if `target` is one of the files that are read, by whatever name."""
+    """Raise BadRequest if `target` is the same file as one of `sources`, even under another name."""
     for source in sources:
         if os.path.isfile(target) and os.path.exists(source) and os.path.samefile(target, source):
-            raise BadRequest(f"{target} is what is read, and would be lost: name another file to write to")
+            raise BadRequest(f"{target} is also an input file and would be overwritten: choose another output file")
 
 
 _FULL = (errno.ENOSPC, errno.EDQUOT)
@@ -25,11 +25,10 @@ _FULL = (errno.ENOSPC, errno.EDQUOT)
 
 @contextmanager
 def whole_file(path: str, sources: Iterable[str] = ()) -> Iterator[StringIO]:
-    """A text file that replaces the present one when the block ends without an error. After an error the present file
-    stays.
+    """Yield a text buffer that replaces the file at `path` if the block succeeds. On error the file is unchanged.
 
-    Raises BadRequest if the file is one of `sources`, and OSError with the file's name if it cannot be written. Both
-    come before the block, as far as this can be known then.
+    Raises BadRequest if the file is one of `sources`, and OSError (with the file name) if it cannot be written. Both
+    are checked before the block runs, but a write can still fail afterwards.
     """
     check_apart(path, sources)
     was_there = os.path.exists(path)
@@ -39,7 +38,7 @@ def whole_file(path: str, sources: Iterable[str] = ()) -> Iterator[StringIO]:
     try:
         yield text
         _replace(path, text.getvalue().encode())
-    except BaseException:  # re-raised: what was interrupted leaves no file, either
+    except BaseException:  # re-raised; an interrupt must not leave an empty file behind either
         if not was_there:
             with suppress(OSError):
                 os.unlink(path)
@@ -47,8 +46,7 @@ def whole_file(path: str, sources: Iterable[str] = ()) -> Iterator[StringIO]:
 
 
 def _replace(path: str, data: bytes) -> None:
-    """Write another file and rename it, so that nobody sees a part. If the folder allows no new file, write in
-    place."""
+    """Replace the file atomically by renaming a temporary file. If that cannot be created, write in place."""
     place, mode = Path(os.path.realpath(path)), os.stat(path).st_mode
     if stat.S_ISREG(mode) and not path.startswith(("/dev/", "/proc/")):
         beside = place.with_name(f".palm-{os.getpid()}.part")
@@ -69,19 +67,19 @@ def _replace(path: str, data: bytes) -> None:
 
 
 class ResultWriter:
-    """Writes results, one a line. The file's former content is deleted when the first result comes."""
+    """Writes results, one per line. An existing file is truncated only when the first result arrives."""
 
     def __init__(self, name: str) -> None:
-        """Raises OSError if the file cannot be written."""
+        """Open the file, or stdout for `-`. Raises OSError if it cannot be written."""
         self._file = _open(name)
         self._name = "standard output" if name == "-" else name
         self._is_old = name != "-" and stat.S_ISREG(os.fstat(self._file.fileno()).st_mode)
 
     def check_apart(self, source: RawIOBase) -> None:
-        """Raise BadRequest if both are the same file, by whatever name."""
+        """Raise BadRequest if the output is the same file as `source`, even under another name."""
         ours, theirs = os.fstat(self._file.fileno()), os.fstat(source.fileno())
         if stat.S_ISREG(ours.st_mode) and os.path.samestat(ours, theirs):
-            raise BadRequest(f"{self._name} is what is read, and would be lost: name another file to write to")
+            raise BadRequest(f"{self._name} is also an input file and would be overwritten: choose another output file")
 
     def write(self, line: bytes) -> None:
         self._begin()
@@ -98,7 +96,7 @@ class ResultWriter:
             raise self._named(error) from error
 
     def close(self) -> None:
-        """Close the file. After an error that was already reported, a further one is ignored."""
+        """Close the file. Errors are ignored, because `write` or `flush` has already reported them."""
         with suppress(OSError):
             self._file.close()
 
@@ -110,11 +108,11 @@ class ResultWriter:
     def _named(self, error: OSError) -> Exception:
         if isinstance(error, BrokenPipeError):
             return error
-        return PalmError(f"{self._name}: {error.strerror}: the results from there on are lost")
+        return PalmError(f"{self._name}: {error.strerror}: the remaining results are lost")
 
 
 def _open(name: str) -> BinaryIO:
-    """Stdout is buffered only if nobody waits for the lines."""
+    """Open the output. Stdout is buffered only if it is a regular file, so that pipes get each line at once."""
     if name != "-":
         return open(name, "ab")
     buffering = -1 if stat.S_ISREG(os.fstat(1).st_mode) else 0

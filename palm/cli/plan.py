@@ -1,4 +1,4 @@
-"""`palm plan`: shows how more workers, instances, window or rate would change a scenario, as a table and a chart."""
+"""`palm plan`: show how a scenario's throughput and latency depend on workers, instances, window or rate."""
 
 from __future__ import annotations
 
@@ -25,24 +25,31 @@ BAD_FILE = 3
 
 def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:
     parser = subparsers.add_parser("plan", help=ABOUT, description=ABOUT)
-    parser.add_argument("scenario", help="its YAML file; `calibration: FILE` in it makes it like a machine you have")
+    parser.add_argument("scenario", help="scenario file (YAML); add `calibration: FILE` to it to model a real machine")
     parser.add_argument(
         "--vary",
         required=True,
         metavar="WHAT=VALUES",
-        help="workers, instances, window or rate; of several servers or jobs, NAME.workers; values: 1..16, "
-        "100..1000:100 or 1,2,4,8",
+        help="parameter to vary: workers, instances, window or rate (write NAME.workers to pick one of several "
+        "servers or jobs); VALUES is a range (1..16), a range with a step (100..1000:100) or a list (1,2,4,8)",
     )
-    parser.add_argument("--job", default="", metavar="ID", help="count the messages of this job (default: of all)")
-    parser.add_argument("--seeds", type=seeds_option, metavar="A..B", help="take medians (default: the first pinned)")
-    parser.add_argument("--jobs", type=jobs_option, metavar="N", help="processes for the runs (default: one a core)")
-    parser.add_argument("--svg", default="", metavar="FILE", help="draw it, too")
-    parser.add_argument("--json", action="store_true", help="one JSON object")
+    parser.add_argument("--job", default="", metavar="ID", help="measure only this job (default: all jobs)")
+    parser.add_argument(
+        "--seeds",
+        type=seeds_option,
+        metavar="A..B",
+        help="report the median over these seeds (default: the first pinned seed)",
+    )
+    parser.add_argument(
+        "--jobs", type=jobs_option, metavar="N", help="number of parallel processes (default: one per core)"
+    )
+    parser.add_argument("--svg", default="", metavar="FILE", help="also write a chart to FILE")
+    parser.add_argument("--json", action="store_true", help="print the output as JSON")
     parser.set_defaults(run=run)
 
 
 def run(args: argparse.Namespace) -> int:
-    """0: done; 2: some runs do not hold, or do not end; 3: a wrong scenario or option, or the simulator failed."""
+    """Return 0 on success, 2 if a run fails its checks or does not finish, and 3 for bad input or a simulator error."""
     from palm.lab.plan import Plan, parse_vary
     from palm.lab.plan import plan as points_of
     from palm.lab.plan_svg import as_svg
@@ -68,7 +75,7 @@ def run(args: argparse.Namespace) -> int:
         say("plan", error)
         return BAD_FILE
     except BrokenPipeError:
-        raise  # whoever reads has seen enough
+        raise  # the reader closed the pipe; `main` handles that
     except OSError as error:
         say("plan", f"{error.filename}: {error.strerror}")
         return BAD_FILE
@@ -86,17 +93,17 @@ def _check_job(args: argparse.Namespace, scenario: Scenario) -> None:
 def _row(point: PlanPoint) -> str:
     note = "" if point.verdict.exit_code == 0 else f"  {point.verdict.value}"
     if point.delivered < point.asked:
-        note += f"  {point.delivered} of {point.asked} messages came: see palm simulate, or raise clock.limit"
+        note += f"  {point.delivered} of {point.asked} messages delivered: see palm simulate, or raise clock.limit"
     return f"{point.value:>9}  {point.throughput:>11.1f} {point.p50 / 1e6:>10.2f} {point.p99 / 1e6:>10.2f}{note}"
 
 
 def _in_words(plan: Plan) -> str:
     if plan.knee is not None:
-        return f"knee      {plan.vary.key} {plan.knee}: beyond it, throughput grows much less"
+        return f"knee      {plan.vary.key} {plan.knee}: throughput levels off beyond this value"
     first, last = plan.points[0].throughput, plan.points[-1].throughput
     if len(plan.points) < 3:
-        return "knee      none: it takes three values to see one"
-    return f"knee      none: throughput {'grows to the end' if last > 1.1 * first else 'does not grow'}"
+        return "knee      none: at least three values are needed to find one"
+    return f"knee      none: throughput {'keeps growing' if last > 1.1 * first else 'does not grow'}"
 
 
 def _as_json(plan: Plan) -> dict[str, Any]:

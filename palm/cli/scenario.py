@@ -1,4 +1,4 @@
-"""`palm scenario`: checks scenario files without running them, and explains their keys."""
+"""`palm scenario`: validate scenario files without running them, or print their JSON Schema."""
 
 from __future__ import annotations
 
@@ -16,16 +16,16 @@ BAD_FILE = 3
 
 def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:
     parser = subparsers.add_parser("scenario", help=ABOUT, description=ABOUT)
-    verbs = parser.add_subparsers(metavar="WHAT", required=True)
-    check = verbs.add_parser("check", help="read files and say the first thing wrong with each")
-    check.add_argument("file", nargs="+", help="a scenario's YAML file")
+    verbs = parser.add_subparsers(metavar="ACTION", required=True)
+    check = verbs.add_parser("check", help="validate scenario files and report the first error in each")
+    check.add_argument("file", nargs="+", help="scenario file (YAML)")
     check.set_defaults(run=run_check)
     schema = verbs.add_parser("schema", help="print the JSON Schema of scenario files, for editors")
     schema.set_defaults(run=run_schema)
 
 
 def run_check(args: argparse.Namespace) -> int:
-    """0: all of them can run; 3: at least one cannot."""
+    """Return 0 if all files are valid, otherwise 3."""
     from palm.scenario import load
 
     code = 0

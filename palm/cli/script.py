@@ -1,4 +1,4 @@
-"""`python server.py run`: the same as `palm run server.py`."""
+"""Implements `python server.py run`, which is equivalent to `palm run server.py`."""
 
 from __future__ import annotations
 
@@ -21,16 +21,16 @@ with ignoring_user_folder():
 
 
 def run_script(server: Callable[[], object], name: str | None, functions: Sequence[str] | None, folder: str) -> None:
-    """Run a server script that was started in this folder. Ends the process."""
+    """Serve from a server script and exit the process. `folder` is the working directory at startup."""
     if getattr(current_process(), "_inheriting", False):
-        return  # a process that `multiprocessing` has spawned reads the script for its functions
+        return  # a child spawned by `multiprocessing` imports the script only for its functions
     try:
         said = announced(server, name, functions)
         if not sys.argv[1:]:
-            raise BadRequest(f"to serve {said.name!r}, say what to do: python {_started_as()} run (or --help)")
+            raise BadRequest(f"missing command; to serve {said.name!r}, use: python {_started_as()} run (or --help)")
     except BadRequest as error:
         if hasattr(sys, "ps1"):
-            raise  # the process is the user's prompt
+            raise  # do not exit an interactive session
         print(f"palm: {error}", file=sys.stderr)
         sys.exit(MISUSED)
     end_with_parent()
@@ -39,6 +39,6 @@ def run_script(server: Callable[[], object], name: str | None, functions: Sequen
 
 
 def _started_as() -> str:
-    """What followed `python` on the command line: a file, or a module after -m."""
+    """Return the argument that `python` was started with: a file name, or `-m` and a module."""
     spec = sys.modules["__main__"].__spec__
     return f"-m {spec.name}" if spec is not None else shlex.quote(sys.argv[0] or "-")

@@ -1,4 +1,4 @@
-"""`palm store`: reads, writes and watches the keys of a server's store."""
+"""`palm store`: read, write and watch keys in a server's store."""
 
 from __future__ import annotations
 
@@ -20,44 +20,54 @@ ABOUT = SUBCOMMANDS["store"]
 
 def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:
     parser = subparsers.add_parser("store", help=ABOUT, description=ABOUT)
-    parser.add_argument("server", type=name, help="the server's name")
+    parser.add_argument("server", type=name, help="name of the server that owns the store")
     verbs = parser.add_subparsers(dest="verb", metavar="OPERATION", required=True)
     for verb, about, arguments in (
-        ("get", "print a value; exit code 1 where there is no such key", ("key",)),
-        ("put", "write the value of a key", ("key", "value")),
-        ("set", "write a value, and print its key; the value comes first", ("value", "key?")),
-        ("append", "put a value behind what the key has, and print the length of it all", ("value", "key")),
-        ("delete", "delete a key; exit code 1 where there was none", ("key",)),
+        ("get", "print a value; exit code 1 if the key does not exist", ("key",)),
+        ("put", "store a value under a key", ("key", "value")),
+        ("set", "store a value and print its key, which is generated if omitted", ("value", "key?")),
+        ("append", "append to the value of a key and print the new length", ("value", "key")),
+        ("delete", "delete a key; exit code 1 if it did not exist", ("key",)),
         ("list", "print the keys", ("prefix?",)),
         ("watch", "print changes as they happen, until Ctrl-C", ("prefix?",)),
-        ("drop", "delete every key of the session, and print how many there were", ()),
+        ("drop", "delete all keys of a session and print their number", ()),
     ):
         one = verbs.add_parser(verb, help=about, description=about)
         one.takes_words = True
         for argument in arguments:
             if argument == "value":
-                one.add_argument("value", help="'-' reads it from stdin")
+                one.add_argument("value", help="value to write; '-' reads it from stdin")
             elif argument == "key?":
-                one.add_argument("at", metavar="KEY", nargs="?", default=None, help="default: the store makes one")
+                one.add_argument(
+                    "at", metavar="KEY", nargs="?", default=None, help="key to write (default: a generated key)"
+                )
             elif argument == "prefix?":
-                one.add_argument("prefix", nargs="?", default="", help="of the keys (default: all)")
+                one.add_argument("prefix", nargs="?", default="", help="key prefix (default: all keys)")
             else:
-                one.add_argument("at", metavar="KEY")  # `key` is an option of the registry's
+                one.add_argument("at", metavar="KEY")  # the name `key` is taken by the --key option
         one.add_argument(
-            "--session", type=name, default=None, required=verb == "drop", help="the keys that begin with SESSION/"
+            "--session",
+            type=name,
+            default=None,
+            required=verb == "drop",
+            help="use only keys under the prefix SESSION/",
         )
         one.add_argument(
-            "--timeout", type=seconds, default=30.0, metavar="S", help="for the store (default: %(default)g s)"
+            "--timeout",
+            type=seconds,
+            default=30.0,
+            metavar="S",
+            help="seconds to wait for the store (default: %(default)g)",
         )
         if verb == "watch":
-            one.add_argument("--count", type=int, default=0, metavar="N", help="end after that many changes")
+            one.add_argument("--count", type=int, default=0, metavar="N", help="exit after N changes")
         add_wait_option(one)
         add_client_options(one)
     parser.set_defaults(run=run)
 
 
 def run(args: argparse.Namespace) -> int:
-    """0: done; 1: there is no such key, or an error went to stderr."""
+    """Return 0 on success, and 1 if the key does not exist or an error occurred."""
     try:
         with open_client(args, timeout=args.timeout, wait=min(args.wait, args.timeout)) as client:
             store = client.store(args.server)

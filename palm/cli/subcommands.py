@@ -1,6 +1,6 @@
-"""The verbs of `palm`, in the order in which help shows them, and what each does.
+"""The subcommands of `palm` and their summaries, in the order in which `--help` lists them.
 
-Help only needs this file, as the imports of all verbs take a second.
+They are listed here so that `palm --help` need not import them all, which takes about a second.
 """
 
 from __future__ import annotations
@@ -8,27 +8,27 @@ from __future__ import annotations
 from typing import Final
 
 SUBCOMMANDS: Final = {
-    "run": "run a server until Ctrl-C, which drains it (a second one stops at once)",
+    "run": "run a server; Ctrl-C shuts it down gracefully, and a second Ctrl-C stops it immediately",
     "call": "call a function with one message and print its result",
-    "job": "send each line of a file through a route and print the results, one a line",
-    "store": "read, write and watch the keys of a server's store",
-    "ps": "show the live instances: functions, host, age, in flight, rate",
-    "top": "show the present work of all functions and jobs: messages per second, errors, times (once if piped)",
-    "why": "show jobs that have run for five seconds, how far they are, and what they wait for",
-    "health": "check that the instances on this machine answer and take messages",
-    "drain": "let the instances of a server finish their messages and leave, as SIGTERM does",
-    "secure": "let only members into the cluster, and encrypt their messages",
-    "dlq": "dead letters: list, show, replay or purge what clients on this machine have kept",
-    "demo": "start a small cluster, stream the standard library through it, check the totals, and clean up",
-    "registry": "serve etcd's API from this process, in memory only: for development and tests",
-    "gateway": "serve the cluster's functions by HTTP, and a page that shows what it does",
-    "simulate": "run scenario files, simulated or for real "
-    "(exit code: 0 holds, 1 broken, 2 inconclusive, 3 the harness failed)",
-    "scenario": "check scenario files, or print their JSON Schema",
-    "calibrate": "fit the simulator's delays, service times and costs to the recording of a real run",
-    "plan": "simulate a scenario with several values of one number, and show from where on more does not help",
+    "job": "send each line of a file to a function or pipeline and print the results, one per line",
+    "store": "read, write and watch keys in a server's store",
+    "ps": "list live instances with their functions, host, uptime, messages in flight and rate",
+    "top": "show live throughput, errors and latency for all functions and jobs (prints once if piped)",
+    "why": "show the progress of jobs older than five seconds, and what they are waiting for",
+    "health": "check that the instances on this machine respond and accept messages",
+    "drain": "shut down a server's instances gracefully, like SIGTERM: they finish their messages and exit",
+    "secure": "restrict the cluster to authenticated members and encrypt their traffic",
+    "dlq": "list, show, replay or purge dead letters (undeliverable messages) saved on this machine",
+    "demo": "start a temporary cluster, analyse the Python standard library with it and check the results",
+    "registry": "run an in-memory, etcd-compatible registry for development and tests",
+    "gateway": "serve the cluster's functions over HTTP, with a monitoring dashboard",
+    "simulate": "run scenario files in the simulator or on real processes"
+    "(exit code: 0 all checks hold, 1 a check is broken, 2 inconclusive, 3 the run could not be performed)",
+    "scenario": "validate scenario files, or print their JSON Schema",
+    "calibrate": "fit the simulator's delays, service times and CPU costs to a recording of a real run",
+    "plan": "simulate a scenario with several values of one parameter, and show where scaling levels off",
 }
-"""One module in `palm.cli` for each, with `add_parser` and `run`."""
+"""Each subcommand is a module in `palm.cli` that defines `add_parser` and `run`."""
 
 VERDICTS: Final = ("simulate", "scenario", "calibrate", "plan")
-"""Verbs whose exit codes are verdicts: 2 means inconclusive there, and a wrong command line is 3."""
+"""Subcommands whose exit code is a verdict. Since 2 means inconclusive, they use 3 for usage errors."""

@@ -1,4 +1,4 @@
-"""Shows the result of a simulated run, for people or as JSON."""
+"""Prints the result of a simulated run as text or JSON."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def as_json(result: Result) -> dict[str, Any]:
 
 
 def show(result: Result, path: str) -> None:
-    """Print the command that reproduces the run, the verdict, each check with its reason, and the figures."""
+    """Print the command that reproduces the run, the verdict, each check with its reason, and the statistics."""
     tell(f"palm simulate {path} --seed {result.seed}")
     show_checks(result.verdict, f"{result.scenario}, seed {result.seed}", result.checks)
     if result.drawn:
@@ -46,7 +46,7 @@ def show(result: Result, path: str) -> None:
 
 
 def show_checks(verdict: Verdict, what: str, checks: Sequence[CheckResult]) -> None:
-    """Print the verdict on `what`, and each check with its reason."""
+    """Print the verdict under the title `what`, followed by each check and its reason."""
     print(f"{_painted(verdict.value.upper(), verdict.value)}  {several_lines(what)}")
     width = max((len(one.check) for one in checks), default=0)
     for one in checks:

@@ -1,1 +1,1 @@
-"""`palm demo`: the words of the standard library, counted on processes of this machine."""
+"""`palm demo`: analyses the Python standard library on a small local cluster."""

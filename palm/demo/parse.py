@@ -1,11 +1,11 @@
-"""The demo's first server, as a user would write it. Also runs alone: `palm run` this file."""
+"""The demo's first server, written as a user would write it. You can also start it alone with `palm run`."""
 
 from palm import RegisteredServer, run_server
 from palm.demo.work import outline
 
 
 class Parser(RegisteredServer):
-    """Python source in, its functions and branches out."""
+    """Extracts the functions and branches from Python source code."""
 
     def outline(self, message: bytes) -> bytes:
         return outline(message)

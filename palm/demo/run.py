@@ -1,4 +1,4 @@
-"""The demo: a registry, two servers in a chained route, and a client that streams the standard library through them."""
+"""Runs the demo: a registry, a pipeline of two servers, and a client that streams the standard library through it."""
 
 from __future__ import annotations
 
@@ -19,16 +19,16 @@ from palm.process import palm_command
 
 ROUTE = ["parse.outline", "score.score"]
 SERVERS = ("parse", "score")
-READY_S = 30.0
-"""For two servers to start, or for the next file, on a machine that is busy with other things."""
+READY_TIMEOUT_S = 30.0
+"""Timeout for the servers to start and for each result. It is generous because the machine may be busy."""
 
-LOOK_S = 2.0
-"""A wait this long is long enough to see whether everybody is still there."""
+POLL_INTERVAL_S = 2.0
+"""How long to wait for a result before checking that all child processes are still alive."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Report:
-    """`totals_match`: the cluster and one process alone came to the same figures, file by file."""
+    """The outcome of the demo. `totals_match` is true if the cluster and a single process agree on every file."""
 
     seconds: float
     ledger: Ledger
@@ -45,28 +45,28 @@ class Report:
 
     @property
     def holds(self) -> bool:
-        """Whether nothing was lost and nothing was made up."""
+        """Whether the results are correct and every message is accounted for."""
         return self.totals_match and self.ledger.adds_up and self.ledger.in_flight == 0
 
 
 def run_demo(*, progress: bool) -> Report:
-    """Start the cluster, do the work in it and again here, compare, and leave no process behind.
+    """Run the analysis on a new cluster and again in this process, compare the results, and stop the cluster.
 
-    Raises PalmError with what the children said when one of them does not start.
+    Raises PalmError, with the last line of output, if a child process exits early.
     """
     files = {path: Path(path).read_bytes() for path in standard_library()}
     with cluster() as processes, Client(processes.endpoint) as client:
-        _wait_ready(client, processes)  # the start of processes is not what is measured
+        _wait_ready(client, processes)  # exclude startup from the measured time
         totals, ledger, seconds = _stream(client, processes, files, progress)
     return Report(seconds=seconds, ledger=ledger, totals=totals, totals_match=totals == in_one_process(files))
 
 
 def _wait_ready(client: Client, processes: Processes) -> None:
-    """Until both servers have answered."""
-    until = time.monotonic() + READY_S
+    """Wait until a call passes through both servers."""
+    until = time.monotonic() + READY_TIMEOUT_S
     while True:
         try:
-            client.call(ROUTE, b"", timeout=LOOK_S)
+            client.call(ROUTE, b"", timeout=POLL_INTERVAL_S)
             return
         except (NoSuchServer, WaitTimeout):
             processes.check()
@@ -80,8 +80,8 @@ def _stream(
     totals = Totals()
     begin = time.monotonic()
     job = client.job(list(files.values()), ROUTE, ordered=True, errors="yield")
-    results = _patiently(client.submit(job, timeout=LOOK_S, progress=progress), processes)
-    # Results carry no names: they come in the order of the files.
+    results = _while_alive(client.submit(job, timeout=POLL_INTERVAL_S, progress=progress), processes)
+    # Results do not include the file name, but they arrive in input order.
     for path, result in zip(files, results, strict=True):
         if isinstance(result, HandlerFailed):
             totals.unparsed[path] = result.kind
@@ -92,8 +92,8 @@ def _stream(
     return totals, job.ledger, time.monotonic() - begin
 
 
-def _patiently(results: Iterator[bytes | PalmError], processes: Processes) -> Iterator[bytes | PalmError]:
-    """The same results; looks after the processes whenever none comes for a while."""
+def _while_alive(results: Iterator[bytes | PalmError], processes: Processes) -> Iterator[bytes | PalmError]:
+    """Yield the results, checking that the child processes are alive whenever a wait times out."""
     waits = 0
     while True:
         try:
@@ -103,7 +103,7 @@ def _patiently(results: Iterator[bytes | PalmError], processes: Processes) -> It
         except WaitTimeout:
             processes.check()
             waits += 1
-            if waits > READY_S / LOOK_S:
+            if waits > READY_TIMEOUT_S / POLL_INTERVAL_S:
                 raise
         else:
             waits = 0
@@ -111,15 +111,15 @@ def _patiently(results: Iterator[bytes | PalmError], processes: Processes) -> It
 
 
 class Processes:
-    """The registry and the two servers, and what they said. `stop` is to be called, whatever happens."""
+    """The registry and server processes, and their captured output. The caller must always call `stop`."""
 
-    def __init__(self, said: IO[bytes]) -> None:
+    def __init__(self, output: IO[bytes]) -> None:
         self.endpoint = ""
-        self._said = said
+        self._output = output
         self._started: dict[str, palm_command.Child] = {}
 
     def start(self) -> None:
-        registry = palm_command.start("registry", "--port", "0", stdout=subprocess.PIPE, stderr=self._said)
+        registry = palm_command.start("registry", "--port", "0", stdout=subprocess.PIPE, stderr=self._output)
         self._started["registry"] = registry
         assert registry.stdout is not None, "it was started with a pipe"
         with registry.stdout as lines:
@@ -131,31 +131,33 @@ class Processes:
         for name in SERVERS:
             script = str(Path(__file__).with_name(f"{name}.py"))
             arguments = ("run", script, "--etcd", self.endpoint)
-            self._started[name] = palm_command.start(*arguments, stdout=self._said, stderr=self._said)
+            self._started[name] = palm_command.start(*arguments, stdout=self._output, stderr=self._output)
 
     def check(self) -> None:
-        """Raises PalmError with its last words when one of them has ended."""
+        """Raise PalmError, with the last line of output, if a process has exited."""
         for name, child in self._started.items():
             code = child.poll()
             if code is not None:
-                raise PalmError(f"the demo's process {name!r} ended with code {code}; last words: {self._last_words()}")
+                raise PalmError(
+                    f"the demo's process {name!r} exited with code {code}; last output: {self._last_output()}"
+                )
 
     def stop(self) -> None:
-        # The servers first: they take leave of the registry.
+        # Stop the servers first, so that they can deregister.
         palm_command.stop([child for name, child in self._started.items() if name != "registry"])
         palm_command.stop(list(self._started.values()))
 
-    def _last_words(self) -> str:
-        self._said.seek(0)
-        lines = self._said.read().decode(errors="replace").split("\n")
+    def _last_output(self) -> str:
+        self._output.seek(0)
+        lines = self._output.read().decode(errors="replace").split("\n")
         return next((line for line in reversed(lines) if line.strip()), "none")
 
 
 @contextmanager
 def cluster() -> Iterator[Processes]:
-    """A registry and the two servers, each a process of its own. All are gone at the end."""
-    with TemporaryFile() as said:
-        processes = Processes(said)
+    """Start a registry and the two servers as child processes, and stop them when the block ends."""
+    with TemporaryFile() as output:
+        processes = Processes(output)
         try:
             processes.start()
             yield processes

@@ -1,11 +1,11 @@
-"""The demo's second server: gets what the first one made of a file, straight from it."""
+"""The demo's second server. It receives each file's outline directly from the first server."""
 
 from palm import RegisteredServer, run_server
 from palm.demo.work import score
 
 
 class Scorer(RegisteredServer):
-    """Functions and branches in, figures out."""
+    """Computes statistics from the functions and branches of a file."""
 
     def score(self, message: bytes) -> bytes:
         return score(message)

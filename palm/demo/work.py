@@ -1,6 +1,6 @@
-"""The demo's work as plain functions: what the two servers do to one Python file, and the totals over many.
+"""The demo's analysis as plain functions: `outline` is the first stage and `score` the second.
 
-`outline` is the first stage (parse), `score` the second; in one process they are the same work without a cluster.
+The servers call these functions, and `in_one_process` calls them directly to check the cluster's results.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ _INNER = ("body", "orelse", "handlers", "finalbody", "cases")
 
 
 def standard_library() -> Iterator[str]:
-    """Every .py file of this Python's own standard library, in a fixed order; what was installed beside it is not."""
+    """Yield the path of every .py file in the standard library, in a fixed order, excluding installed packages."""
     root = sysconfig.get_path("stdlib")
     for at, folders, names in os.walk(root):
         folders[:] = sorted(name for name in folders if name not in ("site-packages", "dist-packages", "__pycache__"))
@@ -27,12 +27,12 @@ def standard_library() -> Iterator[str]:
 
 
 def outline(source: bytes) -> bytes:
-    """The functions and branches of a source file, as JSON rows (kind, name, first line, last line) in its order.
+    """Return the functions and branches of a source file as JSON rows of (kind, name, first line, last line).
 
-    Raises what `ast.parse` raises: SyntaxError for what is no Python of today.
+    Raises whatever `ast.parse` raises, usually SyntaxError.
     """
     with warnings.catch_warnings():
-        warnings.simplefilter("ignore")  # of invalid escapes: the standard library's own tests are full of them
+        warnings.simplefilter("ignore")  # the standard library's tests have many invalid escapes
         tree = ast.parse(source)
     rows: list[tuple[str, str, int, int]] = []
     waiting: list[Any] = list(reversed(tree.body))
@@ -48,7 +48,7 @@ def outline(source: bytes) -> bytes:
 
 
 def score(outlined: bytes) -> bytes:
-    """How many functions and branches, and which function is the longest, as a JSON object."""
+    """Return a JSON object with the number of functions and branches, and the longest function."""
     functions = branches = longest_lines = 0
     longest = ""
     for kind, name, first, last in json.loads(outlined):
@@ -65,11 +65,11 @@ def score(outlined: bytes) -> bytes:
 
 @dataclass(slots=True)
 class Totals:
-    """What is known of all files, by name. Two are equal when the same work was done to the same files."""
+    """The results for all files, by path. Two instances are equal if all their results are."""
 
     scores: dict[str, dict[str, Any]] = field(default_factory=dict)
     unparsed: dict[str, str] = field(default_factory=dict)
-    """Files that are no Python of today, with the type of the error."""
+    """The files that could not be parsed, with the name of the exception type."""
 
     def add(self, path: str, scored: bytes) -> None:
         self.scores[path] = json.loads(scored)
@@ -82,11 +82,11 @@ class Totals:
 
 
 def in_one_process(files: dict[str, bytes]) -> Totals:
-    """The whole work without a cluster."""
+    """Run the whole analysis without a cluster."""
     totals = Totals()
     for path, source in files.items():
         try:
             totals.add(path, score(outline(source)))
-        except Exception as error:  # as with a server: whatever it raises is the file's outcome
+        except Exception as error:  # as in a server, any exception is the file's outcome
             totals.unparsed[path] = type(error).__name__
     return totals

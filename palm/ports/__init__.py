@@ -1,1 +1,1 @@
-"""The interfaces between PALM and its world, which is real or simulated."""
+"""The interfaces (ports) between PALM's protocol code and its environment, which is either real or simulated."""

@@ -1,7 +1,7 @@
-"""The child port: a process that belongs to a server instance and runs some of its functions.
+"""The interface to a child process that runs some of a server instance's functions.
 
-The process has a server object of its own, and does one thing at a time. `palm.net.children.process` implements the
-port with real processes, `palm.sim.user_code.children` with simulated ones. All calls, in both directions, are made on
+The child has its own server object and runs one call at a time. `palm.net.children.process` implements this interface
+with real processes, and `palm.sim.user_code.children` with simulated ones. All calls, in both directions, are made on
 the host's thread.
 """
 
@@ -14,28 +14,28 @@ from palm.core.message import Header, Payload, Peer
 
 
 class ChildMessages(NamedTuple):
-    """Messages of one `Invoke`, in columns of equal length, with all that their function may know of them."""
+    """The messages of one `Invoke` and their metadata, as parallel lists of equal length."""
 
     ticket: int
     header: Header
     sequences: Sequence[int]
     payloads: list[Payload]
     attempts: list[int] | None
-    """None: the first attempt for all messages."""
+    """The delivery attempt of each message, or None if all are on their first."""
     tries: int
-    """Number of the present try of the function, by message."""
+    """Which try of the function this is for these messages (see the `retries` option)."""
     left: int | None
-    """Time until the messages' deadline (ns)."""
+    """Time remaining until the messages' deadline (ns)."""
 
     def part(self, first: int, stop: int) -> ChildMessages:
-        """The messages from one place to another."""
+        """Return the messages from index `first` up to, but excluding, `stop`."""
         attempts = None if self.attempts is None else self.attempts[first:stop]
         columns = self.sequences[first:stop], self.payloads[first:stop], attempts
         return ChildMessages(self.ticket, self.header, *columns, self.tries, self.left)
 
 
 class ChildConfig(NamedTuple):
-    """What a child process is for: the server, its functions, and the limits for their results."""
+    """The configuration of a child process: its server, its functions and the size limits for their results."""
 
     server: str
     peer: Peer
@@ -43,66 +43,78 @@ class ChildConfig(NamedTuple):
     consume: bool
     max_payload_bytes: int
     results_bytes: int
-    """Limit for all results of one message."""
+    """Limit on the total size of all results of one message."""
     is_watched: bool
-    """`Parent.begun` is wanted for each message."""
+    """Whether the child must call `Parent.begun` for each message."""
 
 
 class Parent(Protocol):
-    """What a child process reports."""
+    """The callbacks through which a child process reports to its parent."""
 
     def ready(self) -> None:
-        """The child has run `on_start`, and can take work."""
+        """The child has run `on_start` and is ready for work."""
         ...
 
     def begun(self, header: Header, sequence: int, attempt: int) -> None:
-        """The function is about to run for this message. Only called with `ChildConfig.is_watched`."""
+        """The function is about to run for this message. Called only if `ChildConfig.is_watched` is set."""
         ...
 
     def ended(self, outcomes: Sequence[Any], took: int, *, over: bool) -> None:
-        """The outcomes of the next calls, one for each message. `took`: how long these calls ran together (ns), 0 if
-        unknown. `over`: the child can take more work."""
+        """The next calls have finished, with one outcome per message.
+
+        `took` is their total run time (ns), or 0 if unknown. `over` is true if the child is ready for more work.
+        """
         ...
 
     def yielded(self, header: Header, sequence: int, place: int, result: bytes) -> None:
-        """The function has given this result for the message, and goes on; `place` counts from 0. Only called where
-        `header` asks for it."""
+        """The function has yielded a result for this message and is still running.
+
+        `place` is the index of the result, from 0. Called only if `header` asks for early results.
+        """
         ...
 
     def logged(self, record: LogRecord) -> None:
-        """Code in the child process has logged this."""
+        """Code in the child process has logged this record."""
         ...
 
     def marked(self, name: str, header: Header | None, sequence: int) -> None:
-        """User code has reached a place that it has named, while it handled this message."""
+        """User code has called `mark(name)` while handling this message."""
         ...
 
     def died(self, how: str) -> None:
-        """The process has ended, and its work is lost. Nothing is reported after this. `how` continues a sentence that
-        begins with the child's name: "was killed by SIGSEGV"."""
+        """The process has exited, and its unfinished work is lost. No callback follows this one.
+
+        `how` completes a sentence that begins with the child's name, for example "was killed by SIGSEGV".
+        """
         ...
 
 
 class Child(Protocol):
+    """The parent's handle on a child process."""
+
     name: str
-    """For people: "process 4711"."""
+    """A name for log and error messages, such as "process 4711"."""
 
     def give(self, function: str, messages: Sequence[ChildMessages], sizes: Sequence[int] | None) -> None:
-        """Call the function for these messages, one call after another. `sizes`: the number of messages in each call,
-        for a function that takes batches."""
+        """Call the function for these messages, one call after another.
+
+        For a batch function, `sizes` is the number of messages in each call.
+        """
         ...
 
     def take_back(self) -> int:
-        """Take back the calls that have not begun. Reports what has ended, and returns how many calls of the last
-        `give` will not run. Also works after the child has died."""
+        """Withdraw the calls that have not started, and return how many calls of the last `give` will not run.
+
+        Outcomes of finished calls are reported first. This also works after the child has died.
+        """
         ...
 
     def kill(self) -> None:
-        """End the process at once. `died` is called when it has ended."""
+        """Kill the process immediately. `Parent.died` is called once it has exited."""
         ...
 
     def end(self) -> None:
-        """Let the child finish its work, run `on_stop` and end. `died` is called when it has ended."""
+        """Ask the child to finish its work, run `on_stop` and exit. `Parent.died` is called once it has exited."""
         ...
 
 

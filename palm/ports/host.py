@@ -1,8 +1,8 @@
-"""The host port: the world a node lives in.
+"""The interface to the process that a node runs in.
 
-Name, time, randomness, timers, coroutines, a place to run user code, and the two other ports. `palm.net.host`
-implements it on asyncio and threads, `palm.sim.host` on the simulator's kernel. Everything here belongs to the host's
-one thread, except `submit` and `Signal`.
+A host provides clocks, randomness, timers, coroutines, executors for user code, the transport and the registry.
+`palm.net.host` implements it with asyncio and threads, and `palm.sim.host` with the simulator's kernel. Everything here
+must be used from the host's single thread, except `Host.submit` and `Signal`.
 """
 
 from __future__ import annotations
@@ -16,15 +16,15 @@ from palm.ports.transport import Transport
 
 class Timer(Protocol):
     def cancel(self) -> None:
-        """Do not call the callback any more. May be called afterwards, too."""
+        """Cancel the callback. Does nothing if it has already run."""
         ...
 
 
 class Task(Protocol):
-    """A coroutine that `Host.spawn` has started."""
+    """A coroutine started by `Host.spawn`."""
 
     def cancel(self) -> None:
-        """Raise `palm.ports.host.Host.cancelled` in the coroutine, where it waits at present."""
+        """Raise `Host.cancelled` in the coroutine, at the point where it is waiting."""
         ...
 
     @property
@@ -32,23 +32,27 @@ class Task(Protocol):
 
 
 class Signal(Protocol):
-    """Lets a caller outside the host's thread wait for something that happens there. One caller waits; any number may
-    open."""
+    """An auto-reset event that lets another thread wait for the host. It allows one waiter and any number of
+    setters.
+    """
 
     def set(self) -> None:
-        """Let the waiting caller through, or the next one. May be called from any thread."""
+        """Wake the current waiter, or the next one if nobody is waiting. Thread-safe."""
         ...
 
     def wait(self, timeout_s: float | None) -> bool:
-        """Wait until the gate is open, close it again and return True, or False after `timeout_s`. In the simulator
-        this runs the simulation until then."""
+        """Wait until the signal is set, then reset it and return True. Return False after `timeout_s`.
+
+        In the simulator, waiting advances the simulation.
+        """
         ...
 
 
 class Executor(Protocol):
-    """Runs user code, so that it never blocks the host. There is one for each server instance.
+    """Runs user code without blocking the host. Each server instance has one executor.
 
-    `run` must not raise: failures are outcomes. No method blocks. `done` gets outcomes on the host's thread.
+    The `run` callables must not raise; they return failures as outcomes. No method blocks. The `done` callbacks are
+    called on the host's thread.
     """
 
     def execute(
@@ -59,14 +63,16 @@ class Executor(Protocol):
         done: Callable[[list[Any]], None],
         run_all: Callable[[Sequence[Any]], list[Any]] | None = None,
     ) -> None:
-        """Call `run(item)` for each item, one at a time, in order, and after everything that was given before.
+        """Call `run(item)` for each item, one at a time and in order, after all previously submitted work.
 
-        `run_all(items)` does the same for several items and returns their outcomes. It may be called instead where work
-        is quick.
+        `run_all(items)` is an equivalent of `run` for several items. The executor may use it if the work is fast.
 
-        `label` names the kind of work. How long such work took before may decide where it runs. `done` gets the
-        outcomes in the order of the items, in one or more pieces, as those that are ready do not wait long for the
-        others. It may be called before this returns. In the simulator each item takes a service time of its own.
+        `label` identifies the kind of work. The executor may choose a thread based on how long earlier work with this
+        label took.
+
+        `done` receives the outcomes in item order. It may be called several times, so that finished items do not wait
+        long for the rest, and may be called before this method returns. In the simulator, each item takes its own
+        service time.
         """
         ...
 
@@ -77,38 +83,43 @@ class Executor(Protocol):
         done: Callable[[int, Any], None],
         within: int | None = None,
     ) -> Callable[[], None]:
-        """As `execute`, for a coroutine function: the items run at the same time, and `done(index, outcome)` is called
-        for each when it ends.
+        """Run a coroutine function for all items concurrently, calling `done(index, outcome)` as each one finishes.
 
-        An item that has run for `within` (ns) is cancelled, and `run` returns its outcome. The returned function
-        cancels all items. Items that had not begun then have None as their outcome.
+        An item that has run for `within` ns is cancelled, and `run` still returns an outcome for it. The returned
+        function cancels all items; those that had not started get None as their outcome.
         """
         ...
 
     def execute_beside(self, run: Callable[[Any], Any], items: Sequence[Any], done: Callable[[int, Any], None]) -> None:
-        """Call `run(item)` for all items at the same time, each on a thread. For functions that are safe in many
-        threads. The caller limits how many run."""
+        """Call `run(item)` for all items concurrently, each on its own thread.
+
+        `run` must be thread-safe. The caller is responsible for limiting concurrency.
+        """
         ...
 
     def waits(self, label: str) -> None:
-        """Work with this label may take long, or wait for others, even if it was quick so far. It must not run on the
-        host's thread."""
+        """Declare that work with this label may block, however fast it has been, so it never runs on the host's
+        thread.
+        """
         ...
 
     def state(self) -> Mapping[str, int]:
-        """Figures about the present work, for people. The names are the executor's own."""
+        """Return diagnostic counters for the current work. Each executor chooses its own keys."""
         ...
 
     async def aclose(self, timeout_s: float) -> bool:
-        """Wait for running work, for `timeout_s` at most. False if some still runs."""
+        """Wait up to `timeout_s` for running work to finish. Return False if some is still running."""
         ...
 
 
 class Host(Protocol):
+    """A real or simulated process, as seen by the protocol code."""
+
     name: str
     cancelled: type[BaseException]
-    """The exception in a cancelled coroutine: asyncio's CancelledError, or the simulator's own. Clean up and raise it
-    again."""
+    """The exception raised in a cancelled coroutine: asyncio's CancelledError, or the simulator's equivalent. Code that
+    catches it must re-raise it after cleaning up.
+    """
 
     @property
     def transport(self) -> Transport: ...
@@ -117,36 +128,35 @@ class Host(Protocol):
     def registry(self) -> Registry: ...
 
     def now(self) -> int:
-        """This host's monotonic clock (ns). Only compare it with itself."""
+        """Return this host's monotonic time (ns). It is not comparable with the time of other hosts."""
         ...
 
     def wall(self) -> int:
-        """This host's wall clock, in ns since 1970. It may jump, so decisions about time need `now`."""
+        """Return this host's wall-clock time, in ns since the Unix epoch. It can jump, so use `now` for timeouts."""
         ...
 
     def draw(self, name: str, ordinal: int = 0) -> Random:
-        """A random generator for this name and ordinal. In the simulator, runs with the same seed draw the same
-        numbers."""
+        """Return a random generator for this name and ordinal. In the simulator, it is determined by the seed."""
         ...
 
     def call_soon(self, callback: Callable[[], None]) -> None:
-        """Call it after what runs now, in the order of these calls."""
+        """Schedule the callback to run after the current one. Callbacks run in the order they were scheduled."""
         ...
 
     def call_at(self, when: int, callback: Callable[[], None]) -> Timer:
-        """Call it when `now()` has reached `when` (ns)."""
+        """Schedule the callback to run when `now()` reaches `when` (ns)."""
         ...
 
     def spawn(self, coroutine: Coroutine[Any, Any, None], name: str) -> Task:
-        """Run a coroutine on this host. An exception that leaves it is a bug: it is reported, and ends the host."""
+        """Run a coroutine on this host. An unhandled exception is a bug: it is reported and stops the host."""
         ...
 
     async def sleep(self, duration: int) -> None:
-        """Wait `duration` ns."""
+        """Sleep for `duration` ns."""
         ...
 
     def submit(self, callback: Callable[[], None]) -> None:
-        """As `call_soon`, from any thread."""
+        """Like `call_soon`, but thread-safe."""
         ...
 
     def gate(self) -> Signal: ...

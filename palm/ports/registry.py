@@ -1,9 +1,9 @@
-"""The registry port: what PALM asks of etcd, in etcd's own terms.
+"""The interface to the registry: the subset of etcd that PALM uses, in etcd's terms.
 
-Two adapters implement it, `palm.net.etcd.registry` (a real etcd) and `palm.sim.registry.client` (the simulated one);
-the suite in `tests.conformance.ports.registry` is the executable half of this specification. The port knows nothing of
-servers or jobs. All calls are deadlined by the adapter (`timeout_s` of its settings) and raise only
-`palm.errors.RegistryError`s.
+`palm.net.etcd.registry` implements it for a real etcd, and `palm.sim.registry.client` for the simulated one. The suite
+in `tests.conformance.ports.registry` checks both against this specification. The interface knows nothing about servers
+or jobs. Every call has a deadline (`timeout_s` in the adapter's settings) and raises only subclasses of
+`palm.errors.RegistryError`.
 """
 
 from __future__ import annotations
@@ -17,24 +17,26 @@ LeaseId = NewType("LeaseId", int)
 
 NO_LEASE = LeaseId(0)
 
-# How both adapters try again.
+# The retry policy shared by both adapters.
 TRY_S_MIN = 0.5
-"""Least time that one endpoint has for its answer, if a call's time is divided among several."""
+"""Minimum time that each endpoint gets when a call's timeout is divided among several endpoints."""
 PAUSE_S, PAUSE_S_MAX = 0.1, 1.0
-"""After all endpoints failed, or a stream did; doubled each time up to the second."""
+"""Initial and maximum backoff after all endpoints, or a stream, have failed. It doubles with each failure."""
 PAUSES_MIN = 5
-"""No pause is longer than that part of a call's time: a renewal must not sleep through its chance."""
+"""A backoff is at most the call's timeout divided by this number, so that a lease renewal does not sleep through it."""
 TOKENS_MAX = 3
-"""How often one call may authenticate again. If that is not enough, tokens do not work with this registry."""
+"""Maximum number of times that one call re-authenticates. If it needs more, tokens do not work with this registry."""
 REFUSAL_KEPT_S = 30.0
-"""A refused password is not sent again for this long, as etcd spends 0.1 s of CPU on each."""
+"""A rejected password is not retried for this long, because etcd spends 0.1 s of CPU time on each check."""
 LISTINGS_MAX = 3
-"""How often a listing begins again because its revision was compacted between two pages."""
+"""Maximum number of times that a listing restarts because its revision was compacted between two pages."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Record:
-    """One key as the registry holds it. `version` counts puts since its creation, from 1; `lease` is 0 for none."""
+    """A key and its value. `version` counts the puts since the key was created, from 1. `lease` is 0 if there is
+    none.
+    """
 
     key: str
     value: bytes
@@ -46,7 +48,7 @@ class Record:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Listing:
-    """A linearizable read at `revision`; records in ascending order of their keys' UTF-8 bytes."""
+    """The result of a linearizable read at `revision`. Records are sorted by the UTF-8 bytes of their keys."""
 
     records: tuple[Record, ...]
     revision: Revision
@@ -54,17 +56,20 @@ class Listing:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Lease:
-    """A granted lease. `ttl_s` is the registry's own figure, which may be larger than what was asked for."""
+    """A granted lease. `ttl_s` is chosen by the registry and may be longer than requested."""
 
     id: LeaseId
     ttl_s: int
 
 
 def age_ms(lease: LeaseId, now_ms: int) -> int:
-    """How long the registry had been running when it granted this lease, or when it was asked, by the wall clocks of
-    both hosts. etcd (3.4 to 3.6) numbers leases from the time of its start in ms, which stands in bits 8 to 47."""
+    """Estimate the registry's uptime at wall-clock time `now_ms` from the ID of a lease that it granted.
+
+    etcd 3.4 to 3.6 puts its start time (ms) in bits 8 to 47 of each lease ID. The result depends on both hosts' wall
+    clocks.
+    """
     age = (now_ms - (lease >> 8)) % 2**40
-    return min(age, 2**40 - age)  # its clock may be ahead
+    return min(age, 2**40 - age)  # the registry's clock may be ahead of ours
 
 
 class ChangeKind(Enum):
@@ -82,7 +87,7 @@ class WatchEvent:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Compare:
-    """A guard of a transaction. `target` "version" with value 0 means "the key does not exist"."""
+    """A transaction guard. Comparing "version" with 0 tests that the key does not exist."""
 
     key: str
     target: Literal["version", "create", "mod", "lease", "value"]
@@ -104,7 +109,7 @@ class Delete:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Get:
-    """Read one key (`prefix` False) or all that begin with `key`, inside a transaction."""
+    """A read inside a transaction: of one key, or with `prefix` of all keys that start with `key`."""
 
     key: str
     prefix: bool = False
@@ -115,9 +120,9 @@ Operation = Put | Delete | Get
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Committed:
-    """A transaction's answer: which branch ran, at which revision, and one entry per operation of that branch.
+    """The result of a transaction: which branch ran, at which revision, and one response per operation.
 
-    An entry is the records read (`Get`), or how many keys were deleted (`Delete`), or None (`Put`).
+    A response is the records read (`Get`), the number of deleted keys (`Delete`), or None (`Put`).
     """
 
     succeeded: bool
@@ -126,12 +131,14 @@ class Committed:
 
 
 class Watch(Protocol):
-    """A stream of changes. Iterate it from one task; `aclose` ends it.
+    """A stream of changes. Iterate over it from a single task, and end it with `aclose`.
 
-    Each item holds one or more *whole* revisions, in order; every change since the start revision comes exactly once,
-    in revision order, across lost connections, restarts of the registry and fragments. Raises `Compacted` when the
-    place to resume from is gone (then list again, and watch from the listing's revision + 1), `AuthRefused` when the
-    registry will not serve it. A lost connection is not an error: the adapter resumes, for ever, until closed.
+    Each item contains one or more complete revisions. Every change after the start revision is delivered exactly once
+    and in revision order, despite lost connections, registry restarts and fragmented responses. The adapter reconnects
+    indefinitely until the watch is closed.
+
+    Iteration raises `Compacted` if the revision to resume from has been compacted; list the keys again and watch for
+    changes after the listing's revision. It raises `AuthRefused` if the registry denies access.
     """
 
     def __aiter__(self) -> AsyncIterator[tuple[WatchEvent, ...]]: ...
@@ -140,45 +147,54 @@ class Watch(Protocol):
 
 
 class Registry(Protocol):
-    """Keys are non-empty str, values bytes; anything else is a TypeError. Prefixes are used as given: end them with
-    `/`."""
+    """A client of the registry.
+
+    Keys are non-empty strings and values are bytes; anything else raises TypeError. Prefixes are matched literally, so
+    end them with `/`.
+    """
 
     async def grant(self, ttl_s: int) -> Lease:
-        """Return a new lease. The registry chooses its id."""
+        """Create a lease. The registry chooses its ID."""
         ...
 
     async def keep_alive(self, lease: LeaseId) -> int:
-        """Renew a lease once. Returns its new ttl in seconds. Raises `LeaseLost` if the lease has ended."""
+        """Renew a lease once and return its new TTL in seconds. Raises `LeaseLost` if it has expired or been
+        revoked.
+        """
         ...
 
     async def revoke(self, lease: LeaseId) -> None:
-        """End the lease and delete its keys, in one revision. Raises `LeaseLost` when it is already gone."""
+        """Revoke the lease and delete its keys in one revision. Raises `LeaseLost` if it no longer exists."""
         ...
 
     async def get(self, prefix: str) -> Listing:
-        """All records whose key begins with `prefix`, read in pages at one revision."""
+        """Return all records whose key starts with `prefix`. They are read in pages, all at the same revision."""
         ...
 
     async def put(self, key: str, value: bytes, lease: LeaseId = NO_LEASE) -> Revision:
-        """Write one key. Raises `LeaseLost` when `lease` is unknown. Repeated by the adapter on a lost answer, so one
-        put may make two revisions."""
+        """Write one key. Raises `LeaseLost` if `lease` does not exist.
+
+        The adapter retries if the response is lost, so one call may create two revisions.
+        """
         ...
 
     async def delete(self, key: str) -> int:
-        """Delete one key. Returns the number of deleted keys, 0 or 1."""
+        """Delete one key and return the number of deleted keys, 0 or 1."""
         ...
 
     async def transact(
         self, compare: Sequence[Compare], then: Sequence[Operation], otherwise: Sequence[Operation] = ()
     ) -> Committed:
-        """If all of `compare` are true, run `then`, else `otherwise`, at one revision. The adapter never repeats a
-        transaction that may have been sent: it raises `Indefinite` instead."""
+        """Atomically run `then` if all guards in `compare` hold, and `otherwise` if not.
+
+        The adapter never retries a transaction that may have reached the registry. It raises `Indefinite` instead.
+        """
         ...
 
     def watch(self, prefix: str, after: Revision) -> Watch:
-        """Changes to keys with `prefix` at revisions greater than `after`."""
+        """Watch keys that start with `prefix` for changes at revisions greater than `after`."""
         ...
 
     async def aclose(self) -> None:
-        """End all watches and connections. Leases run out by themselves, so revoke those that should end now."""
+        """Close all watches and connections. Leases are left to expire; revoke them first to end them sooner."""
         ...

@@ -1,8 +1,8 @@
-"""The storage port: a small ordered map of bytes on a disk, written in batches that are there whole or not at all.
+"""The interface to disk storage: an ordered map from bytes to bytes, written in atomic batches.
 
-Two adapters implement it, `palm.net.storage` (LMDB) and `palm.sim.storage` (a simulated disk, which forgets at a crash
-what it had not confirmed); the suite in `tests.conformance.ports.storage` is the executable half of this text. Keys
-are 1 to 511 bytes. One process at a time has a directory open.
+`palm.net.storage` implements it with LMDB, and `palm.sim.storage` with a simulated disk that loses unconfirmed writes
+in a crash. The suite in `tests.conformance.ports.storage` checks both against this specification. Keys are 1 to 511
+bytes long. Only one process can have a directory open at a time.
 """
 
 from __future__ import annotations
@@ -13,11 +13,11 @@ PIECE_BYTES = 1024 * 1024
 PIECE_RECORDS = 2_048
 
 Changes = Iterable[tuple[bytes, bytes | None]]
-"""Keys with their new values. None: delete the key. Iterated once, perhaps on another thread."""
+"""Keys and their new values, with None for a deletion. It is iterated once, possibly on another thread."""
 
 
 def next_piece(records: Iterator[tuple[bytes, bytes]]) -> list[tuple[bytes, bytes]]:
-    """The records that are loaded together. Empty at the end."""
+    """Return the next chunk of records to load, or an empty list at the end."""
     piece: list[tuple[bytes, bytes]] = []
     size = 0
     for record in records:
@@ -29,20 +29,24 @@ def next_piece(records: Iterator[tuple[bytes, bytes]]) -> list[tuple[bytes, byte
 
 
 class Storage(Protocol):
+    """One storage directory."""
+
     def load(self) -> AsyncIterator[list[tuple[bytes, bytes]]]:
-        """Read everything, in ascending order of keys, in pieces of about a mebibyte. Call this once, before anything
-        else. Raises StorageError if the directory is missing, not writable, in use or damaged."""
+        """Yield all records in ascending key order, in chunks of about 1 MiB. Call this once, before any other method.
+
+        Raises StorageError if the directory is missing, read-only, in use or damaged.
+        """
         ...
 
     def commit(self, changes: Changes, done: Callable[[str], None]) -> None:
-        """Write all changes or none. Returns at once.
+        """Start writing the changes atomically, and return immediately.
 
-        `done("")` is called on the host's thread once the changes would survive a crash of the process and of the
-        machine. If the disk refuses them, `done` gets the reason, and nothing was written. Commits are done in the
-        order of these calls. `done` is never called before this returns.
+        `done("")` is called on the host's thread once the changes would survive a crash of the process or the machine.
+        If the write fails, `done` receives the reason, and nothing has been written. Commits complete in call order.
+        `done` is never called before this method returns.
         """
         ...
 
     async def aclose(self) -> None:
-        """Finish the commits and release the directory. `done` is not called any more afterwards."""
+        """Finish pending commits and release the directory. No `done` callback is called afterwards."""
         ...

@@ -1,13 +1,14 @@
-"""The transport port: whole frames between peers, with ZeroMQ's observable rules and no memory.
+"""The interface to the network: it carries whole frames between peers, with ZeroMQ's semantics and no redelivery.
 
-Two adapters implement it, `palm.net.zmq.transport` (ROUTER and DEALER sockets) and `palm.sim.transport` (a simulated
-network that carries the same bytes); `tests.conformance.ports.transport` is the executable half of this text.
+`palm.net.zmq.transport` implements it with ROUTER and DEALER sockets, and `palm.sim.transport` with a simulated network
+that carries the same bytes. The suite in `tests.conformance.ports.transport` checks both against this specification.
 
-A *peer* is one life of one process: a random id, new at each start. A node that serves binds; a node that wants to talk
-to it dials with `connect(peer, address)`. A link works in both directions: whoever was dialed may `send` to the dialer
-by the dialer's id once a frame from it has arrived. Nothing is promised about delivery: a frame that was taken by
-`send` may still be lost when a link breaks; within one link's life, frames arrive once and in order. Acknowledgement is
-the business of the layers above.
+A *peer* is one incarnation of a process, identified by a random ID that changes at each start. A server binds an
+address, and other nodes dial it with `connect(peer, address)`. Links are bidirectional: once a frame has arrived from
+the dialer, the listener can `send` to the dialer's ID.
+
+Delivery is not guaranteed. A frame accepted by `send` can still be lost if the link breaks, but while a link stays up,
+frames arrive once and in order. Acknowledgements are left to the layers above.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ __all__ = [
 
 @dataclass(frozen=True, slots=True)
 class Arrived:
-    """Frames from one peer, in the order it sent them."""
+    """Frames received from one peer, in the order they were sent."""
 
     peer: Peer
     frames: Sequence[Frame]
@@ -43,10 +44,14 @@ class Arrived:
 
 @dataclass(frozen=True, slots=True)
 class Undeliverable:
-    """`frames` sent to `peer` were given back, unsent, oldest first: they certainly did not arrive.
+    """Frames for `peer` that could not be sent, oldest first. They have definitely not arrived.
 
-    `reason`: "unknown" (never dialed, and never heard of), "unreachable" (dialed, but no connection within the connect
-    timeout, or it was lost with frames still held), "full" (the high-water mark: the peer does not read), "closed".
+    `reason` is one of:
+
+    - "unknown": the peer was never dialed, and nothing was received from it.
+    - "unreachable": no connection was made within the connect timeout, or it broke while frames were queued.
+    - "full": the high-water mark was reached because the peer is not reading.
+    - "closed": the transport was closed.
     """
 
     peer: Peer
@@ -56,10 +61,11 @@ class Undeliverable:
 
 @dataclass(frozen=True, slots=True)
 class Gone:
-    """Nobody listens at the address of `peer`: its host refuses connections there. Said once for each loss of a link.
+    """The peer's host refuses connections to its address. This is reported once each time a link is lost.
 
-    `was_up`: a link to it was lost a moment ago, so its process has ended. Else nobody can say whether it ever lived.
-    A frozen peer, a cut network and a host without power refuse nothing, and make no such word.
+    If `was_up` is true, a link to the peer has just been lost, so its process has exited. Otherwise the peer may never
+    have existed. A frozen peer, a network partition or a powered-off host does not refuse connections, and so never
+    causes this event.
     """
 
     peer: Peer
@@ -70,112 +76,126 @@ class Gone:
 Arrival = Arrived | Undeliverable | Gone
 
 LinkState = Literal["none", "down", "up", "moving"]
-"""Of a link that was dialed: "none" where there is none, "up" from the handshake until its loss is noticed; "moving"
-while it goes on by a former address, and the present one does not answer yet."""
+"""The state of a dialed link. "none": not dialed. "up": from the handshake until a loss is detected. "moving": still
+using the peer's previous address, because the new one does not respond yet.
+"""
 
 Sink = Callable[[list[Arrival]], None]
 
 MayJoin = Callable[[Peer], bool]
-"""Whether a peer may talk to this node. Called for each message, so it must be quick."""
+"""Decides whether a peer may communicate with this node. It is called for every message, so it must be fast."""
 
 
 @dataclass(slots=True)
 class TransportCounters:
-    """Totals since `start`. They may be read at any time."""
+    """Totals since `start`. They can be read at any time."""
 
     frames_sent: int = 0
     frames_received: int = 0
     bytes_sent: int = 0
     bytes_received: int = 0
     bad_frames: int = 0
-    """Messages that were dropped unread: they had not one or two parts, or their routing id was not a Peer."""
+    """Messages dropped unread because they did not have one or two parts, or their routing ID was not a valid Peer."""
     undeliverable: int = 0
     unread_frames: int = 0
-    """Those of `undeliverable` whose peer did not read, or not fast enough."""
+    """The part of `undeliverable` that was caused by a peer reading too slowly or not at all."""
     slowed_connections: int = 0
-    """How often a connection was slowed down, as it brought more than was read."""
+    """Number of times that a connection was throttled because it delivered faster than this node read."""
     failed_handshakes: int = 0
-    """Incoming connections that ended before the handshake: silent ones, and other protocols."""
+    """Incoming connections that closed before the handshake, such as silent ones or those using another protocol."""
     refused_connections: int = 0
-    """Connections that ended because there were no descriptors left."""
+    """Connections that were closed because the process ran out of file descriptors."""
     ended_connections: int = 0
-    """Incoming connections that ended after the handshake. The peer has left, or has sent more than a frame may have:
-    ZeroMQ does not say which."""
+    """Incoming connections that closed after the handshake. Either the peer left or it sent an oversized frame; ZeroMQ
+    does not report which.
+    """
 
 
 class Transport(Protocol):
-    """Belongs to the host's thread: no method may be called from another one. No method blocks."""
+    """Sends and receives frames. All methods must be called on the host's thread, and none of them blocks."""
 
     peer: Peer
-    """This node's own id, sent as the routing id of every link it dials."""
+    """This node's ID, which is the routing ID of every link that it dials."""
     counters: TransportCounters
 
     def start(self, sink: Sink) -> None:
-        """Begin. `sink` is called on the host's thread with all that was ready at one moment (at most `drain` frames,
-        so that timers get their turn); never from inside `send`: what `send` cannot do comes through `sink` later."""
+        """Start delivering events to `sink`, on the host's thread.
+
+        Each call passes all events that are ready, but at most `drain` frames, so that timers are not starved. `sink`
+        is never called from inside `send`; send failures are delivered later.
+        """
         ...
 
     def bind(self) -> Address:
-        """Accept links; the address for others to dial. Raises OSError when the address is taken or not ours."""
+        """Start listening and return the address to dial. Raises OSError if the address is in use or is not local."""
         ...
 
     def connect(self, peer: Peer, address: Address) -> None:
-        """Dial. Returns at once; whether anybody is there is not known yet. Reconnects by itself until `disconnect`.
-        Dialing a peer twice with one address does nothing; with another address replaces the link: one that is up
-        carries frames until the new one is, too."""
+        """Dial a peer and return immediately. The link reconnects automatically until `disconnect` is called.
+
+        Dialing the same address again does nothing. Dialing a new address replaces the link, but the old link keeps
+        carrying frames until the new one is up.
+        """
         ...
 
     def disconnect(self, peer: Peer) -> None:
-        """Drop the link dialed to `peer`, with what it still holds (no `Undeliverable`: the caller knows)."""
+        """Drop the link dialed to `peer`. Queued frames are discarded without an `Undeliverable` event."""
         ...
 
     def watch(self, peers: Mapping[Peer, Address]) -> None:
-        """Be told by `Gone` when one of these peers has ended. For peers that dial this node, and are not dialed. Holds
-        a link to each of them that carries nothing. Replaces the peers of the last call."""
+        """Report `Gone` when one of these peers exits. Each call replaces the previous set.
+
+        This is for peers that dial this node but are not dialed by it. The transport keeps an idle link to each.
+        """
         ...
 
     def send(self, peer: Peer, frame: Frame) -> None:
-        """Hand over one frame, or learn through `sink` that it was not taken. Uses the dialed link where there is one,
-        else the link by which the peer dialed us. While a dialed link is not yet up, up to `hold_frames` frames wait
-        (in order) for at most the connect timeout; where the peer is `Gone` they come back at once, unless the
-        transport was made to wait for who is yet to listen. Raises `PayloadTooLarge` over `max_frame_bytes`."""
+        """Send one frame. If it cannot be sent, `sink` receives an `Undeliverable` event.
+
+        The dialed link is used if there is one, and otherwise the link on which the peer dialed this node. Until a
+        dialed link is up, it queues up to `hold_frames` frames in order, for at most the connect timeout. If the peer
+        is `Gone` they are returned immediately, unless the transport is configured to wait for peers that are not
+        listening yet. Raises `PayloadTooLarge` if the frame exceeds `max_frame_bytes`.
+        """
         ...
 
     def link_state(self, peer: Peer) -> LinkState:
-        """The state of the link that was dialed to `peer`. Heartbeats below the frames keep it true within about 2 s,
-        whatever code runs at both ends. So a peer whose link is up and which does not answer is alive, but stuck."""
+        """Return the state of the link dialed to `peer`.
+
+        Transport-level heartbeats keep it accurate to about 2 s, whatever user code is doing at either end. So a peer
+        that does not respond on a link that is up is alive but stuck.
+        """
         ...
 
     async def aclose(self, linger_s: float = 0.0) -> None:
-        """Flush what the links hold for at most `linger_s`, then let go of everything. Idempotent."""
+        """Flush queued frames for at most `linger_s`, then release all resources. Idempotent."""
         ...
 
 
 class GuardedTransport(Transport, Protocol):
-    """A transport that can check who its peers are, and refuse strangers."""
+    """A transport that can authenticate its peers and reject unknown ones."""
 
     def guard(self, may_join: MayJoin | None) -> Address:
-        """Accept links only from peers that prove their id by the key that it is derived from, and that `may_join`
-        accepts. With None, accept links from anybody, without proof.
+        """Accept only peers that `may_join` allows and that prove they own the key from which their ID is derived.
 
-        `may_join` is asked all the time: a peer that it accepts later gets in by itself, and one that it refuses later
-        is neither heard nor answered, also on links that are up.
+        With None, accept any peer without authentication. `may_join` is consulted continuously: a peer that becomes
+        allowed gets in automatically, and one that stops being allowed is cut off, even on an established link.
 
-        Before `bind` this decides how to listen. After it, the node listens at a new address, which is returned. Links
-        to the former address go on until `shut`. The address of a guarded listener contains its public key, so that
-        whoever dials it talks to nobody else.
+        Called before `bind`, this only configures the listener. Called afterwards, it opens a listener at a new address
+        and returns that address; links to the previous address keep working until `shut`. The address of a guarded
+        listener includes its public key, so dialers authenticate the listener too.
         """
         ...
 
     @property
     def former_links(self) -> int:
-        """Number of links that are still up to the address before the last `guard` or `shut`."""
+        """The number of links still connected to the address that was in use before the last `guard` or `shut`."""
         ...
 
     async def shut(self) -> Address:
-        """Stop to listen at the former address, and end its links. Returns the address for others to dial from now on.
+        """Close the previous listener and its links, and return the address that peers should dial from now on.
 
-        This is another address if the node was told its port, as the former listener had that port until now. Links to
-        the address in between go on until the next `shut`.
+        If the node is configured with a fixed port, the address changes again, because the previous listener held that
+        port until now. Links to the interim address keep working until the next `shut`.
         """
         ...

@@ -85,11 +85,11 @@ def test_palm_says_its_version(capsys: pytest.CaptureFixture[str]) -> None:
     [
         (["cal", "srv.f", "x"], "did you mean 'call'?"),
         (["rnu", "run"], "did you mean 'run'?"),
-        (["call", "hello", "srv.f"], "the form 'server.function'; the route comes first, then what is sent"),
+        (["call", "hello", "srv.f"], "the form 'server.function'; the route comes first, then the message"),
         (["call", "srv.f", "x", "--timout", "3"], "palm call: unrecognized arguments: --timout 3 (did you mean '--t"),
         (["call", "srv.f", "--5"], "write -- before it"),
-        (["job", "names.txt", "srv.f"], "a file of messages is named with --in FILE (usage: palm job [options] route;"),
-        (["call", "srv.f", "two", "words"], "put a text of several words in quotes"),
+        (["job", "names.txt", "srv.f"], "from a file, use --in FILE (usage: palm job [options] route;"),
+        (["call", "srv.f", "two", "words"], "put quotes around a message that contains spaces"),
         (["ps", "letters"], "palm ps: unrecognized arguments: letters (usage: palm ps [options]; see palm ps --help)"),
         (["store", "kv", "putt", "a", "b"], "did you mean 'put'?"),
     ],
@@ -105,7 +105,7 @@ def test_an_output_without_room_is_an_error() -> None:
     """Whoever redirects to a full disk hears of it."""
     with open("/dev/full", "wb") as full:
         done = subprocess.run(command("scenario", "schema"), env=environment(), stdout=full, stderr=subprocess.PIPE)
-    assert (done.returncode, done.stderr) == (1, b"palm: the output cannot be written: No space left on device\n")
+    assert (done.returncode, done.stderr) == (1, b"palm: cannot write the output: No space left on device\n")
 
 
 def test_a_name_that_the_output_cannot_say_is_written_out(tmp_path: Path) -> None:

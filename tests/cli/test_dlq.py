@@ -78,7 +78,7 @@ def test_a_file_is_no_folder_of_letters(tmp_path: Path) -> None:
     file.write_bytes(b"")
     done = palm("dlq", "ls", "--dlq", str(file))
     assert (done.returncode, done.stdout) == (1, b"")
-    assert f"{file} is a file: --dlq names the folder that dead letters are in" in done.stderr.decode()
+    assert f"{file} is a file: --dlq expects the dead-letter directory" in done.stderr.decode()
 
 
 def test_replay_keeps_what_failed(sick: Cluster, folder: str) -> None:

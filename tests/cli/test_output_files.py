@@ -54,7 +54,7 @@ def test_no_verb_writes_over_what_it_reads(
     assert file.read_text() == SCENARIO
     said = capsys.readouterr().err
     if arguments[0] != "calibrate":  # which reads first, and finds no recording
-        assert f"{file} is what is read, and would be lost" in said
+        assert f"{file} is also an input file and would be overwritten" in said
 
 
 def test_a_file_is_replaced_whole_or_stays(tmp_path: Path) -> None:

@@ -47,7 +47,7 @@ def test_a_plan_is_a_table_and_a_picture(file: Path, capsys: pytest.CaptureFixtu
     head, *rows, knee = capsys.readouterr().out.splitlines()
     assert head.split() == ["workers", "messages/s", "p50", "ms", "p99", "ms"]
     assert [row.split()[0] for row in rows] == ["1", "2", "3"]
-    assert knee == "knee      workers 2: beyond it, throughput grows much less"
+    assert knee == "knee      workers 2: throughput levels off beyond this value"
     assert picture.read_text().startswith("<svg")
 
 
@@ -64,7 +64,7 @@ def test_a_plan_whose_runs_are_cut_off_says_so(file: Path, capsys: pytest.Captur
     """Figures of a part of the load are no answer: exit code 2."""
     file.write_text(SCENARIO.replace("limit: 30s", "limit: 200ms"))
     assert main(["plan", str(file), "--vary", "workers=1", "--jobs", "1"]) == 2
-    assert "of 200 messages came: see palm simulate, or raise clock.limit" in capsys.readouterr().out
+    assert "of 200 messages delivered: see palm simulate, or raise clock.limit" in capsys.readouterr().out
 
 
 @pytest.mark.parametrize(
@@ -105,7 +105,7 @@ def test_calibrate_writes_a_fragment_and_says_how_well_it_fits(
     assert main(["calibrate", str(recording), "--out", str(out)]) == 0
     assert out.read_text() == fragment
     told = capsys.readouterr().out
-    assert "work: service" in told and "* uniform" in told and "as `calibration: fit.yaml`" in told
+    assert "work: service" in told and "* uniform" in told and "use `calibration: fit.yaml`" in told
 
 
 @pytest.mark.parametrize(

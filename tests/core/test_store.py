@@ -210,7 +210,7 @@ def test_what_is_over_a_limit_is_named_with_the_limit_and_a_way_out(monkeypatch:
     assert "513 bytes exceeds 512" in denial_reason(Request(Op.GET, "x" * 513))
     assert not denial_reason(Request(Op.GET, "x" * 512))
     assert "is empty" in denial_reason(Request(Op.GET, ""))
-    assert "cannot be shown" in denial_reason(Request(Op.SET, "a\nb", b""))
+    assert "unprintable characters" in denial_reason(Request(Op.SET, "a\nb", b""))
     big = bytes(rules.MAX_VALUE_BYTES + 1)
     assert "16777217 bytes for 'a' exceeds 16777216 (split it" in denial_reason(Request(Op.SET, "a", big))
     assert denial_reason(Request(Op.SET, "a", big[1:])) == ""

@@ -75,7 +75,7 @@ def test_what_is_no_recording_is_refused_by_its_line() -> None:
     older = b'{"process":"1@m","palm":"record/0","server":"burn"}\n'
     assert refused(older) == "run.jsonl:1: palm: expected record/1, found 'record/0': record it again with this version"
     assert "the recording is empty" in refused()
-    assert "run.jsonl: the text is not the UTF-16" in refused(b"\xfe\xff(")
+    assert "run.jsonl: the text has a UTF-16 byte order mark but is not valid UTF-16" in refused(b"\xfe\xff(")
     assert "expected the first line of a recording" in refused(line_of(RecordLine("1@m", used=[Used(1, 2, 3, 4)])))
     assert "run.jsonl:2: expected a line of a recording" in refused(line_of(FIRST), b'{"process":"1@m","sent":[[1,')
     assert "run.jsonl:2: process '9@m' is unknown" in refused(line_of(FIRST), line_of(RecordLine("9@m")))

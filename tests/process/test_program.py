@@ -96,7 +96,7 @@ def test_utf_16_is_refused_by_name(encoding: str) -> None:
 def test_a_null_byte_is_refused_with_its_line() -> None:
     """Python says neither file nor line."""
     Path("server.py").write_bytes(SERVER.encode() + b"\0\0\0")
-    with pytest.raises(BadRequest, match=rf"holds a null byte.*server\.py, line {SERVER.count(chr(10)) + 1}\)"):
+    with pytest.raises(BadRequest, match=rf"contains a null byte.*server\.py, line {SERVER.count(chr(10)) + 1}\)"):
         served("server.py")
 
 

@@ -1,1 +1,1 @@
-"""Folds messages into partial results on a reducing server."""
+"""The server side of a reduction: folds messages into partial results."""

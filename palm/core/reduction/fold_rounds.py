@@ -1,8 +1,8 @@
-"""Folds values whose function runs in another process: in rounds, in each of which many groups of up to `FAN`
-neighbours are folded at the same time.
+"""Tree reduction for a reduce function that runs in another process.
 
-So thousands of messages need only a few exchanges. As the function is associative, the result is the same as that of
-`palm.core.reduction.folding`, which folds one message after another.
+Each round folds many groups of up to `FAN` adjacent values concurrently, so thousands of messages need only a few round
+trips. Because the function is associative, the result equals that of the sequential fold in
+`palm.core.reduction.folding`.
 """
 
 from __future__ import annotations
@@ -14,31 +14,31 @@ from typing import Generic, TypeVar
 from palm.core.reduction.folding import MAX_KEYS, MAX_SPAN, Folded
 
 FAN = 32
-"""The most values that one call folds. With more, less would be done at the same time."""
+"""Maximum number of values that one call folds. A larger number would reduce parallelism."""
 
 K = TypeVar("K", bound=Hashable)
 Row = tuple[bytes, ...]
-"""Two or more values for one call, which folds them from the first to the last."""
+"""Two or more values that one call folds from left to right."""
 
 
 class Lists(Generic[K]):
-    """Folds each of several lists into one value. If one cannot be folded, the others go on."""
+    """Folds each of several lists into a single value. A failure in one list does not affect the others."""
 
     def __init__(self, lists: Mapping[K, Sequence[bytes]]) -> None:
         self._lists: dict[K, Sequence[bytes]] = dict(lists)
         self.failed: dict[K, object] = {}
-        """By list: what came in the place of a result."""
+        """The failure of each list that could not be folded."""
 
     @property
     def values(self) -> dict[K, bytes]:
         return {key: values[0] for key, values in self._lists.items()}
 
     def rows(self) -> list[Row]:
-        """The rows to fold next; empty at the end."""
+        """Return the rows to fold in the next round, or an empty list when finished."""
         return [row for values in self._lists.values() for row in _rows(values) if len(row) > 1]
 
     def take(self, results: Sequence[object]) -> None:
-        """The results of these rows. Anything that is not bytes says why there is no result."""
+        """Record the results for the last `rows()`. A result that is not bytes describes a failure."""
         left = iter(results)
         for key, values in list(self._lists.items()):
             folded = [next(left) if len(row) > 1 else row[0] for row in _rows(values)]
@@ -56,42 +56,49 @@ def _rows(values: Sequence[bytes]) -> list[Row]:
 
 @dataclass(slots=True, eq=False)
 class _Piece:
+    """A node of the reduction tree."""
+
     run: Folded
     parts: Sequence[_Piece] = ()
-    """The pieces that it was made of; empty for one message."""
+    """The pieces that were folded to make this one. Empty for a single message."""
     fan: int = FAN
-    """How many pieces are folded together with it. Reduced after each failure, until it is known which message
-    fails."""
+    """Maximum size of the group that this piece starts. It is halved after each failure, to find the failing
+    message.
+    """
     follows: bool = False
-    """The piece before it is known to be good, so it is only folded into that one, and nothing into it."""
+    """Whether this piece may only be folded into the preceding one, which is known to be good, and cannot start a
+    group.
+    """
 
 
 class FoldRuns:
-    """Folds messages into as few runs as possible, with the limits of `palm.core.reduction.folding.Folding`."""
+    """Folds messages into as few runs as possible, under the same limits as `palm.core.reduction.folding.Folding`."""
 
     def __init__(self, messages: Sequence[tuple[int, Mapping[bytes, bytes]]], *, every: int, limit_bytes: int) -> None:
-        """`messages` are in order, each with its value for each key."""
+        """`messages` holds, in sequence order, each message's sequence number and its values by key."""
         self._every = every
         self._limit_bytes = limit_bytes
         self._groups = [[_Piece(_run_of(sequence, dict(values)))] for sequence, values in messages]
-        """The pieces, in groups that are folded together."""
+        """The current pieces, grouped by which ones are folded together in this round."""
 
     @property
     def runs(self) -> list[Folded]:
         return [piece.run for group in self._groups for piece in group]
 
     def rows(self) -> list[Row]:
-        """The rows to fold next; empty at the end."""
+        """Return the rows to fold in the next round, or an empty list when finished."""
         while self._group():
             rows = [row for group in self._groups for row in _by_key(group).values() if len(row) > 1]
             if rows:
                 return rows
-            self.take([])  # neighbours that have no key in common
+            self.take([])  # the grouped pieces have no key in common
         return []
 
     def take(self, results: Sequence[object]) -> list[tuple[int, object]]:
-        """The results of these rows. Anything that is not bytes says why there is no result. Returns the messages that
-        cannot be folded, each with the reason."""
+        """Record the results for the last `rows()`. A result that is not bytes describes a failure.
+
+        Returns the sequence number and the failure of each message that cannot be folded.
+        """
         left = iter(results)
         failed: list[tuple[int, object]] = []
         pieces: list[_Piece] = []
@@ -124,7 +131,7 @@ class FoldRuns:
         return failed
 
     def _group(self) -> bool:
-        """Form the next groups. Returns False if no pieces can be joined any more."""
+        """Form the groups for the next round. Return False if no more pieces can be combined."""
         groups: list[list[_Piece]] = []
         size = keys = 0
         for [piece] in self._groups:

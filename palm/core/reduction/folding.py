@@ -1,8 +1,8 @@
-"""The reducer's side of a reduction: folds consecutive messages into tables with one value for each key.
+"""Folds consecutive messages into partial results: tables with one value per key.
 
-Messages are folded in order, so the function only needs to be associative. A table says which messages are in it (a
-`Span`). Nothing is kept once it is sent: if it is asked for again, it is computed again. The client decides whether a
-table counts (`palm.core.client.reduction`).
+Messages are folded in order, so the function must be associative but need not be commutative. Each table records the
+range of messages that it covers (a `Span`). Tables are not cached; one that is requested again is recomputed. The
+client decides which tables to use (`palm.core.client.reduction`).
 """
 
 from __future__ import annotations
@@ -18,13 +18,13 @@ from palm.core.delivery.parts import Path, path_of
 from palm.core.message import Batch, Failure, Header, Payload, PayloadForm, Status
 
 MAX_SPAN = 4_096
-"""The most messages of one run: as many as a worker can have."""
+"""Maximum number of messages in one run. It equals the number that a worker can hold."""
 
 MAX_KEYS = 1_048_576
-"""The most keys of one table, which travels as one message."""
+"""Maximum number of keys in one table, which must fit in a single message."""
 
 Pack = Callable[[Sequence[bytes]], bytes]
-"""Joins all parts of a message to one payload."""
+"""Combines all parts of a message into one payload."""
 
 Key = Callable[[bytes], bytes]
 Function = Callable[[bytes, bytes], bytes]
@@ -32,7 +32,9 @@ Value = TypeVar("Value")
 
 
 class Span(int):
-    """The identity of consecutive messages. As a number it is the sequence of the first one, and compares as such."""
+    """A range of consecutive messages. Its integer value is the first sequence number, and it compares as that
+    number.
+    """
 
     count: int
 
@@ -41,7 +43,7 @@ class Span(int):
         span.count = count
         return span
 
-    def __getnewargs__(self) -> tuple[int, int]:  # type: ignore[override]  # an int's has one
+    def __getnewargs__(self) -> tuple[int, int]:  # type: ignore[override]  # int's version returns one element
         return int(self), self.count
 
     @property
@@ -50,12 +52,15 @@ class Span(int):
 
 
 class FoldEntry(msgspec.Struct, frozen=True, gc=False):
-    """The value of one key. If `failed`, `value` says why there is none. A million of them come in a moment."""
+    """The folded value for one key, or if `failed` is set, the reason why folding failed.
+
+    It is a struct without GC tracking because a million of them can arrive at once.
+    """
 
     key: bytes
     value: bytes
     first: int
-    """The first message that had the key."""
+    """The sequence number of the first message with this key."""
     failed: bool = False
 
 
@@ -63,8 +68,9 @@ Table = Sequence[FoldEntry]
 
 
 class Blame(Exception):
-    """User code could not fold its payloads; `__cause__` is what it raised. `key` is None if the key function
-    raised."""
+    """The user's reduce or key function raised the exception in `__cause__`. `key` is None if it was the key
+    function.
+    """
 
     def __init__(self, key: bytes | None) -> None:
         super().__init__(key)
@@ -73,7 +79,7 @@ class Blame(Exception):
 
 @dataclass(slots=True)
 class Folded:
-    """Consecutive messages that are folded together."""
+    """A run: consecutive messages that have been folded into one table."""
 
     first: int
     count: int = 0
@@ -90,8 +96,10 @@ class Folded:
 
 
 class Folding:
-    """Folds messages in rising order into as few runs as possible. A run ends where a sequence is missing, at each
-    multiple of `every`, and where its table has more than `limit_bytes`."""
+    """Folds messages, given in ascending order, into as few runs as possible.
+
+    A run ends at a gap in the sequence numbers, at each multiple of `every`, and when its table exceeds `limit_bytes`.
+    """
 
     def __init__(
         self,
@@ -102,10 +110,11 @@ class Folding:
         limit_bytes: int,
         check: Callable[[bytes], object] | None = None,
     ) -> None:
-        """`check` raises if a payload has the wrong type. It is called for payloads that the function does not see yet,
-        as a single message is never folded."""
+        """`check` raises if a payload has the wrong type. It is called on the first payload of each key, which the
+        reduce function would otherwise not see until a second one arrives.
+        """
         self.runs: list[Folded] = []
-        """In rising order. Only the last one grows."""
+        """The runs in ascending order. Only the last one can still grow."""
         self._function = function
         self._key = key
         self._every = every
@@ -113,8 +122,7 @@ class Folding:
         self._check = check
 
     def add(self, sequence: int, payloads: Sequence[bytes]) -> None:
-        """Fold in one message, with all its parts. If this raises, nothing of the message is folded in; Blame is raised
-        for errors of user code."""
+        """Fold in all parts of one message, atomically. Raises Blame if user code raises."""
         run = self.runs[-1] if self.runs else None
         if run is None or not self._goes_on(run, sequence):
             run = Folded(sequence)
@@ -149,8 +157,10 @@ class Folding:
 
 
 def fold_tables(tables: Table, function: Function, failed: Callable[[Blame, bytes], bytes]) -> list[FoldEntry]:
-    """Fold the entries of several tables, in their order, into one. If a key cannot be folded, only that key fails, and
-    `failed` gives the reason as bytes."""
+    """Fold the concatenated entries of several tables, in order, into one table.
+
+    If folding fails for a key, only that key fails. `failed` encodes the reason as bytes.
+    """
     folded: dict[bytes, FoldEntry] = {}
     for entry in tables:
         before = folded.get(entry.key)
@@ -172,18 +182,17 @@ def fold_tables(tables: Table, function: Function, failed: Callable[[Blame, byte
 def _called(function: Callable[..., Value], key: bytes | None, *payloads: bytes) -> Value:
     try:
         return function(*payloads)
-    except KeyboardInterrupt:  # the process's, not the message's
+    except KeyboardInterrupt:  # meant for the process, not a failure of the message
         raise
-    except BaseException as error:  # whatever user code raises is the outcome of what it was given
+    except BaseException as error:  # anything that user code raises fails these payloads
         raise Blame(key) from error
 
 
-# -- parts ------------------------------------------------------------------------------------------------------------
-
-
 class Whole(Zip):
-    """Joins all parts of a message to one payload, without those that have no result. A message with a part that failed
-    or expired ends in that way."""
+    """Joins all parts of a message into one payload, skipping parts without a result.
+
+    If a part failed or expired, the whole message gets that outcome.
+    """
 
     def __init__(self, pack: Pack) -> None:
         super().__init__()
@@ -203,25 +212,22 @@ class Whole(Zip):
 
 
 def asked_again(batch: Batch, reduces: bool) -> tuple[Header, Sequence[int]]:
-    """The header and the sequences under which a leader has handed out these messages."""
+    """Return the header and sequence numbers under which the leader dispatched these messages to its workers."""
     if not (reduces and batch.header.parts):
         return batch.header, batch.sequences
     return batch.header.of(0).formed(PayloadForm.PARTS), list(dict.fromkeys(map(int, batch.sequences)))
 
 
-# -- on the way to the client -----------------------------------------------------------------------------------------
-
-
 def outward(
     sequences: Sequence[int], payloads: list[Payload], statuses: Sequence[int]
 ) -> tuple[list[int], list[Payload], list[int]]:
-    """Without the messages that are in the table of an earlier one."""
+    """Filter out the messages that are covered by the table of an earlier message."""
     kept = [i for i, status in enumerate(statuses) if status != Status.WITHIN]
     return [sequences[i] for i in kept], [payloads[i] for i in kept], [statuses[i] for i in kept]
 
 
 def spelled_out(batch: Batch) -> Batch:
-    """The worker's answers with an item for each message: the first of a run has its table."""
+    """Expand a worker's results to one item per message. The first message of each run carries the run's table."""
     if batch.statuses is None or Status.FOLDED not in batch.statuses:
         return batch
     sequences: list[int] = []

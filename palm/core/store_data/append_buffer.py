@@ -1,6 +1,6 @@
-"""A value that grows at its end, for the cost of the appended bytes.
+"""A store value that can be appended to in time proportional to the appended bytes.
 
-Later states share the bytes of earlier ones in memory, and on disk the blocks that were full already.
+In memory, successive versions share one buffer. On disk, they share the blocks that were already full.
 """
 
 from __future__ import annotations
@@ -8,32 +8,35 @@ from __future__ import annotations
 from typing import Iterator
 
 BLOCK_BYTES = 16 * 1024
-"""Shorter values are copied and written whole, which costs no more than a block does. The stored data depend on this
-number."""
+"""Values up to this size are copied and written whole, which costs no more than writing one block. This number is part
+of the on-disk format.
+"""
 
 
 class AppendBuffer:
-    """One state of such a value: the first bytes of a buffer from which nothing is ever removed."""
+    """One immutable version of a value: a prefix of a shared, append-only buffer."""
 
     __slots__ = ("_buffer", "_size")
 
     def __init__(self, buffer: bytearray) -> None:
-        """The value owns `buffer` from now on."""
+        """Take ownership of `buffer`."""
         self._buffer = buffer
         self._size = len(buffer)
-        """0 <= _size <= len(_buffer): the bytes after it belong to later states."""
+        """The length of this version. Any further bytes in the buffer belong to later versions."""
 
     def plus(self, more: bytes) -> AppendBuffer:
-        """The value with these bytes appended. This state does not change."""
+        """Return a new version with `more` appended."""
         buffer = self._buffer
-        if len(buffer) != self._size:  # something else was appended, and taken back
+        if len(buffer) != self._size:  # an earlier append was rolled back
             buffer = buffer[: self._size]
         buffer += more
         return AppendBuffer(buffer)
 
     def blocks(self, known: int) -> Iterator[tuple[int, bytes]]:
-        """The blocks that were not full when the value had `known` bytes, by their numbers. May be read on another
-        thread, as a slice is taken in one step."""
+        """Yield the index and content of each block that was not yet full when the value had `known` bytes.
+
+        It is safe to iterate on another thread, because slicing a bytearray is atomic.
+        """
         for number in range(known // BLOCK_BYTES, blocks_of(self._size)):
             first = number * BLOCK_BYTES
             yield number, bytes(self._buffer[first : min(self._size, first + BLOCK_BYTES)])
@@ -48,7 +51,7 @@ class AppendBuffer:
         return repr(bytes(self))
 
     def __eq__(self, other: object) -> bool:
-        """Never equal to plain bytes, as a disk holds the two in different forms."""
+        """Compare by content. Plain bytes never compare equal, because they are stored in a different form on disk."""
         return isinstance(other, AppendBuffer) and bytes(self) == bytes(other)
 
     def __hash__(self) -> int:
@@ -65,7 +68,7 @@ def append(value: Value, more: bytes) -> Value:
 
 
 def grown_bytes(value: Value | None) -> int:
-    """How many bytes of the value are stored in blocks."""
+    """Return the number of bytes of the value that are stored in blocks."""
     return len(value) if isinstance(value, AppendBuffer) else 0
 
 

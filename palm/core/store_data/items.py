@@ -1,7 +1,8 @@
-"""The keys of a store in order, with their values: a copy-on-write B-tree of two levels.
+"""The store's ordered map from keys to values: a two-level, copy-on-write B-tree.
 
-Copying it, and removing or inserting all keys with a prefix, costs a step for each block and not for each key. There
-may be millions of keys, and no step of a node may grow with them. Empty blocks are removed; blocks are never joined.
+A store can have millions of keys, and no step of a node may take time proportional to that. So copying the map, and
+removing or inserting all keys with a prefix, costs one step per block and not one per key. Empty blocks are removed,
+but blocks are never merged.
 """
 
 from __future__ import annotations
@@ -16,37 +17,39 @@ from palm.core.store_data.append_buffer import Value, grown_bytes
 
 BLOCK_KEYS = 2_048
 BLOCK_BYTES = 1024 * 1024
-"""A block larger than this has a single key."""
+"""Size at which a block is split. Only a block with a single key can be larger."""
 
 _HIGHEST = "\U0010ffff" * 129
-"""Sorts after the rest of any key: no key with a prefix comes after the prefix and this."""
+"""A suffix that sorts after any other, so `prefix + _HIGHEST` is an upper bound for all keys with that prefix."""
 
 
 class StoreItem(msgspec.Struct, frozen=True, gc=False):
-    """The value of a key. Made so that the garbage collector need not look at millions of them."""
+    """The value and version of a key. GC tracking is off, because there can be millions of these."""
 
     value: Value
     version: int
 
 
 class Block:
-    """Some consecutive keys; at least one."""
+    """A leaf of the tree, with one or more consecutive keys."""
 
     __slots__ = ("items", "first", "bytes", "grown", "is_shared")
 
     def __init__(self, items: dict[str, StoreItem], first: str) -> None:
         self.items = items
-        """In any order. The garbage collector skips such a dictionary, but would look at each item of a list."""
+        """The items, unordered. The garbage collector skips a dict of untracked objects, but would scan a list."""
         self.first = first
-        """No key of the block comes before it."""
+        """A lower bound for the keys in this block."""
         self.bytes = sum(map(len, items)) + sum(len(item.value) for item in items.values())
         self.grown = sum(map(_grown, items.values()))
-        """The bytes of its values that have grown."""
+        """Total size of the values that are an `AppendBuffer`."""
         self.is_shared = False
-        """Another copy uses the block, too, perhaps on another thread, so it must not be changed."""
+        """Whether another copy of the map, possibly on another thread, uses this block. If so, it must not be
+        modified.
+        """
 
     def __iter__(self) -> Iterator[tuple[str, StoreItem]]:
-        """In order."""
+        """Iterate in key order."""
         return ((key, self.items[key]) for key in sorted(self.items))
 
     def copy(self) -> Block:
@@ -55,11 +58,11 @@ class Block:
         return block
 
     def cut(self, keys: list[str], at: int) -> list[Block]:
-        """Cut the block in two. `keys` are its keys in order."""
+        """Split the block in two at index `at` of `keys`, its sorted keys."""
         return [Block({key: self.items[key] for key in part}, part[0]) for part in (keys[:at], keys[at:])]
 
     def parts(self) -> list[Block]:
-        """The block, or if it is too large its parts."""
+        """Return the block split into blocks within the size limits, or just itself if it is small enough."""
         count = len(self.items)
         if count == 1 or (count <= BLOCK_KEYS and self.bytes <= BLOCK_BYTES):
             return [self]
@@ -67,19 +70,19 @@ class Block:
 
 
 class StoreItems:
-    """The keys of a store. `blocks` are in order; only this class changes them."""
+    """The keys and values of a store. `blocks` is sorted, and must be modified only by this class."""
 
     def __init__(self, blocks: list[Block] | None = None) -> None:
         self.blocks: list[Block] = []
         self.bytes = 0
-        """The bytes of all keys and values."""
+        """Total size of all keys and values."""
         self._firsts: list[str] = []
-        """`first` of each block."""
+        """The `first` key of each block, for bisection."""
         self._replace(0, 0, blocks or [])
 
     @property
     def grown(self) -> int:
-        """The bytes of values that have grown."""
+        """Total size of the values that are an `AppendBuffer`."""
         return sum(block.grown for block in self.blocks)
 
     def __len__(self) -> int:
@@ -92,12 +95,12 @@ class StoreItems:
         return self.blocks[self._place(key)].items.get(key) if self.blocks else None
 
     def keys(self, first: str) -> Iterator[str]:
-        """The keys from `first` on."""
+        """Iterate in order over the keys that are greater than or equal to `first`."""
         blocks = islice(self.blocks, self._place(first), None)
         return dropwhile(first.__gt__, chain.from_iterable(sorted(block.items) for block in blocks))
 
     def put(self, key: str, item: StoreItem | None) -> StoreItem | None:
-        """Set the item of the key, or delete it with None. Returns the previous item."""
+        """Set a key's item, or delete the key if `item` is None. Return the previous item."""
         if not self.blocks:
             if item is not None:
                 self._replace(0, 0, [Block({key: item}, key)])
@@ -111,7 +114,7 @@ class StoreItems:
                 return None
             is_full = len(block.items) >= BLOCK_KEYS or block.bytes + size > BLOCK_BYTES
             if is_full and place == len(self.blocks) - 1 and key > max(block.items):
-                self._replace(place + 1, place + 1, [Block({key: item}, key)])  # keys in order fill their blocks
+                self._replace(place + 1, place + 1, [Block({key: item}, key)])  # sequential inserts leave full blocks
                 return None
         else:
             size -= len(key) + len(before.value)
@@ -133,7 +136,7 @@ class StoreItems:
         return before
 
     def add(self, keys: list[str], items: list[StoreItem]) -> None:
-        """Add all these keys. Quick if they are in order and come after all present keys."""
+        """Insert many keys. This is fast if they are sorted and all come after the existing keys."""
         if keys and keys == sorted(set(keys)) and (not self.blocks or max(self.blocks[-1].items) < keys[0]):
             block = Block(dict(zip(keys, items, strict=True)), keys[0])
             self._replace(len(self.blocks), len(self.blocks), block.parts())
@@ -145,7 +148,7 @@ class StoreItems:
         return self._part(0, len(self.blocks))
 
     def under(self, prefix: str) -> StoreItems:
-        """A copy with the keys that begin with `prefix`."""
+        """Return a copy that has only the keys starting with `prefix`."""
         start = self._cut(prefix)
         return self._part(start, self._cut(prefix + _HIGHEST))
 
@@ -155,16 +158,16 @@ class StoreItems:
         self._replace(start, self._cut(max(part.blocks[-1].items) + "\0"), [])
 
     def insert(self, part: StoreItems) -> None:
-        """Insert all keys of `part`, which must fit between two neighbouring keys."""
+        """Insert all keys of `part`. They must all fit between two adjacent existing keys."""
         at = self._cut(part.blocks[0].first)
         self._replace(at, at, part.blocks)
 
     def _place(self, key: str) -> int:
-        """The index of the block for that key."""
+        """Return the index of the block that `key` belongs in."""
         return max(0, bisect_right(self._firsts, key) - 1)
 
     def _cut(self, key: str) -> int:
-        """Make a block begin with the first key that is not before `key`. Returns its index."""
+        """Split a block if necessary so that one starts at the first key >= `key`, and return that block's index."""
         if not self.blocks:
             return 0
         place = self._place(key)
@@ -172,7 +175,7 @@ class StoreItems:
         keys = sorted(block.items)
         at = bisect_left(keys, key)
         if at == 0:
-            block.first = self._firsts[place] = keys[0]  # those before it may have gone
+            block.first = self._firsts[place] = keys[0]  # smaller keys may have been deleted
         elif at < len(keys):
             self._replace(place, place + 1, block.cut(keys, at))
         return place + (at > 0)

@@ -1,4 +1,4 @@
-"""What a server's store is asked, and what it answers."""
+"""The requests and replies of a server's key-value store."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Literal, NamedTuple
 from palm.core.store_data.append_buffer import Value
 
 FUNCTION = "_store"
-"""The function under which clients reach the store of a server. The server's leader answers."""
+"""The function name under which clients reach a server's store. The server's leader handles the requests."""
 
 MAX_KEY_BYTES = 512
 MAX_VALUE_BYTES = 16 * 1024 * 1024
@@ -31,16 +31,19 @@ class Code(IntEnum):
     OK = 0
     MISSING = 1
     REFUSED = 2
-    """It was not done and will not be. `text` says why."""
+    """The request was rejected permanently. `text` gives the reason."""
     WAITING = 3
-    """It was not done, as the store cannot serve now. `text` says what it waits for."""
+    """The request was not executed because the store is temporarily unavailable. `text` says what it is waiting for."""
     GAP = 4
-    """Some changes that the watch asked for are not kept any more."""
+    """Some of the changes that the watch asked for are no longer retained."""
 
 
 class Request(NamedTuple):
-    """`key` is a prefix for DROP, LIST and WATCH, and for a SET whose key the store shall make (`made`). LIST returns
-    keys after `start`; WATCH returns changes after version `after` of `epoch`."""
+    """A request to the store.
+
+    `key` is a prefix for DROP, LIST and WATCH, and for a SET with `made`, which asks the store to generate the key.
+    LIST returns the keys after `start`. WATCH returns the changes after version `after` of `epoch`.
+    """
 
     op: Op
     key: str = ""
@@ -52,7 +55,7 @@ class Request(NamedTuple):
 
 
 class WriteResult(NamedTuple):
-    """What a write did. For "drop", `key` is the prefix of the deleted keys."""
+    """The effect of a write. For "drop", `key` is the prefix of the deleted keys."""
 
     version: int
     kind: Literal["set", "delete", "drop"]
@@ -61,8 +64,11 @@ class WriteResult(NamedTuple):
 
 
 class Reply(NamedTuple):
-    """`version` is that of the key; for LIST and WATCH that of the store. `size` is the new length after an append, or
-    the number of dropped keys. `more`: there is another page."""
+    """The store's reply to a request.
+
+    `version` is the key's version, or for LIST and WATCH the store's. `size` is the new length after an APPEND, or the
+    number of keys removed by a DROP. `more` is true if another page follows.
+    """
 
     code: Code = Code.OK
     text: str = ""
@@ -77,15 +83,15 @@ class Reply(NamedTuple):
 
 
 def denial_reason(request: Request) -> str:
-    """What is wrong with the request itself; "" for a valid one."""
+    """Return the reason why the request is invalid, or "" if it is valid."""
     key, what = request.key, "prefix" if request.op in (Op.DROP, Op.LIST, Op.WATCH) else "key"
     if not key and what == "key" and not request.made:
-        return "a key of the store is 1 to 512 bytes of text, this one is empty"
+        return "a store key must be 1 to 512 bytes of text, but this one is empty"
     size = len(key.encode())
     if size > MAX_KEY_BYTES:
-        return f"{what} of {size} bytes exceeds {MAX_KEY_BYTES} (a shorter one will do: keep what is long in the value)"
+        return f"{what} of {size} bytes exceeds {MAX_KEY_BYTES} (use a shorter one, and put long data in the value)"
     if not key.isprintable():
-        return f"{what} {key!r:.200} holds characters that cannot be shown (use printable text)"
+        return f"{what} {key!r:.200} contains unprintable characters (use printable text)"
     if len(request.value) > MAX_VALUE_BYTES:
         return (
             f"value of {len(request.value)} bytes for {key!r:.200} exceeds {MAX_VALUE_BYTES} "

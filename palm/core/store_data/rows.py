@@ -1,4 +1,4 @@
-"""The rows that a copy of a store consists of, the entries of its log, and the registry's record of the copies."""
+"""The persistent state of a store: a replica's rows, its log entries, and the replica set recorded in the registry."""
 
 from __future__ import annotations
 
@@ -10,14 +10,16 @@ from palm.core.store_data.protocol import Reply, Request
 
 
 class Position(NamedTuple):
-    """How far a copy is: the term and version of its last entry. Copies at the same position are equal."""
+    """The term and version of a replica's last log entry. Replicas at the same position have the same content."""
 
     term: int = 0
     version: int = 0
 
 
 class LogEntry(NamedTuple):
-    """One write in the log, by `sequence` of `job`. All messages of that job below `floor` have ended."""
+    """One write in the log, made by message `sequence` of `job`. The job's messages below `floor` have all
+    completed.
+    """
 
     position: Position
     request: Request
@@ -27,8 +29,10 @@ class LogEntry(NamedTuple):
 
 
 class Held(NamedTuple):
-    """A key and its item; None: the key is deleted. `grown` bytes of the key's earlier value are in blocks already, and
-    are not written again."""
+    """A row with a key and its item, or None if the key is deleted.
+
+    The first `grown` bytes of the value are already stored in blocks and are not written again.
+    """
 
     key: str
     item: StoreItem | None
@@ -36,14 +40,16 @@ class Held(NamedTuple):
 
 
 class Dropped(NamedTuple):
-    """A range of keys was deleted at once, as there may be millions. `back`: they are restored."""
+    """A range of keys deleted in one step, since it may contain millions. With `back`, the range is restored
+    instead.
+    """
 
     items: StoreItems
     back: bool = False
 
 
 class Said(NamedTuple):
-    """The answer to a write; None: it is forgotten."""
+    """A row with the saved reply to a write, for deduplication. A `reply` of None deletes the row."""
 
     job: JobId
     sequence: int
@@ -51,8 +57,11 @@ class Said(NamedTuple):
 
 
 class Caller(NamedTuple):
-    """A job that has written: its messages below `floor` have ended, and its last write was `version`. None: it is
-    forgotten."""
+    """A row for a job that has written to the store.
+
+    The job's messages below `floor` have completed, and its last write created `version`. A `floor` of None deletes the
+    row.
+    """
 
     job: JobId
     floor: int | None
@@ -60,7 +69,7 @@ class Caller(NamedTuple):
 
 
 class Mark(NamedTuple):
-    """The position of this copy. `epoch` grows when the store begins anew."""
+    """A row with the replica's position. `epoch` increases each time the store restarts empty."""
 
     epoch: int
     position: Position
@@ -70,7 +79,7 @@ Row = Held | Dropped | Said | Caller | Mark
 
 
 class StoreMember(NamedTuple):
-    """A copy that has every answered write. `peer` and `host` say where it was last."""
+    """A replica that has every acknowledged write. `peer` and `host` are its last known location."""
 
     copy: str
     durable: bool
@@ -79,8 +88,10 @@ class StoreMember(NamedTuple):
 
 
 class StoreRecord(NamedTuple):
-    """The registry's record of a store: which copies count (PacificA; Lin et al., 2008). `closed`: the last of them
-    ended on purpose and kept no data."""
+    """The store's replica set, as recorded in the registry (PacificA; Lin et al., 2008).
+
+    `closed` means that the last replica shut down deliberately and kept no data.
+    """
 
     epoch: int
     members: tuple[StoreMember, ...]

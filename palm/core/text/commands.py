@@ -1,4 +1,4 @@
-"""The command lines that start servers in other languages."""
+"""Parses the command lines that start servers written in other languages."""
 
 from __future__ import annotations
 
@@ -8,25 +8,28 @@ import shlex
 from palm.errors import BadRequest
 
 EXEC = "exec:"
-"""The prefix of a command."""
+"""The prefix that marks a server argument as a command line."""
 
 STARTERS = {".jar": ("java", "-jar"), ".js": ("node",), ".mjs": ("node",), ".cjs": ("node",)}
-"""By file ending: the command that runs such a file."""
+"""The command that runs a file, by file extension."""
 
 
 def starter_of(name: str) -> tuple[str, ...]:
-    """The command for that file; empty for Python files, and for commands."""
+    """Return the command that runs this file, or an empty tuple for a Python file or an `exec:` command."""
     return () if name.startswith(EXEC) else STARTERS.get(os.path.splitext(name)[1], ())
 
 
 def command_in(text: str) -> tuple[str, ...]:
-    """The words after `exec:`; empty if `text` does not begin with that. BadRequest if it cannot be parsed."""
+    """Split the command after `exec:` into arguments, or return an empty tuple if `text` lacks that prefix.
+
+    Raises BadRequest if the command cannot be parsed.
+    """
     if not text.startswith(EXEC):
         return ()
     try:
         words = shlex.split(text.removeprefix(EXEC))
     except ValueError as error:
-        raise BadRequest(f"{text!r} cannot be read: {error}") from error
+        raise BadRequest(f"cannot parse {text!r}: {error}") from error
     if not words:
-        raise BadRequest(f"{text!r} names no program: write it behind, as in 'exec: node words.js'")
+        raise BadRequest(f"{text!r} names no program: add the command after the prefix, as in 'exec: node words.js'")
     return tuple(words)

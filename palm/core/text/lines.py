@@ -1,7 +1,6 @@
-"""Reads lines of text files as people save them: with or without a byte order mark, in UTF-8 or UTF-16, with the line
-ends of any system.
+"""Splits files into lines. It accepts UTF-8 and UTF-16, an optional byte order mark, and any system's line endings.
 
-A message is a line without its end. Lines need not be text: other bytes pass unchanged, up to the next line feed.
+Lines are returned without their endings. Binary data is passed through unchanged and split only at line feeds.
 """
 
 from __future__ import annotations
@@ -14,13 +13,13 @@ from palm.errors import BadRequest
 
 _MARKS = {codecs.BOM_UTF8: "utf-8", codecs.BOM_UTF16_LE: "utf-16-le", codecs.BOM_UTF16_BE: "utf-16-be"}
 _OF_TEXT = bytes({7, 8, 9, 10, 12, 13, 27, *range(32, 127), *range(128, 256)})
-"""What the command `file` accepts as text: no control characters but those for layout and colours."""
+"""The bytes that the `file` command considers text: no control characters except those for layout and colour."""
 
 MAX_LINE_BYTES = 1 << 32
 
 
 def decoded(data: bytes) -> str:
-    """The text of a whole file, by its byte order mark, or as UTF-8. Raises UnicodeDecodeError."""
+    """Decode a whole file according to its byte order mark, or as UTF-8 if it has none. Raises UnicodeDecodeError."""
     for mark, encoding in _MARKS.items():
         if data.startswith(mark):
             return data[len(mark) :].decode(encoding)
@@ -28,15 +27,17 @@ def decoded(data: bytes) -> str:
 
 
 def in_utf8(data: bytes) -> bytes:
-    """A whole text file in UTF-8, with line feeds. Raises BadRequest as `lines` does."""
+    """Convert a whole text file to UTF-8 with LF line endings. Raises BadRequest for invalid UTF-16."""
     return b"\n".join(lines([data]))
 
 
 def lines(chunks: Iterable[bytes], longest: int = MAX_LINE_BYTES) -> Iterator[bytes]:
-    """The lines of a file that is read in pieces, each as soon as it is complete. A line of more than `longest` bytes
-    is cut to `longest` + 1. Raises BadRequest if a file in UTF-16 is broken."""
+    """Yield the lines of a file that is read in chunks, each as soon as it is complete.
+
+    A line longer than `longest` bytes is truncated to `longest` + 1 bytes. Raises BadRequest for invalid UTF-16.
+    """
     chunks = _in_utf8(chunks)
-    # Carriage returns alone end lines where there is no line feed: nobody knows that before the first one, or the end.
+    # A bare CR ends a line only if the file has no LF, so read ahead to the first LF or the end of the file.
     first = bytearray()
     for chunk in chunks:
         first += chunk
@@ -46,7 +47,7 @@ def lines(chunks: Iterable[bytes], longest: int = MAX_LINE_BYTES) -> Iterator[by
     end = b"\r" if is_text and b"\r" in first[:-1] and b"\n" not in first else b"\n"
     begun = bytearray()
     for chunk in chain([bytes(first)], chunks):
-        is_text = is_text and _is_text(chunk)  # to the end: what once was no text is none later
+        is_text = is_text and _is_text(chunk)  # once binary, always binary
         *ended, rest = chunk.split(end)
         if ended:
             _add(begun, ended[0], longest)
@@ -58,11 +59,11 @@ def lines(chunks: Iterable[bytes], longest: int = MAX_LINE_BYTES) -> Iterator[by
 
 
 def _add(line: bytearray, more: bytes, longest: int) -> None:
-    line += more[: longest + 2 - len(line)]  # a carriage return may be among them
+    line += more[: longest + 2 - len(line)]  # one extra byte for a trailing CR
 
 
 def _cut(ended: list[bytes], is_text: bool, longest: int) -> list[bytes]:
-    """Without carriage returns before line feeds, and cut if too long."""
+    """Strip the CR of CRLF endings and truncate lines that are too long."""
     if is_text:
         ended = [line.removesuffix(b"\r") for line in ended]
     return [line[: longest + 1] for line in ended]
@@ -73,7 +74,7 @@ def _is_text(data: bytes | bytearray) -> bool:
 
 
 def _in_utf8(chunks: Iterable[bytes]) -> Iterator[bytes]:
-    """The pieces without a byte order mark, and converted from UTF-16 if it says so."""
+    """Strip the byte order mark, and convert the chunks to UTF-8 if the mark indicates UTF-16."""
     chunks = iter(chunks)
     head = b""
     for chunk in chunks:
@@ -91,7 +92,7 @@ def _in_utf8(chunks: Iterable[bytes]) -> Iterator[bytes]:
 
 
 def _is_utf16(head: bytes, encoding: str) -> bool:
-    """Decides by more than the mark, as other files may begin with the same two bytes."""
+    """Check that the content is UTF-16 text, since a binary file may start with the same two bytes as the mark."""
     try:
         return _is_text(codecs.getincrementaldecoder(encoding)().decode(head).encode())
     except UnicodeDecodeError:
@@ -108,5 +109,5 @@ def _from_utf16(chunks: Iterable[bytes], encoding: str) -> Iterator[bytes]:
         decoder.decode(b"", final=True)
     except UnicodeDecodeError as error:
         raise BadRequest(
-            f"the text is not the UTF-16 that its byte order mark says, from line {number} on: save it as UTF-8"
+            f"the text has a UTF-16 byte order mark but is not valid UTF-16 from line {number} on: save it as UTF-8"
         ) from error

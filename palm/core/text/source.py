@@ -1,4 +1,4 @@
-"""Rejects source files that Python cannot read as text, with a SyntaxError that says what to do."""
+"""Rejects source files that Python cannot read, with a SyntaxError that says how to fix them."""
 
 from __future__ import annotations
 
@@ -6,11 +6,13 @@ import codecs
 
 
 def readable(source: bytes, path: str) -> bytes:
-    """The same, or a SyntaxError that names UTF-16, or the line of a null byte."""
+    """Return `source` unchanged, or raise SyntaxError if it is UTF-16 or contains a null byte."""
     if source.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) or b"\0" in source[:2]:
-        raise SyntaxError("it is saved as UTF-16, which Python does not read: save it as UTF-8", (path, 1, 1, ""))
+        raise SyntaxError("the file is saved as UTF-16, which Python cannot read: save it as UTF-8", (path, 1, 1, ""))
     before, null, _ = source.partition(b"\0")
     if null:
         line = before.count(b"\n") + 1
-        raise SyntaxError("it holds a null byte, as a crash while saving leaves them: delete it", (path, line, 1, ""))
+        raise SyntaxError(
+            "the file contains a null byte, perhaps from a crash while saving: remove that byte", (path, line, 1, "")
+        )
     return source
