@@ -79,7 +79,7 @@ def test_without_a_type_results_are_bytes(client: Client) -> None:
 
 def test_a_result_of_another_type_is_an_error_of_its_message(client: Client) -> None:
     """`errors` says what becomes of it; the others go on."""
-    with pytest.raises(MessageFailed, match=r"message 0 from shop.shout is no int, .*\(it is b'X'\)"):
+    with pytest.raises(MessageFailed, match=r"message 0 from shop.shout is not the int .*\(it is b'X'\)"):
         client.call("shop.shout", "x", returns=int)
     sent: dict[str, Any] = {"payloads": ["1", "x", "3"], "route": "shop.shout", "returns": int, "ordered": True}
     one, error, three = client.map(**sent, errors="yield")
