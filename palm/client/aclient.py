@@ -165,6 +165,7 @@ class AsyncClient(ClientConnection):
             kind=JobRunner,
             returns=returns,
         )
+        runner.client = self
         job: AsyncJob[Any] = AsyncJob(runner, self._wait)
         self._core.remember(job)
         return job

@@ -215,6 +215,7 @@ class Client(ClientConnection):
             kind=JobRunner,
             returns=returns,
         )
+        runner.client = self
         job: Job[Any] = Job(runner, self._wait)
         self._core.remember(job)
         return job

@@ -65,7 +65,7 @@ class ClientConnection:
         )
         if world is None:
             finish_at_exit(self._core)
-            # Free the thread and lease of a client that is garbage-collected. Result iterators keep it alive.
+            # Free the thread and lease of a client that is garbage-collected. Its jobs keep it alive.
             finalize(self, _close_discarded, self._core).atexit = False
 
     @classmethod

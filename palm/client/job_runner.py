@@ -91,6 +91,8 @@ class JobRunner:
         self.error: BaseException | None = None
         """Why the whole job failed (it was refused, or its source raised). Raised after the last result."""
 
+        self.client: object = None
+        """Keeps the client alive while the job runs, because a client closes when it is garbage-collected."""
         self.engine: ClientEngine | None = None
         self._world: ClientWorld | None = None
         self._feed: Feed | None = None
