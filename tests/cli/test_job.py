@@ -108,7 +108,7 @@ def test_results_do_not_go_over_the_messages(name: str, tmp_path: Path) -> None:
     (tmp_path / "another name").hardlink_to(source)
     done = palm("job", "letters.echo", "--in", str(source), "--out", str(tmp_path / name))
     assert (done.returncode, source.read_bytes()) == (2, b"one\n")
-    assert b"is what is read, and would be lost: name another file" in done.stderr
+    assert b"is also an input file and would be overwritten: choose another" in done.stderr
 
 
 def test_old_results_stay_until_there_are_new_ones(letters: Cluster, tmp_path: Path) -> None:

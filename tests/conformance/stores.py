@@ -96,7 +96,7 @@ def a_watch_says_what_it_cannot_see(client: Client) -> None:
     """Changes of a store that began anew since."""
     store = client.store("plain").session("gap")
     epoch, number = store.now()
-    with pytest.raises(WatchGap, match="began anew"):
+    with pytest.raises(WatchGap, match="restarted empty"):
         next(store.watch(after=Version(epoch + 1, number), timeout=20))
 
 

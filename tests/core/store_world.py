@@ -154,7 +154,7 @@ class World:
                     assert not place.persists, "one write at a time"
                     place.persists.append(effect)
                 case LogWarning(text):
-                    assert "begins empty: " not in text, text
+                    assert "starts empty: " not in text, text
 
     def pass_time(self, ns: int) -> None:
         """In small steps, as for an idle process: nobody oversleeps."""

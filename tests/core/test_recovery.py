@@ -109,7 +109,7 @@ def test_an_empty_store_that_a_newcomer_began_does_not_replace_the_old_one() -> 
     written = State(TERM, NEAR.peer, False, Position(EPOCH + 1, 4), EPOCH - 1)
     shelf.primary.answered(NEAR.peer, shelf.primary.others.by_peer[NEAR.peer].number, written, shelf.now)
     [warning] = [one.text for one in shelf.turn(REPLICA_LOST_AFTER_NS) if isinstance(one, LogWarning)]
-    assert f"goes on from the copy of {NEAR.peer}" in warning and f"that of {ME.peer} is lost" in warning
+    assert f"continues from the replica on {NEAR.peer}" in warning and f"only {ME.peer} are lost" in warning
     assert fetches(shelf) == [(NEAR, 0)]
 
 
@@ -177,7 +177,7 @@ def test_a_store_in_memory_is_not_given_up_while_its_instances_may_be_there() ->
     shelf.turn()
     shelf.turn(RESET_GRACE_NS - 1)
     assert shelf.copy.store.epoch == EPOCH
-    assert "every copy of it is gone" in "".join(one.text for one in shelf.turn(1) if isinstance(one, LogWarning))
+    assert "all of its replicas are gone" in "".join(one.text for one in shelf.turn(1) if isinstance(one, LogWarning))
     assert shelf.copy.store.epoch == TERM and len(shelf.copy.store) == 0
 
 
@@ -198,5 +198,5 @@ def test_a_store_that_ended_on_purpose_begins_empty_and_says_so() -> None:
     shelf = Shelf()
     shelf.turn()
     shelf.primary.found(TERM, StoreRecord(EPOCH, (), closed=True), 9)
-    assert "its last server ended" in "".join(one.text for one in shelf.turn() if isinstance(one, LogWarning))
+    assert "its last instance exited" in "".join(one.text for one in shelf.turn() if isinstance(one, LogWarning))
     assert shelf.copy.store.epoch == TERM and len(shelf.copy.store) == 0

@@ -225,10 +225,10 @@ def test_what_is_over_a_limit_is_named_with_the_limit_and_a_way_out(monkeypatch:
 
 
 def test_a_watch_that_is_too_far_behind_learns_of_the_gap() -> None:
-    """Also one from before the store began anew."""
+    """Also one from before the store restarted empty."""
     store = StoreCopy.of(list(written(5).rows()))
     assert store.read(Request(Op.WATCH, "", after=store.version, epoch=9)).code == Code.OK
-    for epoch, after, why in ((9, 1, "changes before version 6 are not kept"), (8, 0, "the store began anew")):
+    for epoch, after, why in ((9, 1, "changes before version 6 are no longer"), (8, 0, "the store restarted empty")):
         gap = store.read(Request(Op.WATCH, "", after=after, epoch=epoch))
         assert (gap.code, gap.epoch) == (Code.GAP, 9) and why in gap.text
 
@@ -325,7 +325,7 @@ def test_a_store_in_memory_begins_anew_only_when_no_copy_of_it_comes_back() -> N
     primary.found(5, StoreRecord(3, (StoreMember("copy-1", False, peer_of(SERVER, 2), "far"),)), 1)
     said = [len(primary.advance({}, True, BEGIN + second * NS)) for second in (20, 29)]
     assert said == [0, 0] and any(
-        "begins empty" in str(effect) for effect in primary.advance({}, True, BEGIN + 30 * NS)
+        "starts empty" in str(effect) for effect in primary.advance({}, True, BEGIN + 30 * NS)
     )
     assert primary.copy.store.epoch == 5
 
@@ -441,14 +441,12 @@ def test_a_leader_that_has_no_data_says_since_when_and_what_it_waits_for() -> No
         if isinstance(effect, LogWarning)
     ]
     assert len(remarks) == 1
-    assert (
-        "has served nobody for 10 s: it waits for one of the copies that have all of it: the copy on disk" in remarks[0]
-    )
+    assert "has been unavailable for 10 s: it is waiting for an up-to-date replica: the on-disk replica" in remarks[0]
     assert "on far" in remarks[0]
 
     primary.found(5, StoreRecord(0, (StoreMember(me.peer, False, me.peer, me.host),)), 2)
     [remark] = [effect for effect in primary.advance({}, True, BEGIN + 31 * NS) if isinstance(effect, LogWarning)]
-    assert "serves again, after 31 s" in remark.text
+    assert "is available again after 31 s" in remark.text
 
 
 @pytest.mark.parametrize("happens", ["it is cut off", "its disk hangs"])

@@ -1,1 +1,1 @@
-"""The primary and the copies of a server's store."""
+"""Primary-backup replication of a server's key-value store."""

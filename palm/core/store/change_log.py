@@ -1,4 +1,4 @@
-"""The latest changes of a store, for clients that watch it, and for copies that are a little behind."""
+"""The recent changes of a store, for watches and for replicas that are slightly behind."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from palm.core.store_data.protocol import WriteResult
 from palm.core.store_data.rows import Dropped, Held, LogEntry, Position, Row
 
 PAGE_BYTES = 4 * 1024 * 1024
-"""The most bytes of values in one answer to a watch."""
+"""Maximum total size of the values in one reply to a watch."""
 
 HISTORY = 65_536
 HISTORY_BYTES = 64 * 1024 * 1024
@@ -20,7 +20,7 @@ ROW_BYTES = 64
 
 
 class _Past(NamedTuple):
-    """An entry, what it did, and how many bytes are kept for it."""
+    """A log entry, the changes that it made, and the number of bytes that retaining it costs."""
 
     entry: LogEntry
     changes: tuple[WriteResult, ...]
@@ -28,18 +28,18 @@ class _Past(NamedTuple):
 
 
 class ChangeLog:
-    """The latest entries, with consecutive versions."""
+    """A bounded log of the most recent entries. Their versions are consecutive."""
 
     def __init__(self) -> None:
         self.before = Position()
-        """The position before the first entry here."""
+        """The position just before the oldest retained entry."""
         self._entries: deque[_Past] = deque()
-        """At most `HISTORY` entries, and at most `HISTORY_BYTES`."""
+        """Limited to `HISTORY` entries and `HISTORY_BYTES` bytes."""
         self._bytes = 0
         """The sum of the entries' weights."""
 
     def begin(self, position: Position) -> None:
-        """The log begins after that position."""
+        """Start the log after `position`."""
         self.before = position
 
     def add(self, entry: LogEntry, changes: tuple[WriteResult, ...], rows: list[Row]) -> None:
@@ -52,28 +52,30 @@ class ChangeLog:
             self.before = oldest.entry.position
 
     def take_back(self) -> None:
-        """Remove the last entry, which was undone."""
+        """Remove the last entry, which has been rolled back."""
         if self._entries:
             self._bytes -= self._entries.pop().weight
 
     def holds(self, position: Position) -> bool:
-        """Whether all entries after that position are here, and at least one."""
+        """Whether `position` is in this log and is followed by at least one entry."""
         place = position.version - self.before.version
         if not 0 <= place < len(self._entries):
             return False
         return position == (self.before if place == 0 else self._entries[place - 1].entry.position)
 
     def since(self, position: Position) -> Iterator[LogEntry]:
-        """The entries after that position. `holds` must be true of it, or it must be the position of the last entry."""
+        """Return the entries after `position`, which must satisfy `holds` or be the position of the last entry."""
         return (past.entry for past in self._behind(position.version))
 
     def concerns(self, prefix: str, after: int) -> bool:
-        """Whether a key with that prefix changed after version `after`."""
+        """Whether a key starting with `prefix` changed after version `after`."""
         return any(_concerns(change, prefix) for past in self._behind(after) for change in past.changes)
 
     def page(self, prefix: str, after: int) -> tuple[tuple[WriteResult, ...], int | None]:
-        """The changes of keys with that prefix after version `after`, and the version up to which they are complete if
-        there are more."""
+        """Return one page of the changes after version `after` to keys starting with `prefix`.
+
+        The second item is the last version that the page covers if more changes follow, and otherwise None.
+        """
         changes: list[WriteResult] = []
         size = 0
         for entry, made, _ in self._behind(after):
@@ -84,7 +86,7 @@ class ChangeLog:
         return tuple(changes), None
 
     def _behind(self, version: int) -> Iterator[_Past]:
-        """The entries after that version."""
+        """Return the entries after `version`."""
         return islice(self._entries, max(0, version - self.before.version), None)
 
 
@@ -93,7 +95,10 @@ def _concerns(change: WriteResult, prefix: str) -> bool:
 
 
 def _weight(entry: LogEntry, changes: tuple[WriteResult, ...], rows: list[Row]) -> int:
-    """A grown value belongs to the store, and once another takes its place to whoever did that."""
+    """Return the memory that retaining an entry costs.
+
+    An `AppendBuffer` is shared with the store, so it is charged only to the entry that replaces or deletes it.
+    """
     made = sum(len(change.value) for change in changes if not grown_bytes(change.value))
     left = sum(row.grown for row in rows if isinstance(row, Held) and not (row.item and grown_bytes(row.item.value)))
     dropped = sum(row.items.grown for row in rows if isinstance(row, Dropped))

@@ -1,8 +1,8 @@
-"""A server's key-value store as a pure state machine: values, versions, sessions, and answers to writes.
+"""A server's key-value store as a pure state machine.
 
-The state is a set of *rows*. Applying an entry of the log computes the rows that change, and puts them. The same rows
-make a copy on disk and on another instance, and undo an entry when a disk refuses it. Answers to writes are part of the
-state (RIFL; Lee et al., 2015), so a write that is sent twice is applied once, whichever instance leads.
+The state is a set of *rows*. Applying a log entry computes the changed rows and stores them. The same rows are written
+to disk, sent to other replicas in snapshots, and used to roll back an entry that the disk rejects. Replies to writes
+are part of the state (RIFL; Lee et al., 2015), so a write that is sent twice is applied once, even across a failover.
 """
 
 from __future__ import annotations
@@ -18,41 +18,44 @@ from palm.core.store_data.protocol import MAX_VALUE_BYTES, Code, Op, Reply, Requ
 from palm.core.store_data.rows import Caller, Dropped, Held, LogEntry, Mark, Position, Row, Said
 
 MAX_STORE_BYTES = 1 << 30
-"""The most bytes of keys and values. Every copy holds them in memory."""
+"""Maximum total size of keys and values. Every replica holds them all in memory."""
 
 PAGE_KEYS = 1_000
 
 CALLERS = 16_384
-"""For how many jobs answers to writes are kept. Beyond it, the job that wrote longest ago is forgotten."""
+"""Maximum number of jobs whose replies are kept for deduplication. The job that wrote least recently is evicted."""
 
 
 class StoreCopy:
-    """One copy of one server's store."""
+    """The content of one replica: keys and values, saved replies for deduplication, and the recent changes.
+
+    It is deterministic, so replicas that apply the same log entries end up equal. It does no I/O.
+    """
 
     def __init__(self) -> None:
         self.epoch = 0
-        """Grows when the store begins anew."""
+        """Increases each time the store restarts empty."""
         self.position = Position()
         """The position of the last applied entry."""
         self.items = StoreItems()
-        """The keys and their values. Only this class changes them."""
+        """The keys and their values. Only this class may modify them."""
         self._said: dict[JobId, dict[int, Reply]] = {}
-        """Answers to writes that their clients may ask for again."""
+        """Saved replies to writes that their clients may still retry."""
         self._callers: dict[JobId, Caller] = {}
-        """The jobs that have written, the latest last."""
+        """The jobs that have written, most recent last."""
         self._history = ChangeLog()
-        """The latest changes, up to `position`."""
+        """The recent changes, up to `position`."""
 
     @classmethod
     def of(cls, rows: Iterable[Row]) -> StoreCopy:
-        """A copy with these rows, from a disk or another copy."""
+        """Build a store from rows that were read from disk or received from another replica."""
         store = cls()
         store.load(rows)
         store.complete()
         return store
 
     def load(self, rows: Iterable[Row]) -> None:
-        """Add rows to a copy. Call `complete` after the last."""
+        """Add rows. Call `complete` after the last batch."""
         keys: list[str] = []
         items: list[StoreItem] = []
         for row in rows:
@@ -64,7 +67,7 @@ class StoreCopy:
         self.items.add(keys, items)
 
     def complete(self) -> None:
-        """All rows are loaded. Puts the callers in the order of their last writes."""
+        """Finish loading: sort the jobs by their last write, and start the change log."""
         self._callers = {caller.job: caller for caller in sorted(self._callers.values(), key=_version_of)}
         self._history.begin(self.position)
 
@@ -78,16 +81,14 @@ class StoreCopy:
 
     @property
     def bytes(self) -> int:
-        """The bytes of all keys and values."""
+        """The total size of all keys and values."""
         return self.items.bytes
 
     def __len__(self) -> int:
         return len(self.items)
 
-    # -- rows ---------------------------------------------------------------------------------------------------------
-
     def rows(self) -> Iterator[Row]:
-        """All rows. Later writes do not change the list."""
+        """Yield all rows."""
         yield Mark(self.epoch, self.position)
         yield from (Held(key, item) for key, item in self.items)
         yield from self._callers.values()
@@ -95,14 +96,14 @@ class StoreCopy:
             yield from (Said(job, sequence, reply) for sequence, reply in replies.items())
 
     def snapshot(self) -> tuple[StoreItems, list[Row]]:
-        """The keys, and all other rows with the mark last. Later writes do not change them."""
+        """Return an immutable copy of the keys, and all other rows with the position row last."""
         rest: list[Row] = list(self._callers.values())
         rest += [Said(job, sequence, reply) for job, said in self._said.items() for sequence, reply in said.items()]
         rest.append(Mark(self.epoch, self.position))
         return self.items.copy(), rest
 
     def put(self, row: Row) -> Row:
-        """Put the row, and return the row that was there."""
+        """Store the row and return the one that it replaces."""
         match row:
             case Held(key, item):
                 return Held(key, self.items.put(key, item))
@@ -136,20 +137,18 @@ class StoreCopy:
             self._callers[caller.job] = caller
         return before
 
-    # -- reading ------------------------------------------------------------------------------------------------------
-
     def get(self, key: str) -> StoreItem | None:
         return self.items.get(key)
 
     def page(self, prefix: str, start: str) -> tuple[list[str], bool]:
-        """The keys with that prefix after `start`, in order, and whether there are more."""
+        """Return one page of the sorted keys that have `prefix` and come after `start`, and whether more follow."""
         first = max(prefix, start + "\0") if start else prefix
         keys = list(islice(self.items.keys(first), PAGE_KEYS + 1))
         found = [key for key in keys[:PAGE_KEYS] if key.startswith(prefix)]
         return found, len(keys) > PAGE_KEYS and keys[-1].startswith(prefix)
 
     def read(self, request: Request) -> Reply:
-        """The answer to a request that changes nothing."""
+        """Return the reply to a read-only request."""
         if request.op == Op.GET:
             item = self.items.get(request.key)
             if item is None:
@@ -161,38 +160,41 @@ class StoreCopy:
         return self._watched(request)
 
     def _watched(self, request: Request) -> Reply:
-        """The changes of keys with that prefix. `epoch` 0 asks for the present version."""
+        """Return the reply to a watch. With `epoch` 0, it only reports the current version."""
         if not request.epoch:
             return Reply(version=self.version, epoch=self.epoch)
         if request.epoch != self.epoch:
-            return Reply(Code.GAP, "the store began anew: every copy of it was lost", epoch=self.epoch)
+            return Reply(Code.GAP, "the store restarted empty because all of its replicas were lost", epoch=self.epoch)
         oldest = self._history.before.version + 1
         if request.after < oldest - 1:
-            return Reply(Code.GAP, f"changes before version {oldest} are not kept any more", epoch=self.epoch)
+            return Reply(Code.GAP, f"changes before version {oldest} are no longer retained", epoch=self.epoch)
         changes, version = self._history.page(request.key, request.after)
         more = version is not None
         return Reply(changes=changes, version=self.version if version is None else version, epoch=self.epoch, more=more)
 
     def concerned(self, prefix: str, after: int) -> bool:
-        """Whether a key with that prefix changed after that version."""
+        """Whether a key starting with `prefix` changed after version `after`."""
         return self._history.concerns(prefix, after)
 
     def answered(self, job: JobId, sequence: int) -> Reply | Literal["through"] | None:
-        """The answer to a write that was applied before; "through" if its client needs none any more; None for a new
-        write."""
+        """Look up a possibly repeated write.
+
+        Returns the saved reply if it was already applied, "through" if the client no longer needs a reply, or None if
+        it is new.
+        """
         caller = self._callers.get(job)
         if caller is not None and caller.floor is not None and sequence < caller.floor:
             return "through"
         return self._said.get(job, {}).get(sequence)
 
     def refusal(self, request: Request) -> str:
-        """Why the write cannot be applied now; "" if it can."""
+        """Return the reason why the write would exceed a size limit, or "" if it fits."""
         if request.op == Op.APPEND:
             item = self.items.get(request.key)
             size = len(request.value) + (0 if item is None else len(item.value))
             if size > MAX_VALUE_BYTES:
                 return (
-                    f"{request.key!r:.200} would be {size} bytes long with what is appended, over {MAX_VALUE_BYTES} "
+                    f"{request.key!r:.200} would grow to {size} bytes, over the limit of {MAX_VALUE_BYTES} "
                     "(append to another key)"
                 )
         if request.op in (Op.SET, Op.APPEND) and self.bytes + self._growth(request) > MAX_STORE_BYTES:
@@ -203,17 +205,14 @@ class StoreCopy:
         return ""
 
     def _growth(self, request: Request) -> int:
-        """How many bytes the write would add."""
+        """Return the number of bytes that the write would add."""
         before = None if request.made else self.items.get(request.key)
         if before is None:
             return len(request.key) + len(request.value)
         return len(request.value) - (len(before.value) if request.op == Op.SET else 0)
 
-    # -- writing ------------------------------------------------------------------------------------------------------
-
     def apply(self, entry: LogEntry) -> tuple[Reply, list[Row], list[Row]]:
-        """Apply the next entry. Returns the answer, the changed rows, and the rows that were there before (to be put
-        back in reverse order)."""
+        """Apply the next log entry. Return the reply, the new rows, and the replaced rows for `undo`."""
         assert entry.position.version == self.version + 1, f"{entry.position} does not follow {self.position}"
         reply, rows, changes = self._outcome(entry)
         rows += self._remember(entry, reply)
@@ -223,17 +222,17 @@ class StoreCopy:
         return reply, rows, before
 
     def undo(self, before: list[Row]) -> None:
-        """Undo the last entry, with the rows that were there before."""
+        """Roll back the last entry, given the replaced rows that `apply` returned."""
         for row in reversed(before):
             self.put(row)
         self._history.take_back()
 
     def holds(self, position: Position) -> bool:
-        """Whether a copy at that position only lacks the latest entries of this one."""
+        """Whether a replica at `position` can catch up from the change log."""
         return position == self.position or self._history.holds(position)
 
     def since(self, position: Position) -> Iterator[LogEntry] | None:
-        """The entries after that position. None if it is not one of this copy, or the entries are not kept any more."""
+        """Return the entries after `position`, or None if it is from a diverged history or too old."""
         return self._history.since(position) if self.holds(position) else None
 
     def _outcome(self, entry: LogEntry) -> tuple[Reply, list[Row], tuple[WriteResult, ...]]:
@@ -259,7 +258,7 @@ class StoreCopy:
                 items = self.items.under(key)
                 reply = self._done(key, version)._replace(size=len(items))
                 return (reply, [Dropped(items)], (WriteResult(version, "drop", key),)) if items else (reply, [], ())
-        raise AssertionError(f"{request.op!r} is no write")
+        raise AssertionError(f"{request.op!r} is not a write")
 
     def _row(self, key: str, item: StoreItem | None) -> Held:
         before = self.items.get(key)
@@ -269,7 +268,7 @@ class StoreCopy:
         return Reply(key=key, version=version, epoch=self.epoch)
 
     def _new_key(self, prefix: str, version: int) -> str:
-        """A key that is free. All copies choose the same one."""
+        """Generate an unused key. It is deterministic, so that all replicas choose the same one."""
         key, number = f"{prefix}{version:08x}", 0
         while self.items.get(key) is not None:
             number += 1
@@ -277,7 +276,7 @@ class StoreCopy:
         return key
 
     def _remember(self, entry: LogEntry, reply: Reply) -> list[Row]:
-        """Keep the answer as long as its client may ask for it again."""
+        """Return the rows that save this reply and evict those that clients no longer need."""
         job, floor = entry.job, entry.floor
         rows: list[Row] = [Caller(job, floor, entry.position.version), Said(job, entry.sequence, reply)]
         rows += [Said(job, sequence, None) for sequence in self._said.get(job, {}) if sequence < floor]

@@ -1,8 +1,8 @@
-"""The node of an instance with a store: the server's own node, and beside it one copy of the store.
+"""The node of an instance that has a store. It wraps the server's own node and adds one replica of the store.
 
-Messages to the store's two functions are handled here, all others by the server's node. The instance that leads keeps
-the store (`palm.core.store.primary`). The others hold copies once the primary asks them to (`palm.core.store.replica`).
-Until the store is used, it costs no messages and no links.
+Messages for the store's two functions are handled here, and all others are passed to the server's node. The elected
+leader is the store's primary (`palm.core.store.primary`). The other instances become backups when the primary asks them
+to (`palm.core.store.replica`). A store that is never used causes no messages and no connections.
 """
 
 from __future__ import annotations
@@ -40,12 +40,13 @@ from palm.core.store_data.rows import StoreRecord
 from palm.errors import BadFrame
 
 _ABOUT_LINKS = frozenset({Follow, Dial, HangUp})
-"""Effects of the server's node that this node must look at."""
+"""The effects of the server's node that this node has to intercept."""
 
 
 class StoreCodec(Protocol):
-    """Converts requests, replies and commands between copies to payloads and back (`palm.wire.store`). Reading raises
-    BadFrame."""
+    """Encodes and decodes client requests and replication commands (see `palm.wire.store`). Decoding raises
+    BadFrame.
+    """
 
     def read_request(self, payload: bytes) -> Request: ...
     def write_reply(self, reply: Reply) -> bytes: ...
@@ -56,15 +57,21 @@ class StoreCodec(Protocol):
 
 
 class Complaints(Protocol):
-    """Which instances others do not hear: `palm.core.server.node` knows."""
+    """Reports of unreachable leaders, which `palm.core.server.node` collects."""
 
     def missed(self, now: int) -> str: ...
     def is_unheard(self, siblings: Mapping[Peer, Instance], now: int) -> bool: ...
 
 
 class StoreNode:
-    """`me` is the record of this instance at its start. `follows_own`: the server's node hears of instances of its own
-    server. `stands`: it publishes its role itself."""
+    """Adds a replicated store to a server's node, without that node knowing about it.
+
+    It routes each event to the inner node, the local replica or, while this instance is the leader, the `Primary`. The
+    two nodes share one set of connections and one subscription to the registry.
+
+    `me` is this instance's registry record at startup. `follows_own` is true if the inner node already tracks the
+    instances of its own server. `stands` is true if the inner node publishes this instance's role itself.
+    """
 
     def __init__(
         self,
@@ -84,9 +91,9 @@ class StoreNode:
         self._complaints = complaints
         self._doubt = StepDownPolicy()
         self._missed = ""
-        """The primary that a caller does not hear, as last written to the registry."""
+        """The primary that a client cannot reach, as last published in the registry."""
         self.primary: Primary | None = None
-        """Set while this instance leads, and so keeps the store."""
+        """The primary role, while this instance is the leader."""
         self.leadership = Leadership()
         self._words = words
         self._me = me
@@ -95,26 +102,26 @@ class StoreNode:
         self._follows_own = follows_own
         self._stands = stands
         self._route = (Stage(me.server, COPY),)
-        """The route to other copies."""
+        """The route of commands to other replicas."""
         self._siblings: dict[Peer, Instance] = {}
-        """The other instances of this server."""
+        """The instances of this server, according to the registry."""
         self._asked_for_siblings = follows_own
         self._listed = False
-        """The registry's first list of them is complete."""
+        """Whether the initial listing of those instances is complete."""
         self._greeted_with = 0
-        """The latest term of this server that any caller has heard of."""
+        """The highest term of this server that any client has reported."""
         self._last_number = 0
-        """The number of the last command to another copy."""
+        """The number of the last command sent to another replica."""
         self._undecided: list[StoreRecord] = []
-        """Records that the last primary here was writing. It may have been of the same term."""
+        """Replica sets that this instance was still writing when it last stopped being primary, possibly in this
+        term.
+        """
         self._inner_dialed: dict[Peer, None] = {}
-        """Peers that the server's own node has dialed, so the store must not hang up on them."""
+        """Peers that the inner node has dialed. The store must not disconnect from them."""
         self.denial_reason: Callable[[Header], str] = lambda header: ""
-        """Why the client of a message may not use the store; "" if it may."""
-        # Leaders' words that are answered once the disk has what they said.
+        """Returns the reason why a message's client may not use the store, or "" if it may."""
+        # Commands from the primary that will be acknowledged once their changes are on disk.
         self._owed: list[tuple[Peer, Header, int, int]] = []
-
-    # -- the Node protocol --------------------------------------------------------------------------------------------
 
     @property
     def deadline(self) -> int | None:
@@ -129,7 +136,7 @@ class StoreNode:
 
     def handle(self, event: Event, now: int) -> list[Effect]:
         if isinstance(event, Finished) or (isinstance(event, BatchReceived) and not self._is_mine(event.batch.header)):
-            return self._of_inner(self.inner.handle(event, now), now)  # the common case, and no business of the store
+            return self._of_inner(self.inner.handle(event, now), now)  # fast path: the store is not involved
         effects: list[Effect] = []
         if not self.leadership.holds(now):
             effects += self._step_down()
@@ -189,18 +196,16 @@ class StoreNode:
 
     @property
     def is_being_copied(self) -> bool:
-        """Whether the instance must not end yet, as no other one has a copy."""
+        """Whether shutdown must wait, because no other instance has a replica yet."""
         return self.primary is not None and self.primary.is_being_copied
 
     def last_copy(self) -> StoreRecord | None:
-        """The record for a store whose data end with this instance; None if they do not."""
+        """Return the record that closes the store if its data will be lost when this instance exits, otherwise None."""
         primary = self.primary
         if primary is None or primary.record is None or self.copy.durable:
             return None
         alone = [member.copy for member in primary.record.members] == [self.copy.name]
         return StoreRecord(primary.record.epoch, (), closed=True) if alone else None
-
-    # -- the server's node --------------------------------------------------------------------------------------------
 
     def _of_inner(self, effects: list[Effect], now: int) -> list[Effect]:
         if _ABOUT_LINKS.isdisjoint(map(type, effects)):
@@ -245,8 +250,6 @@ class StoreNode:
         self._asked_for_siblings = True
         return [Follow(self._me.server)]
 
-    # -- leading ------------------------------------------------------------------------------------------------------
-
     def _hear_of(self, term: int) -> bool:
         return self.leadership.heard_of(term)
 
@@ -270,8 +273,10 @@ class StoreNode:
         return effects + ([] if self._stands else [PublishRole("keeper", event.term)])
 
     def _say_who_is_missed(self, now: int) -> list[Effect]:
-        """Write into the registry which primary callers do not hear. The primary may reach the registry when it reaches
-        nobody else."""
+        """Publish in the registry which primary the clients cannot reach.
+
+        That primary may still be able to read the registry, even if it is cut off from everything else.
+        """
         if self._stands or self.primary is not None:
             return []
         missed, before = self._complaints.missed(now), self._missed
@@ -282,11 +287,13 @@ class StoreNode:
         if self.primary is None:
             return []
         self.primary.is_unheard = self._complaints.is_unheard(self._siblings, now)
-        # Who leads workers looks for itself.
+        # A node that leads workers makes this decision itself.
         return [StepAside()] if not self._stands and self._doubt.lasts(self.primary.is_unheard, now) else []
 
     def _step_down(self) -> list[Effect]:
-        """Stop keeping the store. Clients that wait are told to ask again: the next leader knows what was done."""
+        """Stop being the primary. Waiting clients are told to retry, since the next primary knows which writes took
+        effect.
+        """
         primary, self.primary = self.primary, None
         if primary is None:
             return []
@@ -299,7 +306,7 @@ class StoreNode:
 
     def _keep(self, primary: Primary, now: int) -> list[Effect]:
         effects: list[Effect] = []
-        # Also before the store is used: it is its siblings who say that nobody hears this instance.
+        # Follow the siblings even while the store is unused: they report when this instance is unreachable.
         effects += self._follow()
         siblings = {peer: sibling for peer, sibling in self._siblings.items() if peer != self._me.peer}
         effects += self._of_primary(primary.update_siblings(siblings, now))
@@ -314,7 +321,7 @@ class StoreNode:
         return effects
 
     def _of_primary(self, effects: list[Effect]) -> list[Effect]:
-        """Without hang-ups on peers that the server's node is linked to as well."""
+        """Remove disconnects from peers that the inner node is also connected to."""
         return [one for one in effects if not (isinstance(one, HangUp) and one.peer in self._inner_dialed)]
 
     def _tell(self, said: Response) -> Send:
@@ -323,8 +330,6 @@ class StoreNode:
         payload: Payload = b"" if said.reply is None else self._words.write_reply(said.reply)
         statuses = None if said.status == Status.OK else [int(said.status)]
         return Send(asked.header.job.client, Batch(header, 0, [asked.sequence], [payload], None, None, statuses))
-
-    # -- messages -----------------------------------------------------------------------------------------------------
 
     def _is_mine(self, header: Header) -> bool:
         first = header.route[0]
@@ -342,7 +347,7 @@ class StoreNode:
         if header.target.function == COPY:
             return [effect for i in range(len(batch)) for effect in self._told(peer, batch, i)]
         if len(header.route) != 1 or header.parts or peer != header.job.client:
-            return self._refuse(batch, "a store is asked by a client, and alone: it is no stage of a route")
+            return self._refuse(batch, "a store must be called directly by a client; it cannot be a stage of a route")
         if self.primary is None:
             return self._turn_away(batch)
         for place, sequence in enumerate(batch.sequences):
@@ -355,7 +360,7 @@ class StoreNode:
         return []
 
     def _turn_away(self, batch: Batch) -> list[Effect]:
-        """Tell the client to ask again: who keeps the store will be known soon, and it may be this instance."""
+        """Tell the client to retry. The primary will be known soon, and may be this instance."""
         count = len(batch)
         return [
             Send(
@@ -371,10 +376,8 @@ class StoreNode:
         statuses: list[int] = [Status.FAILED] * count
         return [Send(header.job.client, Batch(onward, 0, batch.sequences, [failure] * count, None, None, statuses))]
 
-    # -- copies -------------------------------------------------------------------------------------------------------
-
     def _told(self, peer: Peer, batch: Batch, place: int) -> list[Effect]:
-        """A leader's command. One of an earlier term is answered with the present term."""
+        """Handle a command from a primary. A command from an earlier term is answered with the current term."""
         payload = batch.payloads[place]
         try:
             word = self._words.read_word(payload if isinstance(payload, bytes) else b"")

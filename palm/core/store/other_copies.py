@@ -1,7 +1,7 @@
-"""The copies of a store on other instances, as the primary knows them: how far each is, and what it is sent next.
+"""The primary's view of the backups: the position of each one, and the command to send it next.
 
-A copy that lacks a few entries gets those; any other copy gets the whole store in pieces. `palm.core.store.primary`
-decides which copies count.
+A backup that is slightly behind gets the missing log entries. Any other gets a snapshot, in chunks.
+`palm.core.store.primary` decides which replicas are in sync.
 """
 
 from __future__ import annotations
@@ -16,14 +16,14 @@ from palm.core.store.replica import Answer, Append, Fetch, Image, Replica, State
 from palm.core.store.snapshot import Snapshot
 
 RESEND_AFTER_NS = 1_000_000_000
-"""A copy that has a command should answer it within this time (ns)."""
+"""The time within which a replica should answer a command that it has received."""
 
 REPLICA_LOST_AFTER_NS = 3_000_000_000
-"""A copy that has not answered for this long (ns) no longer counts."""
+"""A replica that has not answered for this long is removed from the in-sync set."""
 
 
 class ToCopy(NamedTuple):
-    """A command for another copy. The answer names its `number`."""
+    """A command for a backup. The answer repeats its `number`."""
 
     peer: Peer
     number: int
@@ -32,32 +32,36 @@ class ToCopy(NamedTuple):
 
 @dataclass(slots=True)
 class OtherCopy:
-    """The copy of one linked instance."""
+    """The primary's state for the replica on one connected instance."""
 
     link: Link
     state: State | None = None
-    """Its latest answer; None before the first."""
+    """The replica's latest answer, or None before the first."""
     number: int = 0
     word: Word | None = None
-    """The command with `number`, while it is unanswered."""
+    """The unanswered command, if any. Its number is `number`."""
     sent_at: int = 0
     answered_at: int = 0
     rests_until: int = 0
-    """Its disk refused a write, so it gets nothing before this time."""
+    """Send nothing before this time, because the replica's disk rejected a write."""
     image: Snapshot | None = None
-    """The store that it is sent in pieces. `at` is the next piece; `is_last`: it completes the copy."""
+    """The snapshot being transferred. `at` is the index of the next chunk, and `is_last` marks the final one."""
     at: int = 0
     is_last: bool = False
 
     def is_silent(self, now: int) -> bool:
-        """Whether nobody should wait for it: it is not heard, does not answer, or has a disk that refuses writes."""
+        """Whether writes should stop waiting for this replica: it is unreachable, not answering, or cannot write to
+        disk.
+        """
         late = self.word is not None and now - self.answered_at >= REPLICA_LOST_AFTER_NS
         return self.link.suspected or late or now < self.rests_until
 
 
 class OtherCopies:
-    """The other copies of the store of `server`. The primary of `term` holds `copy`. The owner sends what is in
-    `words`."""
+    """Brings the backups of `server`'s store up to date with `copy`, the replica of the primary for `term`.
+
+    Each backup has at most one outstanding command. The owner must send the commands that accumulate in `words`.
+    """
 
     def __init__(self, copy: Replica, term: int, *, cluster: str, server: str, last_number: int) -> None:
         self.links = Links(cluster=cluster, name=server)
@@ -66,13 +70,13 @@ class OtherCopies:
         """The number of the last command."""
         self.by_peer: dict[Peer, OtherCopy] = {}
         self.by_name: dict[str, OtherCopy] = {}
-        """By the name of the copy. Has those of `by_peer` that have answered."""
+        """The entries of `by_peer` that have answered, by replica name."""
         self._copy = copy
         self._term = term
         self._server = server
 
     def link_to(self, wanted: Sequence[Peer], siblings: Mapping[Peer, Instance], now: int) -> list[Effect]:
-        """Keep links to these instances, and to no others."""
+        """Connect to the `wanted` instances and disconnect from all others."""
         effects: list[Effect] = []
         for peer in [peer for peer in self.by_peer if peer not in wanted]:
             other = self.by_peer.pop(peer)
@@ -82,7 +86,7 @@ class OtherCopies:
         for peer in wanted:
             known = self.by_peer.get(peer)
             if known is None or known.link.instance is not siblings[peer]:
-                effects += self.links.add(siblings[peer], now)  # one that is known may listen elsewhere by now
+                effects += self.links.add(siblings[peer], now)  # a known peer may have a new address
             if known is None:
                 link = self.links.get(peer)
                 assert link is not None, "it was dialed just now"
@@ -90,8 +94,7 @@ class OtherCopies:
         return effects
 
     def answered(self, peer: Peer, number: int, answer: Answer, now: int) -> Image | None:
-        """The answer to a command. Answers to earlier commands are ignored. Returns a piece of the other copy if one
-        was fetched."""
+        """Handle the answer to the outstanding command, ignoring stale answers. Return the chunk if one was fetched."""
         other = self.by_peer.get(peer)
         if other is None or other.number != number or other.word is None:
             return None
@@ -110,27 +113,33 @@ class OtherCopies:
         return None
 
     def has_said(self, peer: Peer, now: int) -> bool:
-        """Whether the copy of this linked instance has said how far it is in this term, or counts as silent."""
+        """Whether this instance's replica has reported its position in this term, or has timed out."""
         other = self.by_peer[peer]
         said = other.state is not None and other.state.term == self._term
         return said or other.link.suspected or now - other.answered_at >= REPLICA_LOST_AFTER_NS
 
     def version_of(self, state: State | None) -> int:
-        """The version that the copy has of this store; -1 where it is unknown, or has something else."""
+        """Return the replica's version of the store, or -1 if it is unknown or the replica has diverged."""
         if state is None or state.term != self._term or state.epoch != self._copy.store.epoch:
             return -1
         return state.position.version if self._copy.store.holds(state.position) else -1
 
     def say(self, now: int, *, fetched: tuple[Peer | None, int], has_data: bool) -> None:
-        """Queue the next command for each copy. `fetched`: the peer whose copy is fetched, if any, and its next piece.
-        `has_data`: this copy is complete, so others may get it."""
+        """Queue the next command for each replica.
+
+        `fetched` is the peer that a snapshot is being fetched from, if any, and the index of the next chunk. `has_data`
+        is true once the local replica is complete and may be sent to others.
+        """
         for peer, other in self.by_peer.items():
             piece = fetched[1] if fetched[0] == peer else None
             self._say_to(peer, other, now, piece, has_data)
 
     def _say_to(self, peer: Peer, other: OtherCopy, now: int, piece: int | None, has_data: bool) -> None:
-        """Queue the next command for this copy, or repeat the last one if it or its answer was lost. That is so when a
-        ping has come back that was sent after the answer was due; on a slow link this takes longer."""
+        """Queue the next command for this replica, or resend the last one if it or its answer was lost.
+
+        It counts as lost when a ping that was sent after the answer was due has returned. Unlike a fixed timeout, this
+        adapts to slow links.
+        """
         if other.word is None:
             other.answered_at = now
             other.word = self._next_word(other, now, piece, has_data)
@@ -157,7 +166,7 @@ class OtherCopies:
             return None
         entries = store.since(state.position) if state.epoch == store.epoch else None
         if entries is not None and other.image is None:
-            # Only what is safe here: what a disk may still refuse is nobody else's business.
+            # Replicate only entries that are on the local disk; later ones may still be rolled back.
             batch = batch_of(entry for entry in entries if entry.position.version <= kept.version)
             return Append(self._term, state.position, batch) if batch else None
         if other.image is None:

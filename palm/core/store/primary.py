@@ -1,10 +1,12 @@
-"""The leader of a server's store: it decides which copies count, when a write is safe, and what clients are told.
+"""The primary of a server's store. It maintains the in-sync replica set and decides when a write is committed.
 
-A write is answered once every copy that counts has it. A silent copy is first struck off the registry's record, in a
-transaction that only the leader of this term can make. So the next leader finds every answered write in any copy on the
-record, and an earlier leader can answer nothing (PacificA; Lin et al., 2008; Kafka: in-sync replicas). Reads are
-answered from this copy, after the writes that came before them. The owner decides whether the leader may still answer
-at all (`palm.core.peers.terms.Leadership`). Links are dialed once the store is used.
+A write is acknowledged once every in-sync replica has it. An unresponsive replica must first be removed from the set in
+the registry, by a transaction that only this term's leader can commit. So the next leader finds every acknowledged
+write on any replica in the set, and a deposed leader can acknowledge nothing (PacificA, Lin et al., 2008; compare
+Kafka's in-sync replicas).
+
+Reads are served from the local replica, after the writes that preceded them. The owner checks that the leader's lease
+is still valid (`palm.core.peers.terms.Leadership`). Backups are dialed only once the store is in use.
 """
 
 from __future__ import annotations
@@ -20,14 +22,16 @@ from palm.core.store.requests import HOLD_TIMEOUT_NS, Asked, Requests
 from palm.core.store_data.rows import StoreMember, StoreRecord
 
 COPIES = 3
-"""How many instances hold the store, if there are as many."""
+"""The target number of replicas. There are fewer if the server has fewer instances."""
 
 _NEVER = 1 << 62
 
 
 class Primary:
-    """The primary for one term. Its owner calls `advance` after every event, and sends `requests.responses` and
-    `others.words`."""
+    """The primary role for one term: it recovers the data, replicates writes and answers clients.
+
+    The owner must call `advance` after every event, and then send `requests.responses` and `others.words`.
+    """
 
     def __init__(
         self,
@@ -46,58 +50,61 @@ class Primary:
         self.requests = Requests(copy, me.server, term)
         self.others = OtherCopies(copy, term, cluster=cluster, server=me.server, last_number=last_number)
         self.is_used = False
-        """A client has asked for the store in this term."""
+        """Whether a client has sent a request in this term."""
         self.is_serving = False
-        """Every copy that counts has all that was there when the term began. Never becomes false again."""
+        """Whether every in-sync replica has all the data from before this term. Once true, it stays true."""
         self.is_unheard = False
-        """Others say that they or callers do not hear this instance, so another one may have to lead."""
+        """Whether siblings report that they or clients cannot reach this instance, so that it may have to step down."""
         self.missed = ""
-        """The former leader, if callers did not hear it: nobody waits for what it says."""
+        """The previous leader, if clients could not reach it. Recovery does not wait for its answer."""
         self.greeted_with = 0
-        """The latest term that any caller has heard of."""
+        """The highest term that any client has reported."""
         self.record: StoreRecord | None = None
-        """Which copies count, by the registry; None where it knows of no store."""
+        """The in-sync replica set from the registry, or None if the registry has no record of this store."""
         self._recovery = Recovery(copy, self.others, me=me, key=key, term=term)
         self._me = StoreMember(copy.name, copy.durable, me.peer, me.host)
         self._server = me.server
         self._revision = 0
-        """The revision of `record`. A new record must follow it."""
+        """The revision of `record`. Updates are conditional on it."""
         self._found = False
-        """`record` is what the registry holds: it was read, and every write of it since has a known outcome."""
+        """Whether `record` matches the registry: it has been read, and every update since has a known outcome."""
         self._is_old = False
-        """The registry lost data after `record` was written."""
+        """Whether the registry lost data after `record` was written."""
         self._is_first = False
-        """The registry knew of no store when this term began."""
+        """Whether the registry had no record of this store when this term began."""
         self._is_young = False
-        """The registry had been started a moment before."""
+        """Whether the registry had only just started when the record was read."""
         self._looking = False
-        """The registry was asked for the record and has not answered."""
+        """Whether a read of the record is in progress."""
         self._proposal: StoreRecord | None = None
-        """The record that is being written. Its copies count, too."""
+        """The replica set that is being written to the registry. Writes must reach its replicas too."""
         self._maybe = list(undecided)
-        """Records whose writing has an unknown outcome. Until a later one is written, their copies count, too."""
+        """Replica sets whose update has an unknown outcome. Until a later update succeeds, writes must reach their
+        replicas too.
+        """
         self._began = now
         self._unserved_since: int | None = None
-        """When the store had a leader and did not serve yet; None before the registry's answer."""
+        """When this primary started trying to serve, or None until the registry has answered."""
         self._is_missed = False
-        """A warning said that the store does not serve."""
+        """Whether a warning has been logged that the store is unavailable."""
         self._safe = 0
-        """The last version that all copies that count have. Never falls."""
+        """The highest committed version, which all in-sync replicas have. It never decreases."""
         self._look_at = now
-        """When requests that wait for too long are looked for next."""
-
-    # -- what its owner tells it --------------------------------------------------------------------------------------
+        """When to check next for requests that have waited too long."""
 
     @property
     def is_active(self) -> bool:
-        """Whether there is a store to keep: it was used, or the registry knows of one."""
+        """Whether there may be a store to maintain: a client has used it, or the registry may have a record of it."""
         known = self._found and not self._is_old
         return not known or self.record is not None or self.is_used
 
     @property
     def is_being_copied(self) -> bool:
-        """Whether the leader must not end yet: only its own copy counts, and another instance could hold one. That one
-        may also be silent, as a large value may be on a slow link; an instance that is gone leaves the registry."""
+        """Whether shutdown must wait because this is the only in-sync replica and another instance could become one.
+
+        An unresponsive instance still qualifies, since it may be receiving a large value over a slow link. A dead one
+        disappears from the registry.
+        """
         if self.record is None or any(member.copy != self._me.copy for member in self.record.members):
             return False
         return any(
@@ -107,7 +114,7 @@ class Primary:
 
     @property
     def undecided(self) -> list[StoreRecord]:
-        """Records that the registry may still hold one day, unless another one is written."""
+        """Replica sets whose update may still take effect in the registry, until a later one is written."""
         return self._maybe if self._proposal is None else [*self._maybe, self._proposal]
 
     @property
@@ -117,7 +124,7 @@ class Primary:
         return min(self._look_at, self.others.links.deadline or _NEVER)
 
     def ask(self, asked: Asked) -> None:
-        """Take a client's request. The answer appears in `requests.responses`."""
+        """Handle a client's request. The reply will appear in `requests.responses`."""
         self.is_used = True
         self.requests.ask(asked, is_serving=self.is_serving and not self._is_hasty(asked.since))
 
@@ -125,7 +132,7 @@ class Primary:
         self, term: int, record: StoreRecord | None, revision: int, *, is_old: bool = False, is_young: bool = False
     ) -> None:
         if term != self.term:
-            return  # read for an earlier leader, and perhaps before others led
+            return  # read for an earlier term; others may have led since
         self.record, self._revision = record, revision
         self._found, self._looking, self._is_old = True, False, is_old
         self._is_first |= record is None and not is_old
@@ -133,7 +140,7 @@ class Primary:
 
     def enlisted(self, term: int, record: StoreRecord, revision: int | None) -> None:
         if term != self.term or record != self._proposal:
-            return  # an earlier leader's; what this one writes is still under way
+            return  # from an earlier term; the current update is still in progress
         self._proposal = None
         if revision is None:
             self._maybe.append(record)
@@ -147,7 +154,7 @@ class Primary:
         return self.others.links.told(peer, control)
 
     def answered(self, peer: Peer, number: int, answer: Answer, now: int) -> None:
-        """Another copy has answered a command."""
+        """Handle a backup's answer to a command."""
         piece = self.others.answered(peer, number, answer, now)
         if piece is not None:
             self._recovery.take(peer, piece)
@@ -158,26 +165,26 @@ class Primary:
             link.suspected = True
 
     def refused(self, error: str, now: int) -> None:
-        """The disk refused the last write, which was undone: tell the clients that wait for it."""
+        """Fail the pending writes after the local disk rejected a commit and they were rolled back."""
         text = f"the store of {self._server!r} cannot be written to disk: {error}"
         if not self.is_serving:
             self._recovery.refused(error, now)
         self.requests.taken_back(text)
 
     def close(self) -> tuple[list[Asked], list[Effect]]:
-        """Stop leading. Returns the requests that were not answered, and the links to close."""
+        """Stop being the primary. Return the unanswered requests and the disconnects to perform."""
         return self.requests.unanswered(), [HangUp(peer) for peer in self.others.by_peer]
 
     def update_siblings(self, siblings: Mapping[Peer, Instance], now: int) -> list[Effect]:
-        """Note the other instances of this server by the registry, and link to those that hold a copy or may get
-        one."""
+        """Connect to those of the server's other instances that have a replica or should get one."""
         effects = self.others.link_to(self._wanted(siblings), siblings, now)
         self._recovery.forget_lost_source()
         return effects
 
     def _wanted(self, siblings: Mapping[Peer, Instance]) -> list[Peer]:
-        """The instances to link to: those on the record, and others up to `COPIES`. While the data are searched for:
-        all."""
+        """Choose the instances to connect to: the in-sync replicas plus others up to `COPIES`, or all during
+        recovery.
+        """
         if not self._recovery.has_data:
             return list(siblings) if self.is_active and self._found else []
         counted = {member.peer for member in self.record.members} if self.record is not None else set()
@@ -190,16 +197,14 @@ class Primary:
         most = max(COPIES - 1, sum(not rank[0] for rank in ranks))
         return [rank[-1] for rank in ranks[:most]]
 
-    # -- what it does about it ----------------------------------------------------------------------------------------
-
     def advance(self, siblings: Mapping[Peer, Instance], listed: bool, now: int) -> list[Effect]:
-        """Do what is due. `listed`: `siblings` is complete."""
+        """Do all work that is due. `listed` is true if `siblings` is complete."""
         if not self.is_active:
             return []
         effects: list[Effect] = []
         if now >= self._look_at:
             self._look_at = now + HOLD_TIMEOUT_NS // 4
-            lost = "the registry has lost data, and who has a copy may be back in a moment"
+            lost = "the registry has lost data; waiting for instances with a replica to return"
             self.requests.turn_away(now, self._safe, lost if self._is_hasty(now) else self._recovery.why)
         effects += self.others.links.tick(now)
         if not self._found:
@@ -208,7 +213,7 @@ class Primary:
                 effects.append(LookUp(self.term))
             return effects
         if not self._recovery.has_data and not self._recovery.rests(now):
-            # Where the registry knows of no store, there was none, or the registry has lost its data.
+            # If the registry has no record, either the store is new or the registry has lost its data.
             found = None
             if self._is_old or self.record is None:
                 complete = listed and not self._is_hasty(now)
@@ -224,8 +229,10 @@ class Primary:
         return effects + self._remark(now)
 
     def _is_hasty(self, now: int) -> bool:
-        """Whether it is too early to say which copies there are. The registry has lost its data if callers know of a
-        later term, and may have if it was started a moment ago. Instances with copies will be back soon."""
+        """Whether it is too early to conclude which replicas exist, because instances may still be re-registering.
+
+        The registry has lost its data if clients know of a later term, and may have if it has only just started.
+        """
         if self._is_old:
             wait = REPLICA_LOST_AFTER_NS
         elif self._is_first:
@@ -235,8 +242,7 @@ class Primary:
         return now - self._began < wait
 
     def _remark(self, now: int) -> list[Effect]:
-        """Warn when the store has a leader that cannot serve for too long, with the reason, and say when it serves
-        again."""
+        """Log a warning, with the reason, if the store stays unavailable for too long, and another when it recovers."""
         if self._unserved_since is None:
             self._unserved_since = now
         lasted = now - self._unserved_since
@@ -244,15 +250,15 @@ class Primary:
         if self._is_missed == was_missed:
             return []
         if self.is_serving:
-            return [LogWarning(f"the store of {self._server!r} serves again, after {lasted / 1e9:.0f} s")]
+            return [LogWarning(f"the store of {self._server!r} is available again after {lasted / 1e9:.0f} s")]
         return [
             LogWarning(
-                f"the store of {self._server!r} has served nobody for {lasted / 1e9:.0f} s: {self._recovery.why}"
+                f"the store of {self._server!r} has been unavailable for {lasted / 1e9:.0f} s: {self._recovery.why}"
             )
         ]
 
     def _elect_copies(self, siblings: Mapping[Peer, Instance], listed: bool, now: int) -> list[Effect]:
-        """Change the record where a copy was lost, or where another one has everything."""
+        """Propose a new replica set if a replica has been lost or another one has caught up."""
         if self._proposal is not None or not (self.copy.is_kept or self.is_serving) or self._may_be_cut_off(now):
             return []
         record = self.record
@@ -265,11 +271,11 @@ class Primary:
             state = sibling.state
             if state is None or sibling.is_silent(now) or len(stay) >= COPIES:
                 continue
-            # Whatever was answered is there; from now on nothing is answered before it is there too.
+            # It has every acknowledged write, and from now on no write is acknowledged without it.
             has_all = self.others.version_of(state) >= max(self._safe, self._recovery.target.version)
             if has_all and all(member.copy != state.copy for member in stay):
                 stay.append(StoreMember(state.copy, state.durable, peer, sibling.link.instance.host))
-        # A copy on a disk is found at another address after a restart.
+        # A durable replica has a new address after a restart.
         wanted = StoreRecord(epoch, tuple(map(self._placed, stay)))
         if wanted == record and not self._maybe and not self._is_old:
             return []
@@ -277,8 +283,11 @@ class Primary:
         return [WriteReplicaSet(self.term, wanted, self._revision)]
 
     def _may_be_cut_off(self, now: int) -> bool:
-        """Whether this leader may be the one that is cut off: it hears no other copy, and no client waits, or another
-        one may soon lead. If it struck off the others then, the next leader would have to wait for this one."""
+        """Whether this primary, and not its backups, may be the one that is partitioned away.
+
+        That is assumed if no backup responds, and either no client is waiting or another instance may soon take over.
+        Removing the backups from the set then would force the next primary to wait for this one.
+        """
         links = [sibling.link for sibling in self.others.by_peer.values()]
         if not self.is_serving or not links or not all(link.suspected for link in links):
             return False
@@ -302,9 +311,9 @@ class Primary:
         sibling = self.others.by_name.get(member.copy)
         linked = self.others.by_peer.get(Peer(member.peer))
         if sibling is None and linked is not None and linked.link.suspected:
-            return True  # it has been silent since this term began
+            return True  # it has not responded since this term began
         if sibling is None:
-            # A copy on a disk may be back at another address: who has not said which one it holds may hold that one.
+            # A durable replica may return at a new address, so any instance that has not reported yet could have it.
             known = all(
                 peer in self.others.by_peer and self.others.by_peer[peer].state is not None for peer in siblings
             )
@@ -312,17 +321,15 @@ class Primary:
             return listed and (gone or now - self._began >= REPLICA_LOST_AFTER_NS)
         return sibling.is_silent(now)
 
-    # -- what is safe -------------------------------------------------------------------------------------------------
-
     def _settle(self, now: int) -> None:
-        """Find out what every copy that counts has, and answer the requests that are safe."""
+        """Advance the committed version, and release the replies that it covers."""
         self._safe = self._all_have()
         record = self.record
         counts = record is not None and any(member.copy == self._me.copy for member in record.members)
         if not self.is_serving:
             same = record is not None and record.epoch == self.copy.store.epoch
             if not (counts and same and self._safe >= self._recovery.target.version):
-                self._recovery.why = "its copies are made equal"
+                self._recovery.why = "its replicas are being synchronized"
                 return
             self.is_serving = True
         if self.requests.is_waited_for and not self._is_hasty(now):
@@ -331,7 +338,7 @@ class Primary:
         self.requests.answer(self._safe)
 
     def _all_have(self) -> int:
-        """The last version that all copies on the record have. Records that are being written count, too."""
+        """Return the highest version that all in-sync replicas have, including those of pending replica sets."""
         safe = self.copy.kept.version
         for record in (self.record, self._proposal, *self._maybe):
             for member in () if record is None else record.members:

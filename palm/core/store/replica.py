@@ -1,8 +1,8 @@
-"""One copy of a store, and what copies say to each other.
+"""One replica of a store, and the commands that replicas exchange.
 
-Whoever holds a copy takes entries and images from the leader of the highest term that it has heard of, and from nobody
-else: this is what makes an old leader harmless, whatever its clock says. Writes to disk are grouped: one is under way
-at a time, and what comes meanwhile goes with the next. Nothing here decides who leads, or which copies count.
+A replica accepts log entries and snapshots only from the primary with the highest term that it has seen. This fences
+off a deposed primary, whatever its clock says. Disk writes use group commit: one commit runs at a time, and changes
+made in the meantime go into the next. Elections and the in-sync set are handled elsewhere.
 """
 
 from __future__ import annotations
@@ -18,23 +18,23 @@ from palm.core.store_data.protocol import Reply
 from palm.core.store_data.rows import Dropped, LogEntry, Position, Row
 
 FUNCTION = "_copy"
-"""The name under which the instances of a server send one another commands for their copies."""
+"""The function name under which a server's instances send replication commands to each other."""
 
 IMAGE_ROWS = 256
 IMAGE_BYTES = 1024 * 1024
 
 FREED_BLOCKS = 32
-"""How many blocks of deleted keys are freed with each event. To free millions of keys at once would take a while."""
+"""Number of blocks of deleted keys that are freed per event. Freeing millions of keys at once would stall the node."""
 
 
 class TermRequest(NamedTuple):
-    """Say how far you are, and obey no leader of an earlier term from now on."""
+    """Asks a replica to report its position and to reject commands from earlier terms from now on."""
 
     term: int
 
 
 class Append(NamedTuple):
-    """Apply these entries, which follow `before`."""
+    """Tells a replica to apply log entries that follow the position `before`."""
 
     term: int
     before: Position
@@ -42,7 +42,7 @@ class Append(NamedTuple):
 
 
 class Image(NamedTuple):
-    """A piece of a whole copy, from number 0 on. The last piece replaces what was there."""
+    """One chunk of a snapshot, numbered from 0. With the last chunk, the snapshot replaces the replica's content."""
 
     term: int
     number: int
@@ -51,14 +51,14 @@ class Image(NamedTuple):
 
 
 class Fetch(NamedTuple):
-    """Send that piece of your copy."""
+    """Asks a replica for one chunk of its snapshot."""
 
     term: int
     number: int
 
 
 class State(NamedTuple):
-    """How far a copy is: what its disk holds, if it has one. `term` is the highest that it has heard of."""
+    """A replica's status. `position` is what is on its disk, if it has one. `term` is the highest that it has seen."""
 
     term: int
     copy: str
@@ -66,7 +66,7 @@ class State(NamedTuple):
     position: Position
     epoch: int
     error: str = ""
-    """Why it could not keep what it was last sent."""
+    """The reason why the replica could not store the last changes, if any."""
 
 
 Word = TermRequest | Append | Image | Fetch
@@ -74,37 +74,37 @@ Answer = State | Image
 
 
 class Replica:
-    """One copy of a store. A copy on a disk keeps its `name` over restarts; one in memory has the name of its process
-    life."""
+    """One replica: the store's content, plus group commit to disk and rollback if a commit fails.
+
+    A durable replica keeps its `name` across restarts. An in-memory one is named after its process's peer ID.
+    """
 
     def __init__(self, name: str, store: StoreCopy, *, durable: bool) -> None:
         self.name = name
         self.store = store
         self.durable = durable
         self.kept = store.position
-        """The position that the disk holds; without a disk, that of `store`."""
+        """The position that is on disk. For an in-memory replica, the position of `store`."""
         self.error = ""
-        """Why the disk refused the last write; "" after one that succeeded."""
+        """The reason why the last commit failed, or "" after a successful write."""
         self._dirty: list[Iterable[Row]] = []
         """Rows for the next commit."""
         self._back: list[StoreCopy | list[Row]] = []
-        """How to undo what the disk does not hold yet, oldest first."""
+        """Undo information for the changes that are not on disk yet, oldest first."""
         self._writing = 0
-        """0 <= _writing <= len(_back): how many of `_back` the present commit covers; 0 where there is none."""
+        """The number of leading entries of `_back` that the running commit covers, or 0 if none is running."""
         self._target = store.position
-        """The position that the disk holds after the present commit."""
+        """The position that will be on disk when the running commit completes."""
         self._ticket = 0
         """The number of the last commit."""
         self._image: Snapshot | None = None
-        """The copy that another instance fetches, while it does."""
+        """The snapshot that another instance is currently fetching."""
         self._left: list[Block] = []
-        """Blocks that nobody needs any more, to be freed."""
+        """Unused blocks that are waiting to be freed."""
         self._expected = 0
-        """The next piece of a copy that is fetched; -1 after the last."""
+        """The index of the next expected snapshot chunk, or -1 after the last."""
         self._coming = StoreCopy()
-        """The fetched pieces, until all are there."""
-
-    # -- writing ------------------------------------------------------------------------------------------------------
+        """The snapshot that is being received."""
 
     def apply(self, entry: LogEntry) -> Reply:
         reply, rows, before = self.store.apply(entry)
@@ -112,7 +112,7 @@ class Replica:
         return reply
 
     def replace(self, store: StoreCopy) -> None:
-        """Hold this copy instead."""
+        """Replace the whole content with `store`."""
         old = self.store
         self.store = store
         self._changed(SnapshotDifference(old, store) if self.durable else [], old)
@@ -127,7 +127,7 @@ class Replica:
         self._back.append(back)
 
     def write(self) -> list[Persist]:
-        """The rows to write to disk now. There may be none in the list where one copy replaced an equal one."""
+        """Start the next commit, if one is due. It may have no rows, if the content was replaced by equal content."""
         del self._left[-FREED_BLOCKS:]
         if self._writing or not self._back:
             return []
@@ -138,8 +138,9 @@ class Replica:
         return [Persist(self._ticket, chain.from_iterable(rows))]
 
     def written(self, ticket: int, error: str) -> bool:
-        """The disk has answered the commit. Returns False if it refused: then everything that it does not hold is
-        undone."""
+        """Handle the completion of a commit. If it failed, roll back everything that is not on disk and return
+        False.
+        """
         if ticket != self._ticket or not self._writing:
             return True
         done, self._writing = self._writing, 0
@@ -159,7 +160,7 @@ class Replica:
         return False
 
     def _leave(self, back: StoreCopy | list[Row]) -> None:
-        """Free the blocks of this earlier state: nothing returns to it."""
+        """Schedule the blocks of an earlier state to be freed, now that a rollback to it is impossible."""
         if isinstance(back, StoreCopy):
             self._left += back.items.blocks
         else:
@@ -167,13 +168,11 @@ class Replica:
 
     @property
     def is_kept(self) -> bool:
-        """Whether the disk holds everything."""
+        """Whether all changes are on disk."""
         return not self._back or not self.durable
 
-    # -- following ----------------------------------------------------------------------------------------------------
-
     def follow(self, word: Append | Image) -> None:
-        """Obey the leader's command as far as possible. `state` then tells it how far this copy is."""
+        """Apply as much of the primary's command as possible. `state` then reports the resulting position."""
         if isinstance(word, Append):
             self._append(word.before, word.entries)
         else:
@@ -186,7 +185,7 @@ class Replica:
             for entry in entries:
                 self.apply(entry)
             return
-        # A repeat overlaps with what is there.
+        # A resent command may overlap with entries that were already applied.
         for place, entry in enumerate(entries):
             if entry.position == self.store.position:
                 for later in entries[place + 1 :]:
@@ -194,7 +193,7 @@ class Replica:
                 return
 
     def assemble(self, image: Image) -> StoreCopy | None:
-        """Take the next piece of a whole copy. Returns the copy with the last piece."""
+        """Add the next chunk of a snapshot. Return the complete store after the last chunk, otherwise None."""
         if image.number == 0:
             self._leave(self._coming)
             self._coming, self._expected = StoreCopy(), 0
@@ -209,12 +208,12 @@ class Replica:
         return whole
 
     def piece(self, term: int, number: int) -> Image:
-        """This piece of the copy. All pieces are of the moment when the first one was asked for."""
+        """Return one chunk of a snapshot. The snapshot is taken when chunk 0 is requested."""
         if number == 0 or self._image is None:
             self._image = Snapshot(self.store)
         rows, last = self._image.piece(number)
         if last:
-            self._image = None  # asked for again it is made again: nobody writes here meanwhile
+            self._image = None  # a repeated request takes a new, identical one: nothing is written meanwhile
         return Image(term, number, last, rows)
 
     def state(self, term: int) -> State:
@@ -222,7 +221,7 @@ class Replica:
 
 
 def batch_of(entries: Iterable[LogEntry]) -> tuple[LogEntry, ...]:
-    """As many of the entries as travel together; at least one."""
+    """Return the leading entries that fit in one command, and always at least one."""
     batch: list[LogEntry] = []
     size = 0
     for entry in entries:

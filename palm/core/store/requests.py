@@ -1,7 +1,7 @@
-"""The requests of clients to a store's primary, from their arrival to their answer.
+"""Tracks client requests on a store's primary, from arrival to reply.
 
-A request waits while the store cannot serve, and its answer waits until all that it saw is safe.
-`palm.core.store.primary` decides which writes are safe, and why the store cannot serve.
+A request is queued while the store is unavailable. Its reply is held until every write that it observed is committed.
+`palm.core.store.primary` decides when that is.
 """
 
 from __future__ import annotations
@@ -15,13 +15,13 @@ from palm.core.store_data.protocol import WRITES, Code, Op, Reply, Request, deni
 from palm.core.store_data.rows import LogEntry, Position
 
 HOLD_TIMEOUT_NS = 2_000_000_000
-"""A request that cannot be served, and a watch without changes, is answered after this time (ns)."""
+"""A request that cannot be served, or a watch without changes, gets a reply after this long."""
 
 MOST_WAITING = 4_096
 
 
 class Asked(NamedTuple):
-    """A request of a client, with what is needed to answer it."""
+    """A client's request, with the information needed to reply to it."""
 
     header: Header
     sequence: int
@@ -31,7 +31,7 @@ class Asked(NamedTuple):
 
 
 class Response(NamedTuple):
-    """The answer to a client. If `reply` is None, only `status` is sent."""
+    """A response to a client. If `reply` is None, only `status` is sent."""
 
     asked: Asked
     reply: Reply | None
@@ -39,8 +39,10 @@ class Response(NamedTuple):
 
 
 class Requests:
-    """The requests to the store of `server`. The primary of `term` holds `copy`. The owner sends what is in
-    `responses`."""
+    """Executes requests on `copy`, the replica of the primary for `term`, and holds replies until they are committed.
+
+    The owner must send the replies that accumulate in `responses`.
+    """
 
     def __init__(self, copy: Replica, server: str, term: int) -> None:
         self.responses: list[Response] = []
@@ -48,24 +50,24 @@ class Requests:
         self._server = server
         self._term = term
         self._waiting: deque[Asked] = deque()
-        """Requests that wait until the store serves, oldest first."""
+        """Requests queued until the store is available, oldest first."""
         self._unsafe: deque[tuple[int, Asked, Reply]] = deque()
-        """Answers, each with the version that all copies that count must have before it is sent."""
+        """Held replies, each with the version that must be committed before it is sent."""
         self._watches: list[Asked] = []
-        """Watches for which nothing has changed yet."""
+        """Watches that are waiting for a change."""
         self._looked_at = 0
-        """The version up to which that is known."""
+        """The version up to which the watches have been checked."""
         self._refused: dict[tuple[JobId, int], Reply] = {}
-        """The latest refused writes: len(_refused) <= MOST_WAITING."""
+        """The most recently rejected writes, at most `MOST_WAITING` of them."""
 
     @property
     def is_waited_for(self) -> bool:
-        """Whether requests wait until the store serves."""
+        """Whether requests are queued until the store is available."""
         return bool(self._waiting)
 
     @property
     def is_idle(self) -> bool:
-        """Whether no request waits, except watches."""
+        """Whether no requests are pending, apart from watches."""
         return not self._waiting and not self._unsafe
 
     def ask(self, asked: Asked, *, is_serving: bool) -> None:
@@ -80,21 +82,20 @@ class Requests:
             self._waiting.append(asked)
 
     def begin(self) -> None:
-        """The store serves from now on. Serve the requests that have waited."""
+        """Execute the queued requests, now that the store is available."""
         waiting, self._waiting = self._waiting, deque()
         for asked in waiting:
             self._serve(asked)
 
     def answer(self, safe: int) -> None:
-        """Send the answers that saw nothing later than version `safe`."""
+        """Release the replies that depend only on versions up to `safe`."""
         while self._unsafe and self._unsafe[0][0] <= safe:
             _, asked, reply = self._unsafe.popleft()
             self.responses.append(Response(asked, reply))
         self._wake_watches()
 
     def taken_back(self, text: str) -> None:
-        """The latest writes were undone. Tell the clients that wait for one of them why, and serve the other requests
-        again."""
+        """After a rollback, fail the affected writes with the message `text`, and execute the affected reads again."""
         kept = self._copy.store.version
         self._looked_at = min(self._looked_at, kept)
         unsafe, self._unsafe = self._unsafe, deque()
@@ -107,11 +108,11 @@ class Requests:
                 self._serve(asked)
 
     def turn_away(self, now: int, safe: int, reason: str) -> None:
-        """Answer the requests that have waited for too long. Their clients may ask again."""
+        """Reply to the requests that have waited too long. Their clients may retry."""
         text = f"the store of {self._server!r} cannot serve now: {reason}"
         while self._waiting and now - self._waiting[0].since >= HOLD_TIMEOUT_NS:
             asked = self._waiting.popleft()
-            # A copy of a write may be on its way still: what its caller hears must not be that nothing was done.
+            # A duplicate of this write may still be in transit, so the client must not be told that it had no effect.
             writes = asked.request.op in WRITES
             reply = None if writes else Reply(Code.WAITING, text)
             self.responses.append(Response(asked, reply, Status.BUSY if writes else Status.OK))
@@ -119,7 +120,7 @@ class Requests:
         self._watches = [asked for asked in self._watches if now - asked.since < HOLD_TIMEOUT_NS]
         store = self._copy.store
         for asked in late:
-            # Up to here there was nothing for it, as far as this is safe.
+            # Report that nothing has changed up to the committed version.
             version = max(min(safe, store.version), asked.request.after)
             self.responses.append(Response(asked, Reply(version=version, epoch=store.epoch)))
 
@@ -138,9 +139,9 @@ class Requests:
         refused = self._refused.get((asked.header.job, asked.sequence))
         before = refused or store.answered(asked.header.job, asked.sequence)
         if before == "through":
-            return  # its caller waits for no answer any more
+            return  # the client no longer needs a reply
         if before is not None:
-            # By the write's own version: what came after it may yet be refused.
+            # Wait only for the write's own version; later writes may still be rolled back.
             self._unsafe.append((before.version, asked, before))
             return
         wrong = store.refusal(request)
@@ -152,7 +153,7 @@ class Requests:
         self._unsafe.append((position.version, asked, reply))
 
     def _refuse(self, asked: Asked, text: str) -> Reply:
-        """Refuse the write for good: a second copy of the message gets the same answer."""
+        """Reject the write permanently, so that a duplicate of the message gets the same reply."""
         reply = Reply(Code.REFUSED, text)
         self._refused[asked.header.job, asked.sequence] = reply
         if len(self._refused) > MOST_WAITING:

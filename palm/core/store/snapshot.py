@@ -1,8 +1,7 @@
-"""A whole copy of a store as it was at one moment: cut into pieces for another instance, put together there, and told
-apart from what a disk holds.
+"""Point-in-time snapshots of a store, for transfer to another instance and for computing what to write to disk.
 
-Taking one marks the store's blocks. All else is done piece by piece, or by whoever reads the difference, so that no
-step of a node grows with the store.
+Taking a snapshot only marks the store's blocks as shared. The remaining work is done one chunk at a time, or by the
+thread that iterates over the difference, so that no step of a node takes time proportional to the size of the store.
 """
 
 from __future__ import annotations
@@ -18,16 +17,18 @@ PIECE_ROWS = BLOCK_KEYS
 
 
 class Snapshot:
-    """Keys come in order, the mark last, as nothing before it counts alone."""
+    """A snapshot split into chunks. Keys come in order, and the position row comes last because it validates the
+    rest.
+    """
 
     def __init__(self, store: StoreCopy) -> None:
         items, rest = store.snapshot()
         self._blocks = items.blocks[:-1]
-        """Each is a piece."""
+        """Each of these blocks is one chunk."""
         self._tail = [row for block in items.blocks[-1:] for row in _held(block)] + rest
 
     def piece(self, number: int) -> tuple[tuple[Row, ...], bool]:
-        """Its rows, and whether it is the last one."""
+        """Return the rows of a chunk, and whether it is the last one."""
         if number < len(self._blocks):
             return tuple(_held(self._blocks[number])), False
         first = (number - len(self._blocks)) * PIECE_ROWS
@@ -39,7 +40,9 @@ def _held(block: Block) -> list[Row]:
 
 
 class SnapshotDifference:
-    """The rows that turn one copy into another. May be read on another thread, once, whatever is written meanwhile."""
+    """The rows that turn `old` into `new`. It can be iterated once, on any thread, and later writes do not affect
+    it.
+    """
 
     def __init__(self, old: StoreCopy, new: StoreCopy) -> None:
         self._old, self._old_rest = old.snapshot()
@@ -55,7 +58,7 @@ class SnapshotDifference:
             before = old.get(key)
             if before != item:
                 if before is not None and grown_bytes(before.value):
-                    yield Held(key, None, grown_bytes(before.value))  # the new one may be no continuation
+                    yield Held(key, None, grown_bytes(before.value))  # the new value may not extend the old one
                 yield Held(key, item)
         rest = {_key_of(row): row for row in self._old_rest}
         changed = [row for row in self._new_rest if rest.pop(_key_of(row), None) != row]
@@ -71,7 +74,7 @@ def _key_of(row: Row) -> tuple[object, ...]:
             return ("caller", job)
         case Mark():
             return ("mark",)
-    raise AssertionError("keys are compared by themselves")
+    raise AssertionError("key rows are compared separately")
 
 
 def _without(row: Row) -> Row:
@@ -80,4 +83,4 @@ def _without(row: Row) -> Row:
             return Said(job, sequence, None)
         case Caller(job, _, _):
             return Caller(job, None)
-    raise AssertionError("every copy has a mark")
+    raise AssertionError("every replica has a position row")
