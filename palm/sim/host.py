@@ -29,6 +29,7 @@ from palm.sim.user_code.eventloop import SimEventLoop, event_loop
 from palm.sim.user_code.executor import SimExecutor, UserSurroundings
 from palm.sim.user_code.executor import Slowdown as Slowdown
 from palm.sim.user_code.import_time import EPOCH_NS
+from palm.sim.user_code.process_state import ProcessState
 from palm.sim.user_code.stacks import Stacks
 
 _MILLION = 1_000_000
@@ -196,6 +197,7 @@ class Host:
         "processor",
         "registry",
         "stacks",
+        "state",
         "suspended",
         "transport",
         "world_changed",
@@ -219,6 +221,7 @@ class Host:
     ) -> None:
         self.kernel = kernel
         self.stacks = stacks
+        self.state = ProcessState()
         self.name = process.name
         self.place = process.place
         self.life = process.life

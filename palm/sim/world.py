@@ -88,5 +88,7 @@ class World:
     def close(self) -> None:
         """Kill every process, and release what would keep the simulation in memory. It cannot run afterwards."""
         for host in self.processes.values():
+            host.state.exits_cleanly = host.alive
+        for host in self.processes.values():
             host.crash()
         self.stacks.close()

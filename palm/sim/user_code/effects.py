@@ -22,6 +22,7 @@ from typing import Literal, Protocol, cast
 from palm.ports.host import Timer
 from palm.sim.kernel import NANOSECONDS, Kernel
 from palm.sim.user_code.origin import Message, SourceLine, current_origin
+from palm.sim.user_code.process_state import ProcessState
 from palm.sim.user_code.stacks import Stacks
 from palm.sim.user_code.surroundings import around, outside_user_code
 
@@ -31,6 +32,7 @@ class Process(Protocol):
 
     kernel: Kernel
     stacks: Stacks
+    state: ProcessState
     name: str
     label: str
     place: str
