@@ -12,9 +12,9 @@ from typing import Iterable
 from bench.figures import Figure
 from bench.processes import ask
 from palm.core.store.key_value import StoreCopy
-from palm.core.store.replica import Image, Replica
+from palm.core.store.replica import Replica, SnapshotChunk
 from palm.core.store_data.items import StoreItem
-from palm.core.store_data.rows import Held, Mark, Position, Row
+from palm.core.store_data.rows import KeyRow, Position, PositionRow, Row
 from palm.net.storage import LmdbStorage
 from palm.wire.store import DiskReader, disk_changes, read_answer, write_answer
 
@@ -40,8 +40,8 @@ def measure(*, smoke: bool, rounds: int) -> Figure:
 
 
 def write(folder: str, keys: int) -> None:
-    held = (Held(f"key/{number:08}", StoreItem(b"%020d" % number, number + 1)) for number in range(keys))
-    asyncio.run(_commit(folder, [Mark(7, Position(7, keys)), *held]))
+    held = (KeyRow(f"key/{number:08}", StoreItem(b"%020d" % number, number + 1)) for number in range(keys))
+    asyncio.run(_commit(folder, [PositionRow(7, Position(7, keys)), *held]))
 
 
 def move(folder: str, keys: int) -> float:
@@ -51,7 +51,7 @@ def move(folder: str, keys: int) -> float:
     number = 0
     while not len(here.store):
         piece = read_answer(write_answer(there.piece(7, number)))
-        assert isinstance(piece, Image)
+        assert isinstance(piece, SnapshotChunk)
         here.follow(piece)
         number += 1
     [persist] = here.write()

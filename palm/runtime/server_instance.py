@@ -225,7 +225,7 @@ class ServerInstance:
         if self._has_disk:
             name, store = await self.store_io.load()
             self.store.copy = Replica(name, store, durable=True)
-            self.store.leadership.heard_of(self.store.copy.kept.term)
+            self.store.leadership.heard_of(self.store.copy.persisted.term)
         self.driver.start()
         if self._lifecycle.on_start is not None:
             raised = await self._run_hook(self._lifecycle.on_start, None)

@@ -11,19 +11,19 @@ from typing import Any, Iterable, Iterator, TypeVar
 from google.protobuf.message import DecodeError, Message
 
 from palm.core.message import JobId, Peer
-from palm.core.store.replica import Answer, Append, Fetch, Image, State, TermRequest, Word
+from palm.core.store.replica import Answer, Append, Command, Fetch, SnapshotChunk, State, TermRequest
 from palm.core.store_data.append_buffer import AppendBuffer, blocks_of, grown_bytes
 from palm.core.store_data.items import StoreItem
 from palm.core.store_data.protocol import Code, Op, Reply, Request, WriteResult
 from palm.core.store_data.rows import (
-    Caller,
-    Dropped,
-    Held,
+    CallerRow,
+    DroppedRange,
+    KeyRow,
     LogEntry,
-    Mark,
     Position,
+    PositionRow,
+    ReplyRow,
     Row,
-    Said,
     StoreMember,
     StoreRecord,
 )
@@ -127,21 +127,21 @@ def _read_reply(message: pb.StoreReply) -> Reply:
 # -- what copies say to each other ------------------------------------------------------------------------------------
 
 
-def write_word(word: Word) -> bytes:
+def write_word(word: Command) -> bytes:
     match word:
         case TermRequest():
             message = pb.StoreWord(term=word.term, ask=True)
         case Append():
             body = pb.StoreWord.Append(before=_position(word.before), entries=map(_entry, word.entries))
             message = pb.StoreWord(term=word.term, append=body)
-        case Image():
+        case SnapshotChunk():
             message = pb.StoreWord(term=word.term, image=_image(word))
         case Fetch():
             message = pb.StoreWord(term=word.term, fetch=word.number + 1)
     return message.SerializeToString()
 
 
-def read_word(payload: bytes) -> Word:
+def read_word(payload: bytes) -> Command:
     message = _parse(pb.StoreWord, payload)
     term = _number(message.term)
     match message.WhichOneof("word"):
@@ -158,7 +158,7 @@ def read_word(payload: bytes) -> Word:
 
 
 def write_answer(answer: Answer) -> bytes:
-    if isinstance(answer, Image):
+    if isinstance(answer, SnapshotChunk):
         return pb.StoreAnswer(term=answer.term, image=_image(answer)).SerializeToString()
     state = pb.StoreState(
         copy=answer.copy,
@@ -185,19 +185,19 @@ def read_answer(payload: bytes) -> Answer:
     raise BadFrame("an answer between copies that this release does not know")
 
 
-def _image(image: Image) -> pb.StoreImage:
+def _image(image: SnapshotChunk) -> pb.StoreImage:
     message = pb.StoreImage(number=image.number, last=image.last)
     add = message.rows.add
     for row in image.rows:
-        if isinstance(row, Held) and row.item is not None:
+        if isinstance(row, KeyRow) and row.item is not None:
             _hold(add().held, row.key, row.item)
         else:
             add().CopyFrom(_row(row))
     return message
 
 
-def _read_image(term: int, message: pb.StoreImage) -> Image:
-    return Image(term, message.number, message.last, tuple(map(_read_row, message.rows)))
+def _read_image(term: int, message: pb.StoreImage) -> SnapshotChunk:
+    return SnapshotChunk(term, message.number, message.last, tuple(map(_read_row, message.rows)))
 
 
 def _position(position: Position) -> pb.StorePosition:
@@ -251,19 +251,19 @@ def _hold(held: pb.StoreRow.Held, key: str, item: StoreItem) -> None:
 
 def _row(row: Row) -> pb.StoreRow:
     match row:
-        case Held(key, None):
+        case KeyRow(key, None):
             return pb.StoreRow(held=pb.StoreRow.Held(key=key, gone=True))
-        case Held(key, StoreItem() as item):
+        case KeyRow(key, StoreItem() as item):
             message = pb.StoreRow()
             _hold(message.held, key, item)
             return message
-        case Said(job, sequence, reply):
+        case ReplyRow(job, sequence, reply):
             said = pb.StoreRow.Said(job=_job(job), sequence=sequence, reply=None if reply is None else _reply(reply))
             return pb.StoreRow(said=said)
-        case Caller(job, floor, version):
+        case CallerRow(job, floor, version):
             caller = pb.StoreRow.Caller(job=_job(job), gone=floor is None, floor=floor or 0, version=version)
             return pb.StoreRow(caller=caller)
-        case Mark(epoch, position):
+        case PositionRow(epoch, position):
             return pb.StoreRow(mark=pb.StoreRow.Mark(epoch=epoch, position=_position(position)))
     raise AssertionError(f"{row!r} is no row")
 
@@ -272,16 +272,16 @@ def _read_row(message: pb.StoreRow) -> Row:
     match message.WhichOneof("row"):
         case "held":
             held = message.held
-            return Held(held.key, None if held.gone else StoreItem(held.value, _number(held.version)))
+            return KeyRow(held.key, None if held.gone else StoreItem(held.value, _number(held.version)))
         case "said":
             said = message.said
             reply = _read_reply(said.reply) if said.HasField("reply") else None
-            return Said(_read_job(said.job), said.sequence, reply)
+            return ReplyRow(_read_job(said.job), said.sequence, reply)
         case "caller":
             caller = message.caller
-            return Caller(_read_job(caller.job), None if caller.gone else caller.floor, caller.version)
+            return CallerRow(_read_job(caller.job), None if caller.gone else caller.floor, caller.version)
         case "mark":
-            return Mark(_number(message.mark.epoch), _read_position(message.mark.position))
+            return PositionRow(_number(message.mark.epoch), _read_position(message.mark.position))
     raise BadFrame("a row of a store that this release does not know")
 
 
@@ -290,21 +290,21 @@ def disk_changes(rows: Iterable[Row]) -> Iterator[tuple[bytes, bytes | None]]:
     millions."""
     message, message_bytes = pb.StoreRow(), 0
     for row in rows:
-        if isinstance(row, Held) and (row.grown or row.item is not None and isinstance(row.item.value, AppendBuffer)):
+        if isinstance(row, KeyRow) and (row.grown or row.item is not None and isinstance(row.item.value, AppendBuffer)):
             yield from _grown_changes(row)
-        elif isinstance(row, Held) and row.item is not None:
+        elif isinstance(row, KeyRow) and row.item is not None:
             if message_bytes >= MESSAGE_BYTES:
                 message, message_bytes = pb.StoreRow(), 0
             _hold(message.held, row.key, row.item)
             message_bytes += len(row.key) + len(row.item.value)
             yield b"k" + _short(row.key), message.SerializeToString()
-        elif isinstance(row, Dropped):
-            yield from disk_changes(Held(key, None, grown_bytes(item.value)) for key, item in row.items)
+        elif isinstance(row, DroppedRange):
+            yield from disk_changes(KeyRow(key, None, grown_bytes(item.value)) for key, item in row.items)
         else:
             yield _disk_key(row), None if _is_gone(row) else _row(row).SerializeToString()
 
 
-def _grown_changes(row: Held) -> Iterator[tuple[bytes, bytes | None]]:
+def _grown_changes(row: KeyRow) -> Iterator[tuple[bytes, bytes | None]]:
     """The changes for a value that is or was kept in blocks: only new blocks, and those that were not full."""
     key, item, before = row
     there = 0
@@ -334,7 +334,7 @@ class DiskReader:
             message = _parse(pb.StoreRow, value)
             held = message.held
             if 0 < held.version < _HIGHEST and not held.grown:  # there may be millions of these
-                yield Held(held.key, StoreItem(held.value, held.version))
+                yield KeyRow(held.key, StoreItem(held.value, held.version))
             elif held.grown:
                 yield self._whole(held)
             elif message.HasField("block"):
@@ -342,16 +342,16 @@ class DiskReader:
             else:
                 yield _read_row(message)
 
-    def _whole(self, held: pb.StoreRow.Held) -> Held:
+    def _whole(self, held: pb.StoreRow.Held) -> KeyRow:
         blocks = self._grown.pop(held.key, bytearray())
         if len(blocks) != held.grown:
             raise BadFrame(f"of the value of {held.key!r:.200} there are {len(blocks)} bytes, not {held.grown}")
-        return Held(held.key, StoreItem(AppendBuffer(blocks), _number(held.version)))
+        return KeyRow(held.key, StoreItem(AppendBuffer(blocks), _number(held.version)))
 
 
 def _is_gone(row: Row) -> bool:
     match row:
-        case Held(_, None) | Said(_, _, None) | Caller(_, None, _):
+        case KeyRow(_, None) | ReplyRow(_, _, None) | CallerRow(_, None, _):
             return True
     return False
 
@@ -359,15 +359,15 @@ def _is_gone(row: Row) -> bool:
 def _disk_key(row: Row) -> bytes:
     """At most 511 bytes, as LMDB demands. A longer key is replaced by its beginning and a digest."""
     match row:
-        case Held(key, _):
+        case KeyRow(key, _):
             return b"k" + _short(key)
-        case Said(job, sequence, _):
+        case ReplyRow(job, sequence, _):
             return b"s" + _job_key(job) + sequence.to_bytes(8, "big")
-        case Caller(job, _, _):
+        case CallerRow(job, _, _):
             return b"c" + _job_key(job)
-        case Mark():
+        case PositionRow():
             return b"m"
-        case Dropped():
+        case DroppedRange():
             raise AssertionError("each of its keys has its own")
 
 

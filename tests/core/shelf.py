@@ -9,7 +9,7 @@ from palm.core.route import parse_route
 from palm.core.store.key_value import StoreCopy
 from palm.core.store.primary import Primary
 from palm.core.store.replica import Replica, State
-from palm.core.store.requests import Asked
+from palm.core.store.requests import PendingRequest
 from palm.core.store_data.protocol import Op, Request
 from palm.core.store_data.rows import LogEntry, Position, StoreMember, StoreRecord
 from tests.core.cast import BEGIN, instance_of, peer_of
@@ -32,7 +32,7 @@ class Shelf:
     """The primary of a store with some writes in it, and what its world tells it."""
 
     def __init__(self, *others: Instance, disk: str = "", writes: int = 2, listed: bool = True) -> None:
-        self.copy = Replica(disk or ME.peer, StoreCopy.anew(EPOCH), durable=bool(disk))
+        self.copy = Replica(disk or ME.peer, StoreCopy.empty(EPOCH), durable=bool(disk))
         for version in range(1, 1 + writes):
             entry = LogEntry(Position(EPOCH, version), Request(Op.SET, "a", b""), CALLER, version)
             self.copy.apply(entry)
@@ -54,7 +54,7 @@ class Shelf:
     def find(self, record: StoreRecord | None, *, is_old: bool = False, is_young: bool = False) -> list[StoreRecord]:
         """The registry holds this record. Returns what is to be written there."""
         self.turn()
-        self.primary.found(TERM, record, 9, is_old=is_old, is_young=is_young)
+        self.primary.on_record_read(TERM, record, 9, is_old=is_old, is_young=is_young)
         return self.wants()
 
     def wants(self, ns: int = 0) -> list[StoreRecord]:
@@ -64,17 +64,17 @@ class Shelf:
         """That copy answers the last command."""
         position = Position(EPOCH if version <= 2 else TERM, version)
         state = State(TERM, disk or who.peer, bool(disk), position, EPOCH, error)
-        self.primary.answered(who.peer, self.primary.others.by_peer[who.peer].number, state, self.now)
+        self.primary.on_answer(who.peer, self.primary.others.by_peer[who.peer].number, state, self.now)
         return self.wants()
 
     def written(self, record: StoreRecord) -> None:
-        self.primary.enlisted(TERM, record, 10)
+        self.primary.on_replica_set_written(TERM, record, 10)
         self.turn()
 
     def ask(self, request: Request = Request(Op.SET, "a", b"")) -> None:
         self.sequence += 1
         header = Header(CALLER, parse_route(f"{SERVER}._store"), 0)
-        self.primary.ask(Asked(header, self.sequence, 0, request, self.now))
+        self.primary.ask(PendingRequest(header, self.sequence, 0, request, self.now))
         self.turn()
 
     @property

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from palm.core.delivery.dedup import DedupTable
 from palm.core.delivery.parts import divide
 from palm.core.message import Batch, Header, JobId, Payload, PayloadForm, Peer, Status
-from palm.core.reduction.fold_rounds import FAN, FoldRuns, Lists
+from palm.core.reduction.fold_rounds import FAN_IN, FoldRuns, Lists
 from palm.core.reduction.folding import (
     Blame,
     FoldEntry,
@@ -179,8 +179,8 @@ def called(rows: list[tuple[bytes, ...]]) -> list[object]:
     st.lists(st.one_of(st.none(), st.sampled_from([b"a", b"b", b"a!"])), min_size=1, max_size=80),
     st.sampled_from([0, 7]),
 )
-@example([b"a"] * FAN + [b"a!", *[b"a"] * FAN], 0)
-@example([b"a"] * FAN + [*[b"a"] * (FAN - 1), b"a!", b"a"], 0)
+@example([b"a"] * FAN_IN + [b"a!", *[b"a"] * FAN_IN], 0)
+@example([b"a"] * FAN_IN + [*[b"a"] * (FAN_IN - 1), b"a!", b"a"], 0)
 def test_rounds_fold_and_blame_as_one_message_after_another_does(messages: list[bytes | None], every: int) -> None:
     """Whoever is to blame, and wherever sequences are missing."""
     numbered = {sequence: one for sequence, one in enumerate(messages) if one is not None}

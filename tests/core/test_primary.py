@@ -8,8 +8,8 @@ from palm.core.effect import LookUp, WriteReplicaSet
 from palm.core.event import Elected, Enlisted, InstanceDown, InstanceUp, Listed, StoreFound, Tick
 from palm.core.message import Refused
 from palm.core.peers.links import HEARTBEAT_INTERVAL_NS
+from palm.core.store.backups import REPLICA_LOST_AFTER_NS
 from palm.core.store.key_value import StoreCopy
-from palm.core.store.other_copies import REPLICA_LOST_AFTER_NS
 from palm.core.store.recovery import REPLICA_WAIT_NS, RESET_GRACE_NS
 from palm.core.store.replica import Fetch, State
 from palm.core.store.requests import HOLD_TIMEOUT_NS
@@ -27,13 +27,13 @@ def test_an_answer_to_an_earlier_leader_is_none_to_this_one() -> None:
     shelf = Shelf(NEAR)
     [look] = shelf.turn()
     assert look == LookUp(TERM) and shelf.turn() == []
-    shelf.primary.found(TERM - 1, counting(NEAR), 3)
+    shelf.primary.on_record_read(TERM - 1, counting(NEAR), 3)
     assert shelf.turn() == [] and shelf.primary.record is None
     shelf.find(counting(ME))
     [both] = shelf.say(NEAR)
     assert both == counting(ME, NEAR)
-    shelf.primary.enlisted(TERM - 1, both, None)
-    shelf.primary.enlisted(TERM, counting(ME), 11)
+    shelf.primary.on_replica_set_written(TERM - 1, both, None)
+    shelf.primary.on_replica_set_written(TERM, counting(ME), 11)
     assert shelf.turn() == []
     shelf.ask()
     assert shelf.answers == 0, "the other copy may count by now"
@@ -44,7 +44,7 @@ def test_a_record_that_may_yet_be_written_counts_until_a_later_one_is() -> None:
     shelf = Shelf(NEAR)
     shelf.find(counting(ME))
     [both] = shelf.say(NEAR)
-    shelf.primary.enlisted(TERM, both, None)
+    shelf.primary.on_replica_set_written(TERM, both, None)
     assert shelf.turn() == [LookUp(TERM)]
     shelf.siblings.clear()
     assert shelf.find(counting(ME)) == [counting(ME)], "the same again, so that the other can be written no more"
@@ -60,7 +60,7 @@ def test_who_leads_again_in_its_term_remembers_what_it_was_writing() -> None:
     post = place.harness.post
     post(InstanceUp(NEAR), Listed(SERVER), Elected(TERM, BEGIN + NS), StoreFound(TERM, alone, 9))
     assert (primary := place.node.primary) is not None
-    primary.answered(NEAR.peer, primary.others.number, State(TERM, NEAR.peer, False, Position(), 0), BEGIN)
+    primary.on_answer(NEAR.peer, primary.others.number, State(TERM, NEAR.peer, False, Position(), 0), BEGIN)
     [both] = [effect for effect in post(Tick()) if isinstance(effect, WriteReplicaSet)]
     assert len(both.record.members) == 2
     place.harness.advance(ns=2 * NS)
@@ -84,7 +84,7 @@ def test_a_copy_counts_once_it_has_all_and_three_are_enough() -> None:
     assert shelf.say(NEAR, version=1) == []
     assert shelf.say(NEAR, version=2) == [counting(ME, NEAR)]
     assert shelf.say(FAR) == [], "one record is written at a time"
-    shelf.primary.enlisted(TERM, counting(ME, NEAR), 10)
+    shelf.primary.on_replica_set_written(TERM, counting(ME, NEAR), 10)
     assert shelf.wants() == [counting(ME, NEAR, FAR)]
     shelf.written(counting(ME, NEAR, FAR))
     assert shelf.wants() == []
@@ -112,7 +112,7 @@ def test_a_copy_that_was_silent_since_the_term_began_is_struck_off() -> None:
     """At once where a word to it came back."""
     shelf = Shelf(NEAR, FAR)
     assert shelf.find(counting(ME, NEAR, FAR)) == []
-    shelf.primary.bounced(FAR.peer)
+    shelf.primary.on_bounced(FAR.peer)
     assert shelf.wants() == [counting(ME, NEAR)]
 
 
@@ -161,28 +161,28 @@ def test_the_own_copy_is_found_at_its_present_address() -> None:
 def test_who_may_be_cut_off_strikes_nobody_off_unless_a_client_waits() -> None:
     """Else the next leader had to wait for this one."""
     shelf = in_service(NEAR)
-    shelf.primary.bounced(NEAR.peer)
+    shelf.primary.on_bounced(NEAR.peer)
     assert shelf.wants(REPLICA_LOST_AFTER_NS - 1) == [] and shelf.wants(1) == []
     shelf = in_service(NEAR)
     shelf.ask()
-    shelf.primary.bounced(NEAR.peer)
+    shelf.primary.on_bounced(NEAR.peer)
     assert shelf.wants(REPLICA_LOST_AFTER_NS - 1) == []
-    shelf.primary.is_unheard = True
+    shelf.primary.is_unreachable = True
     assert shelf.wants(1) == []
-    shelf.primary.is_unheard = False
+    shelf.primary.is_unreachable = False
     assert shelf.wants() == [counting(ME)]
 
 
 def test_a_store_that_the_registry_does_not_know_waits_for_copies() -> None:
     """A young registry may have lost its data: then those that have copies are back in a moment. Where callers know of
     a later term it has, and ten seconds are waited."""
-    for greeted_with, is_young, wait in (
+    for highest_client_term, is_young, wait in (
         (0, True, REPLICA_WAIT_NS),
         (TERM, True, REPLICA_WAIT_NS),
         (TERM + 1, False, RESET_GRACE_NS),
     ):
         shelf = Shelf()
-        shelf.primary.greeted_with = greeted_with
+        shelf.primary.highest_client_term = highest_client_term
         shelf.ask()
         assert shelf.find(None, is_young=is_young) == shelf.wants(wait - 1) == []
         shelf.ask()
@@ -190,7 +190,7 @@ def test_a_store_that_the_registry_does_not_know_waits_for_copies() -> None:
         shelf.written(counting(ME))
         assert shelf.primary.is_serving and shelf.answers
     shelf = Shelf()
-    shelf.primary.greeted_with = TERM + 1
+    shelf.primary.highest_client_term = TERM + 1
     shelf.find(counting(ME), is_young=True)
     assert shelf.primary.is_serving, "the registry knows it"
     assert Shelf().find(None) == [], "nobody has asked for it"
@@ -206,9 +206,9 @@ def test_a_store_that_the_registry_does_not_know_goes_on_from_any_copy() -> None
     assert shelf.find(None) == []
     assert shelf.say(FAR, version=0) == []
     assert shelf.say(NEAR) == []
-    [asked] = [one for one in shelf.primary.others.words if one.word == Fetch(TERM, 0)]
-    assert asked.peer == NEAR.peer
-    shelf.primary.answered(NEAR.peer, asked.number, Shelf().copy.piece(TERM, 0), shelf.now)
+    [pending] = [one for one in shelf.primary.others.commands if one.command == Fetch(TERM, 0)]
+    assert pending.peer == NEAR.peer
+    shelf.primary.on_answer(NEAR.peer, pending.number, Shelf().copy.piece(TERM, 0), shelf.now)
     assert shelf.wants() == [counting(ME, NEAR)] and shelf.copy.store.version == 2
 
 
@@ -219,7 +219,7 @@ def test_a_store_that_nobody_uses_costs_one_question() -> None:
     """No link, no record and no look at the clock, until a client comes."""
     shelf = Shelf(NEAR, writes=0)
     assert shelf.turn() == [LookUp(TERM)] and shelf.primary.deadline == BEGIN + HOLD_TIMEOUT_NS // 4
-    shelf.primary.found(TERM, None, 0)
+    shelf.primary.on_record_read(TERM, None, 0)
     assert shelf.turn() == [] and shelf.primary.deadline is None and not shelf.primary.is_active
     shelf.ask()
     assert shelf.primary.is_active and shelf.primary.deadline is not None
@@ -231,7 +231,7 @@ def test_a_store_that_nobody_uses_is_not_begun_because_the_registry_lost_its_dat
     shelf.copy.replace(StoreCopy())
     assert shelf.find(None, is_old=True) == []
     state = State(TERM, NEAR.peer, False, Position(), 0)
-    shelf.primary.answered(NEAR.peer, shelf.primary.others.by_peer[NEAR.peer].number, state, shelf.now)
+    shelf.primary.on_answer(NEAR.peer, shelf.primary.others.by_peer[NEAR.peer].number, state, shelf.now)
     assert shelf.wants(REPLICA_LOST_AFTER_NS) == shelf.wants() == []
     assert not shelf.primary.is_active and not shelf.primary.others.by_peer
 
@@ -267,7 +267,7 @@ def test_who_asks_before_the_store_serves_is_answered_when_it_does() -> None:
     shelf.ask()
     shelf.ask()
     shelf.find(counting(ME))
-    assert [one.asked.sequence for one in shelf.primary.requests.responses] == [101, 102]
+    assert [one.pending.sequence for one in shelf.primary.requests.responses] == [101, 102]
 
 
 def test_a_copy_on_a_disk_counts_while_somebody_was_not_asked_for_it() -> None:

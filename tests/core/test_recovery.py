@@ -6,32 +6,38 @@ import pytest
 
 from palm.core.effect import LogWarning
 from palm.core.message import Instance
+from palm.core.store.backups import REPLICA_LOST_AFTER_NS, RESEND_AFTER_NS
 from palm.core.store.key_value import StoreCopy
-from palm.core.store.other_copies import REPLICA_LOST_AFTER_NS, RESEND_AFTER_NS
 from palm.core.store.recovery import RESET_GRACE_NS
-from palm.core.store.replica import Fetch, Image, State
+from palm.core.store.replica import Fetch, SnapshotChunk, State
 from palm.core.store_data.protocol import Op, Request
 from palm.core.store_data.rows import LogEntry, Position, StoreRecord
 from tests.core.shelf import CALLER, EPOCH, FAR, LAST, ME, NEAR, TERM, Shelf, counting, member
 
 
-def pieces() -> list[Image]:
+def pieces() -> list[SnapshotChunk]:
     """The copy of another instance, which is further."""
-    store = StoreCopy.anew(EPOCH)
+    store = StoreCopy.empty(EPOCH)
     for version in range(1, 5):
         store.apply(LogEntry(Position(EPOCH, version), Request(Op.SET, f"k{version}", b"x"), CALLER, version))
     rows = tuple(store.rows())
-    return [Image(TERM, 0, False, rows[:2]), Image(TERM, 1, False, rows[2:3]), Image(TERM, 2, True, rows[3:])]
+    return [
+        SnapshotChunk(TERM, 0, False, rows[:2]),
+        SnapshotChunk(TERM, 1, False, rows[2:3]),
+        SnapshotChunk(TERM, 2, True, rows[3:]),
+    ]
 
 
 def fetches(shelf: Shelf) -> list[tuple[Instance, int]]:
     """From whom, and which piece."""
     known = ((one, shelf.primary.others.by_peer.get(one.peer)) for one in (NEAR, FAR, LAST))
-    return [(one, other.word.number) for one, other in known if other is not None and isinstance(other.word, Fetch)]
+    return [
+        (one, other.command.number) for one, other in known if other is not None and isinstance(other.command, Fetch)
+    ]
 
 
-def sends(shelf: Shelf, who: Instance, piece: Image) -> None:
-    shelf.primary.answered(who.peer, shelf.primary.others.by_peer[who.peer].number, piece, shelf.now)
+def sends(shelf: Shelf, who: Instance, piece: SnapshotChunk) -> None:
+    shelf.primary.on_answer(who.peer, shelf.primary.others.by_peer[who.peer].number, piece, shelf.now)
     shelf.turn()
 
 
@@ -43,7 +49,7 @@ def test_who_has_no_copy_that_counts_fetches_one() -> None:
     shelf.say(NEAR)
     assert fetches(shelf) == [(NEAR, 0)]
     shelf.say(FAR)
-    shelf.primary.bounced(NEAR.peer)
+    shelf.primary.on_bounced(NEAR.peer)
     shelf.turn()
     assert (FAR, 0) in fetches(shelf)
     sends(shelf, NEAR, first)
@@ -69,7 +75,7 @@ def test_a_piece_may_take_longer_than_it_takes_to_suspect_its_sender() -> None:
     shelf.say(NEAR)
     for number, piece in enumerate((first, second, third)):
         assert fetches(shelf) == [(NEAR, number)]
-        shelf.primary.bounced(NEAR.peer)
+        shelf.primary.on_bounced(NEAR.peer)
         shelf.turn()
         sends(shelf, NEAR, piece)
     assert len(shelf.copy.store) == 4
@@ -81,7 +87,7 @@ def test_a_registry_that_lost_data_is_no_witness_so_the_furthest_copy_is_taken(k
     shelf = Shelf(NEAR, FAR, listed=False)
     shelf.find(None if known is None else counting(ME), is_old=True)
     for one, version in ((NEAR, 4), (FAR, 3)):
-        shelf.primary.answered(
+        shelf.primary.on_answer(
             one.peer,
             shelf.primary.others.by_peer[one.peer].number,
             State(TERM, one.peer, False, Position(EPOCH, version), EPOCH),
@@ -107,7 +113,7 @@ def test_an_empty_store_that_a_newcomer_began_does_not_replace_the_old_one() -> 
     shelf = Shelf(NEAR)
     shelf.find(counting(ME), is_old=True)
     written = State(TERM, NEAR.peer, False, Position(EPOCH + 1, 4), EPOCH - 1)
-    shelf.primary.answered(NEAR.peer, shelf.primary.others.by_peer[NEAR.peer].number, written, shelf.now)
+    shelf.primary.on_answer(NEAR.peer, shelf.primary.others.by_peer[NEAR.peer].number, written, shelf.now)
     [warning] = [one.text for one in shelf.turn(REPLICA_LOST_AFTER_NS) if isinstance(one, LogWarning)]
     assert f"continues from the replica on {NEAR.peer}" in warning and f"only {ME.peer} are lost" in warning
     assert fetches(shelf) == [(NEAR, 0)]
@@ -154,7 +160,7 @@ def test_a_disk_that_refuses_what_was_fetched_is_asked_again_after_a_second() ->
     [persist] = shelf.copy.write()
     assert shelf.wants() == [], "it is on no disk yet"
     assert not shelf.copy.written(persist.ticket, "it is full")
-    shelf.primary.refused("it is full", shelf.now)
+    shelf.primary.on_write_failed("it is full", shelf.now)
     shelf.turn(RESEND_AFTER_NS // 2)
     shelf.primary.others.links.heard(NEAR.peer, shelf.now)
     shelf.turn(RESEND_AFTER_NS // 2 - 1)
@@ -188,7 +194,7 @@ def test_a_store_without_a_record_goes_on_with_what_is_on_the_disk() -> None:
         if not writes:
             shelf.copy.replace(StoreCopy())
         shelf.turn()
-        shelf.primary.found(TERM, None, 0)
+        shelf.primary.on_record_read(TERM, None, 0)
         shelf.ask()
         assert [one.epoch for one in shelf.primary.undecided] == [epoch] and shelf.copy.store.epoch == epoch
 
@@ -197,6 +203,6 @@ def test_a_store_that_ended_on_purpose_begins_empty_and_says_so() -> None:
     """Whatever this copy still holds."""
     shelf = Shelf()
     shelf.turn()
-    shelf.primary.found(TERM, StoreRecord(EPOCH, (), closed=True), 9)
+    shelf.primary.on_record_read(TERM, StoreRecord(EPOCH, (), closed=True), 9)
     assert "its last instance exited" in "".join(one.text for one in shelf.turn() if isinstance(one, LogWarning))
     assert shelf.copy.store.epoch == TERM and len(shelf.copy.store) == 0

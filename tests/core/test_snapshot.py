@@ -9,17 +9,17 @@ from functools import partial
 import pytest
 
 from palm.core.store.key_value import MAX_STORE_BYTES, StoreCopy
-from palm.core.store.replica import FREED_BLOCKS, Image, Replica
-from palm.core.store.snapshot import PIECE_ROWS, Snapshot, SnapshotDifference
+from palm.core.store.replica import BLOCKS_FREED_PER_EVENT, Replica, SnapshotChunk
+from palm.core.store.snapshot import CHUNK_ROWS, Snapshot, SnapshotDifference
 from palm.core.store_data.items import BLOCK_BYTES, StoreItem
 from palm.core.store_data.protocol import Op, Request
-from palm.core.store_data.rows import Caller, Held, LogEntry, Mark, Position, Row, Said
+from palm.core.store_data.rows import CallerRow, KeyRow, LogEntry, Position, PositionRow, ReplyRow, Row
 from tests.core.test_store import CALLERS, written
 
 
 def large(keys: int, value: bytes = b"") -> StoreCopy:
-    rows: list[Row] = [Held(f"k/{key:07d}", StoreItem(value, key + 1)) for key in reversed(range(keys))]
-    return StoreCopy.of([*rows, Mark(7, Position(7, keys))])
+    rows: list[Row] = [KeyRow(f"k/{key:07d}", StoreItem(value, key + 1)) for key in reversed(range(keys))]
+    return StoreCopy.of([*rows, PositionRow(7, Position(7, keys))])
 
 
 @pytest.mark.parametrize(
@@ -37,8 +37,10 @@ def test_a_copy_in_pieces_is_the_same_copy(make: Callable[[], StoreCopy]) -> Non
     whole, number = None, 0
     while whole is None:
         image = source.piece(7, number)
-        assert len(image.rows) <= PIECE_ROWS
-        assert sum(len(row.item.value) for row in image.rows[:-1] if isinstance(row, Held) and row.item) <= BLOCK_BYTES
+        assert len(image.rows) <= CHUNK_ROWS
+        assert (
+            sum(len(row.item.value) for row in image.rows[:-1] if isinstance(row, KeyRow) and row.item) <= BLOCK_BYTES
+        )
         whole, number = target.assemble(image), number + 1
     assert list(SnapshotDifference(store, whole)) == []
     assert (whole.position, whole.bytes, whole.page("", "")) == (store.position, store.bytes, store.page("", ""))
@@ -48,7 +50,7 @@ def test_pieces_are_of_one_moment() -> None:
     """What is written while a copy travels is not in it."""
     store = written(5)
     snapshot, before = Snapshot(store), set(store.rows())
-    store.put(Held("later", StoreItem(b"", 9)))
+    store.put(KeyRow("later", StoreItem(b"", 9)))
     rows, last = snapshot.piece(0)
     assert last and set(rows) == before
 
@@ -57,12 +59,12 @@ def test_the_difference_makes_one_copy_of_another() -> None:
     """Applied as rows it leaves nothing of the old one, though both go on meanwhile."""
     old, new = written(9), large(3)
     for caller in CALLERS:
-        old.put(Caller(caller, 3))
+        old.put(CallerRow(caller, 3))
     rows = SnapshotDifference(old, new)
     old_now = StoreCopy.of(list(old.rows()))
-    new.put(Held("later", StoreItem(b"", 9)))
+    new.put(KeyRow("later", StoreItem(b"", 9)))
     for row in rows:
-        assert isinstance(row, Held | Said | Caller | Mark)
+        assert isinstance(row, KeyRow | ReplyRow | CallerRow | PositionRow)
         old_now.put(row)
     assert set(old_now.rows()) == set(large(3).rows())
 
@@ -99,11 +101,13 @@ def test_keys_that_are_gone_are_freed_in_steps(monkeypatch: pytest.MonkeyPatch) 
     monkeypatch.setattr("palm.core.store_data.items.BLOCK_KEYS", 2)
     for end in ("dropped", "replaced", "dropped on a disk", "fetched anew"):
         Key.freed = 0
-        store = StoreCopy.of([Mark(7, Position(7, 0)), *(Held(Key(f"{n:03}"), StoreItem(b"", 1)) for n in range(300))])
+        store = StoreCopy.of(
+            [PositionRow(7, Position(7, 0)), *(KeyRow(Key(f"{n:03}"), StoreItem(b"", 1)) for n in range(300))]
+        )
         copy = Replica("copy-of-a-test-0", StoreCopy() if end == "fetched anew" else store, durable="disk" in end)
         if end == "fetched anew":
-            for rows in (tuple(Held(key, item) for key, item in store.items), ()):
-                copy.assemble(Image(7, 0, False, rows))
+            for rows in (tuple(KeyRow(key, item) for key, item in store.items), ()):
+                copy.assemble(SnapshotChunk(7, 0, False, rows))
             del rows
         del store
         if "dropped" in end:
@@ -116,7 +120,7 @@ def test_keys_that_are_gone_are_freed_in_steps(monkeypatch: pytest.MonkeyPatch) 
         while steps[-1] < 300:
             copy.write()
             steps.append(Key.freed)
-            assert steps[-1] - steps[-2] in range(1, 2 * FREED_BLOCKS + 1)
+            assert steps[-1] - steps[-2] in range(1, 2 * BLOCKS_FREED_PER_EVENT + 1)
         assert steps[0] == 0
 
 

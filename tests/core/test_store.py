@@ -31,10 +31,10 @@ from palm.core.store.key_value import StoreCopy
 from palm.core.store.node import StoreNode
 from palm.core.store.primary import Primary
 from palm.core.store.replica import Answer, Fetch, Replica, State, TermRequest
-from palm.core.store.requests import Asked, Requests
+from palm.core.store.requests import PendingRequest, Requests
 from palm.core.store_data.items import StoreItem, StoreItems
 from palm.core.store_data.protocol import Code, Op, Reply, Request, WriteResult, denial_reason
-from palm.core.store_data.rows import Held, LogEntry, Mark, Position, StoreMember, StoreRecord
+from palm.core.store_data.rows import KeyRow, LogEntry, Position, PositionRow, StoreMember, StoreRecord
 from palm.testing.harness import NS, Harness
 from palm.wire import store as words
 from palm.wire.codec import Codec
@@ -64,7 +64,7 @@ class StoreMachine(RuleBasedStateMachine):
 
     def __init__(self) -> None:
         super().__init__()
-        self.store = StoreCopy.anew(9)
+        self.store = StoreCopy.empty(9)
         self.model: dict[str, bytes] = {}
         self.sequences = [0, 0]
         self.said: dict[tuple[int, int], Reply] = {}
@@ -180,7 +180,7 @@ TestStoreAgainstADictionary = StoreMachine.TestCase
 
 
 def written(count: int) -> StoreCopy:
-    store = StoreCopy.anew(9)
+    store = StoreCopy.empty(9)
     for version in range(1, 1 + count):
         store.apply(LogEntry(position(version), Request(Op.SET, f"k{version}", b"v"), CALLERS[0], version, version - 1))
     return store
@@ -214,7 +214,7 @@ def test_what_is_over_a_limit_is_named_with_the_limit_and_a_way_out(monkeypatch:
     big = bytes(rules.MAX_VALUE_BYTES + 1)
     assert "16777217 bytes for 'a' exceeds 16777216 (split it" in denial_reason(Request(Op.SET, "a", big))
     assert denial_reason(Request(Op.SET, "a", big[1:])) == ""
-    store = StoreCopy.anew(9)
+    store = StoreCopy.empty(9)
     store.apply(LogEntry(position(1), Request(Op.SET, "a", big[2:]), CALLERS[0], 0))
     assert store.refusal(last := Request(Op.APPEND, "a", b"x")) == ""
     store.apply(LogEntry(position(2), last, CALLERS[0], 1))
@@ -235,19 +235,21 @@ def test_a_watch_that_is_too_far_behind_learns_of_the_gap() -> None:
 
 def test_the_caller_that_wrote_longest_ago_is_forgotten_first(monkeypatch: pytest.MonkeyPatch) -> None:
     """The memory of answers is bounded, and moves with the store."""
-    monkeypatch.setattr(rules, "CALLERS", 3)
-    store = StoreCopy.anew(9)
+    monkeypatch.setattr(rules, "MAX_CALLERS", 3)
+    store = StoreCopy.empty(9)
     jobs = [JobId(Peer(peer_of("client", n)), 5, n) for n in range(5)]
     for version, number in enumerate((0, 1, 2, 0, 3, 4), start=1):
         if version == 6:
             store = StoreCopy.of(sorted(store.rows(), key=repr))
         store.apply(LogEntry(position(version), Request(Op.SET, "a", b""), jobs[number], version))
-    assert [job.number for job in store._said] == [job.number for job in store._callers] == [0, 3, 4]
+    assert [job.number for job in store._replies] == [job.number for job in store._callers] == [0, 3, 4]
 
 
 def test_thousands_of_keys_are_dropped_in_one_row_and_come_back() -> None:
     """Key by key each would move all that are behind it. The disk is told of each, and keys beside them stay."""
-    store = StoreCopy.of([Mark(9, position(0)), *(Held(f"{n:05}", StoreItem(b"%d" % n, 1)) for n in range(3_000))])
+    store = StoreCopy.of(
+        [PositionRow(9, position(0)), *(KeyRow(f"{n:05}", StoreItem(b"%d" % n, 1)) for n in range(3_000))]
+    )
     whole, size = sorted(map(repr, store.rows())), store.bytes
     drop = LogEntry(position(1), Request(Op.DROP, "01"), CALLERS[0], 0)
     reply, rows, before = store.apply(drop)
@@ -260,17 +262,17 @@ def test_thousands_of_keys_are_dropped_in_one_row_and_come_back() -> None:
 
 def test_a_disk_that_refuses_leaves_the_copy_as_it_was() -> None:
     """What it had refused, and what came meanwhile, is taken back."""
-    copy = Replica("copy-of-a-test-00", StoreCopy.anew(9), durable=True)
+    copy = Replica("copy-of-a-test-00", StoreCopy.empty(9), durable=True)
     copy.apply(LogEntry(position(1), Request(Op.SET, "a", b"1"), CALLERS[0], 0))
     [first] = copy.write()
-    assert copy.written(first.ticket, "") and copy.kept == position(1) and copy.is_kept
+    assert copy.written(first.ticket, "") and copy.persisted == position(1) and copy.is_persisted
     copy.apply(LogEntry(position(2), Request(Op.SET, "a", b"2"), CALLERS[0], 1))
     [second] = copy.write()
     copy.apply(LogEntry(position(3), Request(Op.DELETE, "a"), CALLERS[0], 2))
     assert copy.write() == []
     assert not copy.written(second.ticket, "disk full")
     item = copy.store.get("a")
-    assert item is not None and item.value == b"1" and copy.store.position == copy.kept == position(1)
+    assert item is not None and item.value == b"1" and copy.store.position == copy.persisted == position(1)
     assert copy.state(9).error == "disk full"
     watched = copy.store.read(Request(Op.WATCH, epoch=9))
     assert [change.value for change in watched.changes] == [b"1"]
@@ -278,7 +280,7 @@ def test_a_disk_that_refuses_leaves_the_copy_as_it_was() -> None:
 
 def test_what_a_disk_was_given_is_the_copy() -> None:
     """Writes, and a whole copy that took the place of another one. A late answer says nothing of what came after."""
-    disk, copy = Disk(0), Replica("disk-0", StoreCopy.anew(9), durable=True)
+    disk, copy = Disk(0), Replica("disk-0", StoreCopy.empty(9), durable=True)
     for change, keys in enumerate((1, 4, 5)):
         if change == 1:
             copy.replace(written(4))
@@ -287,9 +289,9 @@ def test_what_a_disk_was_given_is_the_copy() -> None:
             copy.apply(LogEntry(position(copy.store.version + 1), entry, CALLERS[0], change))
         [persist] = copy.write()
         disk.write(persist)
-        assert copy.written(persist.ticket - 1, "it was full") and not copy.is_kept
-        assert copy.written(persist.ticket, "") and copy.is_kept
-        assert copy.written(persist.ticket, "it was full") and copy.is_kept
+        assert copy.written(persist.ticket - 1, "it was full") and not copy.is_persisted
+        assert copy.written(persist.ticket, "") and copy.is_persisted
+        assert copy.written(persist.ticket, "it was full") and copy.is_persisted
         there = StoreCopy.of(words.DiskReader().rows(sorted(disk.rows.items())))
         assert sorted(map(repr, there.rows())) == sorted(map(repr, copy.store.rows())) and len(there) == keys
 
@@ -307,10 +309,12 @@ def test_a_write_over_a_limit_is_refused_for_good(monkeypatch: pytest.MonkeyPatc
     """A copy of it that comes when there is room again hears the same."""
     store = written(1)
     requests = Requests(Replica("copy-of-a-test-00", store, durable=False), SERVER, 9)
-    asked = Asked(Header(CALLERS[1], parse_route(f"{SERVER}._store"), 0), 0, 0, Request(Op.SET, "a", b"x"), 0)
+    pending = PendingRequest(
+        Header(CALLERS[1], parse_route(f"{SERVER}._store"), 0), 0, 0, Request(Op.SET, "a", b"x"), 0
+    )
     for most in (store.bytes, rules.MAX_STORE_BYTES):
         monkeypatch.setattr(rules, "MAX_STORE_BYTES", most)
-        requests.ask(asked, is_serving=True)
+        requests.ask(pending, is_serving=True)
         requests.answer(store.version)
     codes = [response.reply and response.reply.code for response in requests.responses]
     assert codes == [Code.REFUSED, Code.REFUSED] and store.version == 1
@@ -322,7 +326,7 @@ def test_a_store_in_memory_begins_anew_only_when_no_copy_of_it_comes_back() -> N
     primary = Primary(
         Replica(me.peer, StoreCopy(), durable=False), me=me, cluster="palm", key="stores/shelf", term=5, now=BEGIN
     )
-    primary.found(5, StoreRecord(3, (StoreMember("copy-1", False, peer_of(SERVER, 2), "far"),)), 1)
+    primary.on_record_read(5, StoreRecord(3, (StoreMember("copy-1", False, peer_of(SERVER, 2), "far"),)), 1)
     said = [len(primary.advance({}, True, BEGIN + second * NS)) for second in (20, 29)]
     assert said == [0, 0] and any(
         "starts empty" in str(effect) for effect in primary.advance({}, True, BEGIN + 30 * NS)
@@ -394,11 +398,11 @@ def test_a_copy_is_fetched_piece_by_piece_whatever_happens_meanwhile() -> None:
     while asks := [effect for effect in effects if isinstance(effect, Send)]:
         [ask] = asks
         assert isinstance(ask.batch.payloads[0], bytes)
-        word = words.read_word(ask.batch.payloads[0])
-        answer: Answer = State(12, source.name, True, source.kept, source.store.epoch)
-        if isinstance(word, Fetch):
-            fetched.append(word.number)
-            answer = source.piece(word.term, word.number)
+        command = words.read_word(ask.batch.payloads[0])
+        answer: Answer = State(12, source.name, True, source.persisted, source.store.epoch)
+        if isinstance(command, Fetch):
+            fetched.append(command.number)
+            answer = source.piece(command.term, command.number)
             assert len(fetched) < 10
         batch = Batch(ask.batch.header.at(1), 0, ask.batch.sequences, [words.write_answer(answer)])
         effects = place.harness.post(BatchReceived(other.peer, batch))
@@ -423,7 +427,7 @@ def test_a_copy_that_takes_the_place_of_one_like_it_is_kept_too() -> None:
     copy = Replica("copy-of-a-test-00", written(3), durable=True)
     copy.replace(StoreCopy.of(list(copy.store.rows())))
     [persist] = copy.write()
-    assert list(persist.rows) == [] and copy.written(persist.ticket, "") and copy.is_kept
+    assert list(persist.rows) == [] and copy.written(persist.ticket, "") and copy.is_persisted
 
 
 def test_a_leader_that_has_no_data_says_since_when_and_what_it_waits_for() -> None:
@@ -433,7 +437,7 @@ def test_a_leader_that_has_no_data_says_since_when_and_what_it_waits_for() -> No
         Replica(me.peer, StoreCopy(), durable=False), me=me, cluster="palm", key="stores/shelf", term=5, now=BEGIN
     )
     away = StoreMember("disk-2", True, other.peer, "far")
-    primary.found(5, StoreRecord(3, (away,)), 1)
+    primary.on_record_read(5, StoreRecord(3, (away,)), 1)
     remarks = [
         effect.text
         for second in range(30)
@@ -444,7 +448,7 @@ def test_a_leader_that_has_no_data_says_since_when_and_what_it_waits_for() -> No
     assert "has been unavailable for 10 s: it is waiting for an up-to-date replica: the on-disk replica" in remarks[0]
     assert "on far" in remarks[0]
 
-    primary.found(5, StoreRecord(0, (StoreMember(me.peer, False, me.peer, me.host),)), 2)
+    primary.on_record_read(5, StoreRecord(0, (StoreMember(me.peer, False, me.peer, me.host),)), 2)
     [remark] = [effect for effect in primary.advance({}, True, BEGIN + 31 * NS) if isinstance(effect, LogWarning)]
     assert "is available again after 31 s" in remark.text
 
@@ -461,7 +465,7 @@ def test_a_write_waits_for_a_silent_copy_for_some_seconds_and_no_longer(happens:
         world.heard, began = [], world.now
         assert world.lead is not None and (primary := world.places[world.lead.holder].node.primary) is not None
         header = Header(CALLERS[0], parse_route(f"{SERVER}._store"), 0)
-        primary.ask(Asked(header, sequence, 0, Request(Op.SET, "a", b"x"), world.now))
+        primary.ask(PendingRequest(header, sequence, 0, Request(Op.SET, "a", b"x"), world.now))
         while not world.heard:
             world.go_on()
             world.pass_time(NS // 10)

@@ -88,8 +88,8 @@ class Stores(RuleBasedStateMachine):
         """Something new, or the same again."""
         caller, world = self.callers[number], self.world
         if caller.request is None:
-            word = b"%d.%03d " % (number, caller.sequence)
-            caller.request = Request(Op.APPEND, KEY, word) if appends else Request(Op.GET, KEY)
+            command = b"%d.%03d " % (number, caller.sequence)
+            caller.request = Request(Op.APPEND, KEY, command) if appends else Request(Op.GET, KEY)
             caller.least, caller.term = self.length, self.term
         if to < len(world.alive):
             header = Header(JobId(caller.peer, 7, 1), ROUTE, 0)
@@ -138,8 +138,8 @@ class Stores(RuleBasedStateMachine):
         if request.op == Op.APPEND:
             assert self.known.setdefault(length, request.value) == request.value, "two words in one place"
             return
-        for end, word in self.known.items():
-            assert end > length or reply.value[:end].endswith(word), f"{word!r} is not where it was"
+        for end, command in self.known.items():
+            assert end > length or reply.value[:end].endswith(command), f"{command!r} is not where it was"
 
     # -- what happens -------------------------------------------------------------------------------------------------
 
@@ -329,7 +329,7 @@ def test_a_write_that_comes_again_is_not_refused_with_the_next_one() -> None:
     asks(course, 0, leader)
     course.world.synced(leader, full=True)
     course.teardown()
-    assert [word[:1] for word in course.refused] == [b"1"]
+    assert [command[:1] for command in course.refused] == [b"1"]
 
 
 def test_who_was_struck_off_and_missed_nothing_can_lead() -> None:

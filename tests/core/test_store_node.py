@@ -24,7 +24,7 @@ from palm.core.event import (
 from palm.core.message import Batch, Failure, Header, Hello, JobId, Peer, Ping, Status
 from palm.core.route import parse_route
 from palm.core.store.key_value import StoreCopy
-from palm.core.store.replica import Image, State, TermRequest
+from palm.core.store.replica import SnapshotChunk, State, TermRequest
 from palm.core.store_data.protocol import Code, Op, Request
 from palm.core.store_data.rows import Position, StoreRecord
 from palm.testing.harness import NS, finished
@@ -262,7 +262,7 @@ def test_a_write_is_answered_when_the_disk_has_it_or_refuses_it() -> None:
 def test_a_copy_answers_its_leader_when_its_disk_has_what_it_was_sent() -> None:
     """Once, with how far it is by then."""
     place = Place(ME, Disk(0), BEGIN)
-    image = Image(TERM, 0, True, tuple(StoreCopy.anew(TERM).rows()))
+    image = SnapshotChunk(TERM, 0, True, tuple(StoreCopy.empty(TERM).rows()))
     [persist] = told(place, words.write_word(image))
     assert isinstance(persist, Persist) and place.harness.post(Tick()) == []
     [answer] = place.harness.post(Persisted(persist.ticket, ""))

@@ -30,7 +30,7 @@ def test_a_request_that_no_store_can_serve_is_refused_at_once() -> None:
 
 def test_so_many_requests_may_wait_and_no_more(monkeypatch: pytest.MonkeyPatch) -> None:
     """For the store, for other copies, and for news, in all."""
-    monkeypatch.setattr(requests, "MOST_WAITING", 3)
+    monkeypatch.setattr(requests, "MAX_PENDING_REQUESTS", 3)
     for shelf, kinds in ((Shelf(), (SET, GET, SET)), (in_service(NEAR), (SET, WATCH._replace(after=9), GET))):
         for request in kinds:
             shelf.ask(request)
@@ -59,9 +59,9 @@ def test_a_read_that_saw_a_write_which_the_disk_refused_is_made_again() -> None:
     shelf.ask(GET)
     [persist] = shelf.copy.write()
     assert codes(shelf) == [] and not shelf.copy.written(persist.ticket, "it is full")
-    shelf.primary.refused("it is full", shelf.now)
+    shelf.primary.on_write_failed("it is full", shelf.now)
     shelf.turn()
-    said = {one.asked.request.op: one.reply for one in shelf.primary.requests.responses}
+    said = {one.pending.request.op: one.reply for one in shelf.primary.requests.responses}
     assert said[Op.SET] and said[Op.SET].code == Code.REFUSED
     assert said[Op.GET] and said[Op.GET].value == b""
 
@@ -71,25 +71,25 @@ def test_a_late_copy_of_a_write_that_its_caller_is_through_with_does_nothing() -
     shelf = in_service()
     shelf.ask(SET)
     [first] = shelf.primary.requests.responses
-    shelf.primary.ask(first.asked._replace(sequence=200, floor=200))
+    shelf.primary.ask(first.pending._replace(sequence=200, floor=200))
     shelf.turn()
     assert codes(shelf) == [Code.OK, Code.OK]
-    shelf.primary.ask(first.asked)
+    shelf.primary.ask(first.pending)
     shelf.turn()
     assert codes(shelf) == [] and shelf.copy.store.position == Position(5, 4)
 
 
 def test_only_the_latest_refusals_are_remembered(monkeypatch: pytest.MonkeyPatch) -> None:
     """The memory is bounded. Whoever asks so late is served as if for the first time."""
-    monkeypatch.setattr(requests, "MOST_WAITING", 1)
+    monkeypatch.setattr(requests, "MAX_PENDING_REQUESTS", 1)
     shelf = in_service()
     most = key_value.MAX_STORE_BYTES
     monkeypatch.setattr(key_value, "MAX_STORE_BYTES", shelf.copy.store.bytes)
     shelf.ask(SET)
     shelf.ask(SET)
-    first, second = (one.asked for one in shelf.primary.requests.responses)
+    first, second = (one.pending for one in shelf.primary.requests.responses)
     monkeypatch.setattr(key_value, "MAX_STORE_BYTES", most)
-    for asked in (second, first):
-        shelf.primary.ask(asked)
+    for pending in (second, first):
+        shelf.primary.ask(pending)
         shelf.turn()
     assert codes(shelf) == [Code.REFUSED, Code.REFUSED, Code.REFUSED, Code.OK]

@@ -9,7 +9,7 @@ from palm.core.route import parse_route
 from palm.core.store import change_log
 from palm.core.store.key_value import StoreCopy
 from palm.core.store.replica import Replica
-from palm.core.store.requests import HOLD_TIMEOUT_NS, Asked, Requests
+from palm.core.store.requests import HOLD_TIMEOUT_NS, PendingRequest, Requests
 from palm.core.store_data.protocol import Code, Op, Request
 from palm.core.store_data.rows import LogEntry, Position
 from tests.core.cast import BEGIN, peer_of
@@ -21,13 +21,13 @@ class Desk:
     """The requests of a store without other copies: what is written is safe at once."""
 
     def __init__(self) -> None:
-        self.copy = Replica("copy-of-a-test-00", StoreCopy.anew(9), durable=False)
+        self.copy = Replica("copy-of-a-test-00", StoreCopy.empty(9), durable=False)
         self.requests = Requests(self.copy, "shelf", 9)
         self.sequence = 0
 
     def ask(self, op: Op, key: str, after: int = 0) -> None:
         self.requests.ask(
-            Asked(CALLER, self.sequence, 0, Request(op, key, b"", after=after, epoch=9), 0), is_serving=True
+            PendingRequest(CALLER, self.sequence, 0, Request(op, key, b"", after=after, epoch=9), 0), is_serving=True
         )
         self.sequence += 1
         self.requests.answer(self.copy.store.version)
@@ -35,7 +35,7 @@ class Desk:
 
     def woken(self) -> list[str]:
         said, self.requests.responses = self.requests.responses, []
-        return [one.asked.request.key for one in said if one.asked.request.op == Op.WATCH]
+        return [one.pending.request.key for one in said if one.pending.request.op == Op.WATCH]
 
 
 def test_a_watch_hears_of_a_change_under_its_prefix_only() -> None:
@@ -95,11 +95,13 @@ def test_a_long_past_comes_in_pages_that_leave_nothing_out(monkeypatch: pytest.M
     assert change.key == "4"
 
 
-@pytest.mark.parametrize(("limit", "most"), [("HISTORY", 3), ("HISTORY_BYTES", 3 * (change_log.ROW_BYTES + 200))])
+@pytest.mark.parametrize(
+    ("limit", "most"), [("MAX_HISTORY_ENTRIES", 3), ("MAX_HISTORY_BYTES", 3 * (change_log.ROW_BYTES + 200))]
+)
 def test_of_the_past_only_the_latest_changes_are_kept(monkeypatch: pytest.MonkeyPatch, limit: str, most: int) -> None:
     """So many, and of so many bytes: each value counts as it was asked for and as it was told."""
     monkeypatch.setattr(change_log, limit, most)
-    store = StoreCopy.anew(9)
+    store = StoreCopy.empty(9)
     for version in range(1, 6):
         store.apply(LogEntry(Position(9, version), Request(Op.SET, "a", bytes(100)), CALLER.job, version))
     codes = [store.read(Request(Op.WATCH, "", after=after, epoch=9)).code for after in range(6)]
@@ -109,14 +111,14 @@ def test_of_the_past_only_the_latest_changes_are_kept(monkeypatch: pytest.Monkey
 
 def test_a_disk_that_refuses_a_write_takes_no_answer_from_the_one_before(monkeypatch: pytest.MonkeyPatch) -> None:
     """That one is on it, and waits for other copies only."""
-    requests = Requests(copy := Replica("copy-of-a-test-00", StoreCopy.anew(9), durable=True), "shelf", 9)
+    requests = Requests(copy := Replica("copy-of-a-test-00", StoreCopy.empty(9), durable=True), "shelf", 9)
     for sequence in range(2):
-        requests.ask(Asked(CALLER, sequence, 0, Request(Op.SET, "a", b"%d" % sequence), 0), is_serving=True)
+        requests.ask(PendingRequest(CALLER, sequence, 0, Request(Op.SET, "a", b"%d" % sequence), 0), is_serving=True)
         [persist] = copy.write()
         copy.written(persist.ticket, "it is full" * sequence)
-    requests.taken_back("it is full")
+    requests.on_rollback("it is full")
     requests.answer(1)
-    assert [(one.asked.sequence, one.reply and one.reply.code) for one in requests.responses] == [
+    assert [(one.pending.sequence, one.reply and one.reply.code) for one in requests.responses] == [
         (1, Code.REFUSED),
         (0, Code.OK),
     ]
@@ -124,21 +126,21 @@ def test_a_disk_that_refuses_a_write_takes_no_answer_from_the_one_before(monkeyp
 
 def test_so_many_may_wait_and_no_more(monkeypatch: pytest.MonkeyPatch) -> None:
     """The next one hears BUSY, and is sent again later."""
-    monkeypatch.setattr("palm.core.store.requests.MOST_WAITING", 2)
+    monkeypatch.setattr("palm.core.store.requests.MAX_PENDING_REQUESTS", 2)
     desk = Desk()
     for sequence in range(3):
-        desk.requests.ask(Asked(CALLER, sequence, 0, Request(Op.GET, "a"), 0), is_serving=False)
-    assert [(one.asked.sequence, one.status) for one in desk.requests.responses] == [(2, Status.BUSY)]
+        desk.requests.ask(PendingRequest(CALLER, sequence, 0, Request(Op.GET, "a"), 0), is_serving=False)
+    assert [(one.pending.sequence, one.status) for one in desk.requests.responses] == [(2, Status.BUSY)]
 
 
 def test_nobody_waits_long_without_a_word() -> None:
     """Who wants to waits on. Of a write nobody can say that nothing was done."""
     requests = Desk().requests
-    asked = [Request(Op.GET, "a"), Request(Op.SET, "a"), Request(Op.WATCH, "a", epoch=9)]
-    for sequence, request in enumerate(asked):
-        requests.ask(Asked(CALLER, sequence, 0, request, BEGIN), is_serving=request.op == Op.WATCH)
-    requests.turn_away(BEGIN + HOLD_TIMEOUT_NS - 1, 0, "it waits")
+    pending = [Request(Op.GET, "a"), Request(Op.SET, "a"), Request(Op.WATCH, "a", epoch=9)]
+    for sequence, request in enumerate(pending):
+        requests.ask(PendingRequest(CALLER, sequence, 0, request, BEGIN), is_serving=request.op == Op.WATCH)
+    requests.expire(BEGIN + HOLD_TIMEOUT_NS - 1, 0, "it waits")
     assert requests.responses == []
-    requests.turn_away(BEGIN + HOLD_TIMEOUT_NS, 0, "it waits")
+    requests.expire(BEGIN + HOLD_TIMEOUT_NS, 0, "it waits")
     said = [(one.reply and one.reply.code, one.status) for one in requests.responses]
     assert said == [(Code.WAITING, Status.OK), (None, Status.BUSY), (Code.OK, Status.OK)]

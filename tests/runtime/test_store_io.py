@@ -70,7 +70,7 @@ def test_a_disk_gives_back_its_name_and_what_it_was_given() -> None:
         name, store = scene.world.kernel.complete(keeper.store_io.load())
         names.append(name)
         assert store.version == len(store) == version
-        copy = Replica(name, store if version else StoreCopy.anew(3), durable=True)
+        copy = Replica(name, store if version else StoreCopy.empty(3), durable=True)
         request = Request(Op.SET, f"k{version}", b"x" * PIECE_BYTES)
         copy.apply(LogEntry(Position(3, version + 1), request, JOB, version))
         assert len(list(copy.store.since(Position(3, version)) or ())) == 1, "others that are as far need only that"

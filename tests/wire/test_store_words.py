@@ -10,10 +10,19 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from palm.core.message import JobId, Peer
-from palm.core.store.replica import Append, Fetch, Image, State, TermRequest
+from palm.core.store.replica import Append, Fetch, SnapshotChunk, State, TermRequest
 from palm.core.store_data.items import StoreItem
 from palm.core.store_data.protocol import Code, Op, Reply, Request, WriteResult
-from palm.core.store_data.rows import Caller, Held, LogEntry, Mark, Position, Said, StoreMember, StoreRecord
+from palm.core.store_data.rows import (
+    CallerRow,
+    KeyRow,
+    LogEntry,
+    Position,
+    PositionRow,
+    ReplyRow,
+    StoreMember,
+    StoreRecord,
+)
 from palm.errors import BadFrame
 from palm.process.palm_command import environment
 from palm.wire import store as words
@@ -41,13 +50,15 @@ replies = st.builds(
 )
 entries = st.builds(LogEntry, positions, requests, jobs, numbers, numbers)
 rows = (
-    st.builds(Held, texts, st.none() | st.builds(StoreItem, data, numbers), st.just(0))
-    | st.builds(Said, jobs, numbers, st.none() | replies)
-    | st.builds(Caller, jobs, st.none(), numbers)
-    | st.builds(Caller, jobs, numbers, numbers)
-    | st.builds(Mark, numbers, positions)
+    st.builds(KeyRow, texts, st.none() | st.builds(StoreItem, data, numbers), st.just(0))
+    | st.builds(ReplyRow, jobs, numbers, st.none() | replies)
+    | st.builds(CallerRow, jobs, st.none(), numbers)
+    | st.builds(CallerRow, jobs, numbers, numbers)
+    | st.builds(PositionRow, numbers, positions)
 )
-images = st.builds(Image, numbers, st.integers(0, 1 << 40), st.booleans(), st.lists(rows, max_size=4).map(tuple))
+images = st.builds(
+    SnapshotChunk, numbers, st.integers(0, 1 << 40), st.booleans(), st.lists(rows, max_size=4).map(tuple)
+)
 fetches = st.builds(Fetch, numbers, st.integers(0, 1 << 40))
 appends = st.builds(Append, numbers, positions, st.lists(entries, max_size=3).map(tuple))
 states = st.builds(State, numbers, names, st.booleans(), positions, numbers, texts)
@@ -62,7 +73,7 @@ def test_what_clients_and_store_say_is_read_as_it_was_written(request: Request, 
 
 @given(st.builds(TermRequest, numbers) | appends | images | fetches, images | states)
 def test_what_copies_say_is_read_as_it_was_written(
-    word: TermRequest | Append | Image | Fetch, answer: Image | State
+    word: TermRequest | Append | SnapshotChunk | Fetch, answer: SnapshotChunk | State
 ) -> None:
     """Every field."""
     assert words.read_word(words.write_word(word)) == word
@@ -70,7 +81,9 @@ def test_what_copies_say_is_read_as_it_was_written(
 
 
 @given(st.lists(rows, max_size=6))
-def test_rows_on_disk_are_the_rows_that_were_written(changed: list[Held | Said | Caller | Mark]) -> None:
+def test_rows_on_disk_are_the_rows_that_were_written(
+    changed: list[KeyRow | ReplyRow | CallerRow | PositionRow],
+) -> None:
     """The last one for each key, unless it is gone; keys are short enough for LMDB."""
     disk: dict[bytes, bytes] = {}
     for key, value in words.disk_changes(changed):
@@ -84,21 +97,21 @@ def test_rows_on_disk_are_the_rows_that_were_written(changed: list[Held | Said |
 
 def test_long_keys_of_the_store_have_keys_of_their_own_on_disk() -> None:
     """512 bytes that differ in the last one."""
-    held = [Held("k" * 511 + end, StoreItem(b"", 1)) for end in "ab"]
+    held = [KeyRow("k" * 511 + end, StoreItem(b"", 1)) for end in "ab"]
     assert len({key for key, _ in words.disk_changes(held)}) == 2
 
 
 WRITE_MUCH = """
 from pathlib import Path
 from palm.core.store_data.items import StoreItem
-from palm.core.store_data.rows import Held
+from palm.core.store_data.rows import KeyRow
 from palm.wire.store import disk_changes
 
 def peak_kib():
     return next(int(line.split()[1]) for line in Path("/proc/self/status").open() if line.startswith("VmHWM:"))
 
 item, before = StoreItem(bytes(1 << 20), 1), peak_kib()
-for _ in disk_changes(Held(str(number), item) for number in range(256)):
+for _ in disk_changes(KeyRow(str(number), item) for number in range(256)):
     pass
 print(peak_kib() - before)
 """

@@ -1,7 +1,7 @@
 """Tree reduction for a reduce function that runs in another process.
 
-Each round folds many groups of up to `FAN` adjacent values concurrently, so thousands of messages need only a few round
-trips. Because the function is associative, the result equals that of the sequential fold in
+Each round folds many groups of up to `FAN_IN` adjacent values concurrently, so thousands of messages need only a few
+round trips. Because the function is associative, the result equals that of the sequential fold in
 `palm.core.reduction.folding`.
 """
 
@@ -13,7 +13,7 @@ from typing import Generic, TypeVar
 
 from palm.core.reduction.folding import MAX_KEYS, MAX_SPAN, Folded
 
-FAN = 32
+FAN_IN = 32
 """Maximum number of values that one call folds. A larger number would reduce parallelism."""
 
 K = TypeVar("K", bound=Hashable)
@@ -51,7 +51,7 @@ class Lists(Generic[K]):
 
 
 def _rows(values: Sequence[bytes]) -> list[Row]:
-    return [tuple(values[i : i + FAN]) for i in range(0, len(values), FAN)]
+    return [tuple(values[i : i + FAN_IN]) for i in range(0, len(values), FAN_IN)]
 
 
 @dataclass(slots=True, eq=False)
@@ -61,7 +61,7 @@ class _Piece:
     run: Folded
     parts: Sequence[_Piece] = ()
     """The pieces that were folded to make this one. Empty for a single message."""
-    fan: int = FAN
+    fan: int = FAN_IN
     """Maximum size of the group that this piece starts. It is halved after each failure, to find the failing
     message.
     """
@@ -136,19 +136,19 @@ class FoldRuns:
         size = keys = 0
         for [piece] in self._groups:
             size, keys = size + piece.run.size_bytes, keys + len(piece.run.values)
-            goes_on = (
-                bool(groups) and size <= self._limit_bytes and keys <= MAX_KEYS and self._goes_on(groups[-1], piece)
+            continues = (
+                bool(groups) and size <= self._limit_bytes and keys <= MAX_KEYS and self._continues(groups[-1], piece)
             )
-            if goes_on and not groups[-1][0].follows and len(groups[-1]) < groups[-1][0].fan:
+            if continues and not groups[-1][0].follows and len(groups[-1]) < groups[-1][0].fan:
                 groups[-1].append(piece)
             else:
-                piece.follows = piece.follows and goes_on
+                piece.follows = piece.follows and continues
                 groups.append([piece])
                 size, keys = piece.run.size_bytes, len(piece.run.values)
         self._groups, before = groups, len(self._groups)
         return len(groups) < before
 
-    def _goes_on(self, group: Sequence[_Piece], piece: _Piece) -> bool:
+    def _continues(self, group: Sequence[_Piece], piece: _Piece) -> bool:
         last, run = group[-1].run, piece.run
         return (
             last.first + last.count == run.first

@@ -124,7 +124,7 @@ class Folding:
     def add(self, sequence: int, payloads: Sequence[bytes]) -> None:
         """Fold in all parts of one message, atomically. Raises Blame if user code raises."""
         run = self.runs[-1] if self.runs else None
-        if run is None or not self._goes_on(run, sequence):
+        if run is None or not self._continues(run, sequence):
             run = Folded(sequence)
         values = run.values
         fresh: dict[bytes, bytes] = {}
@@ -146,7 +146,7 @@ class Folding:
             self.runs.append(run)
         run.count += 1
 
-    def _goes_on(self, run: Folded, sequence: int) -> bool:
+    def _continues(self, run: Folded, sequence: int) -> bool:
         return (
             run.first + run.count == sequence
             and not (self._every and sequence % self._every == 0)

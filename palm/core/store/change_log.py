@@ -8,18 +8,18 @@ from typing import Iterator, NamedTuple
 
 from palm.core.store_data.append_buffer import grown_bytes
 from palm.core.store_data.protocol import WriteResult
-from palm.core.store_data.rows import Dropped, Held, LogEntry, Position, Row
+from palm.core.store_data.rows import DroppedRange, KeyRow, LogEntry, Position, Row
 
 PAGE_BYTES = 4 * 1024 * 1024
 """Maximum total size of the values in one reply to a watch."""
 
-HISTORY = 65_536
-HISTORY_BYTES = 64 * 1024 * 1024
+MAX_HISTORY_ENTRIES = 65_536
+MAX_HISTORY_BYTES = 64 * 1024 * 1024
 
 ROW_BYTES = 64
 
 
-class _Past(NamedTuple):
+class _RetainedEntry(NamedTuple):
     """A log entry, the changes that it made, and the number of bytes that retaining it costs."""
 
     entry: LogEntry
@@ -33,8 +33,8 @@ class ChangeLog:
     def __init__(self) -> None:
         self.before = Position()
         """The position just before the oldest retained entry."""
-        self._entries: deque[_Past] = deque()
-        """Limited to `HISTORY` entries and `HISTORY_BYTES` bytes."""
+        self._entries: deque[_RetainedEntry] = deque()
+        """Limited to `MAX_HISTORY_ENTRIES` entries and `MAX_HISTORY_BYTES` bytes."""
         self._bytes = 0
         """The sum of the entries' weights."""
 
@@ -43,15 +43,15 @@ class ChangeLog:
         self.before = position
 
     def add(self, entry: LogEntry, changes: tuple[WriteResult, ...], rows: list[Row]) -> None:
-        past = _Past(entry, changes, _weight(entry, changes, rows))
+        past = _RetainedEntry(entry, changes, _weight(entry, changes, rows))
         self._entries.append(past)
         self._bytes += past.weight
-        while len(self._entries) > HISTORY or self._bytes > HISTORY_BYTES:
+        while len(self._entries) > MAX_HISTORY_ENTRIES or self._bytes > MAX_HISTORY_BYTES:
             oldest = self._entries.popleft()
             self._bytes -= oldest.weight
             self.before = oldest.entry.position
 
-    def take_back(self) -> None:
+    def remove_last(self) -> None:
         """Remove the last entry, which has been rolled back."""
         if self._entries:
             self._bytes -= self._entries.pop().weight
@@ -85,7 +85,7 @@ class ChangeLog:
             changes += [change for change in made if _concerns(change, prefix)]
         return tuple(changes), None
 
-    def _behind(self, version: int) -> Iterator[_Past]:
+    def _behind(self, version: int) -> Iterator[_RetainedEntry]:
         """Return the entries after `version`."""
         return islice(self._entries, max(0, version - self.before.version), None)
 
@@ -100,6 +100,6 @@ def _weight(entry: LogEntry, changes: tuple[WriteResult, ...], rows: list[Row]) 
     An `AppendBuffer` is shared with the store, so it is charged only to the entry that replaces or deletes it.
     """
     made = sum(len(change.value) for change in changes if not grown_bytes(change.value))
-    left = sum(row.grown for row in rows if isinstance(row, Held) and not (row.item and grown_bytes(row.item.value)))
-    dropped = sum(row.items.grown for row in rows if isinstance(row, Dropped))
+    left = sum(row.grown for row in rows if isinstance(row, KeyRow) and not (row.item and grown_bytes(row.item.value)))
+    dropped = sum(row.items.grown for row in rows if isinstance(row, DroppedRange))
     return ROW_BYTES + len(entry.request.value) + made + left + dropped

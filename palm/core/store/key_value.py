@@ -15,14 +15,14 @@ from palm.core.store.change_log import ChangeLog
 from palm.core.store_data.append_buffer import append, grown_bytes
 from palm.core.store_data.items import StoreItem, StoreItems
 from palm.core.store_data.protocol import MAX_VALUE_BYTES, Code, Op, Reply, Request, WriteResult
-from palm.core.store_data.rows import Caller, Dropped, Held, LogEntry, Mark, Position, Row, Said
+from palm.core.store_data.rows import CallerRow, DroppedRange, KeyRow, LogEntry, Position, PositionRow, ReplyRow, Row
 
 MAX_STORE_BYTES = 1 << 30
 """Maximum total size of keys and values. Every replica holds them all in memory."""
 
 PAGE_KEYS = 1_000
 
-CALLERS = 16_384
+MAX_CALLERS = 16_384
 """Maximum number of jobs whose replies are kept for deduplication. The job that wrote least recently is evicted."""
 
 
@@ -39,9 +39,9 @@ class StoreCopy:
         """The position of the last applied entry."""
         self.items = StoreItems()
         """The keys and their values. Only this class may modify them."""
-        self._said: dict[JobId, dict[int, Reply]] = {}
+        self._replies: dict[JobId, dict[int, Reply]] = {}
         """Saved replies to writes that their clients may still retry."""
-        self._callers: dict[JobId, Caller] = {}
+        self._callers: dict[JobId, CallerRow] = {}
         """The jobs that have written, most recent last."""
         self._history = ChangeLog()
         """The recent changes, up to `position`."""
@@ -59,7 +59,7 @@ class StoreCopy:
         keys: list[str] = []
         items: list[StoreItem] = []
         for row in rows:
-            if isinstance(row, Held) and row.item is not None:
+            if isinstance(row, KeyRow) and row.item is not None:
                 keys.append(row.key)
                 items.append(row.item)
             else:
@@ -72,8 +72,8 @@ class StoreCopy:
         self._history.begin(self.position)
 
     @classmethod
-    def anew(cls, epoch: int) -> StoreCopy:
-        return cls.of([Mark(epoch, Position(epoch, 0))])
+    def empty(cls, epoch: int) -> StoreCopy:
+        return cls.of([PositionRow(epoch, Position(epoch, 0))])
 
     @property
     def version(self) -> int:
@@ -89,50 +89,52 @@ class StoreCopy:
 
     def rows(self) -> Iterator[Row]:
         """Yield all rows."""
-        yield Mark(self.epoch, self.position)
-        yield from (Held(key, item) for key, item in self.items)
+        yield PositionRow(self.epoch, self.position)
+        yield from (KeyRow(key, item) for key, item in self.items)
         yield from self._callers.values()
-        for job, replies in self._said.items():
-            yield from (Said(job, sequence, reply) for sequence, reply in replies.items())
+        for job, replies in self._replies.items():
+            yield from (ReplyRow(job, sequence, reply) for sequence, reply in replies.items())
 
     def snapshot(self) -> tuple[StoreItems, list[Row]]:
         """Return an immutable copy of the keys, and all other rows with the position row last."""
         rest: list[Row] = list(self._callers.values())
-        rest += [Said(job, sequence, reply) for job, said in self._said.items() for sequence, reply in said.items()]
-        rest.append(Mark(self.epoch, self.position))
+        rest += [
+            ReplyRow(job, sequence, reply) for job, said in self._replies.items() for sequence, reply in said.items()
+        ]
+        rest.append(PositionRow(self.epoch, self.position))
         return self.items.copy(), rest
 
     def put(self, row: Row) -> Row:
         """Store the row and return the one that it replaces."""
         match row:
-            case Held(key, item):
-                return Held(key, self.items.put(key, item))
-            case Dropped(items, back):
+            case KeyRow(key, item):
+                return KeyRow(key, self.items.put(key, item))
+            case DroppedRange(items, back):
                 if back:
                     self.items.insert(items)
                 else:
                     self.items.remove(items)
-                return Dropped(items, not back)
-            case Said(job, sequence, reply):
-                return self._say(job, sequence, reply)
-            case Caller():
-                return self._note(row)
-            case Mark(epoch, position):
-                before = Mark(self.epoch, self.position)
+                return DroppedRange(items, not back)
+            case ReplyRow(job, sequence, reply):
+                return self._put_reply(job, sequence, reply)
+            case CallerRow():
+                return self._put_caller(row)
+            case PositionRow(epoch, position):
+                before = PositionRow(self.epoch, self.position)
                 self.epoch, self.position = epoch, position
                 return before
 
-    def _say(self, job: JobId, sequence: int, reply: Reply | None) -> Said:
-        replies = self._said.setdefault(job, {})
+    def _put_reply(self, job: JobId, sequence: int, reply: Reply | None) -> ReplyRow:
+        replies = self._replies.setdefault(job, {})
         before = replies.pop(sequence, None)
         if reply is not None:
             replies[sequence] = reply
         elif not replies:
-            del self._said[job]
-        return Said(job, sequence, before)
+            del self._replies[job]
+        return ReplyRow(job, sequence, before)
 
-    def _note(self, caller: Caller) -> Caller:
-        before = self._callers.pop(caller.job, Caller(caller.job, None))
+    def _put_caller(self, caller: CallerRow) -> CallerRow:
+        before = self._callers.pop(caller.job, CallerRow(caller.job, None))
         if caller.floor is not None:
             self._callers[caller.job] = caller
         return before
@@ -185,7 +187,7 @@ class StoreCopy:
         caller = self._callers.get(job)
         if caller is not None and caller.floor is not None and sequence < caller.floor:
             return "through"
-        return self._said.get(job, {}).get(sequence)
+        return self._replies.get(job, {}).get(sequence)
 
     def refusal(self, request: Request) -> str:
         """Return the reason why the write would exceed a size limit, or "" if it fits."""
@@ -216,7 +218,7 @@ class StoreCopy:
         assert entry.position.version == self.version + 1, f"{entry.position} does not follow {self.position}"
         reply, rows, changes = self._outcome(entry)
         rows += self._remember(entry, reply)
-        rows.append(Mark(self.epoch, entry.position))
+        rows.append(PositionRow(self.epoch, entry.position))
         before = [self.put(row) for row in rows]
         self._history.add(entry, changes, rows)
         return reply, rows, before
@@ -225,7 +227,7 @@ class StoreCopy:
         """Roll back the last entry, given the replaced rows that `apply` returned."""
         for row in reversed(before):
             self.put(row)
-        self._history.take_back()
+        self._history.remove_last()
 
     def holds(self, position: Position) -> bool:
         """Whether a replica at `position` can catch up from the change log."""
@@ -257,12 +259,14 @@ class StoreCopy:
             case Op.DROP:
                 items = self.items.under(key)
                 reply = self._done(key, version)._replace(size=len(items))
-                return (reply, [Dropped(items)], (WriteResult(version, "drop", key),)) if items else (reply, [], ())
+                return (
+                    (reply, [DroppedRange(items)], (WriteResult(version, "drop", key),)) if items else (reply, [], ())
+                )
         raise AssertionError(f"{request.op!r} is not a write")
 
-    def _row(self, key: str, item: StoreItem | None) -> Held:
+    def _row(self, key: str, item: StoreItem | None) -> KeyRow:
         before = self.items.get(key)
-        return Held(key, item, 0 if before is None else grown_bytes(before.value))
+        return KeyRow(key, item, 0 if before is None else grown_bytes(before.value))
 
     def _done(self, key: str, version: int) -> Reply:
         return Reply(key=key, version=version, epoch=self.epoch)
@@ -278,14 +282,14 @@ class StoreCopy:
     def _remember(self, entry: LogEntry, reply: Reply) -> list[Row]:
         """Return the rows that save this reply and evict those that clients no longer need."""
         job, floor = entry.job, entry.floor
-        rows: list[Row] = [Caller(job, floor, entry.position.version), Said(job, entry.sequence, reply)]
-        rows += [Said(job, sequence, None) for sequence in self._said.get(job, {}) if sequence < floor]
-        if job not in self._callers and len(self._callers) >= CALLERS:
+        rows: list[Row] = [CallerRow(job, floor, entry.position.version), ReplyRow(job, entry.sequence, reply)]
+        rows += [ReplyRow(job, sequence, None) for sequence in self._replies.get(job, {}) if sequence < floor]
+        if job not in self._callers and len(self._callers) >= MAX_CALLERS:
             oldest = next(iter(self._callers))
-            rows.append(Caller(oldest, None))
-            rows += [Said(oldest, sequence, None) for sequence in self._said.get(oldest, {})]
+            rows.append(CallerRow(oldest, None))
+            rows += [ReplyRow(oldest, sequence, None) for sequence in self._replies.get(oldest, {})]
         return rows
 
 
-def _version_of(caller: Caller) -> int:
+def _version_of(caller: CallerRow) -> int:
     return caller.version

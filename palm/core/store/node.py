@@ -32,14 +32,14 @@ from palm.core.peers.terms import Leadership, StepDownPolicy
 from palm.core.route import Stage
 from palm.core.store.primary import Primary
 from palm.core.store.replica import FUNCTION as COPY
-from palm.core.store.replica import Answer, Append, Fetch, Image, Replica, TermRequest, Word
-from palm.core.store.requests import Asked, Response
+from palm.core.store.replica import Answer, Append, Command, Fetch, Replica, SnapshotChunk, TermRequest
+from palm.core.store.requests import PendingRequest, Response
 from palm.core.store_data.protocol import FUNCTION as STORE
 from palm.core.store_data.protocol import Reply, Request
 from palm.core.store_data.rows import StoreRecord
 from palm.errors import BadFrame
 
-_ABOUT_LINKS = frozenset({Follow, Dial, HangUp})
+_LINK_EFFECTS = frozenset({Follow, Dial, HangUp})
 """The effects of the server's node that this node has to intercept."""
 
 
@@ -50,13 +50,13 @@ class StoreCodec(Protocol):
 
     def read_request(self, payload: bytes) -> Request: ...
     def write_reply(self, reply: Reply) -> bytes: ...
-    def read_word(self, payload: bytes) -> Word: ...
-    def write_word(self, word: Word) -> bytes: ...
+    def read_word(self, payload: bytes) -> Command: ...
+    def write_word(self, command: Command) -> bytes: ...
     def read_answer(self, payload: bytes) -> Answer: ...
     def write_answer(self, answer: Answer) -> bytes: ...
 
 
-class Complaints(Protocol):
+class ReachabilityReports(Protocol):
     """Reports of unreachable leaders, which `palm.core.server.node` collects."""
 
     def missed(self, now: int) -> str: ...
@@ -77,10 +77,10 @@ class StoreNode:
         self,
         inner: Node,
         copy: Replica,
-        words: StoreCodec,
+        codec: StoreCodec,
         *,
         me: Instance,
-        complaints: Complaints,
+        complaints: ReachabilityReports,
         cluster: str,
         key: str,
         follows_own: bool = False,
@@ -88,19 +88,19 @@ class StoreNode:
     ) -> None:
         self.inner = inner
         self.copy = copy
-        self._complaints = complaints
-        self._doubt = StepDownPolicy()
-        self._missed = ""
+        self._reports = complaints
+        self._step_down_policy = StepDownPolicy()
+        self._unreachable_primary = ""
         """The primary that a client cannot reach, as last published in the registry."""
         self.primary: Primary | None = None
         """The primary role, while this instance is the leader."""
         self.leadership = Leadership()
-        self._words = words
+        self._codec = codec
         self._me = me
         self._cluster = cluster
         self._key = key
         self._follows_own = follows_own
-        self._stands = stands
+        self._inner_publishes_role = stands
         self._route = (Stage(me.server, COPY),)
         """The route of commands to other replicas."""
         self._siblings: dict[Peer, Instance] = {}
@@ -108,7 +108,7 @@ class StoreNode:
         self._asked_for_siblings = follows_own
         self._listed = False
         """Whether the initial listing of those instances is complete."""
-        self._greeted_with = 0
+        self._highest_client_term = 0
         """The highest term of this server that any client has reported."""
         self._last_number = 0
         """The number of the last command sent to another replica."""
@@ -121,7 +121,7 @@ class StoreNode:
         self.denial_reason: Callable[[Header], str] = lambda header: ""
         """Returns the reason why a message's client may not use the store, or "" if it may."""
         # Commands from the primary that will be acknowledged once their changes are on disk.
-        self._owed: list[tuple[Peer, Header, int, int]] = []
+        self._unacknowledged: list[tuple[Peer, Header, int, int]] = []
 
     @property
     def deadline(self) -> int | None:
@@ -129,59 +129,67 @@ class StoreNode:
         if self.primary is None:
             return inner
         first = self.leadership.until
-        for due in (inner, self.primary.deadline, self._doubt.due):
+        for due in (inner, self.primary.deadline, self._step_down_policy.due):
             if due is not None and due < first:
                 first = due
         return first
 
     def handle(self, event: Event, now: int) -> list[Effect]:
-        if isinstance(event, Finished) or (isinstance(event, BatchReceived) and not self._is_mine(event.batch.header)):
-            return self._of_inner(self.inner.handle(event, now), now)  # fast path: the store is not involved
+        if isinstance(event, Finished) or (
+            isinstance(event, BatchReceived) and not self._is_for_store(event.batch.header)
+        ):
+            return self._filter_inner_effects(
+                self.inner.handle(event, now), now
+            )  # fast path: the store is not involved
         effects: list[Effect] = []
         if not self.leadership.holds(now):
             effects += self._step_down()
-        effects += self._react(event, now)
+        effects += self._dispatch(event, now)
         if self.primary is not None:
-            effects += self._keep(self.primary, now)
+            effects += self._advance_primary(self.primary, now)
         effects += self.copy.write()
-        if self.copy.is_kept:
+        if self.copy.is_persisted:
             effects += self._ack_persisted()
         return effects
 
-    def _react(self, event: Event, now: int) -> list[Effect]:
+    def _dispatch(self, event: Event, now: int) -> list[Effect]:
         match event:
-            case BatchReceived() if self._is_mine(event.batch.header):
-                return self._received(event.peer, event.batch, now)
+            case BatchReceived() if self._is_for_store(event.batch.header):
+                return self._on_batch(event.peer, event.batch, now)
             case Bounced() if event.batch.header.route[0].function == COPY:
                 if self.primary is not None:
-                    self.primary.bounced(event.peer)
+                    self.primary.on_bounced(event.peer)
                 return []
             case ControlReceived():
                 if isinstance(event.control, Hello):
-                    self._greeted_with = max(self._greeted_with, event.control.term)
+                    self._highest_client_term = max(self._highest_client_term, event.control.term)
                     if self.primary is not None:
-                        self.primary.greeted_with = self._greeted_with
-                effects = [] if self.primary is None else self.primary.heard(event.peer, event.control, now)
-                return effects + self._of_inner(self.inner.handle(event, now), now) + self._say_who_is_missed(now)
+                        self.primary.highest_client_term = self._highest_client_term
+                effects = [] if self.primary is None else self.primary.on_control(event.peer, event.control, now)
+                return (
+                    effects
+                    + self._filter_inner_effects(self.inner.handle(event, now), now)
+                    + self._publish_unreachable_primary(now)
+                )
             case Tick():
-                effects = self._of_inner(self.inner.handle(event, now), now)
-                return effects + self._say_who_is_missed(now) + self._step_aside(now)
+                effects = self._filter_inner_effects(self.inner.handle(event, now), now)
+                return effects + self._publish_unreachable_primary(now) + self._step_aside(now)
             case StoreFound():
                 if self.primary is not None:
-                    self.primary.found(
+                    self.primary.on_record_read(
                         event.term, event.record, event.revision, is_old=event.is_old, is_young=event.is_young
                     )
                 return []
             case Enlisted():
                 if self.primary is not None:
-                    self.primary.enlisted(event.term, event.record, event.revision)
+                    self.primary.on_replica_set_written(event.term, event.record, event.revision)
                 return []
             case Persisted():
                 if not self.copy.written(event.ticket, event.error) and self.primary is not None:
-                    self.primary.refused(event.error, now)
+                    self.primary.on_write_failed(event.error, now)
                 return []
             case InstanceUp() if event.instance.server == self._me.server:
-                return self._sibling_up(event, now)
+                return self._on_sibling_up(event, now)
             case InstanceDown() if event.server == self._me.server:
                 self._siblings.pop(event.peer, None)
                 return self._pass_on(event, now)
@@ -189,10 +197,10 @@ class StoreNode:
                 self._listed = True
                 return self._pass_on(event, now)
             case Elected():
-                return self._elected(event, now) + self._of_inner(self.inner.handle(event, now), now)
+                return self._on_elected(event, now) + self._filter_inner_effects(self.inner.handle(event, now), now)
             case Deposed():
-                return self._step_down() + self._of_inner(self.inner.handle(event, now), now)
-        return self._of_inner(self.inner.handle(event, now), now)
+                return self._step_down() + self._filter_inner_effects(self.inner.handle(event, now), now)
+        return self._filter_inner_effects(self.inner.handle(event, now), now)
 
     @property
     def is_being_copied(self) -> bool:
@@ -207,8 +215,8 @@ class StoreNode:
         alone = [member.copy for member in primary.record.members] == [self.copy.name]
         return StoreRecord(primary.record.epoch, (), closed=True) if alone else None
 
-    def _of_inner(self, effects: list[Effect], now: int) -> list[Effect]:
-        if _ABOUT_LINKS.isdisjoint(map(type, effects)):
+    def _filter_inner_effects(self, effects: list[Effect], now: int) -> list[Effect]:
+        if _LINK_EFFECTS.isdisjoint(map(type, effects)):
             return effects
         out: list[Effect] = []
         for effect in effects:
@@ -217,9 +225,9 @@ class StoreNode:
                     self._follows_own = True
                     out += self._follow()
                     for sibling in list(self._siblings.values()):
-                        out += self._of_inner(self.inner.handle(InstanceUp(sibling), now), now)
+                        out += self._filter_inner_effects(self.inner.handle(InstanceUp(sibling), now), now)
                     if self._listed:
-                        out += self._of_inner(self.inner.handle(Listed(self._me.server), now), now)
+                        out += self._filter_inner_effects(self.inner.handle(Listed(self._me.server), now), now)
                 case Dial():
                     self._inner_dialed[effect.peer] = None
                     out.append(effect)
@@ -232,13 +240,13 @@ class StoreNode:
         return out
 
     def _pass_on(self, event: Event, now: int) -> list[Effect]:
-        return self._of_inner(self.inner.handle(event, now), now) if self._follows_own else []
+        return self._filter_inner_effects(self.inner.handle(event, now), now) if self._follows_own else []
 
-    def _sibling_up(self, event: InstanceUp, now: int) -> list[Effect]:
+    def _on_sibling_up(self, event: InstanceUp, now: int) -> list[Effect]:
         sibling = event.instance
         self._siblings[sibling.peer] = sibling
         if sibling.peer != self._me.peer:
-            self._hear_of(sibling.term)
+            self._observe_term(sibling.term)
         effects: list[Effect] = []
         if not self.leadership.holds(now):
             effects += self._step_down()
@@ -250,10 +258,10 @@ class StoreNode:
         self._asked_for_siblings = True
         return [Follow(self._me.server)]
 
-    def _hear_of(self, term: int) -> bool:
+    def _observe_term(self, term: int) -> bool:
         return self.leadership.heard_of(term)
 
-    def _elected(self, event: Elected, now: int) -> list[Effect]:
+    def _on_elected(self, event: Elected, now: int) -> list[Effect]:
         if not self.leadership.take(event.term, event.until, now):
             return []
         if self.primary is not None and self.primary.term == event.term:
@@ -269,26 +277,30 @@ class StoreNode:
             undecided=self._undecided,
             now=now,
         )
-        self.primary.missed, self.primary.greeted_with = self._missed, self._greeted_with
-        return effects + ([] if self._stands else [PublishRole("keeper", event.term)])
+        self.primary.missed, self.primary.highest_client_term = self._unreachable_primary, self._highest_client_term
+        return effects + ([] if self._inner_publishes_role else [PublishRole("keeper", event.term)])
 
-    def _say_who_is_missed(self, now: int) -> list[Effect]:
+    def _publish_unreachable_primary(self, now: int) -> list[Effect]:
         """Publish in the registry which primary the clients cannot reach.
 
         That primary may still be able to read the registry, even if it is cut off from everything else.
         """
-        if self._stands or self.primary is not None:
+        if self._inner_publishes_role or self.primary is not None:
             return []
-        missed, before = self._complaints.missed(now), self._missed
-        self._missed = missed
+        missed, before = self._reports.missed(now), self._unreachable_primary
+        self._unreachable_primary = missed
         return [] if missed == before else [PublishRole("", 0, missed=missed)]
 
     def _step_aside(self, now: int) -> list[Effect]:
         if self.primary is None:
             return []
-        self.primary.is_unheard = self._complaints.is_unheard(self._siblings, now)
+        self.primary.is_unreachable = self._reports.is_unheard(self._siblings, now)
         # A node that leads workers makes this decision itself.
-        return [StepAside()] if not self._stands and self._doubt.lasts(self.primary.is_unheard, now) else []
+        return (
+            [StepAside()]
+            if not self._inner_publishes_role and self._step_down_policy.lasts(self.primary.is_unreachable, now)
+            else []
+        )
 
     def _step_down(self) -> list[Effect]:
         """Stop being the primary. Waiting clients are told to retry, since the next primary knows which writes took
@@ -299,67 +311,67 @@ class StoreNode:
             return []
         self._last_number, self._undecided = primary.others.number, primary.undecided
         left, hang_ups = primary.close()
-        effects = self._of_primary(hang_ups)
-        effects += [self._tell(Response(asked, None, Status.BUSY)) for asked in left]
-        self._missed = ""
-        return effects + ([] if self._stands else [PublishRole("", 0)])
+        effects = self._filter_primary_effects(hang_ups)
+        effects += [self._send_response(Response(pending, None, Status.BUSY)) for pending in left]
+        self._unreachable_primary = ""
+        return effects + ([] if self._inner_publishes_role else [PublishRole("", 0)])
 
-    def _keep(self, primary: Primary, now: int) -> list[Effect]:
+    def _advance_primary(self, primary: Primary, now: int) -> list[Effect]:
         effects: list[Effect] = []
         # Follow the siblings even while the store is unused: they report when this instance is unreachable.
         effects += self._follow()
         siblings = {peer: sibling for peer, sibling in self._siblings.items() if peer != self._me.peer}
-        effects += self._of_primary(primary.update_siblings(siblings, now))
+        effects += self._filter_primary_effects(primary.update_siblings(siblings, now))
         effects += primary.advance(siblings, self._listed, now)
         responses, primary.requests.responses = primary.requests.responses, []
-        effects += [self._tell(one) for one in responses]
-        words, primary.others.words = primary.others.words, []
-        for to in words:
+        effects += [self._send_response(one) for one in responses]
+        commands, primary.others.commands = primary.others.commands, []
+        for to in commands:
             job = JobId(self._me.peer, primary.term, 0)
-            payload = self._words.write_word(to.word)
+            payload = self._codec.write_word(to.command)
             effects.append(Send(to.peer, Batch(Header(job, self._route, 0), 0, [to.number], [payload])))
         return effects
 
-    def _of_primary(self, effects: list[Effect]) -> list[Effect]:
+    def _filter_primary_effects(self, effects: list[Effect]) -> list[Effect]:
         """Remove disconnects from peers that the inner node is also connected to."""
         return [one for one in effects if not (isinstance(one, HangUp) and one.peer in self._inner_dialed)]
 
-    def _tell(self, said: Response) -> Send:
-        asked = said.asked
-        header = asked.header.at(len(asked.header.route))
-        payload: Payload = b"" if said.reply is None else self._words.write_reply(said.reply)
-        statuses = None if said.status == Status.OK else [int(said.status)]
-        return Send(asked.header.job.client, Batch(header, 0, [asked.sequence], [payload], None, None, statuses))
+    def _send_response(self, response: Response) -> Send:
+        pending = response.pending
+        header = pending.header.at(len(pending.header.route))
+        payload: Payload = b"" if response.reply is None else self._codec.write_reply(response.reply)
+        statuses = None if response.status == Status.OK else [int(response.status)]
+        return Send(pending.header.job.client, Batch(header, 0, [pending.sequence], [payload], None, None, statuses))
 
-    def _is_mine(self, header: Header) -> bool:
+    def _is_for_store(self, header: Header) -> bool:
         first = header.route[0]
         if header.is_result:
             return first.function == COPY
         return header.target.function in (STORE, COPY) and header.target.server == self._me.server
 
-    def _received(self, peer: Peer, batch: Batch, now: int) -> list[Effect]:
+    def _on_batch(self, peer: Peer, batch: Batch, now: int) -> list[Effect]:
         header = batch.header
         if header.is_result:
-            return self._answered(peer, batch, now)
+            return self._on_answer(peer, batch, now)
         denial_reason = self.denial_reason(header)
         if denial_reason:
             return self._refuse(batch, denial_reason)
         if header.target.function == COPY:
-            return [effect for i in range(len(batch)) for effect in self._told(peer, batch, i)]
+            return [effect for i in range(len(batch)) for effect in self._on_command(peer, batch, i)]
         if len(header.route) != 1 or header.parts or peer != header.job.client:
             return self._refuse(batch, "a store must be called directly by a client; it cannot be a stage of a route")
         if self.primary is None:
-            return self._turn_away(batch)
+            return self._reply_busy(batch)
         for place, sequence in enumerate(batch.sequences):
             payload = batch.payloads[place]
             try:
-                request = self._words.read_request(payload if isinstance(payload, bytes) else b"")
+                request = self._codec.read_request(payload if isinstance(payload, bytes) else b"")
             except BadFrame as error:
                 return self._refuse(batch, str(error))
-            self.primary.ask(Asked(header, sequence, batch.watermark, request, now))
+            self.primary.ask(PendingRequest(header, sequence, batch.watermark, request, now))
         return []
 
-    def _turn_away(self, batch: Batch) -> list[Effect]:
+    def _reply_busy(self, batch: Batch) -> list[Effect]:
         """Tell the client to retry. The primary will be known soon, and may be this instance."""
         count = len(batch)
         return [
@@ -376,52 +388,52 @@ class StoreNode:
         statuses: list[int] = [Status.FAILED] * count
         return [Send(header.job.client, Batch(onward, 0, batch.sequences, [failure] * count, None, None, statuses))]
 
-    def _told(self, peer: Peer, batch: Batch, place: int) -> list[Effect]:
+    def _on_command(self, peer: Peer, batch: Batch, place: int) -> list[Effect]:
         """Handle a command from a primary. A command from an earlier term is answered with the current term."""
         payload = batch.payloads[place]
         try:
-            word = self._words.read_word(payload if isinstance(payload, bytes) else b"")
+            command = self._codec.read_word(payload if isinstance(payload, bytes) else b"")
         except BadFrame:
             return []
         effects: list[Effect] = []
         header, sequence = batch.header, batch.sequences[place]
-        if not self._hear_of(word.term):
+        if not self._observe_term(command.term):
             state = self.copy.state(self.leadership.latest)
             return [self._answer(peer, header, sequence, state)]
-        if self.primary is not None and self.primary.term < word.term:
+        if self.primary is not None and self.primary.term < command.term:
             effects += self._step_down()
-        match word:
+        match command:
             case Fetch():
-                return [*effects, self._answer(peer, header, sequence, self.copy.piece(word.term, word.number))]
-            case Append() | Image():
-                self.copy.follow(word)
+                return [*effects, self._answer(peer, header, sequence, self.copy.piece(command.term, command.number))]
+            case Append() | SnapshotChunk():
+                self.copy.follow(command)
             case TermRequest():
                 pass
-        self._owed.append((peer, header, sequence, word.term))
+        self._unacknowledged.append((peer, header, sequence, command.term))
         return effects
 
     def _ack_persisted(self) -> list[Effect]:
-        owed, self._owed = self._owed, []
+        owed, self._unacknowledged = self._unacknowledged, []
         return [
             self._answer(peer, header, sequence, self.copy.state(self.leadership.latest))
             for peer, header, sequence, _ in owed
         ]
 
     def _answer(self, peer: Peer, header: Header, sequence: int, answer: Answer) -> Send:
-        return Send(peer, Batch(header.at(1), 0, [sequence], [self._words.write_answer(answer)]))
+        return Send(peer, Batch(header.at(1), 0, [sequence], [self._codec.write_answer(answer)]))
 
-    def _answered(self, peer: Peer, batch: Batch, now: int) -> list[Effect]:
+    def _on_answer(self, peer: Peer, batch: Batch, now: int) -> list[Effect]:
         primary = self.primary
         if primary is None:
             return []
         for sequence, payload in zip(batch.sequences, batch.payloads, strict=True):
             try:
-                answer = self._words.read_answer(payload if isinstance(payload, bytes) else b"")
+                answer = self._codec.read_answer(payload if isinstance(payload, bytes) else b"")
             except BadFrame:
                 continue
-            if not self._hear_of(answer.term):
+            if not self._observe_term(answer.term):
                 continue
             if answer.term > primary.term:
                 return self._step_down()
-            primary.answered(peer, sequence, answer, now)
+            primary.on_answer(peer, sequence, answer, now)
         return []

@@ -15,13 +15,13 @@ from typing import Mapping, Sequence
 
 from palm.core.effect import Effect, HangUp, LogWarning, LookUp, WriteReplicaSet
 from palm.core.message import Control, Instance, Peer
-from palm.core.store.other_copies import REPLICA_LOST_AFTER_NS, OtherCopies
+from palm.core.store.backups import REPLICA_LOST_AFTER_NS, Backups
 from palm.core.store.recovery import REPLICA_WAIT_NS, RESET_GRACE_NS, Recovery
 from palm.core.store.replica import Answer, Replica
-from palm.core.store.requests import HOLD_TIMEOUT_NS, Asked, Requests
+from palm.core.store.requests import HOLD_TIMEOUT_NS, PendingRequest, Requests
 from palm.core.store_data.rows import StoreMember, StoreRecord
 
-COPIES = 3
+REPLICA_COUNT = 3
 """The target number of replicas. There are fewer if the server has fewer instances."""
 
 _NEVER = 1 << 62
@@ -30,7 +30,7 @@ _NEVER = 1 << 62
 class Primary:
     """The primary role for one term: it recovers the data, replicates writes and answers clients.
 
-    The owner must call `advance` after every event, and then send `requests.responses` and `others.words`.
+    The owner must call `advance` after every event, and then send `requests.responses` and `others.commands`.
     """
 
     def __init__(
@@ -48,16 +48,16 @@ class Primary:
         self.copy = copy
         self.term = term
         self.requests = Requests(copy, me.server, term)
-        self.others = OtherCopies(copy, term, cluster=cluster, server=me.server, last_number=last_number)
+        self.others = Backups(copy, term, cluster=cluster, server=me.server, last_number=last_number)
         self.is_used = False
         """Whether a client has sent a request in this term."""
         self.is_serving = False
         """Whether every in-sync replica has all the data from before this term. Once true, it stays true."""
-        self.is_unheard = False
+        self.is_unreachable = False
         """Whether siblings report that they or clients cannot reach this instance, so that it may have to step down."""
         self.missed = ""
         """The previous leader, if clients could not reach it. Recovery does not wait for its answer."""
-        self.greeted_with = 0
+        self.highest_client_term = 0
         """The highest term that any client has reported."""
         self.record: StoreRecord | None = None
         """The in-sync replica set from the registry, or None if the registry has no record of this store."""
@@ -74,22 +74,22 @@ class Primary:
         """Whether the registry had no record of this store when this term began."""
         self._is_young = False
         """Whether the registry had only just started when the record was read."""
-        self._looking = False
+        self._is_reading_record = False
         """Whether a read of the record is in progress."""
         self._proposal: StoreRecord | None = None
         """The replica set that is being written to the registry. Writes must reach its replicas too."""
-        self._maybe = list(undecided)
+        self._uncertain = list(undecided)
         """Replica sets whose update has an unknown outcome. Until a later update succeeds, writes must reach their
         replicas too.
         """
         self._began = now
         self._unserved_since: int | None = None
         """When this primary started trying to serve, or None until the registry has answered."""
-        self._is_missed = False
+        self._warned_unavailable = False
         """Whether a warning has been logged that the store is unavailable."""
-        self._safe = 0
+        self._committed = 0
         """The highest committed version, which all in-sync replicas have. It never decreases."""
-        self._look_at = now
+        self._next_timeout_check = now
         """When to check next for requests that have waited too long."""
 
     @property
@@ -115,63 +115,63 @@ class Primary:
     @property
     def undecided(self) -> list[StoreRecord]:
         """Replica sets whose update may still take effect in the registry, until a later one is written."""
-        return self._maybe if self._proposal is None else [*self._maybe, self._proposal]
+        return self._uncertain if self._proposal is None else [*self._uncertain, self._proposal]
 
     @property
     def deadline(self) -> int | None:
         if not self.is_active:
             return None
-        return min(self._look_at, self.others.links.deadline or _NEVER)
+        return min(self._next_timeout_check, self.others.links.deadline or _NEVER)
 
-    def ask(self, asked: Asked) -> None:
+    def ask(self, pending: PendingRequest) -> None:
         """Handle a client's request. The reply will appear in `requests.responses`."""
         self.is_used = True
-        self.requests.ask(asked, is_serving=self.is_serving and not self._is_hasty(asked.since))
+        self.requests.ask(pending, is_serving=self.is_serving and not self._is_too_early(pending.since))
 
-    def found(
+    def on_record_read(
         self, term: int, record: StoreRecord | None, revision: int, *, is_old: bool = False, is_young: bool = False
     ) -> None:
         if term != self.term:
             return  # read for an earlier term; others may have led since
         self.record, self._revision = record, revision
-        self._found, self._looking, self._is_old = True, False, is_old
+        self._found, self._is_reading_record, self._is_old = True, False, is_old
         self._is_first |= record is None and not is_old
         self._is_young = is_young
 
-    def enlisted(self, term: int, record: StoreRecord, revision: int | None) -> None:
+    def on_replica_set_written(self, term: int, record: StoreRecord, revision: int | None) -> None:
         if term != self.term or record != self._proposal:
             return  # from an earlier term; the current update is still in progress
         self._proposal = None
         if revision is None:
-            self._maybe.append(record)
+            self._uncertain.append(record)
             self._found = False
             return
-        self._maybe.clear()
+        self._uncertain.clear()
         self.record, self._revision, self._is_old = record, revision, False
 
-    def heard(self, peer: Peer, control: Control, now: int) -> list[Effect]:
+    def on_control(self, peer: Peer, control: Control, now: int) -> list[Effect]:
         self.others.links.heard(peer, now)
         return self.others.links.told(peer, control)
 
-    def answered(self, peer: Peer, number: int, answer: Answer, now: int) -> None:
+    def on_answer(self, peer: Peer, number: int, answer: Answer, now: int) -> None:
         """Handle a backup's answer to a command."""
-        piece = self.others.answered(peer, number, answer, now)
+        piece = self.others.on_answer(peer, number, answer, now)
         if piece is not None:
-            self._recovery.take(peer, piece)
+            self._recovery.on_chunk(peer, piece)
 
-    def bounced(self, peer: Peer) -> None:
+    def on_bounced(self, peer: Peer) -> None:
         link = self.others.links.get(peer)
         if link is not None:
             link.suspected = True
 
-    def refused(self, error: str, now: int) -> None:
+    def on_write_failed(self, error: str, now: int) -> None:
         """Fail the pending writes after the local disk rejected a commit and they were rolled back."""
         text = f"the store of {self._server!r} cannot be written to disk: {error}"
         if not self.is_serving:
-            self._recovery.refused(error, now)
-        self.requests.taken_back(text)
+            self._recovery.on_write_failed(error, now)
+        self.requests.on_rollback(text)
 
-    def close(self) -> tuple[list[Asked], list[Effect]]:
+    def close(self) -> tuple[list[PendingRequest], list[Effect]]:
         """Stop being the primary. Return the unanswered requests and the disconnects to perform."""
         return self.requests.unanswered(), [HangUp(peer) for peer in self.others.by_peer]
 
@@ -182,7 +182,7 @@ class Primary:
         return effects
 
     def _wanted(self, siblings: Mapping[Peer, Instance]) -> list[Peer]:
-        """Choose the instances to connect to: the in-sync replicas plus others up to `COPIES`, or all during
+        """Choose the instances to connect to: the in-sync replicas plus others up to `REPLICA_COUNT`, or all during
         recovery.
         """
         if not self._recovery.has_data:
@@ -194,7 +194,7 @@ class Primary:
             suspected = linked is not None and linked.link.suspected
             ranks.append((peer not in counted, sibling.draining or suspected, linked is None, sibling.started_ms, peer))
         ranks.sort()
-        most = max(COPIES - 1, sum(not rank[0] for rank in ranks))
+        most = max(REPLICA_COUNT - 1, sum(not rank[0] for rank in ranks))
         return [rank[-1] for rank in ranks[:most]]
 
     def advance(self, siblings: Mapping[Peer, Instance], listed: bool, now: int) -> list[Effect]:
@@ -202,33 +202,33 @@ class Primary:
         if not self.is_active:
             return []
         effects: list[Effect] = []
-        if now >= self._look_at:
-            self._look_at = now + HOLD_TIMEOUT_NS // 4
+        if now >= self._next_timeout_check:
+            self._next_timeout_check = now + HOLD_TIMEOUT_NS // 4
             lost = "the registry has lost data; waiting for instances with a replica to return"
-            self.requests.turn_away(now, self._safe, lost if self._is_hasty(now) else self._recovery.why)
+            self.requests.expire(now, self._committed, lost if self._is_too_early(now) else self._recovery.why)
         effects += self.others.links.tick(now)
         if not self._found:
-            if not self._looking:
-                self._looking = True
+            if not self._is_reading_record:
+                self._is_reading_record = True
                 effects.append(LookUp(self.term))
             return effects
-        if not self._recovery.has_data and not self._recovery.rests(now):
+        if not self._recovery.has_data and not self._recovery.is_paused(now):
             # If the registry has no record, either the store is new or the registry has lost its data.
             found = None
             if self._is_old or self.record is None:
-                complete = listed and not self._is_hasty(now)
+                complete = listed and not self._is_too_early(now)
                 found = self._recovery.find_newest(self.record, siblings.keys() - {self.missed}, complete, now)
             if found is None:
                 self._is_old = False
                 found = self._recovery.find(self.record, siblings, listed, now) if self.is_active else []
             effects += found
         if self._recovery.has_data:
-            effects += self._elect_copies(siblings, listed, now)
-            self._settle(now)
-        self.others.say(now, fetched=self._recovery.fetched, has_data=self._recovery.has_data)
-        return effects + self._remark(now)
+            effects += self._update_replica_set(siblings, listed, now)
+            self._commit(now)
+        self.others.queue_commands(now, fetched=self._recovery.fetched, has_data=self._recovery.has_data)
+        return effects + self._log_availability(now)
 
-    def _is_hasty(self, now: int) -> bool:
+    def _is_too_early(self, now: int) -> bool:
         """Whether it is too early to conclude which replicas exist, because instances may still be re-registering.
 
         The registry has lost its data if clients know of a later term, and may have if it has only just started.
@@ -236,18 +236,21 @@ class Primary:
         if self._is_old:
             wait = REPLICA_LOST_AFTER_NS
         elif self._is_first:
-            wait = RESET_GRACE_NS if self.greeted_with > self.term else REPLICA_WAIT_NS if self._is_young else 0
+            wait = RESET_GRACE_NS if self.highest_client_term > self.term else REPLICA_WAIT_NS if self._is_young else 0
         else:
             wait = 0
         return now - self._began < wait
 
-    def _remark(self, now: int) -> list[Effect]:
+    def _log_availability(self, now: int) -> list[Effect]:
         """Log a warning, with the reason, if the store stays unavailable for too long, and another when it recovers."""
         if self._unserved_since is None:
             self._unserved_since = now
         lasted = now - self._unserved_since
-        was_missed, self._is_missed = self._is_missed, not self.is_serving and lasted >= RESET_GRACE_NS
-        if self._is_missed == was_missed:
+        was_missed, self._warned_unavailable = (
+            self._warned_unavailable,
+            not self.is_serving and lasted >= RESET_GRACE_NS,
+        )
+        if self._warned_unavailable == was_missed:
             return []
         if self.is_serving:
             return [LogWarning(f"the store of {self._server!r} is available again after {lasted / 1e9:.0f} s")]
@@ -257,9 +260,9 @@ class Primary:
             )
         ]
 
-    def _elect_copies(self, siblings: Mapping[Peer, Instance], listed: bool, now: int) -> list[Effect]:
+    def _update_replica_set(self, siblings: Mapping[Peer, Instance], listed: bool, now: int) -> list[Effect]:
         """Propose a new replica set if a replica has been lost or another one has caught up."""
-        if self._proposal is not None or not (self.copy.is_kept or self.is_serving) or self._may_be_cut_off(now):
+        if self._proposal is not None or not (self.copy.is_persisted or self.is_serving) or self._may_be_cut_off(now):
             return []
         record = self.record
         epoch = self.copy.store.epoch
@@ -269,15 +272,15 @@ class Primary:
             stay.append(self._me)
         for peer, sibling in self.others.by_peer.items():
             state = sibling.state
-            if state is None or sibling.is_silent(now) or len(stay) >= COPIES:
+            if state is None or sibling.is_silent(now) or len(stay) >= REPLICA_COUNT:
                 continue
             # It has every acknowledged write, and from now on no write is acknowledged without it.
-            has_all = self.others.version_of(state) >= max(self._safe, self._recovery.target.version)
+            has_all = self.others.version_of(state) >= max(self._committed, self._recovery.target.version)
             if has_all and all(member.copy != state.copy for member in stay):
                 stay.append(StoreMember(state.copy, state.durable, peer, sibling.link.instance.host))
         # A durable replica has a new address after a restart.
-        wanted = StoreRecord(epoch, tuple(map(self._placed, stay)))
-        if wanted == record and not self._maybe and not self._is_old:
+        wanted = StoreRecord(epoch, tuple(map(self._with_current_address, stay)))
+        if wanted == record and not self._uncertain and not self._is_old:
             return []
         self._proposal = wanted
         return [WriteReplicaSet(self.term, wanted, self._revision)]
@@ -293,11 +296,11 @@ class Primary:
             return False
         return (
             self.requests.is_idle
-            or self.is_unheard
+            or self.is_unreachable
             or now - max(link.heard_at for link in links) < REPLICA_LOST_AFTER_NS
         )
 
-    def _placed(self, member: StoreMember) -> StoreMember:
+    def _with_current_address(self, member: StoreMember) -> StoreMember:
         if member.copy == self._me.copy:
             return self._me
         sibling = self.others.by_name.get(member.copy)
@@ -321,28 +324,28 @@ class Primary:
             return listed and (gone or now - self._began >= REPLICA_LOST_AFTER_NS)
         return sibling.is_silent(now)
 
-    def _settle(self, now: int) -> None:
+    def _commit(self, now: int) -> None:
         """Advance the committed version, and release the replies that it covers."""
-        self._safe = self._all_have()
+        self._committed = self._committed_version()
         record = self.record
         counts = record is not None and any(member.copy == self._me.copy for member in record.members)
         if not self.is_serving:
             same = record is not None and record.epoch == self.copy.store.epoch
-            if not (counts and same and self._safe >= self._recovery.target.version):
+            if not (counts and same and self._committed >= self._recovery.target.version):
                 self._recovery.why = "its replicas are being synchronized"
                 return
             self.is_serving = True
-        if self.requests.is_waited_for and not self._is_hasty(now):
+        if self.requests.has_queued and not self._is_too_early(now):
             self.requests.begin()
-            self._safe = self._all_have()
-        self.requests.answer(self._safe)
+            self._committed = self._committed_version()
+        self.requests.answer(self._committed)
 
-    def _all_have(self) -> int:
+    def _committed_version(self) -> int:
         """Return the highest version that all in-sync replicas have, including those of pending replica sets."""
-        safe = self.copy.kept.version
-        for record in (self.record, self._proposal, *self._maybe):
+        safe = self.copy.persisted.version
+        for record in (self.record, self._proposal, *self._uncertain):
             for member in () if record is None else record.members:
                 if member.copy != self._me.copy:
                     sibling = self.others.by_name.get(member.copy)
                     safe = min(safe, -1 if sibling is None else self.others.version_of(sibling.state))
-        return max(safe, self._safe)
+        return max(safe, self._committed)

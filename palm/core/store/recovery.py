@@ -10,9 +10,9 @@ from typing import AbstractSet, Mapping
 
 from palm.core.effect import Effect, LogWarning
 from palm.core.message import Instance, Peer
+from palm.core.store.backups import RESEND_AFTER_NS, Backups
 from palm.core.store.key_value import StoreCopy
-from palm.core.store.other_copies import RESEND_AFTER_NS, OtherCopies
-from palm.core.store.replica import Image, Replica
+from palm.core.store.replica import Replica, SnapshotChunk
 from palm.core.store_data.rows import Position, StoreMember, StoreRecord
 
 RESET_GRACE_NS = 10_000_000_000
@@ -30,7 +30,7 @@ class Recovery:
     registry.
     """
 
-    def __init__(self, copy: Replica, others: OtherCopies, *, me: Instance, key: str, term: int) -> None:
+    def __init__(self, copy: Replica, others: Backups, *, me: Instance, key: str, term: int) -> None:
         self.has_data = False
         """Whether the local replica has all acknowledged writes."""
         self.target = Position()
@@ -47,9 +47,9 @@ class Recovery:
         """The instance whose replica is being fetched, or None once `has_data` is set."""
         self._pieces = 0
         """The number of chunks received from that replica."""
-        self._rests_until = 0
+        self._paused_until = 0
         """Fetch nothing before this time, because the local disk rejected a fetched replica."""
-        self._is_said = False
+        self._warned_of_lost_writes = False
         """Whether the warning about lost writes has been logged."""
         self._alone_since: int | None = None
         """Since when all in-sync replicas have been gone, or None while one may still exist."""
@@ -59,10 +59,10 @@ class Recovery:
         """The instance whose replica is being fetched, if any, and the index of the next chunk."""
         return self._source, self._pieces
 
-    def rests(self, now: int) -> bool:
-        return now < self._rests_until
+    def is_paused(self, now: int) -> bool:
+        return now < self._paused_until
 
-    def take(self, peer: Peer, piece: Image) -> None:
+    def on_chunk(self, peer: Peer, piece: SnapshotChunk) -> None:
         """Handle a chunk of the replica that is being fetched."""
         if peer != self._source or piece.number != self._pieces:
             return
@@ -72,12 +72,12 @@ class Recovery:
             self._copy.replace(whole)
             self._found()
 
-    def refused(self, error: str, now: int) -> None:
+    def on_write_failed(self, error: str, now: int) -> None:
         """Start over after the local disk rejected the data. The fetch was rolled back, so the local replica may be
         stale.
         """
         self.has_data, self._source = False, None
-        self.why, self._rests_until = f"its primary cannot write it to disk: {error}", now + RESEND_AFTER_NS
+        self.why, self._paused_until = f"its primary cannot write it to disk: {error}", now + RESEND_AFTER_NS
 
     def find(
         self, record: StoreRecord | None, siblings: Mapping[Peer, Instance], listed: bool, now: int
@@ -104,7 +104,7 @@ class Recovery:
                 self._fetch_from(other.link.instance.peer)
                 self.why = f"its primary is copying it from {member.peer} on {member.host}"
                 return []
-        return self._miss_data(record, siblings, listed, now)
+        return self._handle_no_replica(record, siblings, listed, now)
 
     def find_newest(
         self, record: StoreRecord | None, siblings: AbstractSet[Peer], complete: bool, now: int
@@ -118,7 +118,7 @@ class Recovery:
             return []
         self.why = "the registry has no record of its replicas, so its primary is asking every instance"
         others, store = self._others, self._copy.store
-        if not complete or not all(others.has_said(peer, now) for peer in siblings):
+        if not complete or not all(others.has_reported(peer, now) for peer in siblings):
             return []
         # The replica must be from the record's epoch or later, or strictly later if the record closed that epoch.
         least = 1 if record is None else record.epoch + record.closed
@@ -135,9 +135,9 @@ class Recovery:
         else:
             self._fetch_from(best)
         lost = [peer for peer, (position, begun) in copies.items() if begun != epoch and position.version]
-        if not lost or self._is_said:
+        if not lost or self._warned_of_lost_writes:
             return []
-        self._is_said = True
+        self._warned_of_lost_writes = True
         return [
             LogWarning(
                 f"the store of {self._server!r} was created twice after the registry lost data. It continues from "
@@ -162,7 +162,7 @@ class Recovery:
         """
         return self._source is not None and not self._others.by_peer[self._source].link.suspected
 
-    def _miss_data(
+    def _handle_no_replica(
         self, record: StoreRecord, siblings: Mapping[Peer, Instance], listed: bool, now: int
     ) -> list[Effect]:
         """Handle the case that no in-sync replica is reachable: wait for one, or restart empty if all are gone."""
@@ -186,7 +186,7 @@ class Recovery:
         return [LogWarning(f"the store of {self._server!r} starts empty: all of its replicas are gone ({gone})")]
 
     def _begin(self) -> None:
-        self._copy.replace(StoreCopy.anew(self._term))
+        self._copy.replace(StoreCopy.empty(self._term))
         self._found()
 
     def _found(self) -> None:

@@ -15,15 +15,15 @@ from palm.core.store.key_value import StoreCopy
 from palm.core.store.snapshot import Snapshot, SnapshotDifference
 from palm.core.store_data.items import Block
 from palm.core.store_data.protocol import Reply
-from palm.core.store_data.rows import Dropped, LogEntry, Position, Row
+from palm.core.store_data.rows import DroppedRange, LogEntry, Position, Row
 
 FUNCTION = "_copy"
 """The function name under which a server's instances send replication commands to each other."""
 
-IMAGE_ROWS = 256
-IMAGE_BYTES = 1024 * 1024
+MAX_APPEND_ENTRIES = 256
+MAX_APPEND_BYTES = 1024 * 1024
 
-FREED_BLOCKS = 32
+BLOCKS_FREED_PER_EVENT = 32
 """Number of blocks of deleted keys that are freed per event. Freeing millions of keys at once would stall the node."""
 
 
@@ -41,7 +41,7 @@ class Append(NamedTuple):
     entries: tuple[LogEntry, ...]
 
 
-class Image(NamedTuple):
+class SnapshotChunk(NamedTuple):
     """One chunk of a snapshot, numbered from 0. With the last chunk, the snapshot replaces the replica's content."""
 
     term: int
@@ -69,8 +69,8 @@ class State(NamedTuple):
     """The reason why the replica could not store the last changes, if any."""
 
 
-Word = TermRequest | Append | Image | Fetch
-Answer = State | Image
+Command = TermRequest | Append | SnapshotChunk | Fetch
+Answer = State | SnapshotChunk
 
 
 class Replica:
@@ -83,7 +83,7 @@ class Replica:
         self.name = name
         self.store = store
         self.durable = durable
-        self.kept = store.position
+        self.persisted = store.position
         """The position that is on disk. For an in-memory replica, the position of `store`."""
         self.error = ""
         """The reason why the last commit failed, or "" after a successful write."""
@@ -103,7 +103,7 @@ class Replica:
         """Unused blocks that are waiting to be freed."""
         self._expected = 0
         """The index of the next expected snapshot chunk, or -1 after the last."""
-        self._coming = StoreCopy()
+        self._incoming = StoreCopy()
         """The snapshot that is being received."""
 
     def apply(self, entry: LogEntry) -> Reply:
@@ -120,15 +120,15 @@ class Replica:
     def _changed(self, rows: Iterable[Row], back: StoreCopy | list[Row]) -> None:
         self.error = ""
         if not self.durable:
-            self.kept = self.store.position
-            self._leave(back)
+            self.persisted = self.store.position
+            self._free_later(back)
             return
         self._dirty.append(rows)
         self._back.append(back)
 
     def write(self) -> list[Persist]:
         """Start the next commit, if one is due. It may have no rows, if the content was replaced by equal content."""
-        del self._left[-FREED_BLOCKS:]
+        del self._left[-BLOCKS_FREED_PER_EVENT:]
         if self._writing or not self._back:
             return []
         self._ticket += 1
@@ -146,9 +146,9 @@ class Replica:
         done, self._writing = self._writing, 0
         if not error:
             for back in self._back[:done]:
-                self._leave(back)
+                self._free_later(back)
             del self._back[:done]
-            self.kept = self._target
+            self.persisted = self._target
             return True
         for back in reversed(self._back):
             if isinstance(back, StoreCopy):
@@ -159,24 +159,24 @@ class Replica:
         self.error = error
         return False
 
-    def _leave(self, back: StoreCopy | list[Row]) -> None:
+    def _free_later(self, back: StoreCopy | list[Row]) -> None:
         """Schedule the blocks of an earlier state to be freed, now that a rollback to it is impossible."""
         if isinstance(back, StoreCopy):
             self._left += back.items.blocks
         else:
-            self._left += [block for row in back if isinstance(row, Dropped) for block in row.items.blocks]
+            self._left += [block for row in back if isinstance(row, DroppedRange) for block in row.items.blocks]
 
     @property
-    def is_kept(self) -> bool:
+    def is_persisted(self) -> bool:
         """Whether all changes are on disk."""
         return not self._back or not self.durable
 
-    def follow(self, word: Append | Image) -> None:
+    def follow(self, command: Append | SnapshotChunk) -> None:
         """Apply as much of the primary's command as possible. `state` then reports the resulting position."""
-        if isinstance(word, Append):
-            self._append(word.before, word.entries)
+        if isinstance(command, Append):
+            self._append(command.before, command.entries)
         else:
-            whole = self.assemble(word)
+            whole = self.assemble(command)
             if whole is not None:
                 self.replace(whole)
 
@@ -192,32 +192,32 @@ class Replica:
                     self.apply(later)
                 return
 
-    def assemble(self, image: Image) -> StoreCopy | None:
+    def assemble(self, image: SnapshotChunk) -> StoreCopy | None:
         """Add the next chunk of a snapshot. Return the complete store after the last chunk, otherwise None."""
         if image.number == 0:
-            self._leave(self._coming)
-            self._coming, self._expected = StoreCopy(), 0
+            self._free_later(self._incoming)
+            self._incoming, self._expected = StoreCopy(), 0
         if image.number != self._expected:
             return None
         self._expected += 1
-        self._coming.load(image.rows)
+        self._incoming.load(image.rows)
         if not image.last:
             return None
-        whole, self._coming, self._expected = self._coming, StoreCopy(), -1
+        whole, self._incoming, self._expected = self._incoming, StoreCopy(), -1
         whole.complete()
         return whole
 
-    def piece(self, term: int, number: int) -> Image:
+    def piece(self, term: int, number: int) -> SnapshotChunk:
         """Return one chunk of a snapshot. The snapshot is taken when chunk 0 is requested."""
         if number == 0 or self._image is None:
             self._image = Snapshot(self.store)
         rows, last = self._image.piece(number)
         if last:
             self._image = None  # a repeated request takes a new, identical one: nothing is written meanwhile
-        return Image(term, number, last, rows)
+        return SnapshotChunk(term, number, last, rows)
 
     def state(self, term: int) -> State:
-        return State(term, self.name, self.durable, self.kept, self.store.epoch, self.error)
+        return State(term, self.name, self.durable, self.persisted, self.store.epoch, self.error)
 
 
 def batch_of(entries: Iterable[LogEntry]) -> tuple[LogEntry, ...]:
@@ -226,9 +226,9 @@ def batch_of(entries: Iterable[LogEntry]) -> tuple[LogEntry, ...]:
     size = 0
     for entry in entries:
         size += len(entry.request.value)
-        if batch and size > IMAGE_BYTES:
+        if batch and size > MAX_APPEND_BYTES:
             break
         batch.append(entry)
-        if len(batch) >= IMAGE_ROWS:
+        if len(batch) >= MAX_APPEND_ENTRIES:
             break
     return tuple(batch)

@@ -11,9 +11,9 @@ from typing import Iterator
 from palm.core.store.key_value import StoreCopy
 from palm.core.store_data.append_buffer import grown_bytes
 from palm.core.store_data.items import BLOCK_KEYS, Block
-from palm.core.store_data.rows import Caller, Held, Mark, Row, Said
+from palm.core.store_data.rows import CallerRow, KeyRow, PositionRow, ReplyRow, Row
 
-PIECE_ROWS = BLOCK_KEYS
+CHUNK_ROWS = BLOCK_KEYS
 
 
 class Snapshot:
@@ -31,12 +31,12 @@ class Snapshot:
         """Return the rows of a chunk, and whether it is the last one."""
         if number < len(self._blocks):
             return tuple(_held(self._blocks[number])), False
-        first = (number - len(self._blocks)) * PIECE_ROWS
-        return tuple(self._tail[first : first + PIECE_ROWS]), first + PIECE_ROWS >= len(self._tail)
+        first = (number - len(self._blocks)) * CHUNK_ROWS
+        return tuple(self._tail[first : first + CHUNK_ROWS]), first + CHUNK_ROWS >= len(self._tail)
 
 
 def _held(block: Block) -> list[Row]:
-    return [Held(key, item) for key, item in block]
+    return [KeyRow(key, item) for key, item in block]
 
 
 class SnapshotDifference:
@@ -53,13 +53,13 @@ class SnapshotDifference:
 
     def __iter__(self) -> Iterator[Row]:
         old, new = self._old, self._new
-        yield from (Held(key, None, grown_bytes(item.value)) for key, item in old if new.get(key) is None)
+        yield from (KeyRow(key, None, grown_bytes(item.value)) for key, item in old if new.get(key) is None)
         for key, item in new:
             before = old.get(key)
             if before != item:
                 if before is not None and grown_bytes(before.value):
-                    yield Held(key, None, grown_bytes(before.value))  # the new value may not extend the old one
-                yield Held(key, item)
+                    yield KeyRow(key, None, grown_bytes(before.value))  # the new value may not extend the old one
+                yield KeyRow(key, item)
         rest = {_key_of(row): row for row in self._old_rest}
         changed = [row for row in self._new_rest if rest.pop(_key_of(row), None) != row]
         yield from map(_without, rest.values())
@@ -68,19 +68,19 @@ class SnapshotDifference:
 
 def _key_of(row: Row) -> tuple[object, ...]:
     match row:
-        case Said(job, sequence, _):
+        case ReplyRow(job, sequence, _):
             return ("said", job, sequence)
-        case Caller(job, _, _):
+        case CallerRow(job, _, _):
             return ("caller", job)
-        case Mark():
+        case PositionRow():
             return ("mark",)
     raise AssertionError("key rows are compared separately")
 
 
 def _without(row: Row) -> Row:
     match row:
-        case Said(job, sequence, _):
-            return Said(job, sequence, None)
-        case Caller(job, _, _):
-            return Caller(job, None)
+        case ReplyRow(job, sequence, _):
+            return ReplyRow(job, sequence, None)
+        case CallerRow(job, _, _):
+            return CallerRow(job, None)
     raise AssertionError("every replica has a position row")

@@ -28,7 +28,7 @@ class LogEntry(NamedTuple):
     floor: int = 0
 
 
-class Held(NamedTuple):
+class KeyRow(NamedTuple):
     """A row with a key and its item, or None if the key is deleted.
 
     The first `grown` bytes of the value are already stored in blocks and are not written again.
@@ -39,7 +39,7 @@ class Held(NamedTuple):
     grown: int = 0
 
 
-class Dropped(NamedTuple):
+class DroppedRange(NamedTuple):
     """A range of keys deleted in one step, since it may contain millions. With `back`, the range is restored
     instead.
     """
@@ -48,7 +48,7 @@ class Dropped(NamedTuple):
     back: bool = False
 
 
-class Said(NamedTuple):
+class ReplyRow(NamedTuple):
     """A row with the saved reply to a write, for deduplication. A `reply` of None deletes the row."""
 
     job: JobId
@@ -56,7 +56,7 @@ class Said(NamedTuple):
     reply: Reply | None
 
 
-class Caller(NamedTuple):
+class CallerRow(NamedTuple):
     """A row for a job that has written to the store.
 
     The job's messages below `floor` have completed, and its last write created `version`. A `floor` of None deletes the
@@ -68,14 +68,14 @@ class Caller(NamedTuple):
     version: int = 0
 
 
-class Mark(NamedTuple):
+class PositionRow(NamedTuple):
     """A row with the replica's position. `epoch` increases each time the store restarts empty."""
 
     epoch: int
     position: Position
 
 
-Row = Held | Dropped | Said | Caller | Mark
+Row = KeyRow | DroppedRange | ReplyRow | CallerRow | PositionRow
 
 
 class StoreMember(NamedTuple):

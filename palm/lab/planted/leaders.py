@@ -108,7 +108,7 @@ BUGS = (
     ),
     Planted(
         "leads-without-siblings",
-        "core.store.node:StoreNode._keep",
+        "core.store.node:StoreNode._advance_primary",
         without("_follow"),
         "the primary of a store that nobody has used yet knows no other instance, and hears of no complaint",
         {"store/unheard-at-first-use": "custom"},

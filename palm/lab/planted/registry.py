@@ -149,7 +149,7 @@ BUGS = (
     ),
     Planted(
         "copies-sought-at-the-former-address",
-        "core.store.other_copies:OtherCopies.link_to",
+        "core.store.backups:Backups.link_to",
         never("instance"),
         "a store's primary does not follow the other copies to where they listen now",
         {"secure/leaders": "custom"},

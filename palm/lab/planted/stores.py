@@ -8,7 +8,7 @@ from palm.lab.planted.bug import Planted
 BUGS = (
     Planted(
         "answered-before-the-copies",
-        "core.store.primary:Primary._all_have",
+        "core.store.primary:Primary._committed_version",
         without("version_of"),
         "a write is answered before every copy that counts has it",
         {"store/minority": "linearizable"},
@@ -16,7 +16,7 @@ BUGS = (
     Planted(
         "answered-before-the-disk",
         "core.store.replica:Replica._changed",
-        first("self.kept = self.store.position"),
+        first("self.persisted = self.store.position"),
         "a copy on a disk says that it has a write before the disk has it",
         {"store/disks": "linearizable"},
     ),
@@ -29,8 +29,8 @@ BUGS = (
     ),
     Planted(
         "said-anew-every-second",
-        "core.store.other_copies:OtherCopies._say_to",
-        first("if now >= other.sent_at + RESEND_AFTER_NS: other.word = None"),
+        "core.store.backups:Backups._queue_command",
+        first("if now >= other.sent_at + RESEND_AFTER_NS: other.command = None"),
         "what a copy has not answered in a second is said anew, and an answer to what was said before does not count",
         {"store/slow-link": "exactly-once"},
     ),
@@ -43,7 +43,7 @@ BUGS = (
     ),
     Planted(
         "hasty-newcomer",
-        "core.store.primary:Primary._is_hasty",
+        "core.store.primary:Primary._is_too_early",
         result("False"),
         "who leads first after the registry has lost its data begins an empty store, whatever callers know",
         {"store/newcomer": "exactly-once"},

@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from palm.core.message import JobId
+from palm.core.store.backups import REPLICA_LOST_AFTER_NS, RESEND_AFTER_NS, Backups
 from palm.core.store.key_value import StoreCopy
-from palm.core.store.other_copies import REPLICA_LOST_AFTER_NS, RESEND_AFTER_NS, OtherCopies
-from palm.core.store.replica import IMAGE_BYTES, Append, Image, Replica, State, TermRequest, batch_of
+from palm.core.store.replica import MAX_APPEND_BYTES, Append, Replica, SnapshotChunk, State, TermRequest, batch_of
 from palm.core.store_data.protocol import Op, Request
 from palm.core.store_data.rows import LogEntry, Position
 from tests.core.cast import BEGIN, instance_of
@@ -16,83 +16,85 @@ SHELF = instance_of("shelf", 1)
 PEER = SHELF.peer
 
 
-def asked() -> OtherCopies:
+def pending() -> Backups:
     """The one other copy was asked how far it is."""
-    others = OtherCopies(Replica("mine", StoreCopy(), durable=False), 5, cluster="palm", server="shelf", last_number=0)
+    others = Backups(Replica("mine", StoreCopy(), durable=False), 5, cluster="palm", server="shelf", last_number=0)
     others.link_to([PEER], {PEER: SHELF}, BEGIN)
-    others.say(BEGIN, fetched=(None, 0), has_data=True)
+    others.queue_commands(BEGIN, fetched=(None, 0), has_data=True)
     return others
 
 
 def test_a_copy_is_asked_again_when_a_later_word_has_arrived_and_its_answer_has_not() -> None:
     """The same under the same number: it may have had the first."""
-    others = asked()
+    others = pending()
     for arrived_to, times in ((BEGIN + RESEND_AFTER_NS - 1, 1), (BEGIN + RESEND_AFTER_NS, 2)):
         others.by_peer[PEER].link.arrived_to = arrived_to
-        others.say(arrived_to, fetched=(None, 0), has_data=True)
-        assert others.words == [(PEER, 1, TermRequest(5))] * times
+        others.queue_commands(arrived_to, fetched=(None, 0), has_data=True)
+        assert others.commands == [(PEER, 1, TermRequest(5))] * times
 
 
 def test_a_copy_that_says_nothing_is_not_waited_for() -> None:
     """Nobody can know how far it is."""
-    others = asked()
-    assert not others.has_said(PEER, BEGIN + REPLICA_LOST_AFTER_NS - 1) and others.has_said(
+    others = pending()
+    assert not others.has_reported(PEER, BEGIN + REPLICA_LOST_AFTER_NS - 1) and others.has_reported(
         PEER, BEGIN + REPLICA_LOST_AFTER_NS
     )
 
 
 def test_a_copy_whose_disk_is_full_gets_nothing_for_a_while() -> None:
     """It would only refuse it once more."""
-    others = asked()
-    others.answered(PEER, 1, State(5, "theirs", True, Position(4, 9), 0, "no space"), BEGIN)
+    others = pending()
+    others.on_answer(PEER, 1, State(5, "theirs", True, Position(4, 9), 0, "no space"), BEGIN)
     for now, count in ((BEGIN + REPLICA_LOST_AFTER_NS - 1, 1), (BEGIN + REPLICA_LOST_AFTER_NS, 2)):
-        others.say(now, fetched=(None, 0), has_data=True)
-        assert len(others.words) == count and others.by_peer[PEER].is_silent(now) == (count == 1)
-    assert isinstance(others.words[1].word, Image)
+        others.queue_commands(now, fetched=(None, 0), has_data=True)
+        assert len(others.commands) == count and others.by_peer[PEER].is_silent(now) == (count == 1)
+    assert isinstance(others.commands[1].command, SnapshotChunk)
 
 
 def test_a_copy_is_known_at_its_new_address_when_the_former_one_goes() -> None:
     """A disk keeps its name, whichever process has it."""
-    others, anew = asked(), instance_of("shelf", 2)
-    siblings = {PEER: SHELF, anew.peer: anew}
+    others, empty = pending(), instance_of("shelf", 2)
+    siblings = {PEER: SHELF, empty.peer: empty}
     others.link_to([*siblings], siblings, BEGIN)
-    others.say(BEGIN, fetched=(None, 0), has_data=True)
+    others.queue_commands(BEGIN, fetched=(None, 0), has_data=True)
     for number, peer in enumerate(siblings, start=1):
-        others.answered(peer, number, State(5, "disk", True, Position(4, number), 4), BEGIN)
-    others.link_to([anew.peer], siblings, BEGIN)
-    assert others.by_name == {"disk": others.by_peer[anew.peer]}
+        others.on_answer(peer, number, State(5, "disk", True, Position(4, number), 4), BEGIN)
+    others.link_to([empty.peer], siblings, BEGIN)
+    assert others.by_name == {"disk": others.by_peer[empty.peer]}
     others.link_to([], siblings, BEGIN)
     assert not others.by_name
 
 
 def test_only_the_answer_to_the_latest_command_says_how_far_a_copy_is() -> None:
     """Once; and it is a sign of life."""
-    others = asked()
+    others = pending()
     link = others.by_peer[PEER].link
     link.suspected = True
     for peer, number, far in ((PEER, 0, 7), (instance_of("shelf", 2).peer, 1, 7), (PEER, 1, 8), (PEER, 1, 9)):
-        others.answered(peer, number, State(5, "theirs", True, Position(4, far), 4), BEGIN)
+        others.on_answer(peer, number, State(5, "theirs", True, Position(4, far), 4), BEGIN)
         assert [one.state and one.state.position.version for one in others.by_peer.values()] == [8 if far > 7 else None]
         assert link.suspected == (far == 7)
 
 
 def test_a_copy_that_lacks_too_much_gets_all_of_it_piece_by_piece(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each once, and of one moment; then what was written meanwhile."""
-    monkeypatch.setattr("palm.core.store.snapshot.PIECE_ROWS", 3)
-    copy, other = (Replica(name, StoreCopy.anew(epoch), durable=False) for name, epoch in (("mine", 5), ("theirs", 4)))
-    others = OtherCopies(copy, 5, cluster="palm", server="shelf", last_number=0)
+    monkeypatch.setattr("palm.core.store.snapshot.CHUNK_ROWS", 3)
+    copy, other = (Replica(name, StoreCopy.empty(epoch), durable=False) for name, epoch in (("mine", 5), ("theirs", 4)))
+    others = Backups(copy, 5, cluster="palm", server="shelf", last_number=0)
     others.link_to([PEER], {PEER: SHELF}, BEGIN)
     sent = []
     for version in range(1, 9):
         copy.apply(LogEntry(Position(5, version), Request(Op.SET, f"k{version}", b""), JobId(PEER, 1, 1), version))
-        others.say(BEGIN, fetched=(None, 0), has_data=True)
-        [[_, number, word]], others.words = others.words, []
-        if not isinstance(word, TermRequest):
-            assert isinstance(word, Image | Append)
-            other.follow(word)
-            sent.append(word.number if isinstance(word, Image) else "entries")
-        others.answered(PEER, number, other.state(5), BEGIN)
-        assert other.store.epoch == (5 if "entries" in sent or (isinstance(word, Image) and word.last) else 4)
+        others.queue_commands(BEGIN, fetched=(None, 0), has_data=True)
+        [[_, number, command]], others.commands = others.commands, []
+        if not isinstance(command, TermRequest):
+            assert isinstance(command, SnapshotChunk | Append)
+            other.follow(command)
+            sent.append(command.number if isinstance(command, SnapshotChunk) else "entries")
+        others.on_answer(PEER, number, other.state(5), BEGIN)
+        assert other.store.epoch == (
+            5 if "entries" in sent or (isinstance(command, SnapshotChunk) and command.last) else 4
+        )
     assert sent[:3] == [0, 1, "entries"] and sent[-1] == "entries" and other.store.position == copy.store.position
 
 
@@ -103,14 +105,21 @@ def test_entries_travel_together_up_to_a_mebibyte_or_256() -> None:
         request = Request(Op.SET, "a", bytes(size))
         return len(batch_of(LogEntry(Position(5, version), request, JobId(PEER, 1, 1), 0) for version in range(count)))
 
-    sizes = (300, 1), (256, 1), (3, IMAGE_BYTES // 2), (3, IMAGE_BYTES // 2 + 1), (2, 2 * IMAGE_BYTES), (0, 1)
+    sizes = (
+        (300, 1),
+        (256, 1),
+        (3, MAX_APPEND_BYTES // 2),
+        (3, MAX_APPEND_BYTES // 2 + 1),
+        (2, 2 * MAX_APPEND_BYTES),
+        (0, 1),
+    )
     assert [together(*each) for each in sizes] == [256, 256, 2, 1, 1, 0]
 
 
 def test_a_copy_takes_each_entry_and_each_piece_once_and_in_order() -> None:
     """Whatever comes again, or too early."""
     entries = [LogEntry(Position(5, v), Request(Op.APPEND, "a", b"%d" % v), JobId(PEER, 1, 1), v) for v in range(1, 6)]
-    copy, source = (Replica(name, StoreCopy.anew(5), durable=False) for name in ("theirs", "mine"))
+    copy, source = (Replica(name, StoreCopy.empty(5), durable=False) for name in ("theirs", "mine"))
     for first, last, there in ((0, 2, b"12"), (3, 5, b"12"), (0, 4, b"1234"), (1, 3, b"1234"), (4, 5, b"12345")):
         copy.follow(Append(5, Position(5, first), tuple(entries[first:last])))
         item = copy.store.get("a")
@@ -119,16 +128,16 @@ def test_a_copy_takes_each_entry_and_each_piece_once_and_in_order() -> None:
         source.apply(LogEntry(Position(5, number + 1), Request(Op.SET, f"k{number}", b""), JobId(PEER, 1, 1), number))
     rows = tuple(source.store.rows())
     for number, keys in ((1, 1), (0, 1), (2, 1), (1, 1), (1, 1), (2, 3)):
-        copy.follow(Image(5, number, number == 2, rows[number : number + 1] if number < 2 else rows[2:]))
+        copy.follow(SnapshotChunk(5, number, number == 2, rows[number : number + 1] if number < 2 else rows[2:]))
         assert len(copy.store) == keys
 
 
 def test_a_copy_gets_only_what_is_on_the_primarys_own_disk() -> None:
     """What that may still refuse is nobody else's business. A copy at the same position of other data has nothing."""
-    copy = Replica("mine", StoreCopy.anew(5), durable=True)
-    others = OtherCopies(copy, 5, cluster="palm", server="shelf", last_number=0)
+    copy = Replica("mine", StoreCopy.empty(5), durable=True)
+    others = Backups(copy, 5, cluster="palm", server="shelf", last_number=0)
     others.link_to([PEER], {PEER: SHELF}, BEGIN)
-    others.say(BEGIN, fetched=(None, 0), has_data=True)
+    others.queue_commands(BEGIN, fetched=(None, 0), has_data=True)
     copy.apply(LogEntry(Position(5, 1), Request(Op.SET, "a", b""), JobId(PEER, 1, 1), 1))
     same = State(5, "theirs", True, Position(5, 1), 5)
     assert [others.version_of(one) for one in (same, same._replace(epoch=4), same._replace(term=4), None)] == [
@@ -137,19 +146,19 @@ def test_a_copy_gets_only_what_is_on_the_primarys_own_disk() -> None:
         -1,
         -1,
     ]
-    others.answered(PEER, 1, same._replace(epoch=4), BEGIN)
+    others.on_answer(PEER, 1, same._replace(epoch=4), BEGIN)
     for count in (1, 2):
-        others.say(BEGIN, fetched=(None, 0), has_data=True)
-        assert len(others.words) == count
+        others.queue_commands(BEGIN, fetched=(None, 0), has_data=True)
+        assert len(others.commands) == count
         for persist in copy.write():
             copy.written(persist.ticket, "")
-    assert isinstance(others.words[1].word, Image)
+    assert isinstance(others.commands[1].command, SnapshotChunk)
 
 
 def test_who_fetches_a_copy_anew_gets_it_as_it_is_by_then(monkeypatch: pytest.MonkeyPatch) -> None:
     """All pieces are of the moment of the first one."""
-    monkeypatch.setattr("palm.core.store.snapshot.PIECE_ROWS", 2)
-    source = Replica("mine", StoreCopy.anew(5), durable=False)
+    monkeypatch.setattr("palm.core.store.snapshot.CHUNK_ROWS", 2)
+    source = Replica("mine", StoreCopy.empty(5), durable=False)
     for version in range(1, 4):
         source.apply(LogEntry(Position(5, version), Request(Op.SET, f"k{version}", b""), JobId(PEER, 1, 1), version))
         fetched, number, last = Replica("theirs", StoreCopy(), durable=False), 0, False

@@ -12,7 +12,7 @@ from typing import Mapping, NamedTuple, Sequence
 from palm.core.effect import Effect
 from palm.core.message import Instance, Peer
 from palm.core.peers.links import Link, Links
-from palm.core.store.replica import Answer, Append, Fetch, Image, Replica, State, TermRequest, Word, batch_of
+from palm.core.store.replica import Answer, Append, Command, Fetch, Replica, SnapshotChunk, State, TermRequest, batch_of
 from palm.core.store.snapshot import Snapshot
 
 RESEND_AFTER_NS = 1_000_000_000
@@ -22,27 +22,27 @@ REPLICA_LOST_AFTER_NS = 3_000_000_000
 """A replica that has not answered for this long is removed from the in-sync set."""
 
 
-class ToCopy(NamedTuple):
+class OutgoingCommand(NamedTuple):
     """A command for a backup. The answer repeats its `number`."""
 
     peer: Peer
     number: int
-    word: Word
+    command: Command
 
 
 @dataclass(slots=True)
-class OtherCopy:
+class Backup:
     """The primary's state for the replica on one connected instance."""
 
     link: Link
     state: State | None = None
     """The replica's latest answer, or None before the first."""
     number: int = 0
-    word: Word | None = None
+    command: Command | None = None
     """The unanswered command, if any. Its number is `number`."""
     sent_at: int = 0
     answered_at: int = 0
-    rests_until: int = 0
+    paused_until: int = 0
     """Send nothing before this time, because the replica's disk rejected a write."""
     image: Snapshot | None = None
     """The snapshot being transferred. `at` is the index of the next chunk, and `is_last` marks the final one."""
@@ -53,23 +53,23 @@ class OtherCopy:
         """Whether writes should stop waiting for this replica: it is unreachable, not answering, or cannot write to
         disk.
         """
-        late = self.word is not None and now - self.answered_at >= REPLICA_LOST_AFTER_NS
-        return self.link.suspected or late or now < self.rests_until
+        late = self.command is not None and now - self.answered_at >= REPLICA_LOST_AFTER_NS
+        return self.link.suspected or late or now < self.paused_until
 
 
-class OtherCopies:
+class Backups:
     """Brings the backups of `server`'s store up to date with `copy`, the replica of the primary for `term`.
 
-    Each backup has at most one outstanding command. The owner must send the commands that accumulate in `words`.
+    Each backup has at most one outstanding command. The owner must send the commands that accumulate in `commands`.
     """
 
     def __init__(self, copy: Replica, term: int, *, cluster: str, server: str, last_number: int) -> None:
         self.links = Links(cluster=cluster, name=server)
-        self.words: list[ToCopy] = []
+        self.commands: list[OutgoingCommand] = []
         self.number = last_number
         """The number of the last command."""
-        self.by_peer: dict[Peer, OtherCopy] = {}
-        self.by_name: dict[str, OtherCopy] = {}
+        self.by_peer: dict[Peer, Backup] = {}
+        self.by_name: dict[str, Backup] = {}
         """The entries of `by_peer` that have answered, by replica name."""
         self._copy = copy
         self._term = term
@@ -90,29 +90,29 @@ class OtherCopies:
             if known is None:
                 link = self.links.get(peer)
                 assert link is not None, "it was dialed just now"
-                self.by_peer[peer] = OtherCopy(link, answered_at=now)
+                self.by_peer[peer] = Backup(link, answered_at=now)
         return effects
 
-    def answered(self, peer: Peer, number: int, answer: Answer, now: int) -> Image | None:
+    def on_answer(self, peer: Peer, number: int, answer: Answer, now: int) -> SnapshotChunk | None:
         """Handle the answer to the outstanding command, ignoring stale answers. Return the chunk if one was fetched."""
         other = self.by_peer.get(peer)
-        if other is None or other.number != number or other.word is None:
+        if other is None or other.number != number or other.command is None:
             return None
-        other.word, other.answered_at = None, now
+        other.command, other.answered_at = None, now
         self.links.heard(peer, now)
-        if isinstance(answer, Image):
+        if isinstance(answer, SnapshotChunk):
             return answer
         other.state = answer
         self.by_name[answer.copy] = other
         if answer.error:
-            other.rests_until = now + REPLICA_LOST_AFTER_NS
+            other.paused_until = now + REPLICA_LOST_AFTER_NS
         if other.is_last:
             other.image, other.at, other.is_last = None, 0, False
         elif other.image is not None:
             other.at += 1
         return None
 
-    def has_said(self, peer: Peer, now: int) -> bool:
+    def has_reported(self, peer: Peer, now: int) -> bool:
         """Whether this instance's replica has reported its position in this term, or has timed out."""
         other = self.by_peer[peer]
         said = other.state is not None and other.state.term == self._term
@@ -124,7 +124,7 @@ class OtherCopies:
             return -1
         return state.position.version if self._copy.store.holds(state.position) else -1
 
-    def say(self, now: int, *, fetched: tuple[Peer | None, int], has_data: bool) -> None:
+    def queue_commands(self, now: int, *, fetched: tuple[Peer | None, int], has_data: bool) -> None:
         """Queue the next command for each replica.
 
         `fetched` is the peer that a snapshot is being fetched from, if any, and the index of the next chunk. `has_data`
@@ -132,46 +132,46 @@ class OtherCopies:
         """
         for peer, other in self.by_peer.items():
             piece = fetched[1] if fetched[0] == peer else None
-            self._say_to(peer, other, now, piece, has_data)
+            self._queue_command(peer, other, now, piece, has_data)
 
-    def _say_to(self, peer: Peer, other: OtherCopy, now: int, piece: int | None, has_data: bool) -> None:
+    def _queue_command(self, peer: Peer, other: Backup, now: int, piece: int | None, has_data: bool) -> None:
         """Queue the next command for this replica, or resend the last one if it or its answer was lost.
 
         It counts as lost when a ping that was sent after the answer was due has returned. Unlike a fixed timeout, this
         adapts to slow links.
         """
-        if other.word is None:
+        if other.command is None:
             other.answered_at = now
-            other.word = self._next_word(other, now, piece, has_data)
-            if other.word is None:
+            other.command = self._next_command(other, now, piece, has_data)
+            if other.command is None:
                 return
             self.number += 1
             other.number = self.number
         elif other.link.arrived_to < other.sent_at + RESEND_AFTER_NS:
             return
         other.sent_at = now
-        self.words.append(ToCopy(peer, other.number, other.word))
+        self.commands.append(OutgoingCommand(peer, other.number, other.command))
 
-    def _next_word(self, other: OtherCopy, now: int, piece: int | None, has_data: bool) -> Word | None:
+    def _next_command(self, other: Backup, now: int, piece: int | None, has_data: bool) -> Command | None:
         state, store = other.state, self._copy.store
         if state is None or state.term != self._term:
             return TermRequest(self._term)
         if piece is not None:
             return Fetch(self._term, piece)
-        if not has_data or now < other.rests_until:
+        if not has_data or now < other.paused_until:
             return None
-        kept = self._copy.kept
-        if state.position == kept and state.epoch == store.epoch:
+        persisted = self._copy.persisted
+        if state.position == persisted and state.epoch == store.epoch:
             other.image, other.at, other.is_last = None, 0, False
             return None
         entries = store.since(state.position) if state.epoch == store.epoch else None
         if entries is not None and other.image is None:
             # Replicate only entries that are on the local disk; later ones may still be rolled back.
-            batch = batch_of(entry for entry in entries if entry.position.version <= kept.version)
+            batch = batch_of(entry for entry in entries if entry.position.version <= persisted.version)
             return Append(self._term, state.position, batch) if batch else None
         if other.image is None:
-            if not self._copy.is_kept:
+            if not self._copy.is_persisted:
                 return None
             other.image, other.at = Snapshot(store), 0
         rows, other.is_last = other.image.piece(other.at)
-        return Image(self._term, other.at, other.is_last, rows)
+        return SnapshotChunk(self._term, other.at, other.is_last, rows)
