@@ -89,8 +89,6 @@ class ServingSettings:
     drain_s: float = 30.0
     """How long a draining instance waits for the messages that it has."""
     pid: int = 0
-    restart: RestartStatus | None = None
-    """Whether `palm restart` can replace this instance. None where nothing starts processes."""
 
 
 class ServerInstance:
@@ -148,6 +146,8 @@ class ServerInstance:
             warn=self._warn,
         )
         self.handover = StoreHandover(host, settings.cluster, name, self.store)
+        self.restart_status: RestartStatus | None = None
+        """Whether `palm restart` can replace this instance; set before `start`. None if nothing starts processes."""
         self.on_restart: Callable[[Retire], None] = lambda request: None
         """Called, perhaps several times for one request, when `palm restart` asks for a replacement."""
         self._has_disk = storage is not None
@@ -252,7 +252,7 @@ class ServerInstance:
             started_ms=host.wall() // 1_000_000,
             role="worker" if traits.kind.parallel else "",
             every=traits.every,
-            restart=settings.restart,
+            restart=self.restart_status,
             monitoring=True,
         )
         self.registration = Registration(
@@ -377,6 +377,10 @@ class ServerInstance:
                 return None
             await self.host.sleep(HOOK_POLL_INTERVAL_NS)
         return ended[0]
+
+    def count_handled(self) -> int:
+        """Return how many messages the user's functions have finished."""
+        return sum(stats.count for stats in self._invoker.stats_of.values())
 
     def function_stats(self) -> dict[str, dict[str, object]]:
         return self._invoker.stats()
