@@ -34,6 +34,10 @@ export function serve(name, functions, options = {}) {
     console.error("palm: this program is started by PALM: palm run words.js, or palm run 'exec: node words.js'");
     process.exit(2);
   }
+  // Service managers signal every process of a unit. The instance drains, and then tells this process to end.
+  for (const signal of ["SIGTERM", "SIGINT"]) {
+    process.on(signal, () => {});
+  }
   const all = options.term ? { ...functions, on_term: (term, message) => options.term(Number(term), message) } : functions;
   new Server(all, options).say(1, offers(name, all, options));
 }

@@ -27,7 +27,7 @@ from palm.net.children.process import LanguageAdapter, Process
 from palm.net.children.python import Python
 from palm.ports.child import ChildConfig, ChildMessages
 from palm.wire import worker
-from tests.support.cluster import Cluster, Running, cluster, palm, wait_gone, wait_until
+from tests.support.cluster import Cluster, Running, cluster, is_alive, palm, wait_gone, wait_until
 
 HERE = Path(__file__).parent
 ROOT = HERE.parents[1]
@@ -262,6 +262,9 @@ def test_a_drain_closes_the_server_and_leaves_no_process(served: Served, client:
     assert client.call("odd.echo", b"x") == b"x"
     processes = workers(served.odd, language)
     assert processes
+    for process in processes:  # systemd signals every process of a unit, but only the instance may react
+        process.terminate()
+    assert client.call("odd.busy", b"200") == b"200" and all(is_alive(process.pid) for process in processes)
     served.odd.interrupt()
     assert served.odd.wait() == 0
     assert "odd is closed" in served.odd.said

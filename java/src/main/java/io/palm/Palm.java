@@ -8,6 +8,7 @@ import java.io.FileInputStream;
 import java.io.FileOutputStream;
 import java.io.IOException;
 import java.lang.reflect.Method;
+import java.lang.reflect.Proxy;
 import java.net.StandardProtocolFamily;
 import java.net.UnixDomainSocketAddress;
 import java.nio.ByteBuffer;
@@ -99,7 +100,28 @@ public final class Palm {
             System.err.println("palm: this program is started by PALM: palm run words.jar, or palm run 'exec: java ...'");
             System.exit(2);
         }
+        ignoreStopSignals();
         serve(path, make);
+    }
+
+    /**
+     * Service managers signal every process of a unit. The instance drains, and then tells this process to end.
+     *
+     * <p>A shutdown hook would not do, because the application's own hooks would run while calls are in progress. Reflection is used
+     * because {@code sun.misc.Signal} is in the module jdk.unsupported, which a custom runtime may lack.
+     */
+    private static void ignoreStopSignals() {
+        try {
+            Class<?> signal = Class.forName("sun.misc.Signal");
+            Class<?> handler = Class.forName("sun.misc.SignalHandler");
+            // Not SIG_IGN, which processes that a function starts would inherit.
+            Object doNothing = Proxy.newProxyInstance(Palm.class.getClassLoader(), new Class<?>[] {handler}, (self, method, args) -> null);
+            for (String name : List.of("TERM", "INT")) {
+                signal.getMethod("handle", signal, handler).invoke(null, signal.getConstructor(String.class).newInstance(name), doNothing);
+            }
+        } catch (ReflectiveOperationException error) {
+            System.err.println("palm: SIGTERM will end this process without a drain, as no handler can be installed: " + error);
+        }
     }
 
     /** For tests: serves in a process that is not its own, with classes that nobody else there has. Returns once that is over. */
