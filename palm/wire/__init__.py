@@ -1,1 +1,1 @@
-"""Messages and records as bytes."""
+"""Serialization of messages and registry records."""

@@ -1,4 +1,4 @@
-"""Consecutive sequences as protobuf writes them: the whole field at once, which takes a fifth of the time."""
+"""Encodes a range of sequence numbers as a packed protobuf field, five times as fast as protobuf does."""
 
 from __future__ import annotations
 
@@ -8,13 +8,13 @@ from functools import lru_cache
 _FIRST_BYTES = [bytes([0x80 | low]) for low in range(0x80)]
 
 
-@lru_cache(maxsize=64)  # a server reads and writes the same ones
+@lru_cache(maxsize=64)  # a server forwards the same ranges that it receives
 def packed_field(number: int, values: range) -> bytes:
-    """The packed repeated field of this number, with these values: uint64, each one above the one before it."""
+    """Encode `values`, a range with step 1, as the packed repeated uint64 field with this number."""
     parts: list[bytes] = []
     at = values.start
     while at < values.stop:
-        # A byte has 7 bits of a number, the lowest first: 128 neighbours differ in their first byte only.
+        # A varint stores the lowest 7 bits first, so up to 128 consecutive values differ only in their first byte.
         low = at & 0x7F
         stop = min(0x80, low + values.stop - at)
         if at < 0x80:
@@ -28,7 +28,7 @@ def packed_field(number: int, values: range) -> bytes:
 
 
 def as_range(sequences: Sequence[int]) -> Sequence[int]:
-    """The same sequences, as a range if they are one."""
+    """Return the sequence numbers as a range if they are consecutive, and unchanged otherwise."""
     if isinstance(sequences, range):
         return sequences
     whole = range(sequences[0], sequences[0] + len(sequences))
@@ -36,7 +36,7 @@ def as_range(sequences: Sequence[int]) -> Sequence[int]:
 
 
 def varint(value: int) -> bytes:
-    """A number as protobuf writes it."""
+    """Encode a non-negative integer as a protobuf varint."""
     digits = []
     while value > 0x7F:
         digits.append(value & 0x7F | 0x80)

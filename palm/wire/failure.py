@@ -1,4 +1,4 @@
-"""Encodes failures: why a message failed, with the remote traceback, shortened so that it always fits."""
+"""Serializes message failures. The error text and remote traceback are truncated so that a failure always fits."""
 
 from __future__ import annotations
 
@@ -25,12 +25,12 @@ def encode_failure(failure: Failure) -> bytes:
 
 
 def decode_failure(payload: bytes) -> Failure:
-    """Never raises. Malformed bytes become a failure that says so."""
+    """Decode a failure. This never raises: malformed input becomes a failure of kind "Unreadable"."""
     try:
         message = FailureMessage.FromString(payload)
         reason = FailureMessage.Reason.Name(message.reason)
     except (DecodeError, ValueError):
-        return Failure("BAD_REQUEST", "Unreadable", "the failure came in a form that this release does not read")
+        return Failure("BAD_REQUEST", "Unreadable", "this release cannot decode the failure that it received")
     return Failure(
         reason,
         message.kind,
@@ -44,7 +44,7 @@ def decode_failure(payload: bytes) -> Failure:
 
 
 def _cut(text: str, limit: int) -> str:
-    """Shorten a text to `limit` bytes of UTF-8. The middle is left out, as the end of a traceback says most."""
+    """Truncate text to `limit` bytes of UTF-8 by removing the middle, since the end of a traceback matters most."""
     raw = text.encode("utf-8", "replace")
     if len(raw) <= limit:
         return raw.decode("utf-8")

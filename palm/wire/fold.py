@@ -1,7 +1,7 @@
-"""Encodes the tables of partial results that a reduction sends and keeps.
+"""Serializes the tables of partial results in a reduction.
 
-The bytes of several tables in a row are one table with all their entries, in order. So partial results can be joined
-without decoding them.
+The concatenation of several encoded tables is a valid table with all their entries, in order. So partial results can be
+combined without decoding them.
 """
 
 from __future__ import annotations
@@ -30,28 +30,27 @@ def encode_table(table: Table) -> bytes:
 
 
 def decode_tables(raw: bytes) -> list[FoldEntry]:
-    """The entries of one or several tables. Those with a value come before those without. Raises `BadFrame` if they are
-    malformed."""
+    """Decode one or more concatenated tables, with failed entries last. Raises `BadFrame` if they are malformed."""
     fold = _columns(raw)
     entries = list(map(FoldEntry, fold.key[:], fold.value[:], fold.first[:]))
     return entries + list(map(FoldEntry, fold.failed_key[:], fold.failure[:], fold.failed_first[:], repeat(True)))
 
 
 def check_table(raw: bytes) -> None:
-    """Raise `BadFrame` if this is no table, or has too many keys."""
+    """Raise `BadFrame` if `raw` is not a valid table or has too many keys."""
     fold = _columns(raw)
     keys = len(fold.key) + len(fold.failed_key)
     if keys > MAX_KEYS:
-        raise BadFrame(f"a fold of {keys} keys")
+        raise BadFrame(f"a fold has {keys} keys; the limit is {MAX_KEYS}")
 
 
 def encode_parts(parts: Sequence[bytes]) -> bytes:
-    """All parts of one message, for the worker that folds them."""
+    """Encode all parts of one message for the worker that folds them."""
     return Fold(value=parts).SerializeToString()
 
 
 def decode_parts(raw: bytes) -> list[bytes]:
-    """The parts that `encode_parts` has encoded. Raises `BadFrame` if they are malformed."""
+    """Decode the output of `encode_parts`. Raises `BadFrame` if it is malformed."""
     return _parsed(raw).value[:]
 
 
@@ -59,7 +58,7 @@ def _columns(raw: bytes) -> Fold:
     fold = _parsed(raw)
     keys, failed = len(fold.key), len(fold.failed_key)
     if not len(fold.value) == len(fold.first) == keys or not len(fold.failure) == len(fold.failed_first) == failed:
-        raise BadFrame("the columns of a fold do not fit together")
+        raise BadFrame("the columns of a fold differ in length")
     return fold
 
 

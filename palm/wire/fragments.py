@@ -1,7 +1,7 @@
-"""Cuts large payloads into parts for sending.
+"""Splits large payloads into fragments for sending.
 
-libzmq ends a connection on which no whole part has come for 1.5 s, so a part must cross the link in less time. But each
-part costs about 60 us of processor time at both ends, so a fast link gets larger parts.
+libzmq closes a connection if no complete message part arrives for 1.5 s, so each fragment must cross the link faster
+than that. But each fragment costs about 60 us of CPU time at both ends, so fast links use larger fragments.
 """
 
 from __future__ import annotations
@@ -11,47 +11,51 @@ from typing import Callable, Final
 from palm.core.message import Peer
 
 PART_BYTES: Final = 128 * 1024
-"""Size of a part at first. A link must be able to carry this in 1.5 s."""
+"""The initial fragment size. A link must be able to carry this much in 1.5 s."""
 LARGE_PART_BYTES: Final = 1024 * 1024
-"""Size of a part on a fast link."""
+"""The fragment size on a fast link."""
 LEAST_PART_BYTES: Final = 64 * 1024
-"""Least size of each part except the last. A peer that sends smaller ones is not of PALM."""
+"""Minimum size of every fragment but the last. No PALM peer sends smaller ones."""
 
 FAST_BYTES: Final = 16 << 20
-"""A link is fast if this much leaves the machine within `FAST_NS`. It is several times what the system buffers, as that
-leaves at once on any link."""
+"""A link counts as fast if this much data leaves the machine within `FAST_NS`. The amount is several times the size of
+the kernel's buffers, which fill instantly on any link.
+"""
 FAST_NS: Final = 1_000_000_000
 
 _JOINS: Final = "-j"
 
 
 def joining(peer_id: str) -> Peer:
-    """The id of a peer that can join parts. The id says so, as it is in every greeting and record, and earlier releases
-    can read it there."""
+    """Mark a peer ID as able to reassemble fragments.
+
+    The capability is part of the ID because the ID appears in every handshake and record, in a form that older releases
+    accept.
+    """
     return Peer(peer_id + _JOINS)
 
 
 def joins(peer: Peer) -> bool:
-    """Whether `peer` can join parts. Earlier releases only take whole payloads."""
+    """Whether `peer` can reassemble fragments. Older releases accept only whole payloads."""
     return peer.endswith(_JOINS)
 
 
 class Fragmenter:
-    """Cuts the payloads for one peer. Times are in ns, by a monotonic clock."""
+    """Splits the payloads for one peer, adapting the fragment size to the link's speed. Times are monotonic ns."""
 
     __slots__ = ("_has_left", "_part_bytes", "_sent", "_since")
 
     def __init__(self) -> None:
         self._part_bytes = PART_BYTES
         self._since = 0
-        """Time at which the present measurement began."""
+        """When the current measurement began."""
         self._sent = 0
-        """Bytes of payloads since then."""
+        """Payload bytes sent since then."""
         self._has_left: Callable[[], bool] | None = None
-        """Tells whether the first `FAST_BYTES` of them have left. None until there are so many."""
+        """Reports whether the first `FAST_BYTES` of those have left the machine. None until that many were sent."""
 
     def cut(self, payload: bytes, now: int) -> list[bytes | memoryview]:
-        """The parts of a payload that is sent now."""
+        """Return the fragments of a payload that is about to be sent."""
         if now - self._since > FAST_NS:
             self._begin(PART_BYTES, now)
         elif self._has_left is not None and self._has_left():
@@ -64,12 +68,15 @@ class Fragmenter:
 
     @property
     def needs_probe(self) -> bool:
-        """Whether the next call of `sent` should have a `has_left`."""
+        """Whether the next call to `sent` needs a working `has_left`."""
         return self._has_left is None and self._sent >= FAST_BYTES
 
     def sent(self, payload_bytes: int, has_left: Callable[[], bool]) -> None:
-        """Note that a payload was sent in parts. `has_left` tells whether its first part has left this machine. It is
-        only called if `needs_probe` was true."""
+        """Record that a payload was sent in fragments.
+
+        `has_left` reports whether its first fragment has left this machine. It is called only if `needs_probe` was
+        true.
+        """
         if self.needs_probe:
             self._has_left = has_left
         self._sent += payload_bytes

@@ -1,7 +1,7 @@
-"""The prefix of twelve bytes before every frame's body: a magic number, a length and a checksum.
+"""The 12-byte prefix of every frame: magic number, version, body kind, length and checksum.
 
-It is checked before protobuf reads anything, as random bytes are a valid protobuf message three times out of four. This
-module does not know what the bodies mean.
+The prefix is checked before protobuf sees the body, because random bytes parse as a valid protobuf message three times
+out of four. This module does not interpret the body.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from palm.errors import BadFrame
 
 VERSION = 1
 MAX_BODY_BYTES = 16 * 1024 * 1024
-"""Far more than a frame of small messages has (112 KiB of payloads), and far less than the memory of a process."""
+"""Far above the size of a batch of small messages (112 KiB of payloads), and far below the memory of a process."""
 
 _PREFIX = struct.Struct(">2sBBII")
 _SIZE = _PREFIX.size
@@ -29,21 +29,21 @@ class Body(IntEnum):
 
 
 def pack(kind: Body, body: bytes, more: bytes = b"") -> bytes:
-    """`more` follows the body, and belongs to it."""
+    """Build a frame whose body is `body + more`."""
     return b"".join((_PREFIX.pack(_MAGIC, VERSION, kind, len(body) + len(more), crc32(more, crc32(body))), body, more))
 
 
 def unpack(envelope: bytes) -> tuple[int, bytes]:
-    """The kind and the body of a frame. `BadFrame` says what is wrong, without quoting any bytes."""
+    """Return a frame's kind and body. Raises `BadFrame`, whose message never quotes the received bytes."""
     if len(envelope) < _SIZE:
-        raise BadFrame(f"{len(envelope)} bytes are too few for a frame")
+        raise BadFrame(f"{len(envelope)} bytes is too short for a frame")
     magic, version, kind, length, checksum = _PREFIX.unpack_from(envelope)
     if magic != _MAGIC:
         raise BadFrame("not a PALM frame")
     if version != VERSION:
-        raise BadFrame(f"wire version {version}; this is {VERSION}")
+        raise BadFrame(f"wire version {version}; this release uses {VERSION}")
     if length != len(envelope) - _SIZE or length > MAX_BODY_BYTES:
-        raise BadFrame(f"announces {length} bytes of body and has {len(envelope) - _SIZE}")
+        raise BadFrame(f"the prefix announces {length} bytes of body, but there are {len(envelope) - _SIZE}")
     body = envelope[_SIZE:]
     if crc32(body) != checksum:
         raise BadFrame("checksum does not match")

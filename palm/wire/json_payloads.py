@@ -1,7 +1,7 @@
-"""JSON payloads for all types that msgspec knows: dataclasses, Structs, lists, numbers, dates.
+"""JSON payloads for all types that msgspec supports, such as dataclasses, Structs, lists, numbers and dates.
 
-A value is checked against its type hint when it is written, as the reader would check it. So a wrong value fails here,
-and not two stages later.
+Values are validated against their type hint when they are encoded, in the same way as when they are decoded. So a wrong
+value fails where it is produced, and not in a later stage.
 """
 
 from __future__ import annotations
@@ -19,14 +19,16 @@ _SCALARS = (bool, int, float, str)
 
 
 def json_codec(hint: Any, name: str) -> ValueCodec:
-    """Raises TypeError if a type in the hint has no form in JSON."""
+    """Return the JSON codec for a type hint. Raises TypeError if the hint contains a type that JSON cannot
+    represent.
+    """
     try:
         decoder = msgspec.json.Decoder(hint, dec_hook=_read_date)
-        foreign = _foreign(msgspec.inspect.type_info(hint))
+        unsupported = _unsupported_type(msgspec.inspect.type_info(hint))
     except TypeError as error:
-        raise TypeError(f"msgspec knows no JSON for {name}: {error}") from error
-    if foreign is not None:
-        raise TypeError(f"msgspec knows no JSON for {getattr(foreign, '__name__', foreign)}")
+        raise TypeError(f"msgspec cannot represent {name} in JSON: {error}") from error
+    if unsupported is not None:
+        raise TypeError(f"msgspec cannot represent {getattr(unsupported, '__name__', unsupported)} in JSON")
 
     def decode(payload: bytes) -> Any:
         try:
@@ -35,7 +37,7 @@ def json_codec(hint: Any, name: str) -> ValueCodec:
             raise BadPayload(str(error)) from error
 
     def encode(value: Any) -> bytes:
-        # Python's numbers are equal across types, JSON's are not: True is 1, 1 is true, and 3.0 is an int.
+        # Python treats True == 1 and 3.0 == 3, but JSON validation does not, so convert to the hinted type.
         if type(value) is bool and hint in (int, float):
             value = int(value)
         elif hint in (bool, int) and isinstance(value, int | float) and math.isfinite(value) and value == hint(value):
@@ -52,18 +54,18 @@ def json_codec(hint: Any, name: str) -> ValueCodec:
 
 
 def encode_json(value: Any) -> bytes:
-    """Raises TypeError for a value that is no JSON, and ValueError for a number that JSON does not have."""
+    """Encode a value as JSON. Raises TypeError for an unsupported type, and ValueError for NaN or infinity."""
     try:
         raw = _ENCODER.encode(value)
     except (TypeError, ValueError, OverflowError, RecursionError) as error:
-        raise TypeError(f"{type(value).__name__} is no JSON: {error}") from error
+        raise TypeError(f"{type(value).__name__} cannot be encoded as JSON: {error}") from error
     if b"null" in raw:
         check_finite(value, _plain)
     return raw
 
 
 def _plain(value: Any) -> Any:
-    """Convert values that Python uses as numbers or texts, numpy's numbers, arrays and tensors."""
+    """Convert subclasses of int, float and str, numpy scalars, arrays and tensors to built-in types."""
     if isinstance(value, float | int):
         return float(value) if isinstance(value, float) else int(value)
     if isinstance(value, str):
@@ -76,27 +78,26 @@ def _plain(value: Any) -> Any:
 _ENCODER = msgspec.json.Encoder(enc_hook=_plain)
 
 
-def _stands_for(kind: Any) -> Any:
-    """The real type for the simulator's own `date` or `datetime`, which know the simulated time. None for other
-    types."""
+def _real_date_type(kind: Any) -> Any:
+    """Return the real base class of the simulator's patched `date` or `datetime`, or None for any other type."""
     return kind.__base__ if getattr(kind, "__module__", "") == "datetime" else None
 
 
 def _read_date(kind: Any, value: Any) -> Any:
-    return msgspec.convert(value, _stands_for(kind))
+    return msgspec.convert(value, _real_date_type(kind))
 
 
-def _foreign(info: Any) -> Any:
-    """A type within this one that has no form in JSON, or None."""
+def _unsupported_type(info: Any) -> Any:
+    """Return a type nested in this one that JSON cannot represent, or None."""
     waiting, seen = [info], set[int]()
     while waiting:
         one = waiting.pop()
         if isinstance(one, msgspec.inspect.CustomType):
-            if _stands_for(one.cls) is None:
+            if _real_date_type(one.cls) is None:
                 return one.cls
         elif isinstance(one, list | tuple):
             waiting += one
-        elif isinstance(one, msgspec.Struct) and id(one) not in seen:  # types may refer to themselves
+        elif isinstance(one, msgspec.Struct) and id(one) not in seen:  # types may be recursive
             seen.add(id(one))
             waiting += [getattr(one, name) for name in one.__struct_fields__]
     return None

@@ -1,6 +1,6 @@
-"""Arrays of numpy and tensors of other libraries as payloads, in numpy's `.npy` format, which contains type and shape.
+"""numpy arrays and other libraries' tensors as payloads, in the `.npy` format, which includes dtype and shape.
 
-numpy is only imported if a type hint or a value has done so.
+numpy is imported only when a type hint or a value needs it.
 """
 
 from __future__ import annotations
@@ -19,13 +19,15 @@ def is_array(hint: Any) -> bool:
 
 
 def holds_array(value: Any) -> bool:
-    """Whether the value is an array of numpy or a tensor of torch, JAX or another library: all have this method of the
-    array standard. numpy's single numbers do not, nor do tables."""
+    """Whether the value is a numpy array or a tensor from torch, JAX or a similar library.
+
+    All of these implement DLPack, whereas numpy scalars and data frames do not.
+    """
     return hasattr(type(value), "__dlpack__")
 
 
 def array_codec(hint: Any = None) -> ValueCodec:
-    """The codec for arrays with the hint's type of numbers, or with any type if the hint names none."""
+    """Return a codec for arrays of the hint's dtype, or of any dtype if the hint has none."""
     import numpy
 
     wanted = next((one for kind in get_args(hint)[1:] for one in get_args(kind) if one is not Any), None)
@@ -35,9 +37,9 @@ def array_codec(hint: Any = None) -> ValueCodec:
         if holds_array(array):
             array = numpy.asarray(array)
         if not isinstance(array, numpy.ndarray):
-            raise TypeError(f"{type(array).__name__} is no ndarray")
+            raise TypeError(f"expected an ndarray, got {type(array).__name__}")
         if wanted is not None and not numpy.issubdtype(array.dtype, wanted):
-            raise TypeError(f"its numbers are {array.dtype}")
+            raise TypeError(f"its dtype is {array.dtype}")
         return array
 
     def encode(array: Any) -> bytes:
@@ -49,10 +51,10 @@ def array_codec(hint: Any = None) -> ValueCodec:
         buffer = io.BytesIO(payload)
         try:
             array = check(numpy.lib.format.read_array(buffer, allow_pickle=False))
-        except Exception as error:  # numpy raises whatever a header leads to, MemoryError among it
+        except Exception as error:  # a bad header can make numpy raise anything, even MemoryError
             raise BadPayload(f"{type(error).__name__}: {error}") from error
         if buffer.tell() != len(payload):
-            raise BadPayload(f"{len(payload) - buffer.tell()} bytes behind the array")
+            raise BadPayload(f"{len(payload) - buffer.tell()} extra bytes after the array")
         return array
 
     return ValueCodec(kind, decode, encode)

@@ -1,8 +1,8 @@
-"""Payloads as values: what a type hint says of the bytes that a function takes and gives.
+"""Chooses how to encode a function's arguments and results, based on its type hints.
 
-`bytes`, and no hint, are bytes as they are; `str` is UTF-8 text; protobuf messages are their own wire form; everything
-else that msgspec knows (dataclasses, Structs, dict, list, int, float, ...) is JSON. Pickle is never chosen by a hint. A
-codec turns None and generators over to the caller: they say how many results there are, not what one is.
+`bytes`, or no hint, means raw bytes. `str` is UTF-8 text. Protobuf messages use their own wire format. Everything else
+that msgspec supports (dataclasses, Structs, dict, list, int, float, ...) is JSON. A hint never selects pickle. None and
+generators are left to the caller, because they determine the number of results and not their encoding.
 """
 
 from __future__ import annotations
@@ -56,8 +56,7 @@ _MANY = (
 
 
 def codec_of(hint: Any, way: Way | None = None) -> ValueCodec | None:
-    """The codec for a type hint. None: payloads are bytes without any change. Raises TypeError for a hint without a
-    codec."""
+    """Return the codec for a type hint, or None for raw bytes. Raises TypeError if no codec supports the hint."""
     hint = unaliased(hint)
     if way == "bytes":
         return None
@@ -75,24 +74,24 @@ def codec_of(hint: Any, way: Way | None = None) -> ValueCodec | None:
     if isinstance(value, type) and issubclass(value, Message):
         return _protobuf(value)
     if value in (bytearray, memoryview):
-        raise TypeError(f"a payload is no {value.__name__}")
+        raise TypeError(f"a payload cannot be a {value.__name__}")
     if is_array(value):
         return array_codec(value)
-    return _json(hint)  # which has a null
+    return _json(hint)  # the full hint, since JSON can represent None
 
 
 def encode_value(value: Any) -> bytes:
-    """Encode a value by its own type. Raises TypeError or ValueError if there is no codec for it."""
+    """Encode a value according to its runtime type. Raises TypeError or ValueError if no codec supports it."""
     if isinstance(value, bytes):
         return value
     if value is None:
-        raise TypeError("None is no payload, as text has none; JSON's is b'null'")
+        raise TypeError("None cannot be a payload; to send JSON null, use b'null'")
     if isinstance(value, str) and not isinstance(value, Enum):
         return value.encode()
     if isinstance(value, Message):
         return value.SerializeToString()
     if isinstance(value, bytearray | memoryview):
-        raise TypeError(f"a payload is no {type(value).__name__}: bytes are needed")
+        raise TypeError(f"a payload cannot be a {type(value).__name__}: convert it to bytes")
     if holds_array(value):
         return array_codec().encode(value)
     if is_model(value):
@@ -101,18 +100,17 @@ def encode_value(value: Any) -> bytes:
 
 
 def gives_many(hint: Any) -> bool:
-    """Whether a function with this hint gives several results, as with `Iterator[str]`."""
+    """Whether this return hint, such as `Iterator[str]`, means that the function yields several results."""
     return get_origin(hint) in _MANY
 
 
 def result_hint(hint: Any) -> Any:
-    """The hint of a single result: `str` for `Iterator[str]`."""
+    """Return the hint of a single result: `str` for `Iterator[str]`."""
     return (get_args(hint) or (None,))[0] if gives_many(hint) else hint
 
 
 def items_hint(hint: Any) -> list[Any] | None:
-    """The hints of the items in a list: `str` for `list[str]`, and one for each place of a `tuple[str, int]`. None if
-    the hint does not say."""
+    """Return the item hints of a sequence: `[str]` for `list[str]`, `[str, int]` for `tuple[str, int]`, else None."""
     value = bare(hint)
     arguments = get_args(value)
     if get_origin(value) is tuple and arguments[1:] != (...,):
@@ -123,8 +121,11 @@ def items_hint(hint: Any) -> list[Any] | None:
 
 
 def named_hints(hint: Any) -> tuple[list[tuple[tuple[str, ...], Any]], Any]:
-    """Split a result's hint in pairs and the rest. A pair, such as `tuple[str, int]` or `tuple[Literal["even"], int]`,
-    gives the names (none: any name) and the hint beside them."""
+    """Split a result hint into named outputs and the remaining alternatives.
+
+    A named output is a pair such as `tuple[str, int]` or `tuple[Literal["even"], int]`. For each, the result has the
+    allowed names (empty if any name is allowed) and the value's hint.
+    """
     pairs: list[tuple[tuple[str, ...], Any]] = []
     rest: list[Any] = []
     for one in get_args(hint) if get_origin(hint) in (Union, types.UnionType) else [hint]:
@@ -137,38 +138,37 @@ def named_hints(hint: Any) -> tuple[list[tuple[tuple[str, ...], Any]], Any]:
 
 
 def without(hint: Any, kind: type) -> Any:
-    """`X` for `X | kind`."""
+    """Remove `kind` from a union: return `X` for `X | kind`."""
     if get_origin(hint) not in (Union, types.UnionType):
         return hint
     return reduce(or_, (one for one in get_args(hint) if one is not kind))
 
 
 def unaliased(hint: Any) -> Any:
-    """The type that a `type` statement of Python 3.12 gave a name to. `NDArray[...]` of numpy is such a name, too."""
+    """Resolve aliases made with Python 3.12's `type` statement, such as numpy's `NDArray[...]`."""
     while isinstance(alias := get_origin(hint) or hint, _ALIAS):
         hint = alias.__value__[get_args(hint)] if get_args(hint) else alias.__value__
     return hint
 
 
 def bare(hint: Any) -> Any:
-    """The hint without its `type` name and without `Annotated`."""
+    """Resolve type aliases and strip `Annotated`."""
     while get_origin(hint := unaliased(hint)) is Annotated:
         hint = get_args(hint)[0]
     return hint
 
 
 def _mentions_bytes(hint: Any) -> bool:
-    """Whether bytes are a value of their own, as in `bytes | None` or in a named output's `tuple[str, bytes]`. A
-    `dict[str, bytes]` is JSON."""
+    """Whether the hint has raw bytes at its top level, as in `bytes | None` or the named output `tuple[str, bytes]`.
+
+    A `dict[str, bytes]` does not count, because it is encoded as JSON.
+    """
     return bytes in map(bare, get_args(hint)) and get_origin(hint) is not dict
-
-
-# -- the codecs --------------------------------------------------------------------------------------------------------
 
 
 def _only_bytes(value: Any) -> bytes:
     if not isinstance(value, bytes):
-        raise TypeError(f"{type(value).__name__} is no bytes")
+        raise TypeError(f"expected bytes, got {type(value).__name__}")
     return value
 
 
@@ -181,14 +181,14 @@ def _decode_text(payload: bytes) -> str:
 
 def _encode_text(value: Any) -> bytes:
     if not isinstance(value, str):
-        raise TypeError(f"{type(value).__name__} is no str")
+        raise TypeError(f"expected str, got {type(value).__name__}")
     return value.encode()
 
 
 def _decode_pickle(payload: bytes) -> Any:
     try:
         return pickle.loads(payload)
-    except Exception as error:  # an unpickler raises whatever it comes across
+    except Exception as error:  # unpickling can raise any exception
         raise BadPayload(f"{type(error).__name__}: {error}") from error
 
 
@@ -201,13 +201,15 @@ def _json(hint: Any) -> ValueCodec:
     try:
         make = pydantic_codec if wants_pydantic(hint) else json_codec
         return make(hint, in_words(hint))
-    except NameError as error:  # of a field
-        raise TypeError(f"the type hints in {in_words(hint)} cannot be read: {error}") from error
+    except NameError as error:  # an unresolvable hint on a field
+        raise TypeError(f"the type hints in {in_words(hint)} cannot be resolved: {error}") from error
 
 
 def _within_bounds(codec: ValueCodec, hint: Any) -> ValueCodec | None:
-    """The codec, with the bounds that the hint names: `Annotated[str, msgspec.Meta(min_length=1)]`. None for bytes
-    without bounds."""
+    """Add the hint's constraints, as in `Annotated[str, msgspec.Meta(min_length=1)]`, to the codec.
+
+    Returns None for bytes without constraints.
+    """
     check: Callable[[Any], Any]
     if wants_pydantic(hint):
         check = pydantic_check(hint)
@@ -224,7 +226,7 @@ def _within_bounds(codec: ValueCodec, hint: Any) -> ValueCodec | None:
             raise BadPayload(str(error)) from error
 
     def encode(value: Any) -> bytes:
-        codec.encode(value)  # what is of another type is not to be made one
+        codec.encode(value)  # reject the wrong type before `check` can coerce it
         return codec.encode(check(value))
 
     return ValueCodec(codec.kind, decode, encode)
@@ -239,7 +241,7 @@ def _protobuf(kind: type[Message]) -> ValueCodec:
 
     def encode(value: Any) -> bytes:
         if not isinstance(value, kind):
-            raise TypeError(f"{type(value).__name__} is no {kind.__name__}")
+            raise TypeError(f"expected {kind.__name__}, got {type(value).__name__}")
         return value.SerializeToString()
 
     return ValueCodec(kind.__name__, decode, encode)

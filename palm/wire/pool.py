@@ -1,7 +1,7 @@
 """The protobuf descriptor pool for PALM's own messages.
 
-The process's default pool belongs to the user: it refuses a second file or message with the same name, and a schema of
-the user's may be called store.proto, or be a copy of PALM's.
+The default pool is left to the user. It rejects duplicate file and message names, and a user's schema may be called
+store.proto or be a copy of PALM's.
 """
 
 from google.protobuf.descriptor_pool import DescriptorPool

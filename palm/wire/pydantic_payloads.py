@@ -1,6 +1,6 @@
-"""pydantic models as payloads, and values with pydantic's bounds: JSON that pydantic reads, checks and writes.
+"""JSON payloads for pydantic models and for values with pydantic constraints.
 
-pydantic is only imported if a hint uses it.
+pydantic is imported only if a type hint uses it.
 """
 
 from __future__ import annotations
@@ -14,8 +14,7 @@ _LIBRARIES = ("pydantic", "annotated_types")
 
 
 def wants_pydantic(hint: Any) -> bool:
-    """Whether the hint contains a model, or a bound such as `Field(ge=1)` or `annotated_types.Ge(1)`. Other codecs
-    would ignore such a bound."""
+    """Whether the hint contains a model, or a constraint such as `Field(ge=1)` that the other codecs would ignore."""
     return any(map(_is_pydantics, mentioned(hint)))
 
 
@@ -24,7 +23,7 @@ def is_model(value: object) -> bool:
 
 
 def pydantic_check(hint: Any) -> Callable[[Any], Any]:
-    """A function that checks and converts a Python value. It raises ValueError."""
+    """Return a function that validates a Python value against the hint and raises ValueError if it does not match."""
     adapter = _adapter(hint)
     return lambda value: adapter.validate_python(value, strict=True)
 
@@ -52,7 +51,7 @@ def _adapter(hint: Any) -> Any:
     try:
         from pydantic import TypeAdapter
     except ImportError as error:
-        raise TypeError("bounds of annotated_types need pydantic, which is not here: write msgspec.Meta") from error
+        raise TypeError("annotated_types constraints need pydantic: install it, or use msgspec.Meta") from error
     return TypeAdapter(hint)
 
 

@@ -1,7 +1,7 @@
-"""Loads two versions of a protobuf schema in one process. The simulator needs this for a rolling upgrade.
+"""Loads two versions of a protobuf schema in one process, which the simulator needs for a rolling upgrade.
 
-Generated code registers its file in the process's descriptor pool, which refuses a second file with the same name and
-other contents. Such a file gets a pool of its own. In production, each version has a process of its own.
+Generated code registers its file in the default descriptor pool, which rejects a second file with the same name and
+different content. Such a file is put in a separate pool. In production, each version runs in its own process.
 """
 
 from __future__ import annotations
@@ -14,19 +14,19 @@ from google.protobuf.descriptor_pb2 import FileDescriptorProto
 
 
 class _Pool:
-    """The process's pool, and another one for files that the first has in another version."""
+    """Stands in for the default pool, and diverts conflicting files to a second pool."""
 
     def __init__(self, whole: Any, own: Any) -> None:
         self._whole = whole
         self._own = own
 
-    def AddSerializedFile(self, serialized: bytes) -> Any:  # its name in generated code
+    def AddSerializedFile(self, serialized: bytes) -> Any:  # the name that generated code calls
         file = FileDescriptorProto.FromString(serialized)
         if not self._depends_on_own(file):
             try:
                 return self._whole.AddSerializedFile(serialized)
             except TypeError:
-                pass  # it is there in another version
+                pass  # the default pool has another version
         for name in file.dependency:
             self._fetch(name)
         return self._own.AddSerializedFile(serialized)
@@ -38,7 +38,7 @@ class _Pool:
         return any(_has(self._own, name) for name in file.dependency)
 
     def _fetch(self, name: str) -> None:
-        """Copy a file of the process's pool, and all that it imports, to the other pool."""
+        """Copy a file and its imports from the default pool to the second pool."""
         if _has(self._own, name):
             return
         found = FileDescriptorProto()
@@ -58,10 +58,10 @@ def _has(pool: Any, name: str) -> bool:
 
 @contextmanager
 def side_by_side() -> Iterator[None]:
-    """Within the block, imported code may have another version of a schema than the process."""
+    """Allow code imported inside the block to define a different version of an already loaded schema."""
     before = descriptor_pool.Default
     pool = _Pool(before(), descriptor_pool.DescriptorPool())
-    descriptor_pool.Default = lambda: pool  # type: ignore[assignment, return-value]  # as much of one as is used
+    descriptor_pool.Default = lambda: pool  # type: ignore[assignment,  # duck-typed pool
     try:
         yield
     finally:

@@ -1,4 +1,4 @@
-"""The keys and records of a secure cluster: the namespace's own record, and the places of its members' records."""
+"""The registry keys and records of a secure cluster: the namespace's security state, and its members."""
 
 from __future__ import annotations
 
@@ -9,16 +9,19 @@ from palm.core.message import Peer
 from palm.wire.record import cluster_prefix
 
 State = Literal["open", "securing", "on", "opening"]
-"""`securing`: listeners change over to guarded links, and open links go on. `on`: there are guarded links only.
-`opening`: listeners change back. A cluster without a record is open."""
+"""The security state of a namespace. `securing`: listeners are switching to encrypted links, and plain links still
+work. `on`: only encrypted links exist. `opening`: listeners are switching back. A namespace without a record is `open`.
+"""
 
 PLACES: Final = ("operators", "instances", "callers", "clients")
-"""The folders for members' records. etcd decides who may write to each."""
+"""The key prefixes of member records. etcd's permissions decide who may write under each."""
 
 
 class MemberRecord(NamedTuple):
-    """What a member is, by the place of its record: an operator, an instance of the server `name` or the client of its
-    functions, or a client."""
+    """A member's role, given by the prefix (`place`) of its key.
+
+    It is an operator, an instance of the server `name`, a caller acting as `name`, or an ordinary client.
+    """
 
     place: str
     name: str = ""
@@ -33,7 +36,7 @@ def encode_state(state: State) -> bytes:
 
 
 def decode_state(value: bytes | None) -> State:
-    """None: there is no record. A malformed record keeps strangers out."""
+    """Decode the state record, or None for a missing one. A malformed record counts as `on`, to fail closed."""
     if value is None:
         return "open"
     try:
@@ -52,12 +55,12 @@ def operator_key(cluster: str, peer: Peer) -> str:
 
 
 def caller_key(cluster: str, name: str, peer: Peer) -> str:
-    """The record of a client that calls for a server, or under a name of its own."""
+    """Return the key of a client that calls on behalf of a server, or under its own name."""
     return f"{cluster_prefix(cluster)}callers/{name}/{peer}"
 
 
 def standing_of(key: str) -> tuple[Peer, MemberRecord] | None:
-    """The member whose record has this key, and what it is. None for other keys."""
+    """Return the peer and role that a member's key describes, or None for any other key."""
     match key.split("/"):
         case ["", "palm", _, ("operators" | "clients") as place, peer]:
             return Peer(peer), MemberRecord(place)

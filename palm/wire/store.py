@@ -1,6 +1,6 @@
-"""Encodes the messages of a store, and its rows on disk.
+"""Serializes the store's requests, replication commands, rows on disk and registry record.
 
-All that is decoded was checked field by field.
+Every field is validated on decoding.
 """
 
 from __future__ import annotations
@@ -37,12 +37,12 @@ _HIGHEST = 1 << 63
 MAX_RECORD_BYTES = 64 * 1024
 
 MESSAGE_BYTES = 1024 * 1024
-"""A protobuf message is replaced after this many bytes, as it keeps the memory of all that it has held."""
+"""A reused protobuf message is replaced after this many bytes, because it never frees the memory of earlier content."""
 
 _Message = TypeVar("_Message", bound=Message)
 
 
-# -- what clients and the store say -----------------------------------------------------------------------------------
+# -- client requests and replies --------------------------------------------------------------------------------------
 
 
 def write_request(request: Request) -> bytes:
@@ -77,7 +77,7 @@ def _read_request(message: pb.StoreRequest) -> Request:
     try:
         op = Op(message.op)
     except ValueError as error:
-        raise BadFrame(f"operation {message.op} of the store is none that this release knows") from error
+        raise BadFrame(f"this release does not know store operation {message.op}") from error
     return Request(
         op, message.key, message.value, message.made, message.start, _number(message.after), _number(message.epoch)
     )
@@ -109,7 +109,7 @@ def _read_reply(message: pb.StoreReply) -> Reply:
             for one in message.changes
         )
     except (ValueError, IndexError) as error:
-        raise BadFrame("a reply of the store that this release does not know") from error
+        raise BadFrame("a store reply that this release does not know") from error
     return Reply(
         code,
         message.text[:_TEXT],
@@ -124,7 +124,7 @@ def _read_reply(message: pb.StoreReply) -> Reply:
     )
 
 
-# -- what copies say to each other ------------------------------------------------------------------------------------
+# -- replication commands ---------------------------------------------------------------------------------------------
 
 
 def write_word(word: Command) -> bytes:
@@ -154,7 +154,7 @@ def read_word(payload: bytes) -> Command:
             return _read_image(term, message.image)
         case "fetch" if message.fetch:
             return Fetch(term, message.fetch - 1)
-    raise BadFrame("a word between copies that this release does not know")
+    raise BadFrame("a replication command that this release does not know")
 
 
 def write_answer(answer: Answer) -> bytes:
@@ -179,10 +179,10 @@ def read_answer(payload: bytes) -> Answer:
         case "state":
             state = message.state
             if not is_peer(state.copy):
-                raise BadFrame("a copy without a name")
+                raise BadFrame("a replica has no valid name")
             position = _read_position(state.position)
             return State(term, state.copy, state.durable, position, _number(state.epoch), state.error[:_TEXT])
-    raise BadFrame("an answer between copies that this release does not know")
+    raise BadFrame("a replica's answer that this release does not know")
 
 
 def _image(image: SnapshotChunk) -> pb.StoreImage:
@@ -214,7 +214,7 @@ def _job(job: JobId) -> pb.StoreJob:
 
 def _read_job(message: pb.StoreJob) -> JobId:
     if not is_peer(message.client):
-        raise BadFrame("a write without its client")
+        raise BadFrame("a write has no valid client ID")
     return JobId(Peer(message.client), message.incarnation, message.number)
 
 
@@ -242,8 +242,7 @@ def _read_entry(message: pb.StoreEntry) -> LogEntry:
 
 
 def _hold(held: pb.StoreRow.Held, key: str, item: StoreItem) -> None:
-    """Fill an entry in place. There may be millions, and to make each separately and copy it takes five times as
-    long."""
+    """Fill in an entry in place. There may be millions, and building each one and copying it is five times slower."""
     held.key = key
     held.value = bytes(item.value)
     held.version = item.version
@@ -265,7 +264,7 @@ def _row(row: Row) -> pb.StoreRow:
             return pb.StoreRow(caller=caller)
         case PositionRow(epoch, position):
             return pb.StoreRow(mark=pb.StoreRow.Mark(epoch=epoch, position=_position(position)))
-    raise AssertionError(f"{row!r} is no row")
+    raise AssertionError(f"{row!r} is not a row")
 
 
 def _read_row(message: pb.StoreRow) -> Row:
@@ -282,12 +281,11 @@ def _read_row(message: pb.StoreRow) -> Row:
             return CallerRow(_read_job(caller.job), None if caller.gone else caller.floor, caller.version)
         case "mark":
             return PositionRow(_number(message.mark.epoch), _read_position(message.mark.position))
-    raise BadFrame("a row of a store that this release does not know")
+    raise BadFrame("a store row that this release does not know")
 
 
 def disk_changes(rows: Iterable[Row]) -> Iterator[tuple[bytes, bytes | None]]:
-    """Rows as the keys and values of a disk. None: delete the key. They are made one by one, as there may be
-    millions."""
+    """Yield the on-disk key and value of each row, lazily since there may be millions. None means delete the key."""
     message, message_bytes = pb.StoreRow(), 0
     for row in rows:
         if isinstance(row, KeyRow) and (row.grown or row.item is not None and isinstance(row.item.value, AppendBuffer)):
@@ -305,7 +303,7 @@ def disk_changes(rows: Iterable[Row]) -> Iterator[tuple[bytes, bytes | None]]:
 
 
 def _grown_changes(row: KeyRow) -> Iterator[tuple[bytes, bytes | None]]:
-    """The changes for a value that is or was kept in blocks: only new blocks, and those that were not full."""
+    """Yield the changes for a value that is or was stored in blocks. Blocks that were already full are skipped."""
     key, item, before = row
     there = 0
     if item is not None and isinstance(item.value, AppendBuffer):
@@ -322,18 +320,18 @@ def _grown_changes(row: KeyRow) -> Iterator[tuple[bytes, bytes | None]]:
 
 
 class DiskReader:
-    """Makes rows from the records of a disk, which come in ascending order of keys, in pieces."""
+    """Rebuilds rows from on-disk records, which must be supplied in ascending key order, in any number of chunks."""
 
     def __init__(self) -> None:
-        # Values whose blocks have come; their keys follow.
+        # Blocks that have been read, until their key's record follows.
         self._grown: dict[str, bytearray] = {}
 
     def rows(self, records: Iterable[tuple[bytes, bytes]]) -> Iterator[Row]:
-        """Raises BadFrame for records that `disk_changes` has not made."""
+        """Yield the rows for these records. Raises BadFrame for a record that `disk_changes` could not have written."""
         for _, value in records:
             message = _parse(pb.StoreRow, value)
             held = message.held
-            if 0 < held.version < _HIGHEST and not held.grown:  # there may be millions of these
+            if 0 < held.version < _HIGHEST and not held.grown:  # fast path: there may be millions of these
                 yield KeyRow(held.key, StoreItem(held.value, held.version))
             elif held.grown:
                 yield self._whole(held)
@@ -345,7 +343,7 @@ class DiskReader:
     def _whole(self, held: pb.StoreRow.Held) -> KeyRow:
         blocks = self._grown.pop(held.key, bytearray())
         if len(blocks) != held.grown:
-            raise BadFrame(f"of the value of {held.key!r:.200} there are {len(blocks)} bytes, not {held.grown}")
+            raise BadFrame(f"the value of {held.key!r:.200} has {len(blocks)} bytes instead of {held.grown}")
         return KeyRow(held.key, StoreItem(AppendBuffer(blocks), _number(held.version)))
 
 
@@ -357,7 +355,7 @@ def _is_gone(row: Row) -> bool:
 
 
 def _disk_key(row: Row) -> bytes:
-    """At most 511 bytes, as LMDB demands. A longer key is replaced by its beginning and a digest."""
+    """Return a row's on-disk key. LMDB allows 511 bytes, so a longer key becomes a prefix plus a digest."""
     match row:
         case KeyRow(key, _):
             return b"k" + _short(key)
@@ -368,24 +366,24 @@ def _disk_key(row: Row) -> bytes:
         case PositionRow():
             return b"m"
         case DroppedRange():
-            raise AssertionError("each of its keys has its own")
+            raise AssertionError("a dropped range has one disk key per store key")
 
 
 def _block_key(key: str, number: int) -> bytes:
-    """Sorts before all keys, and in the order of blocks."""
+    """Return a block's on-disk key. Block keys sort before all other keys, and in block order."""
     return b"b" + _short(key) + number.to_bytes(4, "big")
 
 
 def _short(key: str) -> bytes:
     raw = key.encode()
-    return raw if len(raw) <= _LONGEST_PLAIN else b"\0" + _digest(raw)
+    return raw if len(raw) <= _MAX_PLAIN_KEY_BYTES else b"\0" + _digest(raw)
 
 
 def _job_key(job: JobId) -> bytes:
     return job.client.encode() + b"/%d/%d/" % (job.incarnation, job.number)
 
 
-_LONGEST_PLAIN = 480
+_MAX_PLAIN_KEY_BYTES = 480
 
 
 def _digest(raw: bytes) -> bytes:
@@ -398,7 +396,7 @@ def _digest(raw: bytes) -> bytes:
 
 
 def store_key(cluster: str, server: str) -> str:
-    """The record that names a store's valid copies. Only the leader of the present term writes it."""
+    """Return the registry key of the store's in-sync replica set. Only the current leader writes it."""
     return f"/palm/{cluster}/stores/{server}"
 
 
@@ -408,7 +406,7 @@ def encode_store(record: StoreRecord) -> bytes:
 
 
 def decode_store(value: bytes) -> StoreRecord | None:
-    """None if the record is malformed."""
+    """Decode the replica set, or return None if it is malformed."""
     if len(value) > MAX_RECORD_BYTES:
         return None
     try:
@@ -425,7 +423,7 @@ def decode_store(value: bytes) -> StoreRecord | None:
 
 def _number(value: int) -> int:
     if value >= _HIGHEST:
-        raise BadFrame("a number that no store reaches")
+        raise BadFrame("a number in a store message is out of range")
     return value
 
 
@@ -433,4 +431,4 @@ def _parse(kind: type[_Message], payload: bytes) -> _Message:
     try:
         return kind.FromString(payload)
     except DecodeError as error:
-        raise BadFrame("the words of the store do not parse") from error
+        raise BadFrame("cannot parse a store message") from error

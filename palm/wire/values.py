@@ -1,4 +1,4 @@
-"""The interface of payload codecs, and a check for numbers that JSON does not have."""
+"""The interface of payload codecs, and a check for floats that JSON cannot represent."""
 
 from __future__ import annotations
 
@@ -12,12 +12,15 @@ import msgspec
 
 
 class BadPayload(ValueError):
-    """The bytes are no value of this type. The text says where."""
+    """The bytes cannot be decoded as the expected type. The message says where decoding failed."""
 
 
 @dataclass(frozen=True, slots=True)
 class ValueCodec:
-    """`kind` names the format for people. `encode` raises TypeError or ValueError for a wrong value."""
+    """Converts between values and payloads.
+
+    `kind` names the format in error messages. `encode` raises TypeError or ValueError for an invalid value.
+    """
 
     kind: str
     decode: Callable[[bytes], Any]
@@ -25,7 +28,7 @@ class ValueCodec:
 
 
 def mentioned(hint: Any) -> Iterator[Any]:
-    """All types within a hint and its annotations, also those of fields."""
+    """Yield all types and annotations nested in a hint, including those of fields."""
     waiting, seen = [hint], set[int]()
     while waiting:
         one = waiting.pop()
@@ -39,25 +42,26 @@ def mentioned(hint: Any) -> Iterator[Any]:
 
 
 def check_finite(value: Any, plain: Callable[[Any], Any] | None = None) -> None:
-    """Raise ValueError for a float that JSON does not have, as encoders would write null for it. `plain` converts
-    values that msgspec does not know."""
+    """Raise ValueError if the value contains NaN or infinity, which JSON encoders would silently write as null.
+
+    `plain` converts values that msgspec does not support.
+    """
     try:
-        # MessagePack has them, and is written at a tenth of what it costs to look at each value from here.
-        if not _ODD_FLOAT.search(msgspec.msgpack.encode(value, enc_hook=plain)):
+        # Fast path: MessagePack preserves these floats, and encoding it is ten times as fast as a walk in Python.
+        if not _NON_FINITE_FLOAT.search(msgspec.msgpack.encode(value, enc_hook=plain)):
             return
     except (TypeError, ValueError, OverflowError):
-        pass  # whole numbers of more than 64 bits, which JSON has
-    where = _first_without_words(msgspec.to_builtins(value, str_keys=True, enc_hook=plain))
+        pass  # integers over 64 bits, which JSON allows
+    where = _first_non_finite(msgspec.to_builtins(value, str_keys=True, enc_hook=plain))
     if where:
-        raise ValueError(f"JSON has no {where}")
+        raise ValueError(f"JSON cannot represent {where}")
 
 
-_ODD_FLOAT = re.compile(rb"\xcb[\x7f\xff][\xf0-\xff]")
-"""NaN and the infinities in MessagePack begin with these bytes. Texts may contain them as well, so a match is checked
-further."""
+_NON_FINITE_FLOAT = re.compile(rb"\xcb[\x7f\xff][\xf0-\xff]")
+"""Matches the start of NaN or infinity in MessagePack. Strings can match too, so a match must be confirmed."""
 
 
-def _first_without_words(value: Any) -> str:
+def _first_non_finite(value: Any) -> str:
     waiting = [("$", value)]
     while waiting:
         path, one = waiting.pop()

@@ -1,4 +1,4 @@
-"""What an instance and a process that runs its functions tell each other, as bytes: see protos/worker.proto."""
+"""Serializes the messages between an instance and a worker process that runs its functions (protos/worker.proto)."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ from palm.wire.gateway import error_said
 
 VERSION = 1
 PREFIX = 4
-"""Bytes that say how long a word is."""
+"""The size in bytes of a frame's length prefix."""
 
 GO = b"\1"
 NO_MORE = b"\0"
-"""What is read before each call, and after the last."""
+"""The bytes that a worker reads before each call (`GO`) and after the last (`NO_MORE`)."""
 
 
 class Function(NamedTuple):
@@ -38,24 +38,27 @@ class Function(NamedTuple):
 
 
 class Offers(NamedTuple):
-    """What the program of a worker process serves."""
+    """The server that a worker program implements."""
 
     kind: str
     name: str
     functions: tuple[Function, ...]
     attributes: Mapping[str, object] = {}
-    """Of the class that it would be in Python; those that it says nothing of are left out."""
+    """The attributes that the equivalent Python class would have. Those that the worker did not set are omitted."""
 
 
 class WorkerReady(NamedTuple):
-    """It can take work. `shares`: by memory, and not by the two FIFOs."""
+    """The worker is ready for work. `shares` is true if it uses shared memory instead of the FIFOs."""
 
     shares: bool = False
 
 
 class Ring(NamedTuple):
-    """There is something for `ended` to read, and the process is through with what it was given where it is `over`. Its
-    calls since the last ring took so long. `more`: that is to be read until the next ring."""
+    """Notifies the instance that there are outcomes to read with `ended`.
+
+    `over` means that the worker has finished its work. `took_ns` is the duration of its calls since the last ring.
+    `more` means that the instance must keep reading until the next ring.
+    """
 
     over: bool
     took_ns: int
@@ -67,13 +70,13 @@ class Failed(NamedTuple):
 
 
 class Native(NamedTuple):
-    """What one Python tells another."""
+    """Opaque data exchanged between an instance and a Python worker."""
 
     data: bytes
 
 
 class RequestKind(IntEnum):
-    """What a function asks for."""
+    """The operation that a function requests."""
 
     CALL = pb.CALL
     GET = pb.GET
@@ -87,7 +90,7 @@ class RequestKind(IntEnum):
 
 
 class FunctionRequest(NamedTuple):
-    """Of another server, or of the store. `left_s`: until the deadline of the message at hand."""
+    """A function's request to another server or to the store. `left_s` is the time until its message's deadline."""
 
     number: int
     op: RequestKind
@@ -98,11 +101,11 @@ class FunctionRequest(NamedTuple):
     left_s: float | None
     trace: bytes
     after: tuple[int, int]
-    """Epoch and number of a version of the store."""
+    """A store version, as epoch and number."""
 
 
 class StoreChange(Protocol):
-    """As `palm.client.store.Change`."""
+    """The interface of `palm.client.store.Change`."""
 
     @property
     def kind(self) -> str: ...
@@ -115,7 +118,7 @@ class StoreChange(Protocol):
 
 
 class Found(NamedTuple):
-    """What a function has asked for."""
+    """The result of a `FunctionRequest`."""
 
     values: Sequence[bytes] = ()
     total: int = 0
@@ -124,8 +127,10 @@ class Found(NamedTuple):
 
 
 class Logged(NamedTuple):
-    """A line of a function's, with its message; `job` is empty where it had none. `mark` names the place in its
-    code, where it has a name."""
+    """A log record from a function, with the message that it was handling (`job` is empty if there was none).
+
+    If `mark` is not empty, the record reports that the code has reached the mark of that name.
+    """
 
     level: int
     text: str
@@ -136,13 +141,13 @@ class Logged(NamedTuple):
 
 
 Own = Native | FunctionRequest | Logged
-"""What only the processes of some languages say."""
+"""Messages that only the workers of some languages send."""
 
 Said = Offers | WorkerReady | Ring | Failed | Own
 
 
 class CallResults(NamedTuple):
-    """The results of one call, each alone or with the name of its branch."""
+    """The results of one call, each either a plain payload or paired with a branch name."""
 
     results: list[Any]
 
@@ -155,14 +160,14 @@ class Threw(NamedTuple):
 
 
 class Expired(NamedTuple):
-    """The deadline had passed before the call."""
+    """The deadline had passed before the call started."""
 
 
 Outcome = bytes | None | CallResults | Threw | Expired | Native
 
 
 class Asked(Protocol):
-    """Messages that a function is called for, as `palm.ports.child.ChildMessages` has them."""
+    """The interface of `palm.ports.child.ChildMessages`."""
 
     @property
     def header(self) -> Header: ...
@@ -178,7 +183,7 @@ class Asked(Protocol):
     def left(self) -> int | None: ...
 
 
-# -- the instance speaks -----------------------------------------------------------------------------------------------
+# -- encoding by the instance -----------------------------------------------------------------------------------------
 
 
 def birth(server: str, instance: Peer, max_payload_bytes: int, native: bytes = b"", db: str = "") -> bytes:
@@ -187,11 +192,11 @@ def birth(server: str, instance: Peer, max_payload_bytes: int, native: bytes = b
 
 
 def work(function: str, messages: Sequence[Asked], sizes: Sequence[int] | None) -> bytes:
-    """`sizes`: for how many of them each call is; None: one."""
+    """Encode a Work message. `sizes` is the number of messages in each call, or None for one each."""
     joined = not isinstance(messages[0].payloads[0], bytes)
     word = pb.Work(function=function, joined=joined, size=sizes)
     sequences = messages[0].sequences
-    # One field, not several in a row: the library for Java takes the last one for all.
+    # Write a single packed field, because the Java library reads only the last of several.
     consecutive = packed_field(_SEQUENCE, sequences) if len(messages) == 1 and isinstance(sequences, range) else b""
     has_left = any(one.left is not None for one in messages)
     has_attempts = any(one.attempts is not None for one in messages)
@@ -215,7 +220,7 @@ def work(function: str, messages: Sequence[Asked], sizes: Sequence[int] | None) 
             word.tries.extend([one.tries] * count)
         if has_places:
             word.place.extend(pb.Place(part=[step.place for step in path_of(one)]) for one in one.sequences)
-    # To put it into a ToWorker would copy each payload.
+    # Add the ToWorker tag by hand, because nesting the message would copy every payload.
     body = word.SerializeToString()
     size = len(body) + len(consecutive)
     before = _WORK + varint(size)
@@ -254,7 +259,7 @@ def answer(number: int, found: Found) -> bytes:
 
 
 def refusal(number: int, error: PalmError) -> bytes:
-    """The answer to what cannot be had."""
+    """Encode the answer to a request that failed."""
     return _framed(pb.ToWorker(answer=pb.Answer(number=number, error=error_said(error))))
 
 
@@ -262,24 +267,26 @@ def _version(version: tuple[int, int]) -> pb.Version:
     return pb.Version(epoch=version[0], number=version[1])
 
 
-# -- the instance listens ----------------------------------------------------------------------------------------------
+# -- decoding by the instance -----------------------------------------------------------------------------------------
 
 
 def heard(read: bytearray) -> list[Said]:
-    """The whole words at the beginning of `read`, which are taken away. Raises BadFrame for what is none."""
+    """Remove the complete frames from the start of `read` and decode them. Raises BadFrame for an invalid one."""
     return [_decoded(body) for body in _bodies(read)]
 
 
 def ended(read: bytearray, shared: bytes = b"") -> list[Outcome]:
-    """What became of the next messages; the same of what the process wrote. `shared`: what is before that, without
-    lengths."""
+    """Remove the complete Ended frames from the start of `read` and return their outcomes.
+
+    `shared` holds earlier Ended messages from shared memory, without length prefixes.
+    """
     try:
-        # That puts the columns of one behind those of another.
+        # Parsing concatenated messages concatenates their columns.
         word = pb.Ended.FromString(shared + b"".join(_bodies(read)))
     except DecodeError as error:
-        raise BadFrame("a worker process wrote what is no outcome") from error
-    # Slices are lists at once; `list(...)` would take item by item.
-    outcomes: list[Outcome] = word.payload[:]  # type: ignore[assignment]  # nobody else has it
+        raise BadFrame("a worker process wrote an invalid outcome") from error
+    # Slicing builds a list in one step, whereas `list(...)` goes item by item.
+    outcomes: list[Outcome] = word.payload[:]  # type: ignore[assignment]  # a fresh list
     kinds = word.outcome[:]
     if len(outcomes) != len(kinds):
         raise BadFrame(f"a worker process wrote {len(outcomes)} payloads and {len(kinds)} outcomes")
@@ -308,7 +315,7 @@ def _decoded(body: bytes) -> Said:
     try:
         word = pb.FromWorker.FromString(body)
     except DecodeError as error:
-        raise BadFrame("a worker process sent what is no word of its protocol") from error
+        raise BadFrame("a worker process sent an invalid message") from error
     match word.WhichOneof("word"):
         case "ring":
             return Ring(word.ring.over, word.ring.took_ns, word.ring.more)
@@ -326,14 +333,14 @@ def _decoded(body: bytes) -> Said:
             return Logged(line.level, line.text, job, line.sequence, line.trace.hex(), line.mark)
         case "ask":
             return _ask(word.ask)
-    raise BadFrame("a worker process sent a word that this release does not know")
+    raise BadFrame("a worker process sent a message that this release does not know")
 
 
 def _ask(ask: pb.Ask) -> FunctionRequest:
     try:
         op = RequestKind(ask.op)
     except ValueError as error:
-        raise BadFrame("a worker process asked for what this release does not know") from error
+        raise BadFrame("a worker process requested an operation that this release does not know") from error
     return FunctionRequest(
         ask.number,
         op,
@@ -370,7 +377,7 @@ def _outcome(kind: int, payload: bytes) -> Outcome:
 
 def _offers(word: pb.Offers) -> Offers:
     if word.version != VERSION:
-        raise BadFrame(f"the worker process speaks version {word.version} of its protocol, and this release {VERSION}")
+        raise BadFrame(f"the worker process uses protocol version {word.version}, but this release uses {VERSION}")
     functions = tuple(
         Function(
             one.name,
@@ -397,7 +404,7 @@ def _offers(word: pb.Offers) -> Offers:
     return Offers(word.kind or "RegisteredServer", word.name, functions, said)
 
 
-# -- a process in Python -----------------------------------------------------------------------------------------------
+# -- the Python worker's side -----------------------------------------------------------------------------------------
 
 
 def said(word: Offers | WorkerReady | Ring | Failed | Native) -> bytes:
@@ -415,7 +422,7 @@ def said(word: Offers | WorkerReady | Ring | Failed | Native) -> bytes:
 
 
 def told(outcomes: Sequence[bytes | None | Native]) -> bytes:
-    """What became of one call, which may be for several messages."""
+    """Encode the outcomes of one call, which may cover several messages."""
     [*_, last] = outcomes
     if type(last) is bytes and len(outcomes) == 1:
         return _before(len(last)) + last + _RESULT
@@ -429,14 +436,16 @@ _RESULT = pb.Ended(outcome=[pb.RESULT]).SerializeToString()
 
 @lru_cache
 def _before(size: int) -> bytes:
-    """What stands before a result of that size, with `_RESULT` behind it. To have it made costs more than a call."""
+    """Return the bytes that precede a result of this size. Cached, since building them costs more than a call."""
     field = b"\x0a" + varint(size)
     return (len(field) + size + len(_RESULT)).to_bytes(PREFIX, "big") + field
 
 
 def orders(read: Iterator[bytes]) -> Iterator[tuple[str, list[bytes], bytes] | None]:
-    """What the instance says: payloads and what belongs to them for a function, and at last None. At first it is what
-    `birth` was given."""
+    """Yield the instance's messages as (function, payloads, native data), and finally None.
+
+    The first item carries the native data that was passed to `birth`.
+    """
     for body in read:
         word = pb.ToWorker.FromString(body)
         match word.WhichOneof("word"):

@@ -1,6 +1,6 @@
-"""Encodes what a leader and its workers tell each other about a message with several results or parts.
+"""Serializes the split and joined messages that a leader exchanges with its workers.
 
-All counts, places and stages are checked, so that they can be used as indices.
+All counts, indexes and stage numbers are validated on decoding, so they are safe to use as indexes.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from palm.wire.palm_pb2 import PartFailed as PartFailedMessage
 from palm.wire.palm_pb2 import Split as SplitMessage
 
 TEXT_BYTES = 1_024
-"""Limit for the text of a failed part, as there may be many."""
+"""Size limit for the error text of a failed part. It is small because many parts may fail."""
 
 
 def encode_split(split: Split) -> bytes:
@@ -28,19 +28,19 @@ def encode_split(split: Split) -> bytes:
 
 
 def decode_split(payload: bytes, header: Header) -> Split:
-    """`header` is the one of the message's batch. Raises BadFrame if a result cannot go on from there."""
+    """Decode the results of a message with this `header`. Raises BadFrame if one is addressed to an invalid stage."""
     try:
         message = SplitMessage.FromString(payload)
     except DecodeError as error:
-        raise BadFrame("the results of a message do not parse") from error
+        raise BadFrame("cannot parse the results of a message") from error
     stages, results = message.stage[:], message.result[:]
     if not 1 <= len(stages) == len(results) <= MAX_PARTS:
-        raise BadFrame("the results of a message are none, too many, or without their stages")
+        raise BadFrame("a message has no results, too many, or results without a stage")
     first, last = header.stage + 1, len(header.route)
     if header.task == TaskKind.SCATTER:
         first = last = header.stage
     if header.task == TaskKind.PART or not first <= min(stages) <= max(stages) <= last:
-        raise BadFrame("the results of a message go where there is nobody")
+        raise BadFrame("a result is addressed to a stage that is not on the route")
     return Split(message.fork, tuple(zip(stages, results, strict=True)))
 
 
@@ -67,20 +67,20 @@ def decode_joined(payload: bytes) -> Joined:
     try:
         message = JoinedMessage.FromString(payload)
     except DecodeError as error:
-        raise BadFrame("the parts of a message do not parse") from error
+        raise BadFrame("cannot parse the parts of a message") from error
     parts: list[bytes | None | PartFailed] = [*message.result]
     if not 1 <= len(parts) <= MAX_PARTS:
-        raise BadFrame(f"{len(parts)} parts of a message")
+        raise BadFrame(f"a message has {len(parts)} parts; 1 to {MAX_PARTS} are allowed")
     if len(message.none) + len(message.failed) > len(parts) or any(place >= len(parts) for place in message.none):
-        raise BadFrame("parts without results that there are none of")
+        raise BadFrame("the index of a part without a result is out of range")
     for place in message.none:
         parts[place] = None
     for one in message.failed:
         if one.place >= len(parts) or one.part >= MAX_PARTS:
-            raise BadFrame("a failed part that there is none of")
+            raise BadFrame("the index of a failed part is out of range")
         try:
             reason = FailureMessage.Reason.Name(one.reason)
         except ValueError as error:
-            raise BadFrame("a part that failed for a reason that this release does not know") from error
+            raise BadFrame("a part failed for a reason that this release does not know") from error
         parts[one.place] = PartFailed(one.part, reason, one.kind[:200], one.text[:TEXT_BYTES])
     return tuple(parts)

@@ -175,7 +175,7 @@ async def test_errors_are_those_of_the_client(letters: Cluster) -> None:
             await client.call("letters.echo", bytes(1001))
         with pytest.raises(PayloadTooLarge):
             _ = [result async for result in client.map(trickle([bytes(1001)]), "letters.echo")]
-        with pytest.raises(TypeError, match="cannot be sent: None is no payload"):
+        with pytest.raises(TypeError, match="cannot be sent: None cannot be a payload"):
             await client.call("letters.echo", None)
         with pytest.raises(NoSuchFunction, match="did you mean 'echo'"):
             await client.call("letters.ecko", b"x")

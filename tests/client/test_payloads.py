@@ -89,11 +89,13 @@ def test_a_result_of_another_type_is_an_error_of_its_message(client: Client) -> 
 
 def test_what_has_no_codec_is_refused_before_it_is_sent(client: Client) -> None:
     """The type that is asked for at once, a payload with its place in the job."""
-    with pytest.raises(BadRequest, match="returns is complex: msgspec knows no JSON for complex"):
+    with pytest.raises(BadRequest, match="returns is complex: msgspec cannot represent complex"):
         client.job([b"1"], "shop.raw", returns=complex)
-    with pytest.raises(TypeError, match="the payload of a call to shop.raw cannot be sent: JSON has no nan"):
+    with pytest.raises(TypeError, match="the payload of a call to shop.raw cannot be sent: JSON cannot represent nan"):
         client.call("shop.raw", float("nan"), returns=float)
-    with pytest.raises(TypeError, match="message 1 of the job to shop.raw cannot be sent: object is no JSON"):
+    with pytest.raises(
+        TypeError, match="message 1 of the job to shop.raw cannot be sent: object cannot be encoded as JSON"
+    ):
         list(client.map([1, object()], "shop.raw", returns=int))
 
 

@@ -177,7 +177,7 @@ def a_payload_of_another_type_fails_with_its_place(client: Client) -> None:
     ):
         with pytest.raises(MessageFailed, match=said):
             client.call(f"fitted.{function}", payload)
-    with pytest.raises(HandlerFailed, match="'lies' .*returned a value that is not str: int is no str"):
+    with pytest.raises(HandlerFailed, match="'lies' .*returned a value that is not str: expected str, got int"):
         client.call("fitted.lies", b"x")
     job = client.job([b"[1]", b"oops", b"[2]"], "fitted.totals", ordered=True, errors="yield")
     results = list(client.submit(job))

@@ -101,10 +101,10 @@ class Odd(RegisteredServer):
 @pytest.mark.parametrize(
     ("name", "said"),
     [
-        ("lock", "function 'lock': msgspec knows no JSON for .* or codec='pickle'"),
+        ("lock", "function 'lock': msgspec cannot represent .* or codec='pickle'"),
         ("one", "function 'one' works on lists: its hint is str; write list"),
         ("several", "function 'several' takes a list of payloads: say so, as in @palm.function.batch"),
-        ("array", "function 'array': a payload is no bytearray; .* bytes"),
+        ("array", "function 'array': a payload cannot be a bytearray; .* bytes"),
         ("unread", "function 'unread': its type hints cannot be read .*Nowhere"),
     ],
 )

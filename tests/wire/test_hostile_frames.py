@@ -263,10 +263,10 @@ def test_prefixes_are_checked_before_the_body() -> None:
     """Magic, version, length and checksum, each with its own word; none quotes the bytes."""
     good = pack(Body.SINGLE, b"secret-bytes")
     for envelope, why in (
-        (good[:5], "too few"),
+        (good[:5], "too short"),
         (b"XX" + good[2:], "not a PALM frame"),
         (good[:2] + bytes([VERSION + 1]) + good[3:], f"wire version {VERSION + 1}"),
-        (good + b"x", "announces 12 bytes of body and has 13"),
+        (good + b"x", "announces 12 bytes of body, but there are 13"),
         (good[:-1] + b"X", "checksum"),
     ):
         with pytest.raises(BadFrame, match=why) as caught:

@@ -107,10 +107,10 @@ def test_pickle_is_for_those_who_ask() -> None:
 
 
 NO_JSON = [
-    (float, math.nan, "JSON has no nan"),
-    (list[float], [1.0, -math.inf], r"JSON has no -inf, which is at \$\[1\]"),
-    (dict[str, float | None], {"a": None, "b": math.nan}, r"JSON has no nan, which is at \$\.b"),
-    (Point, Point(1, math.inf), r"JSON has no inf, which is at \$\.y"),
+    (float, math.nan, "JSON cannot represent nan"),
+    (list[float], [1.0, -math.inf], r"JSON cannot represent -inf, which is at \$\[1\]"),
+    (dict[str, float | None], {"a": None, "b": math.nan}, r"JSON cannot represent nan, which is at \$\.b"),
+    (Point, Point(1, math.inf), r"JSON cannot represent inf, which is at \$\.y"),
     (int, "7", "Expected `int`, got `str`"),
     (int, 1.5, "Expected `int`"),
     (list[int], [1, "2"], r"Expected `int`, got `str` - at `\$\[1\]`"),
@@ -118,7 +118,7 @@ NO_JSON = [
     (Annotated[int, msgspec.Meta(ge=1)], 0, "Expected `int` >= 1"),
     (Annotated[str, msgspec.Meta(min_length=2)], "a", "length >= 2"),
     (Annotated[bytes, msgspec.Meta(max_length=2)], b"abc", "length <= 2"),
-    (Annotated[bytes, msgspec.Meta(max_length=2)], "ab", "str is no bytes"),
+    (Annotated[bytes, msgspec.Meta(max_length=2)], "ab", "expected bytes, got str"),
 ]
 
 

@@ -73,7 +73,7 @@ def test_models_of_pydantic_are_payloads() -> None:
     assert several.decode(several.encode([parcel])) == [parcel]
     with pytest.raises(BadPayload, match="greater than 0"):
         codec.decode(b'{"for": "ann", "kilos": 0}')
-    with pytest.raises(ValueError, match="JSON has no inf, which is at .*kilos"):
+    with pytest.raises(ValueError, match="JSON cannot represent inf, which is at .*kilos"):
         codec.encode(parcel.model_copy(update={"kilos": math.inf}))
     with pytest.raises(ValueError):
         codec.encode("ann")
@@ -89,7 +89,7 @@ def test_arrays_of_numpy_are_payloads() -> None:
     for wrong in (numpy.array([1]), [1.0]):
         with pytest.raises(TypeError):
             floats.encode(wrong)
-    with pytest.raises(BadPayload, match="its numbers are int64"):
+    with pytest.raises(BadPayload, match="its dtype is int64"):
         floats.decode(codec.encode(numpy.array([1])))
 
 

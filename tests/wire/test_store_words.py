@@ -139,7 +139,7 @@ def test_words_without_what_they_need_are_bad_frames() -> None:
     for read in (words.read_request, words.read_word, words.read_answer):
         with pytest.raises(BadFrame):
             read(b"")
-    with pytest.raises(BadFrame, match="without a name"):
+    with pytest.raises(BadFrame, match="no valid name"):
         words.read_answer(words.write_answer(State(1, "short", False, Position(), 0)))
 
 
