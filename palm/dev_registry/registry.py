@@ -23,8 +23,8 @@ os.environ.setdefault("GRPC_VERBOSITY", "NONE")
 import grpc
 import grpc.aio
 
-from palm.dev_registry import wire as convert
-from palm.dev_registry.calls import CALLS, Call
+from palm.fake_etcd import convert
+from palm.fake_etcd.calls import CALLS, Call
 from palm.fake_etcd.member import FRAME_OVERHEAD_BYTES, Etcd
 from palm.fake_etcd.txn import MAX_REQUEST_BYTES
 from palm.fake_etcd.values import EtcdRefused

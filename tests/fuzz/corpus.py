@@ -15,7 +15,7 @@ from google.protobuf.message import Message
 from google.protobuf.message_factory import GetMessageClass
 
 from palm.core.message import Header, Hello
-from palm.dev_registry.calls import CALLS
+from palm.fake_etcd.calls import CALLS
 from palm.observe.record import VERSION, Carried, Handled, RecordLine, line_of
 from palm.wire import etcd, gateway_pb2, palm_pb2, store_pb2, worker_pb2
 from palm.wire.codec import Codec

@@ -12,9 +12,9 @@ from palm.core.event import BatchReceived, ControlReceived
 from palm.core.message import Hello
 from palm.core.peers.address import is_key, without_key
 from palm.core.server.node import ServerNode
-from palm.dev_registry import wire as convert
-from palm.dev_registry.calls import CALLS
 from palm.errors import BadFrame, BadRecord, BadRequest, PalmError, ScenarioError
+from palm.fake_etcd import convert
+from palm.fake_etcd.calls import CALLS
 from palm.fake_etcd.member import Etcd
 from palm.fake_etcd.values import EtcdRefused
 from palm.observe import record as recording

@@ -16,9 +16,9 @@ from typing import Any
 
 import grpc
 
-from palm.dev_registry import wire as convert
-from palm.dev_registry.calls import CALLS
+from palm.fake_etcd import convert
 from palm.fake_etcd import values as v
+from palm.fake_etcd.calls import CALLS
 from palm.fake_etcd.member import Etcd
 from palm.wire import etcd as wire
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from palm.dev_registry import wire as convert
+from palm.fake_etcd import convert
 from palm.fake_etcd.member import Etcd
 from palm.wire import etcd as wire
 
