@@ -40,6 +40,11 @@ VERSION = "3.5.0+palm"
 VERSION_IN_TURN = f"{VERSION}.run"
 """Of a registry that the next `palm run` serves when this process ends."""
 
+QUOTA_BYTES = 256 * 2**20
+"""Writes are refused while keys, values and their history take more memory than this."""
+HISTORY_BYTES = 16 * 2**20
+"""The history is compacted each time this much has been written, which keeps between one and two such amounts."""
+
 CUT_OFF_S = 1.0
 """How long calls may take to end once they are cut off."""
 
@@ -71,7 +76,9 @@ class EmbeddedRegistry:
         # Revisions below any predecessor's: so all see that what it knew is lost, and who leads here first does not
         # replace stores by an empty one.
         began_ms = time.time_ns() // 1_000_000
-        self._etcd = Etcd(first_revision=2**42 - began_ms)
+        self._etcd = Etcd(first_revision=2**42 - began_ms, quota_bytes=QUOTA_BYTES)
+        self._next_compaction = (self._etcd.revision, HISTORY_BYTES)
+        """The revision to compact to next, and the size at which to do so."""
         self._etcd.started(began_ms)
         self._wakes: dict[int, asyncio.Event] = {}
         self._streams: set[asyncio.Task[Any]] = set()
@@ -109,8 +116,17 @@ class EmbeddedRegistry:
 
     def _answer(self, call: Call, request: Any) -> Any:
         with self._step() as now:
+            self._compact_if_due(now)
             response = call(self._etcd, request, now)
         return self._signed(response)
+
+    def _compact_if_due(self, now: int) -> None:
+        etcd = self._etcd
+        revision, at_bytes = self._next_compaction
+        if etcd.size_bytes >= min(at_bytes, QUOTA_BYTES):
+            if revision > etcd.compact_revision:
+                etcd.compact(revision, now)
+            self._next_compaction = (etcd.revision, etcd.size_bytes + HISTORY_BYTES)
 
     def _unary(self, call: Call) -> Callable[[Any, Context], Awaitable[Any]]:
         async def answer(request: Any, context: Context) -> Any:
@@ -175,6 +191,7 @@ class EmbeddedRegistry:
                 version=self._version,
                 db_size=self._etcd.size_bytes,
                 db_size_in_use=self._etcd.size_bytes,
+                db_size_quota=QUOTA_BYTES,
                 leader=MEMBER_ID,
                 raft_index=revision,
                 raft_applied_index=revision,
@@ -185,12 +202,13 @@ class EmbeddedRegistry:
     async def _authenticate(self, _request: wire.AuthenticateRequest, context: Context) -> None:
         await context.abort(grpc.StatusCode.FAILED_PRECONDITION, "etcdserver: authentication is not enabled")
 
-    async def _member_list(self, _request: bytes, _context: Context) -> bytes:
-        header = self._stamp(convert.header(self._etcd.revision))
-        return convert.member_list(header, id=MEMBER_ID, name="palm", url=self._url)
+    async def _member_list(self, _request: wire.MemberListRequest, _context: Context) -> wire.MemberListResponse:
+        member = wire.Member(id=MEMBER_ID, name="palm", peer_urls=[self._url], client_urls=[self._url])
+        return self._signed(wire.MemberListResponse(header=convert.header(self._etcd.revision), members=[member]))
 
-    async def _alarm(self, _request: bytes, _context: Context) -> bytes:
-        return convert.no_alarms(self._stamp(convert.header(self._etcd.revision)))
+    async def _alarm(self, _request: wire.AlarmRequest, _context: Context) -> wire.AlarmResponse:
+        """Report no alarms. `etcdctl` 3.5 asks for them before it calls a member healthy."""
+        return self._signed(wire.AlarmResponse(header=convert.header(self._etcd.revision)))
 
     # -- the frame -----------------------------------------------------------------------------------------------------
 
@@ -222,27 +240,23 @@ class EmbeddedRegistry:
             self._etcd.tick(now)
 
     def _signed(self, response: R) -> R:
-        self._stamp(response.header)
-        return response
-
-    def _stamp(self, header: wire.ResponseHeader) -> wire.ResponseHeader:
+        header = response.header
         header.cluster_id = self._cluster_id
         header.member_id = MEMBER_ID
         header.raft_term = RAFT_TERM
-        return header
+        return response
 
     def _handlers(self) -> tuple[grpc.GenericRpcHandler[Any, Any], ...]:
         """One generic handler for each of etcd's services."""
         behaviours: dict[str, Callable[..., Any]] = {path: self._unary(call) for path, call in CALLS.items()} | {
             wire.STATUS.path: self._status,
+            wire.MEMBER_LIST.path: self._member_list,
+            wire.ALARM.path: self._alarm,
             wire.AUTHENTICATE.path: self._authenticate,
             wire.LEASE_KEEP_ALIVE.path: self._keep_alive,
             wire.WATCH.path: self._watch,
         }
-        services: dict[str, dict[str, grpc.RpcMethodHandler[Any, Any]]] = {
-            "etcdserverpb.Cluster": {"MemberList": grpc.unary_unary_rpc_method_handler(self._member_list)},
-            wire.STATUS.service: {"Alarm": grpc.unary_unary_rpc_method_handler(self._alarm)},
-        }
+        services: dict[str, dict[str, grpc.RpcMethodHandler[Any, Any]]] = {}
         for path, behaviour in behaviours.items():
             method = wire.METHODS[path]
             kind = grpc.stream_stream_rpc_method_handler if method.streaming else grpc.unary_unary_rpc_method_handler

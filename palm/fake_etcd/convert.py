@@ -202,33 +202,3 @@ def _key_value(kv: v.KeyValue | None) -> wire.KeyValue | None:
         version=kv.version,
         lease=kv.lease,
     )
-
-
-# -- what palm.wire has no message for ---------------------------------------------------------------------------------
-
-
-def member_list(begin: wire.ResponseHeader, *, id: int, name: str, url: str) -> bytes:
-    """An encoded MemberListResponse with one member that is found at `url`: etcd's Cluster API is not PALM's to speak,
-    but its tools ask for this."""
-    member = (
-        _varint(1 << 3) + _varint(id) + _field(2, name.encode()) + _field(3, url.encode()) + _field(4, url.encode())
-    )
-    return _field(1, begin.SerializeToString()) + _field(2, member)
-
-
-def no_alarms(begin: wire.ResponseHeader) -> bytes:
-    """An encoded AlarmResponse without alarms: `etcdctl` of 3.5 asks for them before it calls a member healthy."""
-    return _field(1, begin.SerializeToString())
-
-
-def _field(number: int, data: bytes) -> bytes:
-    return _varint(number << 3 | 2) + _varint(len(data)) + data
-
-
-def _varint(number: int) -> bytes:
-    out = bytearray()
-    while number > 0x7F:
-        out.append(number & 0x7F | 0x80)
-        number >>= 7
-    out.append(number)
-    return bytes(out)

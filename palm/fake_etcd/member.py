@@ -18,6 +18,9 @@ from palm.fake_etcd.watch import PROGRESS_INTERVAL_NS, Hub
 FRAME_OVERHEAD_BYTES = 512 << 10
 """What a gRPC message may have beside the request in it; watch answers are cut in fragments at the sum, as in etcd."""
 
+DEFAULT_QUOTA_BYTES = 2 * 2**30
+"""The default of etcd's `--quota-backend-bytes`."""
+
 Backup = tuple[KeySpace, Lessor]
 
 
@@ -42,6 +45,7 @@ class Etcd:
         progress_interval: int = PROGRESS_INTERVAL_NS,
         max_request_bytes: int = MAX_REQUEST_BYTES,
         max_operations: int = MAX_OPERATIONS,
+        quota_bytes: int = DEFAULT_QUOTA_BYTES,
     ) -> None:
         """An empty etcd at that revision, which has run for long. Times are in ns."""
         self._store = KeySpace(first_revision)
@@ -52,6 +56,8 @@ class Etcd:
         self._hub = self._hub_of(self._store)
         self._max_request_bytes = max_request_bytes
         self._max_operations = max_operations
+        self.quota_bytes = quota_bytes
+        """Puts and transactions are refused while `size_bytes` is at least this large."""
 
     @property
     def revision(self) -> int:
@@ -119,6 +125,8 @@ class Etcd:
     def _run(self, request: v.Operation, now: int) -> v.OperationAnswer:
         check_request(request, max_bytes=self._max_request_bytes, max_operations=self._max_operations)
         self.tick(now)
+        if self.size_bytes >= self.quota_bytes and isinstance(request, v.PutRequest | v.TxnRequest):
+            raise v.EtcdRefused(v.Refusal.NO_SPACE)
         answer = run(self._store, self._lessor, request)
         self._hub.committed()
         return answer

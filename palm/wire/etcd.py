@@ -18,6 +18,12 @@ from palm.wire.etcd_pb2 import (
     AlarmResponse,
     AuthenticateRequest,
     AuthenticateResponse,
+    AuthRoleGetRequest,
+    AuthRoleGetResponse,
+    AuthUserGetRequest,
+    AuthUserGetResponse,
+    AuthUserRevokeRoleRequest,
+    AuthUserRevokeRoleResponse,
     CompactionRequest,
     CompactionResponse,
     Compare,
@@ -36,6 +42,10 @@ from palm.wire.etcd_pb2 import (
     LeaseStatus,
     LeaseTimeToLiveRequest,
     LeaseTimeToLiveResponse,
+    Member,
+    MemberListRequest,
+    MemberListResponse,
+    Permission,
     PutRequest,
     PutResponse,
     RangeRequest,
@@ -64,14 +74,24 @@ __all__ = [
     "LEASE_LEASES",
     "LEASE_REVOKE",
     "LEASE_TIME_TO_LIVE",
+    "MEMBER_LIST",
     "METHODS",
     "PUT",
     "RANGE",
+    "ROLE_GET",
     "STATUS",
     "TXN",
+    "USER_GET",
+    "USER_REVOKE_ROLE",
     "WATCH",
     "AlarmRequest",
     "AlarmResponse",
+    "AuthRoleGetRequest",
+    "AuthRoleGetResponse",
+    "AuthUserGetRequest",
+    "AuthUserGetResponse",
+    "AuthUserRevokeRoleRequest",
+    "AuthUserRevokeRoleResponse",
     "AuthenticateRequest",
     "AuthenticateResponse",
     "CompactionRequest",
@@ -93,8 +113,12 @@ __all__ = [
     "LeaseStatus",
     "LeaseTimeToLiveRequest",
     "LeaseTimeToLiveResponse",
+    "Member",
+    "MemberListRequest",
+    "MemberListResponse",
     "Message",
     "Method",
+    "Permission",
     "PutRequest",
     "PutResponse",
     "RangeRequest",
@@ -159,9 +183,12 @@ LEASE_KEEP_ALIVE = Method(
 LEASE_TIME_TO_LIVE = Method("etcdserverpb.Lease", "LeaseTimeToLive", LeaseTimeToLiveRequest, LeaseTimeToLiveResponse)
 LEASE_LEASES = Method("etcdserverpb.Lease", "LeaseLeases", LeaseLeasesRequest, LeaseLeasesResponse)
 AUTHENTICATE = Method("etcdserverpb.Auth", "Authenticate", AuthenticateRequest, AuthenticateResponse)
+USER_GET = Method("etcdserverpb.Auth", "UserGet", AuthUserGetRequest, AuthUserGetResponse)
+USER_REVOKE_ROLE = Method("etcdserverpb.Auth", "UserRevokeRole", AuthUserRevokeRoleRequest, AuthUserRevokeRoleResponse)
+ROLE_GET = Method("etcdserverpb.Auth", "RoleGet", AuthRoleGetRequest, AuthRoleGetResponse)
+MEMBER_LIST = Method("etcdserverpb.Cluster", "MemberList", MemberListRequest, MemberListResponse)
 STATUS = Method("etcdserverpb.Maintenance", "Status", StatusRequest, StatusResponse)
 ALARM = Method("etcdserverpb.Maintenance", "Alarm", AlarmRequest, AlarmResponse)
-"""Lets a test do what etcd does by itself when its quota is used up. The embedded registry has no quota."""
 
 METHODS: dict[str, Method[Message, Message]] = {
     method.path: method  # type: ignore[misc]  # a table of many types: readers take the types from the constants above
@@ -178,7 +205,9 @@ METHODS: dict[str, Method[Message, Message]] = {
         LEASE_TIME_TO_LIVE,
         LEASE_LEASES,
         AUTHENTICATE,
+        MEMBER_LIST,
         STATUS,
+        ALARM,
     )
 }
 

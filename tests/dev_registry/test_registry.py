@@ -19,6 +19,7 @@ import psutil
 import pytest
 
 from palm.dev_registry.registry import EmbeddedRegistry
+from palm.errors import RegistryRefused
 from palm.net.etcd.registry import EtcdRegistry, EtcdSettings
 from palm.wire import etcd as wire
 from tests.support.aio import in_loop
@@ -346,3 +347,26 @@ async def test_address_that_is_not_ours_is_said_to_be_so() -> None:
     """The system's own reason reaches the user."""
     with pytest.raises(OSError, match=r"cannot listen on 192\.0\.2\.1:0"):
         await EmbeddedRegistry().start("192.0.2.1", 0)
+
+
+@in_loop
+async def test_history_is_compacted_and_live_data_is_limited_by_a_quota(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Rewriting one key never fills the registry. New keys do, and writes work again once some are deleted."""
+    monkeypatch.setattr("palm.dev_registry.registry.HISTORY_BYTES", 100_000)
+    monkeypatch.setattr("palm.dev_registry.registry.QUOTA_BYTES", 500_000)
+    server = EmbeddedRegistry()
+    registry = EtcdRegistry(EtcdSettings(endpoints=(f"127.0.0.1:{await server.start(port=0)}",)))
+    try:
+        for _ in range(100):
+            await registry.put("/k", bytes(20_000))
+        (status,) = await registry.status()
+        assert 100_000 < status.db_bytes < 300_000
+        with pytest.raises(RegistryRefused, match="space exceeded"):
+            for number in range(100):
+                await registry.put(f"/k{number}", bytes(20_000))
+        for number in range(10):
+            await registry.delete(f"/k{number}")
+        await registry.put("/k", b"there is room again")
+    finally:
+        await registry.aclose()
+        await server.aclose()

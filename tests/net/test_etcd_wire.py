@@ -16,19 +16,25 @@ from palm.wire import etcd_pb2
 # `etcd3` 0.12 was generated for an old protobuf; it loads in pure Python only, so in a process of its own.
 _DUMP = """
 import json
-from etcd3.etcdrpc import kv_pb2, rpc_pb2
+from etcd3.etcdrpc import auth_pb2, kv_pb2, rpc_pb2
 def fields(message):  # or a file
     enums = message.enum_types_by_name.items()
     own = getattr(message, "fields", ())
     return {"fields": {field.name: [field.number, field.type, field.is_repeated] for field in own},
             "enums": {name: {value.name: value.number for value in enum.values} for name, enum in enums}}
-print(json.dumps({"": fields(rpc_pb2.DESCRIPTOR)} | {name: fields(message) for file in (kv_pb2, rpc_pb2)
+print(json.dumps({"": fields(rpc_pb2.DESCRIPTOR)} | {name: fields(message) for file in (auth_pb2, kv_pb2, rpc_pb2)
                   for name, message in file.DESCRIPTOR.message_types_by_name.items()}))
 """
 # Newer than the protocol in `etcd3` 0.12.
 _NEWER = {
     "LeaseLeasesResponse": {},
-    "StatusResponse": {"raft_applied_index": 7, "errors": 8, "db_size_in_use": 9, "is_learner": 10},
+    "StatusResponse": {
+        "raft_applied_index": 7,
+        "errors": 8,
+        "db_size_in_use": 9,
+        "is_learner": 10,
+        "db_size_quota": 12,
+    },
     "WatchCreateRequest": {"watch_id": 7, "fragment": 8},
     "WatchRequest": {"progress_request": 3},
     "WatchResponse": {"fragment": 7},
@@ -40,6 +46,7 @@ _ENUMS = {"Action": "AlarmAction", "Kind": "AlarmType"}
 _RENAMED_IN = {
     "ResponseHeader": {"raft_term": "raft_term"},
     "LeaseStatus": {},
+    "Member": {"peer_urls": "peerURLs", "client_urls": "clientURLs"},
     "AlarmRequest": {"member_id": "memberID"},
     "AlarmMember": {"member_id": "memberID"},
 }
