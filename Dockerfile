@@ -1,4 +1,4 @@
-# The image of servers, the gateway and a development registry: docker build -t palm .
+# One image for servers, the gateway and the development registry: docker build -t palm .
 ARG BASE=python:3.13-slim
 FROM $BASE
 COPY pyproject.toml README.md LICENSE /src/

@@ -1,4 +1,5 @@
-# A cluster on one machine. Its registry is in memory; where it starts anew, servers and clients find it again.
+# A cluster on one machine. The registry is in memory, compacts its own history and has a quota of 256 MiB. If it
+# restarts, servers and clients register again.
 #   openssl rand -hex 32 > deploy/token
 #   docker compose -f deploy/compose.yaml up --build --detach
 #   curl -H "Authorization: Bearer $(cat deploy/token)" http://127.0.0.1:8080/call/shout.loud -d 'hello'
@@ -7,6 +8,7 @@ services:
     image: ${PALM_IMAGE:-palm}
     build: ..
     command: registry --host 0.0.0.0
+    read_only: true
     restart: unless-stopped
 
   server:
@@ -16,9 +18,14 @@ services:
       PALM_ETCD: registry:2379
     volumes:
       - ../examples/single:/app:ro
+    read_only: true
+    tmpfs:
+      - /tmp:mode=1777 # the socket for `palm health`
+      - /var/lib/palm:uid=1000 # dead letters of calls that the server itself makes
     healthcheck:
       test: palm health
-    stop_grace_period: 45s # longer than the drain
+      start_period: 10m # failures do not count while __init__ runs
+    stop_grace_period: 45s # longer than --drain (30 s)
     restart: unless-stopped
     depends_on: [registry]
 
@@ -31,7 +38,9 @@ services:
     ports:
       - 127.0.0.1:${PALM_PORT:-8080}:8080
     volumes:
-      - letters:/var/lib/palm # messages that nobody could handle
+      - letters:/var/lib/palm # dead letters
+      - /tmp # large uploads
+    read_only: true
     healthcheck:
       test: python -c "import urllib.request as u; u.urlopen('http://127.0.0.1:8080/readyz')"
     stop_grace_period: 45s

@@ -1,7 +1,10 @@
-# A server, a gateway, and the etcd where they find each other.
+# A server, a gateway and a single-member etcd.
 #   kubectl create secret generic palm --from-literal token="$(openssl rand -hex 32)"
 #   kubectl create configmap server --from-file examples/single/shout.py
 #   kubectl apply -f deploy/kubernetes.yaml
+# To deploy new code, update the ConfigMap and replace the pods:
+#   kubectl create configmap server --from-file examples/single/shout.py --dry-run=client -o yaml | kubectl apply -f -
+#   kubectl rollout restart deployment/shout
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -16,12 +19,19 @@ spec:
     spec:
       containers:
         - name: etcd
-          image: quay.io/coreos/etcd:v3.5.21
+          image: quay.io/coreos/etcd:v3.5.30
           command:
             - etcd
             - --data-dir=/data/etcd
             - --listen-client-urls=http://0.0.0.0:2379
             - --advertise-client-urls=http://etcd:2379
+            # By default etcd keeps every revision, and rejects all writes once it is full.
+            - --auto-compaction-mode=periodic
+            - --auto-compaction-retention=10m
+            # 256 MiB. The volume must also hold the write-ahead log, and a second copy during a defragmentation.
+            - --quota-backend-bytes=268435456
+            - --snapshot-count=10000
+          securityContext: { readOnlyRootFilesystem: true, allowPrivilegeEscalation: false }
           ports:
             - containerPort: 2379
           readinessProbe:
@@ -51,21 +61,28 @@ metadata:
   name: shout
 spec:
   replicas: 2
+  strategy:
+    rollingUpdate: { maxUnavailable: 0, maxSurge: 1 } # stop an old pod only when a new one is ready
   selector:
     matchLabels: { app: shout }
   template:
     metadata:
       labels: { app: shout }
     spec:
-      terminationGracePeriodSeconds: 45 # longer than the drain
+      terminationGracePeriodSeconds: 45 # longer than --drain (30 s)
       securityContext: { runAsNonRoot: true }
       initContainers:
-        - name: registry # without it a server ends, and Kubernetes starts it later each time: in the end after 5 minutes
+        # A server that cannot reach etcd at startup exits, and Kubernetes would back off for up to 5 minutes.
+        - name: wait-for-etcd
           image: palm
           imagePullPolicy: IfNotPresent
+          securityContext: { readOnlyRootFilesystem: true, allowPrivilegeEscalation: false }
           command: [sh, -c, until palm ps; do sleep 1; done]
           env:
             - { name: PALM_ETCD, value: "etcd:2379" }
+          volumeMounts:
+            - { name: tmp, mountPath: /tmp }
+            - { name: letters, mountPath: /var/lib/palm }
       containers:
         - name: server
           image: palm
@@ -73,18 +90,28 @@ spec:
           args: [run, shout.py, --json-logs]
           env:
             - { name: PALM_ETCD, value: "etcd:2379" }
+          securityContext: { readOnlyRootFilesystem: true, allowPrivilegeEscalation: false }
+          startupProbe: # `palm health` fails until __init__ has returned; this allows it 10 minutes
+            exec: { command: [palm, health] }
+            timeoutSeconds: 5
+            periodSeconds: 5
+            failureThreshold: 120
           readinessProbe:
             exec: { command: [palm, health] }
             timeoutSeconds: 5
           livenessProbe:
             exec: { command: [palm, health] }
             timeoutSeconds: 5
-            failureThreshold: 6 # one that is told to drain is not well, and has 30 s
+            failureThreshold: 6 # a draining instance fails the probe for up to 30 s
           volumeMounts:
-            - { name: server, mountPath: /app }
+            - { name: server, mountPath: /app, readOnly: true }
+            - { name: tmp, mountPath: /tmp } # the socket for `palm health`
+            - { name: letters, mountPath: /var/lib/palm } # dead letters of calls that the server itself makes
       volumes:
         - name: server
           configMap: { name: server }
+        - { name: tmp, emptyDir: {} }
+        - { name: letters, emptyDir: {} }
 ---
 apiVersion: apps/v1
 kind: StatefulSet
@@ -107,6 +134,10 @@ spec:
           args: [gateway, --host, 0.0.0.0, --behind-proxy, --token-file, /run/secrets/palm/token, --json-logs]
           env:
             - { name: PALM_ETCD, value: "etcd:2379" }
+          securityContext: { readOnlyRootFilesystem: true, allowPrivilegeEscalation: false }
+          resources:
+            requests: { memory: 256Mi }
+            limits: { memory: 1Gi }
           ports:
             - containerPort: 8080
           readinessProbe:
@@ -115,10 +146,12 @@ spec:
             httpGet: { path: /healthz, port: 8080 }
           volumeMounts:
             - { name: token, mountPath: /run/secrets/palm }
-            - { name: letters, mountPath: /var/lib/palm } # messages that nobody could handle
+            - { name: letters, mountPath: /var/lib/palm } # dead letters
+            - { name: tmp, mountPath: /tmp } # large uploads
       volumes:
         - name: token
           secret: { secretName: palm }
+        - { name: tmp, emptyDir: {} }
   volumeClaimTemplates:
     - metadata:
         name: letters

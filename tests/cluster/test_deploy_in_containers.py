@@ -134,16 +134,18 @@ def pod(network: Network, manifest: dict[str, Any], image: str, files: dict[str,
     (made,) = spec["containers"]
     container = DockerContainer(image).with_network(network).with_network_aliases(name)
     words = [*made.get("command", ()), *made.get("args", ())]
+    options = {"restart_policy": {"Name": "always"}, "read_only": made["securityContext"]["readOnlyRootFilesystem"]}
     if "command" in made:
-        container.with_kwargs(entrypoint=words.pop(0), restart_policy={"Name": "always"})
-    else:
-        container.with_kwargs(restart_policy={"Name": "always"})
+        options["entrypoint"] = words.pop(0)
+    container.with_kwargs(**options)
     container.with_command(words)
     for variable in made.get("env", ()):
         container.with_env(variable["name"], variable["value"])
     for volume in made["volumeMounts"]:
         if volume["name"] in files:
             container.with_volume_mapping(files[volume["name"]], volume["mountPath"])
+        else:
+            container.tmpfs[volume["mountPath"]] = "uid=1000,mode=1777"
     with container:
         yield Pod(name, spec, container)
 
@@ -168,7 +170,7 @@ def test_the_kubernetes_manifests_make_a_cluster(image: str, tmp_path: Path) -> 
         etcd = stack.enter_context(pod(network, workloads["etcd"], etcd_image(), {}))
         for one in (etcd, gateway, server):
             wait_until(lambda one=one: one.passes("readinessProbe"), START_S, one.logs)
-        assert server.passes("livenessProbe") and server.waits_for_nothing()
+        assert server.passes("startupProbe") and server.passes("livenessProbe") and server.waits_for_nothing()
         assert shout(gateway.url(8080), "secret") == b"HELLO!"
         assert (server.stop(), gateway.stop()) == (0, 0)
         assert "shout is drained" in server.logs()

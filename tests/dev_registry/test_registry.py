@@ -23,7 +23,7 @@ from palm.errors import RegistryRefused
 from palm.net.etcd.registry import EtcdRegistry, EtcdSettings
 from palm.wire import etcd as wire
 from tests.support.aio import in_loop
-from tests.support.etcd import FLAVOURS, Flavour, binary, call, free_ports, wheel_program
+from tests.support.etcd import Flavour, binary, call, free_ports, wheel_program
 
 PALM = (sys.executable, "-c", "import sys; from palm.cli.main import main; sys.exit(main())")
 TIMEOUT_S = 20
@@ -55,7 +55,7 @@ def endpoint() -> Iterator[str]:
         yield endpoint
 
 
-@pytest.fixture(params=FLAVOURS)
+@pytest.fixture(params=("debian", "wheel"))
 def etcdctl(request: pytest.FixtureRequest, endpoint: str) -> list[str]:
     """The command line of each version's `etcdctl`, on an empty registry."""
     flavour: Flavour = request.param

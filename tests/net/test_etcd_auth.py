@@ -18,7 +18,7 @@ from palm.errors import AuthRefused
 from palm.net.etcd.registry import EtcdRegistry, EtcdSettings
 from palm.ports.registry import Revision
 from tests.support.aio import in_loop
-from tests.support.etcd import FLAVOURS, Cluster, etcd, etcd_with_auth, make_certificates
+from tests.support.etcd import FLAVOURS, Cluster, Flavour, etcd, etcd_with_auth, make_certificates
 
 PREFIX = "/palm/"
 TOKEN_TTL_S = 2
@@ -78,9 +78,9 @@ async def test_rule_10_a_watch_begins_with_a_fresh_token(guarded: Cluster) -> No
 
 @pytest.mark.parametrize("flavour", FLAVOURS)
 @in_loop
-async def test_rule_10_a_restarted_etcd_has_forgotten_tokens(flavour: str) -> None:
+async def test_rule_10_a_restarted_etcd_has_forgotten_tokens(flavour: Flavour) -> None:
     """Calls, renewals and a watch go on after a restart, without an error."""
-    with etcd_with_auth("debian" if flavour == "debian" else "wheel") as cluster:
+    with etcd_with_auth(flavour) as cluster:
         async with opened(cluster.settings(user="palm", password="secret", probe_s=0.5)) as registry:
             lease = await registry.grant(30)
             first = await registry.put(PREFIX + "k", b"", lease.id)

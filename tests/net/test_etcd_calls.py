@@ -497,7 +497,7 @@ async def test_status_tells_of_each_member(one: Cluster) -> None:
     (port,) = free_ports(1)
     async with opened(one.settings(endpoints=(*one.endpoints, f"127.0.0.1:{port}"), timeout_s=0.5)) as registry:
         up, down = await registry.status()
-    assert up.version in ("3.4.23", "3.5.1")
+    assert up.version.startswith("3.")
     assert up.member_id == up.leader_id != 0
     assert not up.trouble
     assert "connection refused" in down.trouble

@@ -22,7 +22,7 @@ import psutil
 
 from palm.net.children.fork_server import Forked, ForkServer
 from palm.process.palm_command import command, environment
-from tests.support.etcd import FLAVOURS, Flavour, etcd
+from tests.support.etcd import Flavour, etcd
 
 LETTERS = str(Path(__file__).with_name("letters.py"))
 START_S = 30.0
@@ -164,7 +164,7 @@ def cluster(registry: Literal["embedded"] | Flavour = "embedded") -> Iterator[Cl
     """A registry (`palm registry`, or a real etcd) and nothing else yet."""
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="palm-cluster-")))
-        if registry in FLAVOURS:
+        if registry != "embedded":
             made = Cluster(folder, stack.enter_context(etcd(registry)).endpoints[0])
             stack.callback(made.end)
         else:
