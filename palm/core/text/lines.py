@@ -6,6 +6,7 @@ Lines are returned without their endings. Binary data is passed through unchange
 from __future__ import annotations
 
 import codecs
+from collections import deque
 from itertools import chain
 from typing import Iterable, Iterator
 
@@ -38,21 +39,27 @@ def lines(chunks: Iterable[bytes], longest: int = MAX_LINE_BYTES) -> Iterator[by
     """
     chunks = _in_utf8(chunks)
     # A bare CR ends a line only if the file has no LF, so read ahead to the first LF or the end of the file.
-    first = bytearray()
-    for chunk in chunks:
-        first += chunk
-        if b"\n" in chunk or len(first) > longest:
+    first: deque[bytes] = deque()
+    size = 0
+    for chunk in filter(None, chunks):
+        first.append(chunk)
+        size += len(chunk)
+        if b"\n" in chunk or size > longest:
             break
-    is_text = _is_text(first)
-    end = b"\r" if is_text and b"\r" in first[:-1] and b"\n" not in first else b"\n"
+    if not first:
+        return
+    is_text = all(map(_is_text, first))
+    returns = sum(chunk.count(b"\r") for chunk in first) - first[-1].endswith(b"\r")
+    end = b"\r" if is_text and returns and b"\n" not in first[-1] else b"\n"
     begun = bytearray()
-    for chunk in chain([bytes(first)], chunks):
+    for chunk in chain((first.popleft() for _ in range(len(first))), chunks):
         is_text = is_text and _is_text(chunk)  # once binary, always binary
         *ended, rest = chunk.split(end)
         if ended:
             _add(begun, ended[0], longest)
-            yield from _cut([bytes(begun), *ended[1:]], is_text, longest)
+            ended[0] = bytes(begun)
             begun.clear()
+            yield from _cut(ended, is_text, longest)
         _add(begun, rest, longest)
     if begun:
         yield from _cut([bytes(begun)], is_text, longest)
