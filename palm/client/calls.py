@@ -19,6 +19,7 @@ from palm.core.message import Status, results_bytes
 from palm.core.route import Route, RouteText
 from palm.errors import MessageFailed, PalmError
 from palm.runtime.client.engine import ClientEngine
+from palm.wire.client_record import RouteCounts
 
 WINDOW = 1 << 24
 """Effectively unlimited, since each caller waits for its own result."""
@@ -57,6 +58,7 @@ class CallJob:
         self.is_ready = False
         self.error: PalmError | None = None
         self.number = engine.new_number()
+        engine.tally.queues[self.number] = self._unsent
         engine.open(
             self.number,
             self,
@@ -121,8 +123,10 @@ class CallJob:
             return len(self._unsent)
         return MAX_IN_FLIGHT * max(1, self._engine.instances_of(self._route[0].server)) - waiting
 
-    def forget(self, answer: Answer) -> None:
+    def forget(self, answer: Answer, timed_out: bool = False) -> None:
         """Cancel a call whose caller has stopped waiting. Cancellations are batched, as many can happen at once."""
+        if timed_out and (answer in self._unsent or answer in self._sequences):
+            self._engine.tally.add(self._route, RouteCounts(expired=1))
         if self._unsent.pop(answer, None) is not None:
             return
         if not self._abandoned:

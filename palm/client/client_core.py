@@ -36,7 +36,8 @@ from palm.errors import (
 )
 from palm.runtime.client.draining import Departure, drain
 from palm.runtime.client.engine import ClientEngine
-from palm.runtime.client.running_jobs import RunningJob, running_jobs
+from palm.runtime.client.observer import running_jobs
+from palm.runtime.client.running_jobs import RunningJob
 from palm.runtime.client.survey import survey
 from palm.runtime.client.world import ClientWorld
 
@@ -339,7 +340,7 @@ class ClientCore:
             calls.append(self._call_job(engine, stages, trace, route))
             calls[0].call(message, answer, expires)
 
-        begin, hint_s = now(), HINT_S
+        begin, hint_s, timed_out = now(), HINT_S, False
         expires = begin + int(deadline_s * 1e9)
         self.world.submit(start)
         try:
@@ -348,6 +349,7 @@ class ClientCore:
                 is_ready = calls and calls[0].is_ready
                 due_s = limit_s if is_ready else ready_s
                 if waited_s >= due_s:
+                    timed_out = True
                     raise (yield from self._call_timeout_error(wake, engine, calls, stages, due_s))
                 if waited_s >= hint_s:
                     hint_s = limit_s
@@ -357,7 +359,7 @@ class ClientCore:
                 yield min(due_s, hint_s) - waited_s
         finally:
             if not answers:
-                self._forget_call(calls, answer)
+                self._forget_call(calls, answer, timed_out)
         value = answers[0]
         if isinstance(value, bytes):
             return value if values is None else values.result(0, value, stages[-1])
@@ -382,9 +384,9 @@ class ClientCore:
         for key in idle[: 1 + len(self._calls) - MAX_IDLE_CALL_JOBS]:
             self._calls.pop(key).end()
 
-    def _forget_call(self, calls: list[CallJob], answer: Callable[[bytes | PalmError], None]) -> None:
+    def _forget_call(self, calls: list[CallJob], answer: Callable[[bytes | PalmError], None], timed_out: bool) -> None:
         try:
-            self.world.submit(lambda: calls[0].forget(answer) if calls else None)
+            self.world.submit(lambda: calls[0].forget(answer, timed_out) if calls else None)
         except PalmError:
             pass  # the client is closed, so there is nothing to cancel
 

@@ -138,6 +138,7 @@ class JobRunner:
         """Open the job in the engine. Runs on the I/O thread."""
         self._world, self.engine = world, engine  # set before the flags below are read: see the class docstring
         self.number = engine.new_number()
+        engine.tally.note_source(self.number, self.source)
         engine.open(
             self.number,
             self,

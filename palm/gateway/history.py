@@ -1,4 +1,4 @@
-"""Counts what functions did in the last hour, by the minute, in a file that survives the gateway."""
+"""Per-minute message counts of the last hour, saved in a file so that they survive a restart of the gateway."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ log = logging.getLogger("palm.gateway")
 
 class Minute(msgspec.Struct):
     seen_s: float = 0.0
-    """For how much of the minute a gateway ran. A minute without any has no entry."""
+    """The seconds of this minute during which a gateway was running."""
     functions: dict[str, tuple[int, int]] = {}
     """By `server.function`: messages that ended, and how many of them failed."""
 
@@ -30,10 +30,10 @@ class History:
         self._minutes = _read(path)
         """By Unix time in minutes."""
         self._last: tuple[float, dict[Function, FunctionCounts]] | None = None
-        self._is_kept = True
+        self._was_saved = True
 
     def record(self, totals: Mapping[Function, FunctionCounts], now_s: float) -> None:
-        """Add what has ended since the last call to the present minute."""
+        """Add the messages that have ended since the last call to the current minute."""
         last, self._last = self._last, (now_s, dict(totals))
         if last is None or now_s <= last[0]:
             return
@@ -47,23 +47,23 @@ class History:
                 minute.functions[key] = had_ended + ended, had_failed + now.failed - before.failed
 
     def as_json(self, now_s: float) -> bytes:
-        """The answer of `GET /hour`."""
+        """Return the response body of `GET /hour`."""
         end = int(now_s // 60)
         self._minutes = {at: one for at, one in self._minutes.items() if end - MINUTES < at <= end}
         return msgspec.json.encode(self._minutes)
 
-    def keep(self, text: bytes) -> None:
-        """Write the result of `as_json` to the file. If that fails, the gateway goes on without it."""
-        beside = self._path.with_suffix(f".{os.getpid()}")
+    def save(self, text: bytes) -> None:
+        """Write the result of `as_json` to the file. A failure is logged once, and is not fatal."""
+        temporary = self._path.with_suffix(f".{os.getpid()}")
         try:
             self._path.parent.mkdir(parents=True, exist_ok=True)
-            beside.write_bytes(text)
-            beside.replace(self._path)
-            self._is_kept = True
+            temporary.write_bytes(text)
+            temporary.replace(self._path)
+            self._was_saved = True
         except OSError as error:
-            if self._is_kept:
-                log.warning("the page's last hour will not outlast this gateway: %s: %s", self._path, error.strerror)
-            self._is_kept = False
+            if self._was_saved:
+                log.warning("cannot save the dashboard's history to %s: %s", self._path, error.strerror)
+            self._was_saved = False
 
 
 def _read(path: Path) -> dict[int, Minute]:
@@ -72,5 +72,5 @@ def _read(path: Path) -> dict[int, Minute]:
     except FileNotFoundError:
         return {}
     except (OSError, msgspec.DecodeError) as error:
-        log.warning("the page begins a new hour: %s: %s", path, error)
+        log.warning("cannot read the dashboard's history from %s, starting a new one: %s", path, error)
         return {}

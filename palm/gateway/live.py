@@ -1,4 +1,4 @@
-"""What the web page shows. It is made once, and sent to everybody who has the page open."""
+"""The dashboard's data, as server-sent events. Each snapshot is made once and sent to every open page."""
 
 from __future__ import annotations
 
@@ -11,14 +11,22 @@ from aiohttp import web
 
 from palm.client.dead_letters import DeadLetterStore, Kept
 from palm.errors import PalmError
-from palm.gateway import dead_letters as letters
+from palm.gateway import dead_letters
+from palm.gateway.alerts import alerts, missing_servers
+from palm.gateway.guard import granted_scopes
+from palm.gateway.route_graph import route_graph
+from palm.gateway.tokens import Scope
 from palm.gateway.watch import ClusterWatch
-from palm.runtime.client.activity import Activity, last_errors
+from palm.runtime.client.activity import last_errors
+from palm.runtime.client.cluster_totals import ClusterTotals
+from palm.runtime.client.observer import Observation
 from palm.runtime.client.survey import InstanceStatus
 
-PAUSE_S = 1.0
-LETTERS_SHOWN = 50
-ERRORS_SHOWN = 20
+EVENT_INTERVAL_S = 1.0
+MAX_LETTERS = 50
+MAX_ERRORS = 20
+MAX_JOBS = 500
+MAX_ALERTS = 100
 
 
 class Live:
@@ -27,66 +35,80 @@ class Live:
         self._watch = watch
         self._store = store
         self._namespace = namespace
-        self._of: list[InstanceStatus] | None = None
-        self._event = b""
-        self._read_at = -1
-        self._kept: list[Kept] = []
+        self._observation: Observation | None = None
+        self._snapshot = b""
+        self._letters_changed_at = -1
+        self._letters: list[Kept] = []
 
     async def stream(self, request: web.Request) -> web.StreamResponse:
-        """`GET /events`: server-sent events, until the reader leaves."""
-        response = web.StreamResponse(headers={"Content-Type": "text/event-stream"})
+        """`GET /events`: send a snapshot every second or two, until the page is closed."""
+        headers = {
+            "Content-Type": "text/event-stream",
+            "X-Accel-Buffering": "no",  # tells nginx to pass each event on at once
+            "X-Palm-May-Operate": "yes" if Scope.OPERATE in granted_scopes(request) else "no",
+        }
+        response = web.StreamResponse(headers=headers)
         await response.prepare(request)
         while not self.is_stopping:
-            await response.write(await self._next())
-            await asyncio.sleep(PAUSE_S)
+            await response.write(await self._next_event())
+            await asyncio.sleep(EVENT_INTERVAL_S)
         return response
 
-    async def _next(self) -> bytes:
+    async def _next_event(self) -> bytes:
         try:
-            standings = await self._watch.look()
-            if standings is not self._of:
-                kept = await asyncio.to_thread(self._headings)
-                said = snapshot(standings, self._watch.activity) | {
-                    "namespace": self._namespace,
-                    "jobs": [one.as_dict() for one in self._watch.jobs],
-                    "letters": [letters.as_dict(one) for one in kept[: -LETTERS_SHOWN - 1 : -1]],
-                    "letter_count": len(kept),
-                }
-                self._of, self._event = standings, _event(said)
-            return self._event
+            observation = await self._watch.observe()
+            if observation is not self._observation:
+                letters = await asyncio.to_thread(self._read_letters)
+                data = snapshot(observation, self._watch.totals, letters) | {"namespace": self._namespace}
+                self._observation, self._snapshot = observation, _event(data)
+            return self._snapshot
         except PalmError as error:
             return _event({"error": str(error)})
 
-    def _headings(self) -> list[Kept]:
-        """The list of dead letters. There may be thousands, so it is read again only after a change."""
+    def _read_letters(self) -> list[Kept]:
+        """There may be thousands of dead letters, so they are read again only after a change."""
         changed_at = self._store.path.stat().st_mtime_ns if self._store.path.exists() else 0
-        if changed_at != self._read_at:
-            self._kept, self._read_at = self._store.headings(), changed_at
-        return self._kept
+        if changed_at != self._letters_changed_at:
+            self._letters, self._letters_changed_at = self._store.headings(), changed_at
+        return self._letters
 
 
-def snapshot(standings: Sequence[InstanceStatus], activity: Activity) -> dict[str, Any]:
+def snapshot(observation: Observation, totals: ClusterTotals, letters: Sequence[Kept] = ()) -> dict[str, Any]:
+    """Return everything that the page shows, as JSON values. `totals` must have recorded `observation`."""
+    jobs, backlog = observation.jobs(), observation.backlog()
+    problems = alerts(observation, totals, jobs, len(letters))
     return {
         "at": time.time(),
-        "functions": [pace._asdict() for pace in activity.paces()],
-        "errors": [one._asdict() for one in last_errors(standings)[:ERRORS_SHOWN]],
-        "instances": [_instance(standing) for standing in standings],
+        "problems": [problem._asdict() for problem in problems[:MAX_ALERTS]],
+        "graph": route_graph(observation, totals, jobs),
+        "jobs": [job.as_dict() for job in jobs[:MAX_JOBS]],
+        "backlog": backlog,
+        "waiting": sum(view.record.waiting for view in observation.clients.values() if view.is_current),
+        "functions": [rate._asdict() for rate in totals.activity.rates()],
+        "errors": [error._asdict() for error in last_errors(observation.instances)[:MAX_ERRORS]],
+        "missing": missing_servers(observation, totals),
+        "instances": [_instance(status) for status in observation.instances],
+        "letters": [dead_letters.as_dict(one) for one in letters[: -MAX_LETTERS - 1 : -1]],
+        "letter_count": len(letters),
     }
 
 
-def _instance(standing: InstanceStatus) -> dict[str, Any]:
-    """An instance, short enough for an event with a thousand of them."""
-    instance, pong = standing.instance, standing.pong
+def _instance(status: InstanceStatus) -> dict[str, Any]:
+    """A short form, because an event may have a thousand instances."""
+    instance, pong, report = status.instance, status.pong, status.report
     return {
         "server": instance.server,
         "id": instance.peer,
         "host": instance.host,
         "pid": instance.pid,
-        "state": standing.state,
+        "state": status.state,
+        "broken": status.is_broken,
         "role": instance.role,
-        "detail": standing.detail,
+        "detail": status.detail,
         "in_flight": None if pong is None else pong.in_flight,
-        "rate": None if standing.rate is None else round(standing.rate, 1),
+        "rate": None if status.rate is None else round(status.rate, 1),
+        "cpu_s": None if report is None else report.cpu_s,
+        "memory_bytes": None if report is None else report.memory_bytes,
     }
 
 

@@ -1,4 +1,4 @@
-"""`GET /metrics`: the cluster in Prometheus' text format."""
+"""`GET /metrics`: the cluster in Prometheus' text format. docs/monitoring.md describes each metric."""
 
 from __future__ import annotations
 
@@ -6,59 +6,141 @@ from collections import Counter
 from typing import Iterable, Iterator, Mapping
 
 from palm.core.message import FunctionCounts
-from palm.runtime.client.activity import Function
-from palm.runtime.client.survey import InstanceStatus
+from palm.runtime.client.cluster_totals import ClusterTotals
+from palm.runtime.client.observer import Observation
+from palm.runtime.client.route_text import stages_in
+from palm.runtime.client.survey import BROKEN_STATES, HEALTHY_STATES
+from palm.wire.client_record import RouteCounts
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 
-LENGTHS = range(17, 37)
-"""Bounds of the buckets: powers of two from 131 µs to 69 s, as instances count by these. They are the same for all
-functions, so that buckets can be added."""
+BUCKET_BITS = range(17, 37)
+"""The bucket bounds are these powers of two in nanoseconds (131 µs to 69 s), because instances count that way."""
+
+ROUTE_METRICS = {
+    "succeeded": ("palm_messages_delivered_total", "Messages whose result reached their caller"),
+    "failed": ("palm_messages_errored_total", "Messages whose caller got an error instead of a result"),
+    "expired": ("palm_messages_expired_total", "Messages whose deadline passed, and calls that timed out"),
+    "dead_lettered": ("palm_messages_dead_lettered_total", "Messages that became dead letters"),
+    "cancelled": ("palm_messages_cancelled_total", "Messages that their caller stopped waiting for"),
+    "redelivered": ("palm_messages_redelivered_total", "Times that a client sent a message again"),
+}
+"""By field of `RouteCounts`: the metric's name and help text."""
+
+Samples = Iterable[tuple[str, float]]
+"""Labels, as `_labels` formats them, and values."""
 
 
-def exposition(standings: Iterable[InstanceStatus], totals: Mapping[Function, FunctionCounts]) -> str:
-    return "".join(f"{line}\n" for line in _lines(standings, totals))
+def exposition(observation: Observation, totals: ClusterTotals) -> str:
+    """Return the metrics. `totals` must have recorded `observation`.
 
-
-def _lines(standings: Iterable[InstanceStatus], totals: Mapping[Function, FunctionCounts]) -> Iterator[str]:
-    yield from _head("palm_instances", "gauge", "Instances by state, as palm ps has it")
-    for (server, state), count in sorted(Counter((one.instance.server, one.state) for one in standings).items()):
-        yield f'palm_instances{{server="{_text(server)}",state="{state}"}} {count}'
-    functions = [
-        (f'server="{_text(server)}",function="{_text(name)}"', counts)
-        for (server, name), counts in sorted(totals.items())
+    Every known server, function and route has all of its series, with zeros if need be. Prometheus cannot compare a
+    missing series with a threshold, and it misses the first increase of a new one.
+    """
+    registry = [("", int(not observation.registry_error))]
+    lines = [
+        *_family("palm_registry_up", "gauge", "Whether the gateway can read the registry", registry),
+        *_server_metrics(observation, totals),
+        *_function_metrics(totals),
+        *_route_metrics(observation, totals),
     ]
-    yield from _head("palm_messages_total", "counter", "Messages that have ended")
-    yield from (f"palm_messages_total{{{labels}}} {counts.ended}" for labels, counts in functions)
-    yield from _head("palm_messages_failed_total", "counter", "Of these, the ones that ended in an error")
-    yield from (f"palm_messages_failed_total{{{labels}}} {counts.failed}" for labels, counts in functions)
-    yield from _head("palm_messages_in_flight", "gauge", "Messages that wait or run")
-    yield from (f"palm_messages_in_flight{{{labels}}} {counts.in_flight}" for labels, counts in functions)
-    timed = [(labels, counts) for labels, counts in functions if counts.name]
-    yield from _head("palm_queue_seconds_total", "counter", "Time that messages waited for their function")
-    for labels, counts in timed:
-        yield f"palm_queue_seconds_total{{{labels}}} {(counts.took_us - counts.ran_us) / 1e6}"
-    yield from _head("palm_function_seconds_total", "counter", "Time that messages were in their function")
-    yield from (f"palm_function_seconds_total{{{labels}}} {counts.ran_us / 1e6}" for labels, counts in timed)
-    yield from _head("palm_message_seconds", "histogram", "Time of each message, from queue to end")
-    for labels, counts in timed:
-        yield from _histogram(labels, counts)
+    return "".join(f"{line}\n" for line in lines)
 
 
-def _head(name: str, kind: str, about: str) -> Iterator[str]:
+def _server_metrics(observation: Observation, totals: ClusterTotals) -> Iterator[str]:
+    servers = {server: _labels(server=server) for server in totals.server_names}
+    states = Counter((status.instance.server, status.state) for status in observation.instances)
+    instances = [
+        (_labels(server=server, state=state), states[server, state])
+        for server in servers
+        for state in (*HEALTHY_STATES, *BROKEN_STATES)
+    ]
+    yield from _family("palm_instances", "gauge", "Instances by state, as in palm ps", instances)
+    backlog = observation.backlog()
+    memory: Counter[str] = Counter()
+    for status in observation.instances:
+        memory[status.instance.server] += (status.report and status.report.memory_bytes) or 0
+    for name, kind, about, value_of in (
+        ("palm_backlog_messages", "gauge", "Messages that wait in clients", lambda server: backlog.get(server, 0)),
+        (
+            "palm_messages_rejected_total",
+            "counter",
+            "Times that a full or draining instance refused a message",
+            lambda server: totals.of_server(server).rejected,
+        ),
+        (
+            "palm_cpu_seconds_total",
+            "counter",
+            "CPU time of the instances and their child processes",
+            lambda server: totals.of_server(server).cpu_ms / 1e3,
+        ),
+        (
+            "palm_memory_bytes",
+            "gauge",
+            "Resident memory of the instances and their child processes",
+            memory.__getitem__,
+        ),
+    ):
+        yield from _family(name, kind, about, ((labels, value_of(server)) for server, labels in servers.items()))
+
+
+def _function_metrics(totals: ClusterTotals) -> Iterator[str]:
+    functions = sorted(totals.activity.totals.of.items())
+    counts = {_labels(server=server, function=name): one for (server, name), one in functions}
+    for name, kind, about, field in (
+        ("palm_messages_total", "counter", "Messages that have ended at the function", "ended"),
+        ("palm_messages_failed_total", "counter", "Messages that raised, timed out or killed their process", "failed"),
+        ("palm_messages_in_flight", "gauge", "Messages that wait or run in the instances", "in_flight"),
+    ):
+        yield from _family(name, kind, about, ((labels, getattr(one, field)) for labels, one in counts.items()))
+    retries = [(_labels(server=key[0], function=key[1]), totals.retries_of(key)) for key, _ in functions]
+    yield from _family("palm_messages_retried_total", "counter", "Errors after which the function was retried", retries)
+    timed = {labels: one for labels, one in counts.items() if one.name}  # release 0.1.0 reports no times
+    queued = ((labels, (one.took_us - one.ran_us) / 1e6) for labels, one in timed.items())
+    yield from _family("palm_queue_seconds_total", "counter", "Time that messages waited in the instances", queued)
+    ran = ((labels, one.ran_us / 1e6) for labels, one in timed.items())
+    yield from _family("palm_function_seconds_total", "counter", "Time that messages spent in the function", ran)
+    yield from _histogram(timed)
+
+
+def _histogram(functions: Mapping[str, FunctionCounts]) -> Iterator[str]:
+    yield from _family("palm_message_seconds", "histogram", "Queue time plus function time of each message", ())
+    for labels, counts in functions.items():
+        for bits in BUCKET_BITS:
+            within = sum(counts.by_length[: bits + 1])
+            yield f'palm_message_seconds_bucket{{{labels},le="{(1 << bits) / 1e9}"}} {within}'
+        total = sum(counts.by_length)
+        yield f'palm_message_seconds_bucket{{{labels},le="+Inf"}} {total}'
+        yield f"palm_message_seconds_sum{{{labels}}} {counts.took_us / 1e6}"
+        yield f"palm_message_seconds_count{{{labels}}} {total}"
+
+
+def _route_metrics(observation: Observation, totals: ClusterTotals) -> Iterator[str]:
+    routes = {f"{server}.{name}": RouteCounts() for server, name in totals.activity.totals.of if name} | totals.routes()
+    counts = {_route_labels(route): routes[route] for route in sorted(routes)}
+    for field, (name, about) in ROUTE_METRICS.items():
+        yield from _family(name, "counter", about, ((labels, getattr(one, field)) for labels, one in counts.items()))
+    stalled_s = dict.fromkeys(counts, 0)
+    for one in observation.jobs():
+        labels = _route_labels(one.job.route)
+        stalled_s[labels] = max(stalled_s.get(labels, 0), one.job.still_s if one.job.needs_servers else 0)
+    about = "Longest time for which a job has waited for its servers without any message ending"
+    yield from _family("palm_job_stalled_seconds", "gauge", about, stalled_s.items())
+
+
+def _route_labels(route: str) -> str:
+    """A route is also labelled with its first stage, so that queries can select everything about one server."""
+    server, function = next(iter(stages_in(route)), ("", ""))
+    return _labels(server=server, function=function, route=route)
+
+
+def _family(name: str, kind: str, about: str, samples: Samples) -> Iterator[str]:
     yield f"# HELP {name} {about}"
     yield f"# TYPE {name} {kind}"
+    for labels, value in samples:
+        yield f"{name}{{{labels}}} {value}" if labels else f"{name} {value}"
 
 
-def _histogram(labels: str, counts: FunctionCounts) -> Iterator[str]:
-    for length in LENGTHS:
-        within = sum(counts.by_length[: length + 1])
-        yield f'palm_message_seconds_bucket{{{labels},le="{(1 << length) / 1e9}"}} {within}'
-    total = sum(counts.by_length)
-    yield f'palm_message_seconds_bucket{{{labels},le="+Inf"}} {total}'
-    yield f"palm_message_seconds_sum{{{labels}}} {counts.took_us / 1e6}"
-    yield f"palm_message_seconds_count{{{labels}}} {total}"
-
-
-def _text(value: str) -> str:
-    return value.replace("\\", r"\\").replace('"', r"\"").replace("\n", r"\n")
+def _labels(**labels: str) -> str:
+    escapes = str.maketrans({"\\": r"\\", '"': r"\"", "\n": r"\n"})
+    return ",".join(f'{name}="{value.translate(escapes)}"' for name, value in labels.items())

@@ -1,4 +1,4 @@
-"""The gateway's view of the cluster. One survey of all instances answers everybody who asks during that time."""
+"""The gateway's view of the cluster. Requests that arrive during an observation share its result."""
 
 from __future__ import annotations
 
@@ -9,47 +9,60 @@ from concurrent.futures import ThreadPoolExecutor
 from palm.client.aclient import AsyncClient
 from palm.errors import PalmError
 from palm.gateway.history import History, log
-from palm.runtime.client.activity import Activity
-from palm.runtime.client.running_jobs import RunningJob
-from palm.runtime.client.survey import InstanceStatus
+from palm.runtime.client.cluster_totals import ClusterTotals
+from palm.runtime.client.observer import Observation, Observer
 
-PAUSE_S = 10.0
-"""Pause between surveys that nobody has asked for."""
+OBSERVE_INTERVAL_S = 5.0
+"""Pause between observations that no request has asked for. What an instance counts after the last observation before
+it exits is lost."""
 
 
 class ClusterWatch:
-    def __init__(self, client: AsyncClient, hour: History) -> None:
-        self.hour = hour
-        self.activity = Activity()
-        self.jobs: list[RunningJob] = []
+    """`client` must run on the gateway's own event loop."""
+
+    def __init__(self, client: AsyncClient, history: History) -> None:
+        self.history = history
+        self.totals = ClusterTotals()
         self._client = client
-        self._writer = ThreadPoolExecutor(1, "palm-hour")
-        self._looking: asyncio.Task[list[InstanceStatus]] | None = None
+        self._observer: Observer | None = None
+        self._writer = ThreadPoolExecutor(1, "palm-history")
+        self._observing: asyncio.Task[Observation] | None = None
 
-    async def look(self) -> list[InstanceStatus]:
-        """Return a survey, which takes a second or less. Raises the client's errors."""
-        if self._looking is None or self._looking.done():
-            self._looking = asyncio.create_task(self._look())
-        return await asyncio.shield(self._looking)  # who leaves takes it from nobody
+    async def observe(self) -> Observation:
+        """Observe the cluster, which normally takes less than a second. Raises RegistryError only if the gateway has
+        never reached the registry."""
+        if self._observing is None or self._observing.done():
+            self._observing = asyncio.create_task(self._observe())
+            # Every request that waited for it may be gone when it fails.
+            self._observing.add_done_callback(lambda task: task.cancelled() or task.exception())
+        return await asyncio.shield(self._observing)
 
-    async def _look(self) -> list[InstanceStatus]:
-        standings, self.jobs = await asyncio.gather(self._client.survey(), self._client.running_jobs())
-        self.activity.record(standings, time.monotonic())
-        self.hour.record(self.activity.totals.of, time.time())
-        return standings
+    async def _observe(self) -> Observation:
+        if self._observer is None:
+            self._observer = Observer(await self._client.connect())
+        observation = await self._observer.observe()
+        self.totals.record(observation, time.monotonic())
+        self.history.record(self.totals.activity.totals.of, time.time())
+        return observation
 
-    async def keep(self) -> None:
-        """Write the file of the last hour. Always by the same thread: it may still write for somebody who was
-        cancelled, and two at a time would take the file from each other."""
-        text = self.hour.as_json(time.time())
-        await asyncio.get_running_loop().run_in_executor(self._writer, self.hour.keep, text)
-
-    async def stay(self) -> None:
-        """Look regularly, and write the file of the last hour, until cancelled."""
+    async def run(self) -> None:
+        """Observe the cluster regularly and save the history, until cancelled."""
         while True:
             try:
-                await self.look()
-                await self.keep()
+                await self.observe()
+                await self._save_history()
             except PalmError as error:
-                log.info("the cluster cannot be seen: %s", error)
-            await asyncio.sleep(PAUSE_S)
+                log.info("cannot observe the cluster: %s", error)
+            await asyncio.sleep(OBSERVE_INTERVAL_S)
+
+    async def aclose(self) -> None:
+        if self._observing is not None:
+            self._observing.cancel()
+        if self._observer is not None:
+            self._observer.close()
+        await self._save_history()
+
+    async def _save_history(self) -> None:
+        # A single thread writes, because a write whose task was cancelled may still be running.
+        text = self.history.as_json(time.time())
+        await asyncio.get_running_loop().run_in_executor(self._writer, self.history.save, text)

@@ -22,7 +22,7 @@ from palm.net.threads.caller_loop import CallersLoop
 from palm.net.threads.shared_loop import SharedLoop, Turn
 from palm.ports.host import Signal
 from palm.runtime.client.engine import ClientEngine
-from palm.runtime.client.running_jobs import JobNotes
+from palm.runtime.client.reporter import Reporter
 from palm.runtime.client.world import Feed, Offer
 from palm.runtime.security.membership import Membership
 
@@ -221,7 +221,7 @@ class EngineThread:
                 tape.close()
             ready(None, error)
             return
-        JobNotes(engine)
+        Reporter(engine, server="" if world.on_behalf == world.name else world.on_behalf)
         self.engine = engine
         ready(engine, None)
         host.failed.add_done_callback(lambda failed: stopping.set())

@@ -1,33 +1,55 @@
-"""A client's record in the registry: its name, its host, and its jobs that have run for some seconds."""
+"""What a client reports about itself: its long-running jobs, its backlog and its message counts.
+
+The same JSON is the value of the client's key in the registry and the body of its `palm.wire.monitoring.ClientReport`.
+"""
 
 from __future__ import annotations
 
 import json
-from typing import Any, NamedTuple, Sequence
+import math
+from typing import Any, Mapping, NamedTuple, Sequence
 
-LONGEST_TEXT = 2_000
-LONGEST_TEXTS = 60_000
-"""Of all jobs together, as every server of a secure cluster keeps the records of all clients."""
+MAX_TEXT_LENGTH = 2_000
+MAX_TOTAL_TEXT_LENGTH = 60_000
+"""Limit for the texts of all jobs together, because every server of a secure cluster keeps every client's record."""
 
 MAX_ROUTES = 200
 """Routes that a client counts separately. Any others are added up under `OTHER_ROUTES`."""
 OTHER_ROUTES = "(other)"
 
+MAX_BACKLOG_SERVERS = 200
+
+NOT_WAITING = "it goes on"
+"""`JobRecord.waits` of a job that is making progress. Scripts that read `palm why --json` may test for this text."""
+
 
 class JobRecord(NamedTuple):
+    """The state of one job. The fields from `total` on are missing in records of release 0.2.0."""
+
     number: int
     route: str
     still_s: int
-    """Time since its last message ended; 0 if one has ended in the last seconds."""
+    """Time since a message last ended, or 0 if that was within the last five seconds."""
     waits: str
-    """What it waits for, or that it goes on, as text."""
+    """A description of what the job is waiting for."""
     ran_s: int = 0
     ended: int = 0
-    """0 <= ended <= sent: messages that have ended."""
+    """0 <= ended <= sent: messages that have ended, successfully or not."""
     sent: int = 0
-    """Messages that its source has given so far."""
+    """Messages read from the source so far."""
     source_ended: bool = False
-    """There will be no more than `sent`."""
+    """Whether `sent` is final."""
+    total: int | None = None
+    """The number of messages in the whole job, if known."""
+    failed: int = 0
+    """Messages that failed, expired or became dead letters."""
+    rate_per_s: float | None = None
+    """Messages that ended per second, over the last half minute."""
+    backlog: int = 0
+    needs_servers: bool = True
+    """False while the job only waits for its own source or for its caller to take results."""
+    is_calls: bool = False
+    """Whether this is not a job but the unanswered single calls along one route."""
 
 
 class RouteCounts(NamedTuple):
@@ -49,35 +71,88 @@ class ClientRecord(NamedTuple):
     name: str
     host: str
     jobs: Sequence[JobRecord] = ()
+    server: str = ""
+    """The server whose functions make nested calls through this client, if any."""
+    serial: int = 0
+    """Increases with every report, so that the newest copy can be told from older ones."""
+    at_ms: int = 0
+    """Unix time of the report, by the client's clock."""
+    counting_s: int = 0
+    """For how long `routes` has not been empty."""
+    backlog: Mapping[str, int] = {}
+    """By server: messages that wait in the client."""
+    routes: Mapping[str, RouteCounts] = {}
+    """By route: the counts since the client started."""
+    waiting: int = 0
+    """Messages that wait in the client. `backlog` counts each of them once for every server on its route."""
 
 
 def encode_client(record: ClientRecord) -> bytes:
-    said: dict[str, object] = {"name": record.name, "host": record.host}
+    fields = {name: value for name, value in record._asdict().items() if value or name in ("name", "host")}
     if record.jobs:
-        longest = min(LONGEST_TEXT, LONGEST_TEXTS // len(record.jobs))
-        said["jobs"] = [
-            job._replace(route=job.route[:longest], waits=job.waits[:longest])._asdict() for job in record.jobs
+        limit = min(MAX_TEXT_LENGTH, MAX_TOTAL_TEXT_LENGTH // len(record.jobs))
+        fields["jobs"] = [
+            job._replace(route=job.route[:limit], waits=job.waits[:limit])._asdict() for job in record.jobs
         ]
-    return json.dumps(said, separators=(",", ":")).encode()
+    if len(record.backlog) > MAX_BACKLOG_SERVERS:
+        fields["backlog"] = dict(sorted(record.backlog.items(), key=lambda item: -item[1])[:MAX_BACKLOG_SERVERS])
+    return json.dumps(fields, separators=(",", ":")).encode()
 
 
 def decode_client(value: bytes) -> ClientRecord | None:
-    """None if the record is malformed."""
+    """Return the record, or None if it is malformed."""
     try:
-        said: Any = json.loads(value)
-        return ClientRecord(str(said["name"]), str(said["host"]), [_job(job) for job in said.get("jobs", ())])
+        fields: Any = json.loads(value)
+        backlog = list(fields.get("backlog", {}).items())[:MAX_BACKLOG_SERVERS]
+        routes = list(fields.get("routes", {}).items())[: MAX_ROUTES + 1]
+        return ClientRecord(
+            _text(fields["name"]),
+            _text(fields["host"]),
+            [_job(job) for job in fields.get("jobs", ())],
+            _text(fields.get("server", "")),
+            serial=_count(fields.get("serial", 0)),
+            at_ms=_count(fields.get("at_ms", 0)),
+            counting_s=_count(fields.get("counting_s", 0)),
+            backlog={_text(server): _count(count) for server, count in backlog},
+            routes={_text(route): _route_counts(counts) for route, counts in routes},
+            waiting=_count(fields.get("waiting", 0)),
+        )
     except (ValueError, TypeError, KeyError, AttributeError, OverflowError, RecursionError):
         return None
 
 
-def _job(said: Any) -> JobRecord:
+def _job(fields: Any) -> JobRecord:
+    total, rate = fields.get("total"), fields.get("rate_per_s")
     return JobRecord(
-        int(said["number"]),
-        str(said["route"])[:LONGEST_TEXT],
-        int(said["still_s"]),
-        str(said["waits"])[:LONGEST_TEXT],
-        int(said["ran_s"]),
-        int(said["ended"]),
-        int(said["sent"]),
-        bool(said["source_ended"]),
+        _count(fields["number"]),
+        _text(fields["route"]),
+        _count(fields["still_s"]),
+        _text(fields["waits"]),
+        _count(fields["ran_s"]),
+        _count(fields["ended"]),
+        _count(fields["sent"]),
+        bool(fields["source_ended"]),
+        None if total is None else _count(total),
+        _count(fields.get("failed", 0)),
+        float(rate) if rate is not None and 0 <= rate < math.inf else None,
+        _count(fields.get("backlog", 0)),
+        bool(fields.get("needs_servers", True)),
+        bool(fields.get("is_calls", False)),
     )
+
+
+def _route_counts(counts: Any) -> RouteCounts:
+    """Later releases may append counts."""
+    return RouteCounts(*map(_count, counts[: len(RouteCounts._fields)]))
+
+
+def _text(value: object) -> str:
+    """JSON can hold lone surrogates, which cannot be printed as UTF-8."""
+    return str(value)[:MAX_TEXT_LENGTH].encode(errors="backslashreplace").decode()
+
+
+def _count(value: Any) -> int:
+    count = int(value)
+    if not 0 <= count < 2**63:
+        raise ValueError(f"{count} is not a count")
+    return count

@@ -57,6 +57,11 @@ def client_key(cluster: str, peer: Peer) -> str:
     return f"/palm/{cluster}/clients/{peer}"
 
 
+def cancel_prefix(cluster: str, client: Peer) -> str:
+    """A key with a job's number after this prefix asks the client to cancel the job. Only operators may write there."""
+    return f"/palm/{cluster}/operators/cancel/{client}/"
+
+
 def shown_kind(instance: Instance) -> str:
     """The kind as the registry shows it. A secure instance has another kind for releases that do not know keys, so that
     none of them serves under its name, and each says why."""

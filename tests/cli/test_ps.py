@@ -13,7 +13,9 @@ import pytest
 from rich.console import Console
 
 from palm.cli.main import main
-from palm.cli.ps import PIPE_WIDTH, age, leaderless, table
+from palm.cli.ps import PIPE_WIDTH, age, leader_notes, table
+from palm.core.message import Instance, Peer, Pong
+from palm.runtime.client.survey import InstanceStatus
 from tests.support.cluster import Cluster, cluster, palm, wait_until
 from tests.support.etcd import free_ports
 
@@ -102,7 +104,7 @@ def test_ps_shows_a_stopped_instance_as_unreachable() -> None:
         os.kill(stopped.pid, signal.SIGSTOP)
         [entry] = json.loads(made.palm("ps", "--json").stdout)
         assert (entry["state"], entry["in_flight"], entry["rate_per_s"]) == ("unreachable", None, None)
-        assert "not to be reached at" in entry["detail"] and entry["silent_s"] >= 1.5
+        assert "cannot be reached at" in entry["detail"] and entry["silent_s"] >= 1.5
 
 
 STUCK = """
@@ -154,9 +156,13 @@ def test_ps_says_that_a_server_has_no_leader_and_why() -> None:
     """The latest term counts: who led before may be silent. Functions of equal instances need no leader, their store
     does. Where nobody answers, it is not known whether somebody leads."""
 
-    def entry(server: str, term: int, state: str, kind: str = "ButterflyServer") -> dict[str, Any]:
-        of = {"server": server, "kind": kind, "instance": f"i{term}", "host": "h"}
-        return {**of, "term": term, "state": state, "silent_s": 2.2}
+    def entry(server: str, term: int, state: str, kind: str = "ButterflyServer") -> InstanceStatus:
+        instance = Instance(
+            server=server, peer=Peer(f"i{term}"), address="", functions=(), kind=kind, host="h", term=term
+        )
+        pong = Pong(1, in_flight=state == "working", draining=state == "draining")
+        is_silent = state in ("stuck", "unreachable")
+        return InstanceStatus(instance, None if is_silent else pong, silent_s=2.2, is_linked=state == "stuck")
 
     well = [entry("well", 4, "unreachable"), entry("well", 7, "idle"), entry("well", 0, "idle")]
     lost = [entry("lost", 7, "unreachable"), entry("lost", 0, "working")]
@@ -164,12 +170,12 @@ def test_ps_says_that_a_server_has_no_leader_and_why() -> None:
     new = [entry("new", 0, "idle"), entry("new", 0, "draining")]
     equal = [entry("equal", 7, "stuck", "RegisteredServer"), entry("equal", 0, "idle", "RegisteredServer")]
     far = [entry("far", 7, "unreachable"), entry("far", 0, "stuck")]
-    said = leaderless([*well, *lost, *leaving, *new, *equal, *far])
+    said = leader_notes([*well, *lost, *leaving, *new, *equal, *far])
     leaderless_ones = ("lost", "leaving", "new", "the store of equal")
     assert [line.partition(":")[0] for line in said] == [f"{name} has no leader" for name in leaderless_ones]
     assert "i7 on h led it, and has been silent for 2 s or longer" in said[0]
-    assert "all instances drain" in said[1]
-    assert "nobody has been elected yet" in said[2]
+    assert "all instances are draining" in said[1]
+    assert "none has been elected yet" in said[2]
 
 
 def test_ps_without_a_registry_is_one_line() -> None:

@@ -39,10 +39,7 @@ def test_why_names_what_jobs_of_all_clients_wait_for(letters: Cluster) -> None:
         steady = found["letters.echo"]
         assert steady["waits"] == "it goes on" and steady["ran_s"] >= 5 and 0 < steady["ended"] <= steady["sent"]
         said = letters.palm("why", missing["job"]).stdout.decode()
-        assert (
-            said.endswith(" s: none of its messages sent yet\n    no live instance of elsewhere\n")
-            and "shout" not in said
-        )
+        assert said.endswith(" s: 0 of 1 messages ended\n    no live instance of elsewhere\n") and "shout" not in said
         for job in (slow, absent, going, unread):
             job.close()
     assert json.loads(letters.palm("why", "--json").stdout) == []

@@ -48,7 +48,7 @@ def test_a_gateway_goes_on_with_the_hour_of_the_last(tmp_path: Path) -> None:
     before = History(path)
     for at_s, ended in ((0, 0), (10, 7)):
         before.record(totals(ended), NOON + at_s)
-    before.keep(before.as_json(NOON + 10))
+    before.save(before.as_json(NOON + 10))
     after = History(path)
     for at_s, ended in ((30, 0), (40, 2)):
         after.record(totals(ended), NOON + at_s)
@@ -93,10 +93,10 @@ async def test_a_write_that_was_cancelled_is_over_before_the_next(tmp_path: Path
     path = tmp_path / "hour"
     os.mkfifo(path.with_suffix(f".{os.getpid()}"))  # a write waits for its reader
     watch = ClusterWatch(AsyncClient("127.0.0.1:1"), History(path))
-    first = asyncio.create_task(watch.keep())
+    first = asyncio.create_task(watch.aclose())
     await asyncio.sleep(0)
     first.cancel()
-    last = asyncio.create_task(watch.keep())
+    last = asyncio.create_task(watch.aclose())
     done, _ = await asyncio.wait({last}, timeout=0.05)
     assert not done
     assert await asyncio.to_thread(path.with_suffix(f".{os.getpid()}").read_bytes) == b"{}"

@@ -12,6 +12,8 @@ import pytest
 from palm.core.message import FunctionCounts, Instance, Peer, Pong
 from palm.gateway.metrics import exposition
 from palm.runtime.client.activity import ActivityTotals
+from palm.runtime.client.cluster_totals import ClusterTotals
+from palm.runtime.client.observer import Observation
 from palm.runtime.client.survey import InstanceStatus
 from tests.gateway.conftest import Served
 
@@ -90,9 +92,10 @@ def test_totals_do_not_shrink_when_instances_go() -> None:
 
 def test_an_instance_of_an_earlier_release_is_counted_as_a_whole() -> None:
     """It says nothing of its functions."""
-    totals = ActivityTotals()
+    totals = ClusterTotals()
     for ended in (3, 7):
-        totals.record([standing("old", ended, old=True)])
-    text = exposition([standing("old", 7, old=True)], totals.of)
+        observation = Observation([standing("old", ended, old=True)], {})
+        totals.record(observation, ended)
+    text = exposition(observation, totals)
     assert read(text, "palm_messages_total", "") == 4
     assert "palm_message_seconds_count" not in text

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from palm.core.message import FunctionCounts, Instance, Peer, Pong
-from palm.runtime.client.activity import PACE_S, Activity, ActivityTotals, FunctionRate, last_errors, quantile_ms
+from palm.runtime.client.activity import RATE_WINDOW_S, Activity, ActivityTotals, FunctionRate, last_errors, quantile_ms
 from palm.runtime.client.survey import InstanceStatus
 
 
@@ -23,25 +23,25 @@ def test_rates_are_over_the_seconds_between_looks() -> None:
     """One look alone says how much is in flight; later ones let go of what was long ago."""
     activity = Activity()
     activity.record(look(10, 2), 100.0)
-    assert activity.paces() == [FunctionRate("one", "f", 1, None, None, None, None, None)]
+    assert activity.rates() == [FunctionRate("one", "f", 1, None, None, None, None, None)]
     activity.record(look(30, 6), 110.0)
-    [pace] = activity.paces()
+    [pace] = activity.rates()
     assert (pace.rate, pace.errors, pace.queue_ms) == (2.0, 0.4, 3.0)
     assert pace.p50_ms == pytest.approx(6e-6) and pace.p99_ms == pytest.approx(8e-6, rel=0.01)
     activity.record(look(30, 6), 110.5)
-    assert activity.paces()[0].rate == pytest.approx(20 / 10.5), "one look alone jumps"
+    assert activity.rates()[0].rate == pytest.approx(20 / 10.5), "one look alone jumps"
     for second in (111.0, 121.0, 122.0):
         activity.record(look(30, 6), second)
-    assert [(pace.rate, pace.errors, pace.p50_ms) for pace in activity.paces()] == [(0.0, 0.0, None)]
+    assert [(pace.rate, pace.errors, pace.p50_ms) for pace in activity.rates()] == [(0.0, 0.0, None)]
 
     activity, begins = Activity(), {}
     for second in (0, 5, 10, 15, 16, 40):
         activity.record(look(8 + second**2, 0), second)
-        begins[second] = (activity.paces()[0].rate or 0) - second  # as (b² - a²) / (b - a) is a + b
-        assert activity.paces()[0].queue_ms == (3.0 if second else None)
-    assert begins == {0: 0, 5: 0, 10: 0, 15: 0, 16: 5, 40: 16} and PACE_S == 10
+        begins[second] = (activity.rates()[0].rate or 0) - second  # as (b² - a²) / (b - a) is a + b
+        assert activity.rates()[0].queue_ms == (3.0 if second else None)
+    assert begins == {0: 0, 5: 0, 10: 0, 15: 0, 16: 5, 40: 16} and RATE_WINDOW_S == 10
     activity.record([stands("b", FunctionCounts("new", 3, by_length=(0, 3)))], 41)
-    [known, new] = activity.paces()
+    [known, new] = activity.rates()
     assert (known.rate, new.rate, new.p50_ms) == ((40**2 - 16**2) / 25, 3 / 25, 1.5e-6)
 
 

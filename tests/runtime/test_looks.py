@@ -7,11 +7,9 @@ import time
 import pytest
 
 import palm
-from palm import ButterflyServer, ReduceServer, RegisteredServer
+from palm import ButterflyServer, RegisteredServer
 from palm.errors import BadRequest, JobCancelled, NoSuchServer
-from palm.runtime.client.running_jobs import JobNotes
 from palm.testing import simulate
-from palm.wire.client_record import ClientRecord, decode_client
 
 
 class Naps(RegisteredServer):
@@ -70,113 +68,6 @@ def test_instances_are_shown_as_they_stand() -> None:
         [frozen] = [one for one in client.survey() if one.state != "busy"]
         assert frozen.state == "unreachable" and 2 < frozen.silent_s < 4, "what it said before is no answer"
         assert list(results) == [b"20"]
-
-
-def test_a_job_that_stands_still_says_what_it_waits_for() -> None:
-    """In the registry, for whoever asks; anew while it lasts, and no more once it is over."""
-    with simulate(Naps, name="naps", seed=1) as sim:
-        *waiting, other = (sim.client() for _ in range(3))
-        for client in waiting:
-            JobNotes(client.connect())  # as on real processes
-            assert client.call("naps.nap", b"0") == b"0"
-        sim.run(20)
-        assert other.running_jobs() == [], "who calls nothing more waits for nothing"
-        later, first = sorted(waiting, key=lambda client: client.connect().host.transport.peer)
-        began = sim.now
-        results = [first.submit(first.job(naps, "naps.nap")) for naps in ([b"8", b"40"], [b"41"])]
-        sim.run(4)
-        later.submit(lost := later.job([b"1"], "nobody.f"))
-        results.append(later.submit(later.job([b"42"], ["naps.nap", "naps.nap"], at_most_once=True)))
-        assert other.running_jobs() == []
-        sim.run(14)
-        stills = other.running_jobs()
-        peers = [client.connect().host.transport.peer for client in (first, later)]
-        assert [still.job.still_s for still in stills] == sorted((one.job.still_s for one in stills), reverse=True)
-        assert peers[0] == stills[0].client, "the longest first"
-        by_name = {still.as_dict()["job"]: still for still in stills}
-        partly, none, lost_one, at_most_once = (
-            by_name[f"{peers[at]}/{job}"] for at, job in ((0, 2), (0, 3), (1, 2), (1, 3))
-        )
-        assert [one.job.route for one in (none, lost_one, at_most_once)] == [
-            "naps.nap",
-            "nobody.f",
-            "naps.nap -> naps.nap",
-        ]
-        assert [one for one in stills if "is busy in nap for" not in one.job.waits] == [lost_one]
-        assert lost_one.progress == "none of its messages sent yet"
-        begun = partly.job._replace(ended=1)
-        assert partly._replace(job=begun).progress == f"1 of 2 messages ended, none for {begun.still_s} s"
-        assert sim.now - began - 10 <= none.job.still_s <= sim.now - began
-        sim.run(2)
-        assert other.running_jobs() == stills, "not with each renewal of a lease"
-        sim.run(14)
-        lost.cancel()
-        assert max(still.job.still_s for still in other.running_jobs()) > stills[0].job.still_s + 9
-        assert [list(one) for one in results] == [[b"8", b"40"], [b"41"], [b"42"]]
-        sim.run(4)
-        assert other.running_jobs() == []
-
-
-def test_a_job_that_goes_on_says_how_far_it_is() -> None:
-    """From its fifth second to its end. What is over by then changes nothing in the registry, nor do single calls."""
-    with simulate(Naps, name="naps", seed=1) as sim:
-        client, other = sim.client(), sim.client()
-        registration = client.connect().registration
-        JobNotes(client.connect())
-        silent = registration.value
-        short, empty = (client.submit(client.job([b"1"] * count, "naps.nap")) for count in (4, 0))
-        sim.run(4.5)
-        assert len(list(short)) == 4
-        for _ in range(10):
-            assert client.call("naps.nap", b"1") == b"1"
-            assert registration.value is silent
-        results = client.submit(client.job([b"1"] * 30, "naps.nap", window=5))
-        taken = [next(results) for _ in range(8)]
-        [running] = other.running_jobs()
-        assert (running.job.still_s, running.job.waits, running.job.source_ended) == (0, "it goes on", False)
-        assert 5 <= running.job.ran_s <= 8 and running.job.ended in (4, 5, 6, 7)
-        assert running.progress == f"{running.job.ended} of {running.job.sent} messages ended so far"
-        taken += results
-        [running] = other.running_jobs()
-        assert running.progress.endswith(" of 30 messages ended") and running.job.ended >= 18
-        sim.run(2)
-        assert len(taken) == 30 and other.running_jobs() == [] and registration.value == silent
-        assert list(empty) == [], "nobody has looked at it until now"
-
-
-def test_a_job_with_a_reduction_is_shown_once() -> None:
-    """Whatever its client makes of it."""
-
-    class Last(ReduceServer):
-        def of(self, one: bytes, other: bytes) -> bytes:
-            return max(one, other)
-
-    with simulate(Naps, name="naps", seed=1) as sim:
-        sim.serve(Last, name="last")
-        client, other = sim.client(), sim.client()
-        JobNotes(client.connect())
-        results = client.submit(client.job([b"1", b"12"], ["naps.nap", "last.of", "naps.nap"]))
-        sim.run(23)
-        [running] = other.running_jobs()
-        assert running.job.route == "naps.nap -> last.of -> naps.nap"
-        assert list(results) == [b"12"]
-
-
-def test_of_single_calls_only_one_that_waits_is_shown() -> None:
-    """However many there were before."""
-    with simulate(Naps, name="naps", seed=1) as sim:
-        client = sim.client()
-        registration = client.connect().registration
-        JobNotes(client.connect())
-        for _ in range(3):
-            client.call("naps.nap", b"0")
-        sim.run(20)
-        records = list[ClientRecord | None]()
-        sim.at(sim.now + 12, lambda: records.append(decode_client(registration.value)))
-        assert client.call("naps.nap", b"15") == b"15"
-        assert records[0] is not None
-        [job] = records[0].jobs
-        assert (job.ended, job.sent, job.source_ended) == (0, 1, True) and 5 <= job.still_s == job.ran_s <= 12
 
 
 def test_who_is_asked_to_leave_finishes_what_it_has() -> None:

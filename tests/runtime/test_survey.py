@@ -24,7 +24,7 @@ QUIET = Pong(2, 0, 7, 1, 0, uptime_us=60_000_000)
         (
             InstanceStatus(ONE, silent_s=3, is_linked=True),
             "stuck",
-            "its process is there and has said nothing for 3.0 s",
+            "its process is alive but has been silent for 3.0 s",
         ),
         (InstanceStatus(ONE, refused="not me"), "refuses", "not me"),
     ],

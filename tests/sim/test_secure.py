@@ -11,7 +11,7 @@ import palm
 from palm import RegisteredServer
 from palm.errors import AuthRefused, BadRequest, Forbidden, MessageFailed, PalmError
 from palm.runtime.client.engine import ClientEngine
-from palm.runtime.client.running_jobs import JobNotes
+from palm.runtime.client.reporter import Reporter
 from palm.runtime.security.secure_mode import open_again, secure, security
 from palm.sim.registry.client import RegistrySettings
 from palm.sim.registry.server import PASSWORD, USER
@@ -80,7 +80,7 @@ def test_a_function_that_names_its_callers_runs_for_nobody_else(sim: Simulation)
 def test_jobs_of_all_members_are_listed(sim: Simulation) -> None:
     """Also of operators, whose records have a place of their own."""
     operator = sim.client()
-    JobNotes(operator.connect())
+    Reporter(operator.connect())
     operator.operate(partial(secure, patience=PATIENCE))
     waiting = operator.submit(operator.job([b""], "nobody.f"))
     sim.run(8)

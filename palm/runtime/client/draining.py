@@ -28,11 +28,7 @@ async def drain(engine: ClientEngine, server: str, life: str, patience: int) -> 
     """Drain every instance of `server`, or the one whose peer id begins with `life`. Waits up to `patience` (ns) until
     they have left. Raises NoSuchServer; BadRequest if `life` fits no instance or several, or if this client may not ask
     for it; RegistryError."""
-    if engine.membership is not None and engine.membership.state == "on" and not engine.operates:
-        raise BadRequest(
-            f"only operators may drain {server}: the cluster is secure, and this client's etcd user may not write "
-            f"{operator_key(engine.cluster, Peer(''))} (see palm secure roles)"
-        )
+    check_is_operator(engine, f"drain {server}")
     chosen = _chosen(await engine.instances(), server, life)
     engine.directory.follow(server)
     host = engine.host
@@ -59,6 +55,15 @@ async def drain(engine: ClientEngine, server: str, life: str, patience: int) -> 
             for peer in unheard:
                 host.transport.send(peer, frame)
         await host.sleep(POLL_INTERVAL_NS)
+
+
+def check_is_operator(engine: ClientEngine, action: str) -> None:
+    """Raise BadRequest if the cluster is secure and this client is not one of its operators."""
+    if engine.membership is not None and engine.membership.state == "on" and not engine.operates:
+        raise BadRequest(
+            f"only operators may {action}: the cluster is secure, and this client's etcd user may not write "
+            f"{operator_key(engine.cluster, Peer(''))} (see palm secure roles)"
+        )
 
 
 def _chosen(instances: list[Instance], server: str, life: str) -> dict[Peer, Instance]:

@@ -16,6 +16,7 @@ from palm.core.route import Route
 from palm.errors import AuthRefused, PalmError, RegistryError
 from palm.observe.ledger import Ledger
 from palm.ports.host import Host
+from palm.runtime.client.inbox import MonitoringInbox
 from palm.runtime.client.tally import Tally
 from palm.runtime.driver import Driver, Instrument
 from palm.runtime.registry.dead_instances import DeadInstances
@@ -99,6 +100,8 @@ class ClientEngine:
         """By job: messages that the caller cancelled."""
         self._abort_errors: dict[int, PalmError] = {}
         """By job that `abort` is cancelling: the error that it ends with."""
+        self.inbox = MonitoringInbox()
+        self.driver.on_monitoring = self.inbox.on_message
         self.tally = Tally(self.node.jobs, self.ledger)
         self.on_closing: Callable[[], None] = lambda: None
         """Called by `aclose` when the jobs have been cancelled and the links are still open."""

@@ -1,114 +1,77 @@
-"""Lists the jobs that have run for some seconds, and what each waits for. The client writes this in its record in the
-registry, for `palm why`, `palm top` and the gateway's page.
-
-Nobody can ask a client, as it does not listen. And only the client knows of a job that waits for a server which does
-not exist.
-"""
+"""Jobs that have run for a few seconds, as `palm why`, `palm top` and the dashboard show them."""
 
 from __future__ import annotations
 
 from typing import Any, NamedTuple
 
-from palm.core.client.jobs import JobState
 from palm.core.message import Peer
-from palm.runtime.client.engine import ClientEngine
-from palm.wire.client_record import ClientRecord, JobRecord, decode_client, encode_client
-from palm.wire.record import cluster_prefix
-
-LIST_AFTER_NS = 5_000_000_000
-"""A job is listed once it has run for this long, and stands still if none of its messages has ended for as long
-(ns)."""
-
-REFRESH_INTERVAL_NS = 10_000_000_000
-"""How often the record is written again while the same jobs run (ns)."""
-
-MAX_LISTED_JOBS = 200
+from palm.wire.client_record import NOT_WAITING, JobRecord
 
 
 class RunningJob(NamedTuple):
+    """A job of some client in the cluster.
+
+    Attributes:
+        client: The id of the client that owns the job.
+        name: The client's name.
+        host: The client's host name.
+        job: The job's route and counts.
+        cause: Why the job is held up, if that is known, such as a missing server or a function that keeps retrying.
+        blocked_by: The missing server or retrying function at the root of `cause`, if it is one of these.
+    """
+
     client: Peer
     name: str
     host: str
     job: JobRecord
+    cause: str = ""
+    blocked_by: str = ""
 
-    def as_dict(self) -> dict[str, Any]:
-        """For JSON."""
-        name = f"{self.client}/{self.job.number}"
-        about = {"job": name, "client": self.name, "host": self.host, "progress": self.progress}
-        return {**about, **self.job._asdict()}
+    @property
+    def id(self) -> str:
+        """The job's id in the cluster: `CLIENT/NUMBER`."""
+        return f"{self.client}/{self.job.number}"
+
+    @property
+    def remaining_s(self) -> float | None:
+        """The estimated time until the job ends. None if its length is unknown, or if it is making no progress."""
+        job = self.job
+        if job.total is None or not job.rate_per_s or job.is_calls:
+            return None
+        return round(max(0, job.total - job.ended) / job.rate_per_s, 1)
 
     @property
     def progress(self) -> str:
-        """How many messages have ended of how many, in words."""
+        """How far the job is, as text: "284 of 20,000 messages ended, 3 failed, about 7 min left"."""
         job = self.job
-        if not job.sent:
-            return "none of its messages sent yet"
-        more = "" if job.source_ended else " so far"
-        still = f", none for {job.still_s} s" if job.still_s and job.ended else ""
-        return f"{job.ended:,} of {job.sent:,} messages ended{more}{still}"
+        if job.is_calls:
+            return f"{job.sent:,} call{'s' * (job.sent != 1)} unanswered"
+        if job.total is None and not job.sent:
+            return "no messages sent yet"
+        if job.total is None and not job.source_ended:
+            parts = [f"{job.ended:,} message{'s' * (job.ended != 1)} ended so far"]
+        else:
+            parts = [f"{job.ended:,} of {job.total or job.sent:,} messages ended"]
+        if job.still_s and job.ended:
+            parts.append(f"none for {duration_text(job.still_s)}")
+        if job.failed:
+            parts.append(f"{job.failed:,} failed")
+        if self.remaining_s and not self.cause:
+            parts.append(f"about {duration_text(self.remaining_s)} left")
+        return ", ".join(parts)
+
+    @property
+    def explanation(self) -> str:
+        """The cause if one is known, and otherwise what the job's client is waiting for."""
+        return self.cause or ("it is making progress" if self.job.waits == NOT_WAITING else self.job.waits)
+
+    def as_dict(self) -> dict[str, Any]:
+        """Return the job as `palm why --json` prints it."""
+        about = {"job": self.id, "client": self.name, "host": self.host, "progress": self.progress}
+        return {**about, **self.job._asdict(), "remaining_s": self.remaining_s, "cause": self.cause}
 
 
-class JobNotes:
-    """The running jobs of one client. Looks at each renewal of the client's lease, and the same request writes what it
-    finds. Short jobs cause no request, nor do single calls that are answered in time."""
-
-    def __init__(self, engine: ClientEngine) -> None:
-        self._engine = engine
-        self._known: dict[int, bool] = {}
-        """By number of each job in the record: whether it stands still."""
-        self._said_at = 0
-        """Host time at which the record was last written."""
-        engine.registration.on_renewed = self._look
-
-    def _look(self) -> None:
-        engine, now = self._engine, self._engine.host.now()
-        running = {
-            number: now - job.progress_at >= LIST_AFTER_NS
-            for number, job in engine.node.jobs.items()
-            if _is_long(job, now)
-        }
-        if running == self._known and (not running or now - self._said_at < REFRESH_INTERVAL_NS):
-            return
-        self._known, self._said_at = running, now
-        jobs = engine.node.jobs
-        first = sorted(running, key=lambda number: (not running[number], jobs[number].opened_at))[:MAX_LISTED_JOBS]
-        notes = [self._note(number, jobs[number], now) for number in first]
-        engine.registration.value = encode_client(ClientRecord(engine.name, engine.host.name, notes))
-
-    def _note(self, number: int, job: JobState, now: int) -> JobRecord:
-        is_still = self._known[number]
-        # The job of single calls has no end: of these, only those count that wait.
-        sent = job.in_flight if job.endless else job.sent
-        return JobRecord(
-            number,
-            " -> ".join(map(str, job.whole_route)),
-            (now - job.progress_at) // 1_000_000_000 if is_still else 0,
-            self._engine.describe(number, counts=False) if is_still else "it goes on",
-            (now - (job.progress_at if job.endless else job.opened_at)) // 1_000_000_000,
-            max(0, sent - job.in_flight),
-            sent,
-            job.source_ended or job.endless,
-        )
-
-
-def _is_long(job: JobState, now: int) -> bool:
-    if job.parent is not None:
-        return False
-    if job.endless:
-        return job.in_flight > 0 and now - job.progress_at >= LIST_AFTER_NS
-    return now - job.opened_at >= LIST_AFTER_NS and (job.in_flight > 0 or not job.ended)
-
-
-async def running_jobs(engine: ClientEngine) -> list[RunningJob]:
-    """The jobs of all clients that have run for some seconds: first those that stand still, the longest first."""
-    # The records of operators, and of clients for a server's functions, have places of their own in a secure cluster.
-    places = ("clients", "operators", "callers") if engine.is_in_secure_cluster else ("clients",)
-    found = []
-    for place in places:
-        listing = await engine.host.registry.get(f"{cluster_prefix(engine.cluster)}{place}/")
-        for entry in listing.records:
-            record = decode_client(entry.value)
-            if record is not None:
-                peer = Peer(entry.key.rpartition("/")[2])
-                found += [RunningJob(peer, record.name, record.host, job) for job in record.jobs]
-    return sorted(found, key=lambda one: (-one.job.still_s, -one.job.ran_s))
+def duration_text(seconds: float) -> str:
+    if seconds < 120:
+        return f"{max(1, round(seconds))} s"
+    return f"{seconds / 60:.0f} min" if seconds < 7200 else f"{seconds / 3600:,.1f} h"

@@ -1,7 +1,4 @@
-"""The state of every instance in the cluster. A client connects to each of them, and waits for two answers.
-
-An instance that is registered but does not answer is shown as such.
-"""
+"""Asks every instance in the cluster for its state. An instance that is registered but silent is reported as such."""
 
 from __future__ import annotations
 
@@ -11,19 +8,33 @@ from palm.core.message import FunctionCounts, Instance, Peer, Ping, Pong
 from palm.core.peers.links import Link
 from palm.runtime.client.engine import ClientEngine
 from palm.wire.control import encode_control
+from palm.wire.monitoring import InstanceReport, LogEntry, StatusQuery, encode_monitoring
 
 ANSWER_TIMEOUT_NS = 2_200_000_000
-"""How long to wait for instances that do not answer (ns). Two heartbeats of 0.5 s are enough for the others."""
+"""How long to wait for instances that do not answer. The others need two heartbeats of 0.5 s."""
 
 POLL_INTERVAL_NS = 20_000_000
 
 BUSY_US = 1_000_000
-"""An instance is shown as busy if one call of its functions has run for this long."""
+"""An instance is shown as busy once a single function call has run for this long."""
+
+HEALTHY_STATES = ("idle", "working", "busy", "draining")
+BROKEN_STATES = ("stuck", "unreachable", "refuses")
 
 
 class InstanceStatus(NamedTuple):
-    """The state of one instance. `pong`: its latest answer, or None. `rate`: messages per second between its last two
-    answers, by its own clock, or None if there were less than two."""
+    """The state of one instance.
+
+    Attributes:
+        instance: Its record in the registry.
+        pong: Its latest heartbeat answer, or None if it does not answer.
+        rate: Messages per second between its last two answers, or None if there were fewer than two.
+        silent_s: Seconds since it last sent anything.
+        refused: Why it refuses this client, or an empty string.
+        is_linked: Whether its process accepts connections, even if it does not answer.
+        functions: The counts of each function. None if it did not answer, and empty for release 0.1.0.
+        report: Further details, such as CPU time. None if it did not answer, and for releases up to 0.2.0.
+    """
 
     instance: Instance
     pong: Pong | None = None
@@ -31,13 +42,12 @@ class InstanceStatus(NamedTuple):
     silent_s: float = 0.0
     refused: str = ""
     is_linked: bool = False
-    """Its process accepts connections, even if it does not answer."""
     functions: tuple[FunctionCounts, ...] | None = None
-    """The counts of each function. None: it did not answer. Empty: its release does not count."""
+    report: InstanceReport | None = None
 
     @property
     def state(self) -> str:
-        """One of idle, working, busy, draining, stuck, unreachable, refuses."""
+        """One of idle, working, busy, draining, stuck, unreachable and refuses."""
         if self.refused:
             return "refuses"
         if self.pong is None:
@@ -49,18 +59,28 @@ class InstanceStatus(NamedTuple):
         return "working" if self.pong.in_flight else "idle"
 
     @property
+    def is_broken(self) -> bool:
+        """Whether the instance is registered but cannot do its work."""
+        return self.state in BROKEN_STATES
+
+    @property
+    def uptime_s(self) -> float:
+        """Seconds since the instance started, or 0 if it does not answer."""
+        return 0.0 if self.pong is None else self.pong.uptime_us / 1e6
+
+    @property
     def detail(self) -> str:
-        """An explanation of the state, or "" if it needs none."""
+        """An explanation of the state, or an empty string if none is needed."""
         if self.state == "refuses":
             return self.refused
         if self.state == "stuck":
             return (
-                f"its process is there and has said nothing for {self.silent_s:.1f} s: user code holds the GIL "
-                "(a long call into C; see it with py-spy, and give that function process=True)"
+                f"its process is alive but has been silent for {self.silent_s:.1f} s: user code holds the GIL "
+                "(probably a long call into C; find it with py-spy, and give that function process=True)"
             )
         if self.state == "unreachable":
             return (
-                f"registered, but silent for {self.silent_s:.1f} s: stopped, dead, or not to be reached at "
+                f"registered, but silent for {self.silent_s:.1f} s: it is stopped, dead, or cannot be reached at "
                 f"{self.instance.place}"
             )
         if self.state == "busy" and self.pong is not None:
@@ -68,9 +88,10 @@ class InstanceStatus(NamedTuple):
         return ""
 
     def as_dict(self, wall_s: float) -> dict[str, Any]:
-        """For JSON, at this Unix time. What only the instance itself knows is None if it does not answer."""
-        instance, pong = self.instance, self.pong
-        age_s = wall_s - instance.started_ms / 1e3 if pong is None else pong.uptime_us / 1e6
+        """Return the instance as `palm ps --json` prints it at Unix time `wall_s`. Values that only the instance itself
+        knows are None if it does not answer."""
+        instance, pong, report = self.instance, self.pong, self.report
+        age_s = wall_s - instance.started_ms / 1e3 if pong is None else self.uptime_s
         return {
             "server": instance.server,
             "instance": instance.peer,
@@ -91,49 +112,70 @@ class InstanceStatus(NamedTuple):
             "duplicates": None if pong is None else pong.duplicates,
             "bad_frames": None if pong is None else pong.bad_frames,
             "rate_per_s": None if self.rate is None else round(self.rate, 1),
+            "cpu_s": None if report is None else report.cpu_s,
+            "memory_bytes": None if report is None else report.memory_bytes,
         }
 
 
 async def survey(engine: ClientEngine) -> list[InstanceStatus]:
-    """Every instance, by server and age. From now on the client follows all these servers."""
-    instances = await engine.instances()
+    """Return every registered instance, sorted by server and age. The client stays connected to all of them."""
+    return await survey_instances(engine, await engine.instances())
+
+
+async def survey_instances(
+    engine: ClientEngine, instances: list[Instance], *, reports_within_ms: int = 0
+) -> list[InstanceStatus]:
+    """Survey these instances. Their answers include the client reports of the last `reports_within_ms`."""
     for server in {instance.server: None for instance in instances}:
         engine.directory.follow(server)
-    begin = engine.host.now()
+    begin, send = engine.host.now(), engine.host.transport.send
     first: dict[Peer, Pong] = {}
-    ask = (encode_control(Ping(0, counts=True)),)
-    while engine.host.now() - begin < ANSWER_TIMEOUT_NS:
-        await engine.host.sleep(POLL_INTERVAL_NS)
-        links = {link.instance.peer: link for link in engine.node.instances()}
-        waiting = False
-        for instance in instances:
-            link = links.get(instance.peer)
-            if link is not None and link.pong is not None and instance.peer not in first:
-                first[instance.peer] = link.pong
-                link.functions = None
-                engine.host.transport.send(instance.peer, ask)
-            waiting = waiting or not _is_known(link, first.get(instance.peer))
-        if not waiting:
-            break
-    links = {link.instance.peer: link for link in engine.node.instances()}
+    ask_for_counts = (encode_control(Ping(0, counts=True)),)
+    with engine.inbox.open_query() as (number, reports):
+        query = encode_monitoring(StatusQuery(number, reports_within_ms))
+        while engine.host.now() - begin < ANSWER_TIMEOUT_NS:
+            await engine.host.sleep(POLL_INTERVAL_NS)
+            links = {link.instance.peer: link for link in engine.node.instances()}
+            for instance in instances:
+                link = links.get(instance.peer)
+                if link is not None and link.pong is not None and instance.peer not in first:
+                    first[instance.peer] = link.pong
+                    link.functions = None
+                    send(instance.peer, ask_for_counts)
+                    if instance.monitoring:
+                        send(instance.peer, query)
+            if all(_has_answered(links.get(one.peer), first.get(one.peer), one.peer in reports) for one in instances):
+                break
     now = engine.host.now()
-    standings = [
-        _standing(instance, links.get(instance.peer), first.get(instance.peer), begin, now)._replace(
-            is_linked=engine.host.transport.link_state(instance.peer) == "up"
+    statuses = [
+        _status(instance, links.get(instance.peer), first.get(instance.peer), begin, now)._replace(
+            is_linked=engine.host.transport.link_state(instance.peer) == "up", report=reports.get(instance.peer)
         )
         for instance in instances
     ]
-    return sorted(standings, key=lambda each: (each.instance.server, each.instance.started_ms, each.instance.peer))
+    return sorted(statuses, key=lambda one: (one.instance.server, one.instance.started_ms, one.instance.peer))
 
 
-def _is_known(link: Link | None, first: Pong | None) -> bool:
+async def recent_logs(engine: ClientEngine, peer: Peer, count: int) -> list[LogEntry] | None:
+    """Return the last log records of a connected instance, oldest first, or None if it does not answer. In a secure
+    cluster the list is empty unless this client is an operator."""
+    until = engine.host.now() + ANSWER_TIMEOUT_NS
+    with engine.inbox.open_query() as (number, reports):
+        engine.host.transport.send(peer, encode_monitoring(StatusQuery(number, 0, count)))
+        while peer not in reports and engine.host.now() < until:
+            await engine.host.sleep(POLL_INTERVAL_NS)
+    return reports[peer].logs if peer in reports else None
+
+
+def _has_answered(link: Link | None, first: Pong | None, has_reported: bool) -> bool:
     if link is None:
         return False
-    heard_twice = first is not None and link.pong is not None and link.pong.number != first.number
-    return heard_twice and link.functions is not None or link.refused is not None
+    has_two_pongs = first is not None and link.pong is not None and link.pong.number != first.number
+    has_counts = link.functions is not None and (has_reported or not link.instance.monitoring)
+    return (has_two_pongs and has_counts) or link.refused is not None
 
 
-def _standing(instance: Instance, link: Link | None, first: Pong | None, begin: int, now: int) -> InstanceStatus:
+def _status(instance: Instance, link: Link | None, first: Pong | None, begin: int, now: int) -> InstanceStatus:
     if link is None:
         return InstanceStatus(instance, silent_s=(now - begin) / 1e9)
     pong, rate = link.pong, None
@@ -141,8 +183,7 @@ def _standing(instance: Instance, link: Link | None, first: Pong | None, begin: 
         rate = (pong.handled - first.handled) / ((pong.uptime_us - first.uptime_us) / 1e6)
     return InstanceStatus(
         instance,
-        # What it said before it fell silent is no answer to how it stands.
-        None if link.suspected else pong,
+        None if link.suspected else pong,  # the last answer before a silence says nothing about the present
         rate,
         (now - link.heard_at) / 1e9,
         "" if link.refused is None else link.refused.text,

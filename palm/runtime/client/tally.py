@@ -3,16 +3,14 @@
 from __future__ import annotations
 
 from collections import Counter
+from contextlib import suppress
 from typing import Callable, Mapping, Sized
 
 from palm.core.client.jobs import JobState
 from palm.core.route import Route
 from palm.observe.ledger import Ledger
+from palm.runtime.client.route_text import route_text
 from palm.wire.client_record import MAX_ROUTES, OTHER_ROUTES, RouteCounts
-
-
-def route_text(route: Route) -> str:
-    return " -> ".join(map(str, route))
 
 
 class Tally:
@@ -27,6 +25,13 @@ class Tally:
         self._ledger_of = ledger_of
         self._closed: dict[str, RouteCounts] = {}
         """By route: the counts that belong to no open job. Has an entry for every route that is counted separately."""
+
+    def note_source(self, number: int, source: object) -> None:
+        """Remember the length of a new job's source."""
+        # `__len__` is user code. It may refuse, as that of a PyTorch DataLoader does for an iterable dataset.
+        with suppress(Exception):
+            if isinstance(source, Sized):
+                self.totals[number] = len(source)
 
     def close(self, number: int) -> None:
         """Keep the counts of a job that the node is about to forget."""
@@ -61,14 +66,15 @@ class Tally:
             redelivered=job.retries,
         )
 
-    def backlog(self) -> dict[str, int]:
-        """By server: messages that wait in this client and whose route passes through that server."""
-        backlog: Counter[str] = Counter()
+    def backlog(self) -> tuple[int, dict[str, int]]:
+        """Count the messages that wait in this client: in all, and for each server that their routes pass through."""
+        total, backlog = 0, Counter[str]()
         for number, job in self._jobs.items():
             if not job.ended and (count := self.backlog_of(number)):
                 stages = job.whole_route if job.parent is None else job.route
                 backlog.update({stage.server: count for stage in stages})
-        return dict(backlog)
+                total += count
+        return total, dict(backlog)
 
     def backlog_of(self, number: int) -> int:
         """Count the messages of a job that are not at any instance, including the rest of a source with a length."""

@@ -1,0 +1,174 @@
+"""The problems at the top of the dashboard, each with its cause and what to do about it."""
+
+from __future__ import annotations
+
+from typing import Iterator, Literal, NamedTuple, Sequence
+
+from palm.core.route import Stage
+from palm.runtime.client.activity import last_errors
+from palm.runtime.client.causes import retrying_functions
+from palm.runtime.client.cluster_totals import RECENT_S, ClusterTotals
+from palm.runtime.client.leaders import leaderless
+from palm.runtime.client.observer import Observation
+from palm.runtime.client.running_jobs import RunningJob, duration_text
+
+LOST_SERVER_SHOWN_S = 900.0
+"""How long a server that nobody waits for is shown as lost. It may have been stopped on purpose."""
+
+ERROR_SHOWN_S = 60.0
+STALLED_AFTER_S = 60
+"""A job with no known cause is a problem only after this long, because some functions are simply slow."""
+
+ADVICE_BY_STATE = {
+    "stuck": "Find the call with `py-spy dump --pid {pid}` on {host}, or restart the process.",
+    "unreachable": "Check that process {pid} is running on {host}, and that the gateway can reach its port.",
+    "refuses": "Check that the instance and the gateway use compatible releases and the same namespace.",
+}
+
+
+class Alert(NamedTuple):
+    """`section` is the id of the page's element that has the details."""
+
+    severity: Literal["critical", "warning"]
+    title: str
+    cause: str
+    advice: str
+    section: str
+
+
+def alerts(observation: Observation, totals: ClusterTotals, jobs: Sequence[RunningJob], letters: int) -> list[Alert]:
+    """Return the problems, critical ones first. `letters` is the number of dead letters on the gateway's machine."""
+    found = [
+        *_missing_servers(observation, totals, jobs),
+        *_registry(observation),
+        *_broken_instances(observation),
+        *_failing_functions(observation, totals, jobs),
+        *_expired_messages(totals),
+        *_dead_letters(totals, letters),
+        *_stalled_jobs(jobs),
+    ]
+    return sorted(found, key=lambda alert: alert.severity != "critical")
+
+
+def missing_servers(observation: Observation, totals: ClusterTotals) -> list[str]:
+    """Return the servers without an instance that have a backlog, or that had an instance recently."""
+    alive, backlog = {status.instance.server for status in observation.instances}, observation.backlog()
+    recent = {server for server, at_s in totals.last_alive_s.items() if totals.now_s - at_s <= LOST_SERVER_SHOWN_S}
+    return [server for server in totals.server_names if server not in alive and (server in backlog or server in recent)]
+
+
+def _missing_servers(observation: Observation, totals: ClusterTotals, jobs: Sequence[RunningJob]) -> Iterator[Alert]:
+    backlog = observation.backlog()
+    for server in missing_servers(observation, totals):
+        gone_s = totals.now_s - totals.last_alive_s[server] if server in totals.last_alive_s else None
+        blocked = sum(one.blocked_by == server for one in jobs)
+        waiting = [_count(count, noun) for count, noun in ((blocked, "job"), (backlog.get(server), "message")) if count]
+        if gone_s is None:
+            cause, advice = (
+                "The gateway has never seen one.",
+                "Start it with `palm run`, or correct the name in the route.",
+            )
+        else:
+            cause = f"The last one disappeared {duration_text(gone_s)} ago."
+            advice = "Read its log to see why it exited, and start it again with `palm run`."
+        if waiting:
+            cause += f" Waiting for it: {' and '.join(waiting)}."
+        yield Alert("critical" if waiting else "warning", f"Server {server} has no instance", cause, advice, "servers")
+
+
+def _registry(observation: Observation) -> Iterator[Alert]:
+    if observation.registry_error:
+        advice = "Check etcd. Connected servers and clients keep working, but new ones cannot start."
+        yield Alert("critical", "The registry is unavailable", _sentence(observation.registry_error), advice, "servers")
+
+
+def _broken_instances(observation: Observation) -> Iterator[Alert]:
+    for server in dict.fromkeys(status.instance.server for status in observation.instances if status.is_broken):
+        instances = [status for status in observation.instances if status.instance.server == server]
+        broken = [status for status in instances if status.is_broken]
+        first = broken[0]
+        advice = ADVICE_BY_STATE.get(first.state, "Read the logs of process {pid} on {host}, and restart it.")
+        yield Alert(
+            "critical" if len(broken) == len(instances) else "warning",
+            f"Server {server}: {len(broken):,} of {_count(len(instances), 'instance')} not working",
+            f"Instance {first.instance.peer[:8]} on {first.instance.host} is {first.state}: {first.detail}.",
+            advice.format(pid=first.instance.pid, host=first.instance.host),
+            "servers",
+        )
+    for subject, reason in leaderless(observation.instances):
+        advice = "Read the logs of its instances if this lasts for more than a few seconds."
+        yield Alert("warning", f"No leader for {subject}", _sentence(reason), advice, "servers")
+
+
+def _failing_functions(observation: Observation, totals: ClusterTotals, jobs: Sequence[RunningJob]) -> Iterator[Alert]:
+    retrying = retrying_functions(observation.instances)
+    for stage, one in retrying.items():
+        blocked = sum(job.blocked_by == str(stage) for job in jobs if job.job.still_s)
+        cause = f"{_count(one.retries, 'retry', 'retries')} so far"
+        cause += f", holding up {_count(blocked, 'job')}" if blocked else ""
+        advice = "Check the service that the function depends on. The messages continue once it is back."
+        cause += f". Last error: {one.error}" if one.error else "."
+        yield Alert("critical" if blocked else "warning", f"{stage} keeps retrying", cause, advice, "errors")
+    rates = {(rate.server, rate.function): rate for rate in totals.activity.rates()}
+    for error in last_errors(observation.instances):
+        stage = Stage(error.server, error.function)
+        counts = totals.activity.totals.of.get(stage)
+        if error.ago_s < ERROR_SHOWN_S and stage not in retrying and counts is not None and counts.failed:
+            rate = rates[stage]
+            share = rate.errors / rate.rate if rate.errors and rate.rate else 0.0
+            title = f"{stage} fails for {max(share, 0.01):.0%} of its messages" if share else f"{stage} failed recently"
+            advice = "Read the traceback, and fix the function or its input."
+            yield Alert("critical" if share >= 0.5 else "warning", title, f"Last error: {error.text}", advice, "errors")
+
+
+def _expired_messages(totals: ClusterTotals) -> Iterator[Alert]:
+    for route, counts in totals.recent_routes(ERROR_SHOWN_S).items():
+        if counts.expired:
+            yield Alert(
+                "critical" if counts.expired > counts.succeeded else "warning",
+                f"Messages to {route} are expiring",
+                f"In the last minute {counts.expired:,} missed their deadline, and {counts.succeeded:,} succeeded.",
+                "Add instances of the route's bottleneck, send less, or allow a longer deadline.",
+                "routes",
+            )
+
+
+def _dead_letters(totals: ClusterTotals, letters: int) -> Iterator[Alert]:
+    recent = {route: counts.dead_lettered for route, counts in totals.recent_routes().items() if counts.dead_lettered}
+    if recent or letters:
+        causes = [
+            f"{count:,} sent to {route} in the last {RECENT_S / 60:.0f} minutes." for route, count in recent.items()
+        ]
+        causes += [f"{letters:,} stored on the gateway's machine."] if letters else []
+        yield Alert(
+            "warning",
+            _count(max(letters, sum(recent.values())), "dead letter"),
+            " ".join(["A message becomes one if it keeps killing its process, or is never answered.", *causes[-4:]]),
+            "Fix the cause, then replay them here, or with `palm dlq` on the machine that sent them.",
+            "dead-letters",
+        )
+
+
+def _stalled_jobs(jobs: Sequence[RunningJob]) -> Iterator[Alert]:
+    """Jobs that wait for a missing server or a retrying function are part of that problem."""
+    by_route: dict[str, list[RunningJob]] = {}
+    for one in jobs:
+        if one.job.needs_servers and one.job.still_s >= STALLED_AFTER_S and not one.blocked_by:
+            by_route.setdefault(one.job.route, []).append(one)
+    for route, stalled in by_route.items():
+        longest = stalled[0]
+        yield Alert(
+            "warning",
+            f"{_count(len(stalled), 'job')} to {route}: no progress for {duration_text(longest.job.still_s)}",
+            f"{longest.explanation}.",
+            "If the function should not take this long, read its instance's logs, and give it a `timeout`.",
+            "jobs",
+        )
+
+
+def _count(count: int, noun: str, plural: str = "") -> str:
+    return f"{count:,} {noun if count == 1 else plural or noun + 's'}"
+
+
+def _sentence(text: str) -> str:
+    return f"{text[:1].upper()}{text[1:].rstrip('.')}."

@@ -1,0 +1,96 @@
+"""The routes that are in use, as a graph of functions with the bottleneck of each route marked."""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import Any, Mapping, Sequence
+
+from palm.core.route import Stage
+from palm.runtime.client.activity import FunctionRate
+from palm.runtime.client.causes import retrying_functions
+from palm.runtime.client.cluster_totals import ClusterTotals
+from palm.runtime.client.observer import Observation
+from palm.runtime.client.route_text import edges_in, stages_in
+from palm.runtime.client.running_jobs import RunningJob
+
+MAX_ROUTES = 30
+IN_USE_S = 60.0
+
+MIN_QUEUE_LENGTH = 0.5
+"""A function counts as a bottleneck if at least this many messages wait for it on average."""
+
+
+def route_graph(observation: Observation, totals: ClusterTotals, jobs: Sequence[RunningJob]) -> dict[str, Any]:
+    """Return `nodes` and `edges` as JSON values. Each node has a `column`, and edges lead to the right unless routes
+    form a cycle. An edge of kind "call" stands for the nested calls of a server."""
+    routes = list(dict.fromkeys([*(one.job.route for one in jobs), *totals.recent_routes(IN_USE_S)]))[:MAX_ROUTES]
+    routes = [route for route in routes if stages_in(route)]
+    rates = {Stage(rate.server, rate.function): rate for rate in totals.activity.rates()}
+    instances = Counter(status.instance.server for status in observation.instances if not status.is_broken)
+    backlog = observation.backlog()
+    stages = list(dict.fromkeys(stage for route in routes for stage in stages_in(route)))
+    edges = {edge: "results" for route in routes for edge in edges_in(route) if edge[0] != edge[1]}
+    for view in observation.clients.values():
+        called = {*view.record.routes, *(job.route for job in view.record.jobs)}.intersection(routes)
+        # A nested call does not say which function made it, so take the server's busiest.
+        callers = [stage for stage in stages if stage.server == view.record.server]
+        caller = max(callers, key=lambda stage: _running(rates.get(stage)), default=None)
+        for first in (stages_in(route)[0] for route in sorted(called)):
+            if caller is not None and caller != first:
+                edges.setdefault((caller, first), "call")
+    bottlenecks = {_bottleneck(stages_in(route), rates, instances, backlog) for route in routes}
+    retrying = retrying_functions(observation.instances)
+    columns = _columns(stages, list(edges))
+    nodes = [
+        {
+            "id": str(stage),
+            "column": columns[stage],
+            "instances": instances[stage.server],
+            "backlog": backlog.get(stage.server, 0),
+            "retrying": stage in retrying,
+            "bottleneck": stage in bottlenecks,
+        }
+        for stage in stages
+    ]
+    return {"nodes": nodes, "edges": [{"from": str(a), "to": str(b), "kind": kind} for (a, b), kind in edges.items()]}
+
+
+def _bottleneck(
+    stages: list[Stage], rates: Mapping[Stage, FunctionRate], instances: Counter[str], backlog: Mapping[str, int]
+) -> Stage | None:
+    """The stage with the longest queue. If all messages wait in clients instead, the stage whose instances are the
+    busiest. None if nothing waits, or if a server is missing, which the graph shows by itself."""
+    if not all(instances[stage.server] for stage in stages):
+        return None
+    longest = max(stages, key=lambda stage: _queued(rates.get(stage)))
+    if _queued(rates.get(longest)) >= MIN_QUEUE_LENGTH:
+        return longest
+    busiest = max(stages, key=lambda stage: _running(rates.get(stage)) / instances[stage.server])
+    is_saturated = _running(rates.get(busiest)) / instances[busiest.server] >= 0.8
+    return busiest if is_saturated and backlog.get(busiest.server) else None
+
+
+def _queued(rate: FunctionRate | None) -> float:
+    """The average queue length, by Little's law. If nothing has ended lately, all messages but one count as queued."""
+    if rate is None:
+        return 0.0
+    return rate.rate * (rate.queue_ms or 0) / 1e3 if rate.rate else max(0, rate.in_flight - 1)
+
+
+def _running(rate: FunctionRate | None) -> float:
+    if rate is None:
+        return 0.0
+    return rate.rate * (rate.run_ms or 0) / 1e3 if rate.rate else rate.in_flight
+
+
+def _columns(stages: list[Stage], edges: list[tuple[Stage, Stage]]) -> dict[Stage, int]:
+    """Place each stage to the right of all that send to it, ignoring edges that would close a cycle."""
+    senders: dict[Stage, list[Stage]] = {stage: [] for stage in stages}
+    for sender, receiver in edges:
+        senders[receiver].append(sender)
+    columns: dict[Stage, int] = {}
+    while senders:
+        ready = [stage for stage, before in senders.items() if all(one in columns for one in before)]
+        for stage in ready or [next(iter(senders))]:
+            columns[stage] = 1 + max((columns[one] for one in senders.pop(stage) if one in columns), default=-1)
+    return columns

@@ -1,0 +1,61 @@
+"""Cancels another client's job on behalf of an operator."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+from palm.core.message import Peer
+from palm.errors import BadRequest, RegistryError, WaitTimeout
+from palm.runtime.client.draining import check_is_operator
+from palm.runtime.client.engine import ClientEngine
+from palm.runtime.client.observer import Observation, observe
+from palm.runtime.client.running_jobs import RunningJob
+from palm.wire.monitoring import CancelJob, encode_monitoring
+from palm.wire.record import cancel_prefix
+
+CANCEL_TIMEOUT_NS = 15_000_000_000
+"""Long enough for a client that can only be reached through the registry, which takes a few seconds."""
+
+RETRY_DELAY_NS = 300_000_000
+
+
+async def cancel_job(engine: ClientEngine, job_id: str) -> RunningJob:
+    """Cancel the job `CLIENT/NUMBER`, wait until its client no longer lists it, and return its last state.
+
+    `CLIENT` may be abbreviated. Raises BadRequest if there is no such job or this client is not an operator,
+    WaitTimeout if the job's client does not react, and RegistryError.
+    """
+    check_is_operator(engine, "cancel jobs")
+    observation = await observe(engine)
+    job = _find_job(observation, job_id)
+    host, key = engine.host, f"{cancel_prefix(engine.cluster, job.client)}{job.job.number}"
+    until, is_written = host.now() + CANCEL_TIMEOUT_NS, False
+    try:
+        while any(one.id == job.id for one in observation.jobs()):
+            if host.now() >= until:
+                raise WaitTimeout(
+                    f"client {job.name} on {job.host} has not confirmed that it cancelled job {job.id}. It may be "
+                    "frozen, or run PALM 0.2.0 or older, whose jobs cannot be cancelled from outside"
+                )
+            relay, lease = observation.clients[job.client].relay, engine.registration.lease
+            if relay is not None:
+                host.transport.send(relay, encode_monitoring(CancelJob(job.client, job.job.number)))
+            elif lease is not None and not is_written:
+                is_written = True
+                await host.registry.put(key, b"", lease)
+            await host.sleep(RETRY_DELAY_NS)
+            observation = await observe(engine)
+    finally:
+        if is_written:
+            with suppress(RegistryError):  # the key also goes with this client's lease
+                await host.registry.delete(key)
+    return job
+
+
+def _find_job(observation: Observation, job_id: str) -> RunningJob:
+    client, _, number = job_id.partition("/")
+    found = [one for one in observation.jobs() if one.client.startswith(Peer(client)) and str(one.job.number) == number]
+    if len(found) != 1:
+        problem = f"{len(found)} jobs match" if found else "no running job matches"
+        raise BadRequest(f"{problem} {job_id!r:.80}; `palm why` lists jobs as CLIENT/NUMBER")
+    return found[0]

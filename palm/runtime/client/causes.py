@@ -1,0 +1,102 @@
+"""Finds out why a job is held up. Its client only knows which instance has a message; the cause may be a function that
+keeps retrying there, or a nested call several servers further on."""
+
+from __future__ import annotations
+
+from typing import Iterable, NamedTuple
+
+from palm.core.route import Stage
+from palm.runtime.client.activity import last_errors
+from palm.runtime.client.route_text import stages_in
+from palm.runtime.client.survey import InstanceStatus
+from palm.wire.client_record import JobRecord
+
+RECENT_RETRY_MS = 30_000
+"""A function with messages in flight counts as retrying for this long after an error, because tries take time too."""
+
+MAX_NESTING = 8
+
+
+class Cause(NamedTuple):
+    """`blocked_by` names the missing server or the retrying function, if the cause is one of these."""
+
+    text: str = ""
+    blocked_by: str = ""
+
+
+class Retrying(NamedTuple):
+    """A function that is retrying messages. `error` is empty if the observer may not read logs."""
+
+    stage: Stage
+    retries: int
+    waiting: int
+    error: str
+
+    def __str__(self) -> str:
+        counts = f"{self.retries:,} {'retry' if self.retries == 1 else 'retries'} so far"
+        return f"{self.stage} keeps retrying ({counts})" + (f": {self.error}" if self.error else "")
+
+
+def retrying_functions(instances: list[InstanceStatus]) -> dict[Stage, Retrying]:
+    errors = {Stage(error.server, error.function): error.text for error in last_errors(instances)}
+    found: dict[Stage, Retrying] = {}
+    for status in instances:
+        in_flight = {counts.name: counts.in_flight for counts in status.functions or ()}
+        for name, details in status.report.functions.items() if status.report is not None else ():
+            is_recent = details.retry_ago_ms is not None and details.retry_ago_ms < RECENT_RETRY_MS
+            if in_flight.get(name) and (details.awaiting_retry or is_recent):
+                stage = Stage(status.instance.server, name)
+                _, retries, waiting, error = found.get(stage, (stage, 0, 0, errors.get(stage, "")))
+                found[stage] = Retrying(stage, retries + details.retried, waiting + details.awaiting_retry, error)
+    return found
+
+
+class Causes:
+    """Explains jobs by the state of `instances`. `nested` has the stalled calls that servers' functions have made, each
+    with the name of the calling server."""
+
+    def __init__(self, instances: list[InstanceStatus], nested: Iterable[tuple[str, JobRecord]]) -> None:
+        self._retrying = retrying_functions(instances)
+        self._instances: dict[str, list[InstanceStatus]] = {}
+        for status in instances:
+            self._instances.setdefault(status.instance.server, []).append(status)
+        self._nested: dict[str, JobRecord] = {}
+        """By server: its nested call that has waited longest."""
+        for server, job in sorted(nested, key=lambda pair: pair[1].still_s):
+            self._nested[server] = job
+
+    def of(self, job: JobRecord, callers: tuple[str, ...] = ()) -> Cause:
+        """Return the cause, which is empty if nothing is known to be wrong. `callers` are servers waiting for `job`."""
+        if not job.needs_servers:
+            return Cause()
+        stages = stages_in(job.route)
+        for stage in stages:
+            if stage.server not in self._instances:
+                return Cause(f"no live instance of {stage.server}", stage.server)
+        for stage in stages:
+            if (retrying := self._retrying.get(stage)) is not None and (job.still_s or retrying.waiting):
+                return Cause(str(retrying), str(stage))
+        causes = (self._stall_at(stage, callers) for stage in stages) if job.still_s else ()
+        return next((cause for cause in causes if cause.text), Cause())
+
+    def _stall_at(self, stage: Stage, callers: tuple[str, ...]) -> Cause:
+        instances = self._instances[stage.server]
+        broken = [status for status in instances if status.is_broken]
+        if len(broken) == len(instances):
+            return _describe_broken(broken[0])
+        nested = self._nested.get(stage.server)
+        if nested is not None and self._has_messages(stage):
+            if stage.server in callers:
+                return Cause(f"{stage.server} is itself waiting for that chain of calls, which may be a deadlock")
+            cause = self.of(nested, (*callers, stage.server)) if len(callers) < MAX_NESTING else Cause()
+            text = f"{stage.server} is waiting for a nested call to {nested.route}: {cause.text or nested.waits}"
+            return Cause(text, cause.blocked_by)
+        return _describe_broken(broken[0]) if broken else Cause()
+
+    def _has_messages(self, stage: Stage) -> bool:
+        return any(status.pong is not None and status.pong.in_flight for status in self._instances[stage.server])
+
+
+def _describe_broken(status: InstanceStatus) -> Cause:
+    instance = status.instance
+    return Cause(f"instance {instance.peer} of {instance.server} on {instance.host} is {status.state}: {status.detail}")

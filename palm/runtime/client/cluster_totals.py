@@ -1,0 +1,117 @@
+"""Everything that the metrics and the dashboard accumulate over repeated observations of the cluster."""
+
+from __future__ import annotations
+
+from collections import deque
+from typing import NamedTuple
+
+from palm.core.text.names import is_name
+from palm.runtime.client.activity import Activity, Function
+from palm.runtime.client.counter_merger import CounterMerger, Reading
+from palm.runtime.client.observer import Observation
+from palm.wire.client_record import OTHER_ROUTES, RouteCounts
+
+MAX_ROUTES = 1_000
+"""Routes that are counted separately. Callers choose routes freely, and each one becomes several time series."""
+
+RECENT_S = 300.0
+SAMPLE_INTERVAL_S = 5.0
+
+FORGET_WANTED_AFTER_S = 3_600.0
+"""A server that has never had an instance may be a typo, so it is forgotten this long after its last backlog."""
+
+
+class ServerTotals(NamedTuple):
+    rejected: int = 0
+    cpu_ms: int = 0
+
+
+class ClusterTotals:
+    """Counters since the first observation, which never decrease, and the servers that have been seen."""
+
+    def __init__(self) -> None:
+        self.activity = Activity()
+        self.last_alive_s: dict[str, float] = {}
+        """By server: when it last had an instance."""
+        self.now_s = 0.0
+        """The time of the last observation."""
+        self._last_wanted_s: dict[str, float] = {}
+        self._retries = CounterMerger[Function]()
+        self._servers = CounterMerger[str]()
+        self._routes = CounterMerger[str]()
+        self._route_labels: set[str] = set()
+        self._route_history: deque[tuple[float, dict[str, RouteCounts]]] = deque()
+
+    def record(self, observation: Observation, now_s: float) -> None:
+        self.now_s = now_s
+        self.activity.record(observation.instances, now_s)
+        self.last_alive_s |= {status.instance.server: now_s for status in observation.instances}
+        self._last_wanted_s |= {server: now_s for server in observation.backlog() if is_name(server)}
+        self._last_wanted_s = {
+            server: at_s for server, at_s in self._last_wanted_s.items() if now_s - at_s < FORGET_WANTED_AFTER_S
+        }
+        self._record_instances(observation, now_s)
+        self._record_clients(observation, now_s)
+
+    @property
+    def server_names(self) -> list[str]:
+        """The servers that have had an instance or a backlog."""
+        return sorted({*self.last_alive_s, *self._last_wanted_s})
+
+    def of_server(self, server: str) -> ServerTotals:
+        return ServerTotals(*self._servers.totals.get(server, ()))
+
+    def retries_of(self, function: Function) -> int:
+        return sum(self._retries.totals.get(function, ()))
+
+    def routes(self) -> dict[str, RouteCounts]:
+        """By route: the outcomes that callers have seen."""
+        totals: dict[str, RouteCounts] = {}
+        for route, counts in self._routes.totals.items():
+            label = route if route in self._route_labels else OTHER_ROUTES
+            totals[label] = totals.get(label, RouteCounts()).plus(RouteCounts(*counts))
+        return totals
+
+    def recent_routes(self, within_s: float = RECENT_S) -> dict[str, RouteCounts]:
+        """Return the outcomes of about the last `within_s` seconds, for the routes that had any."""
+        earlier = [totals for at_s, totals in self._route_history if self.now_s - at_s >= within_s]
+        before = earlier[-1] if earlier else {}
+        recent = {
+            route: RouteCounts(
+                *(now - then for now, then in zip(counts, before.get(route, RouteCounts()), strict=True))
+            )
+            for route, counts in self.routes().items()
+        }
+        return {route: counts for route, counts in recent.items() if any(counts)}
+
+    def _record_instances(self, observation: Observation, now_s: float) -> None:
+        retries: list[Reading[Function]] = []
+        servers: list[Reading[str]] = []
+        for status in observation.instances:
+            instance, report = status.instance, status.report
+            if report is None or status.pong is None:
+                retries.append(Reading(instance.peer, 0.0, None))
+                servers.append(Reading(instance.peer, 0.0, None))
+                continue
+            retried = {(instance.server, name): [details.retried] for name, details in report.functions.items()}
+            totals = ServerTotals(report.rejected, round((report.cpu_s or 0) * 1000))
+            retries.append(Reading(instance.peer, status.uptime_s, retried))
+            servers.append(Reading(instance.peer, status.uptime_s, {instance.server: totals}))
+        self._retries.add(retries, now_s)
+        self._servers.add(servers, now_s)
+
+    def _record_clients(self, observation: Observation, now_s: float) -> None:
+        readings = [
+            Reading(client, view.record.counting_s + view.age_s, view.record.routes)
+            for client, view in observation.clients.items()
+            if view.record.routes
+        ]
+        self._routes.add(readings, now_s)
+        for route in self._routes.totals:
+            if len(self._route_labels) < MAX_ROUTES:
+                self._route_labels.add(route)
+        history = self._route_history
+        if not history or now_s - history[-1][0] >= SAMPLE_INTERVAL_S:
+            history.append((now_s, self.routes()))
+        while len(history) > 1 and now_s - history[1][0] >= RECENT_S:
+            history.popleft()

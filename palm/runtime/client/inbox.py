@@ -1,0 +1,33 @@
+"""Sorts the monitoring messages that reach a client: answers to its status queries, and requests to cancel a job."""
+
+from __future__ import annotations
+
+from contextlib import contextmanager
+from typing import Callable, Iterator
+
+from palm.core.message import Peer
+from palm.wire.monitoring import CancelJob, InstanceReport, decode_monitoring
+
+
+class MonitoringInbox:
+    def __init__(self) -> None:
+        self.on_cancel: Callable[[int], None] = lambda number: None
+        """Called with the number of a job that an operator has cancelled."""
+        self._queries: dict[int, dict[Peer, InstanceReport]] = {}
+        self._last_number = 0
+
+    def on_message(self, peer: Peer, body: bytes) -> None:
+        match decode_monitoring(body):
+            case InstanceReport() as report if report.number in self._queries:
+                self._queries[report.number][peer] = report
+            case CancelJob(number=number):
+                self.on_cancel(number)
+
+    @contextmanager
+    def open_query(self) -> Iterator[tuple[int, dict[Peer, InstanceReport]]]:
+        """Yield a number for a `StatusQuery`, and a dictionary that collects its answers until the block ends."""
+        number = self._last_number = self._last_number + 1
+        try:
+            yield number, self._queries.setdefault(number, {})
+        finally:
+            del self._queries[number]

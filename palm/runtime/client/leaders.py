@@ -1,0 +1,40 @@
+"""Finds the servers that have no working leader."""
+
+from __future__ import annotations
+
+from typing import Iterable, Iterator
+
+from palm.core.kinds import kind_named
+from palm.runtime.client.survey import InstanceStatus
+
+
+def leaderless(statuses: Iterable[InstanceStatus]) -> Iterator[tuple[str, str]]:
+    """Yield what lacks a leader (a parallel server, or the store of any other server), and why.
+
+    A server whose instances are all silent is left out, because the fault may lie with the observer's machine.
+    """
+    by_server: dict[str, list[InstanceStatus]] = {}
+    for status in statuses:
+        by_server.setdefault(status.instance.server, []).append(status)
+    for server, instances in by_server.items():
+        if all(map(_is_silent, instances)):
+            continue
+        latest = max(instances, key=lambda status: status.instance.term)
+        leader = latest.instance
+        subject = server if kind_named(leader.kind).parallel else f"the store of {server}"
+        if leader.term and _is_silent(latest):
+            yield (
+                subject,
+                (
+                    f"{leader.peer} on {leader.host} led it, and has been silent for {latest.silent_s:.0f} s or "
+                    "longer; another instance is elected when its lease expires"
+                ),
+            )
+        elif not leader.term and all(status.state == "draining" for status in instances):
+            yield subject, "all instances are draining; start another one"
+        elif not leader.term:
+            yield subject, "none has been elected yet; if this lasts, see the instances' logs"
+
+
+def _is_silent(status: InstanceStatus) -> bool:
+    return status.state in ("stuck", "unreachable")

@@ -1,0 +1,152 @@
+"""Collects the state of the whole cluster: every instance, and every client's latest report."""
+
+from __future__ import annotations
+
+from typing import Iterable, NamedTuple
+
+from palm.core.message import Instance, Peer
+from palm.errors import RegistryError
+from palm.ports.host import Task
+from palm.runtime.client.causes import Causes
+from palm.runtime.client.engine import ClientEngine
+from palm.runtime.client.running_jobs import RunningJob
+from palm.runtime.client.survey import POLL_INTERVAL_NS, InstanceStatus, survey_instances
+from palm.wire.client_record import ClientRecord, decode_client
+from palm.wire.record import cluster_prefix
+
+CURRENT_MS = 6_000
+"""The jobs and backlog of a relayed report are ignored after this long: its client has probably died."""
+
+ALL_REPORTS_MS = 120_000
+
+REGISTRY_PATIENCE_NS = 2_000_000_000
+"""How long `Observer` waits for the registry before it continues with the instances that it is connected to."""
+
+
+class ClientView(NamedTuple):
+    """A client's latest report. `relay` is the instance that passed it on, or None if it came from the registry."""
+
+    record: ClientRecord
+    age_s: float
+    relay: Peer | None
+
+    @property
+    def is_current(self) -> bool:
+        """Whether its jobs and backlog still hold. A record in the registry disappears with its client's lease."""
+        return self.relay is None or self.age_s * 1000 <= CURRENT_MS
+
+
+class Observation(NamedTuple):
+    """The cluster at one moment. `registry_error` is empty if the registry answered."""
+
+    instances: list[InstanceStatus]
+    clients: dict[Peer, ClientView]
+    registry_error: str = ""
+
+    def backlog(self) -> dict[str, int]:
+        """By server: the messages that wait in all clients."""
+        total: dict[str, int] = {}
+        for view in self.clients.values():
+            for server, count in view.record.backlog.items() if view.is_current else ():
+                total[server] = total.get(server, 0) + count
+        return total
+
+    def jobs(self) -> list[RunningJob]:
+        """Return the jobs that have run for five seconds, each with its cause. The longest stalled come first."""
+        found = [
+            (view.record.server, job)
+            for peer, view in self.clients.items()
+            if view.is_current
+            for job in _jobs_of(peer, view)
+        ]
+        causes = Causes(self.instances, [(server, one.job) for server, one in found if server])
+        jobs = [RunningJob(one.client, one.name, one.host, one.job, *causes.of(one.job)) for _, one in found]
+        return sorted(jobs, key=lambda one: (-one.job.still_s, -one.job.ran_s, one.id))
+
+
+async def observe(engine: ClientEngine) -> Observation:
+    """Observe the cluster once, which takes about a second. Raises RegistryError."""
+    instances = await survey_instances(engine, await engine.instances(), reports_within_ms=CURRENT_MS)
+    return Observation(instances, _newest_reports(instances, await _read_client_records(engine)))
+
+
+async def running_jobs(engine: ClientEngine) -> list[RunningJob]:
+    return (await observe(engine)).jobs()
+
+
+class Observer:
+    """Observes the cluster repeatedly, and keeps working while the registry is unavailable, as calls do."""
+
+    def __init__(self, engine: ClientEngine) -> None:
+        self._engine = engine
+        self._reading: Task | None = None
+        self._instances: list[Instance] = []
+        self._records: dict[Peer, ClientView] = {}
+        self._error = ""
+        self._answered_at: dict[Peer, int] = {}
+        """By instance: when the last survey began that it answered. Older reports need not be fetched again."""
+
+    async def observe(self) -> Observation:
+        engine, began = self._engine, self._engine.host.now()
+        error = await self._refresh_from_registry()
+        instances = [link.instance for link in engine.node.instances()] if error else self._instances
+        oldest = min(
+            (self._answered_at.get(one.peer, began - ALL_REPORTS_MS * 10**6) for one in instances), default=began
+        )
+        within_ms = min(ALL_REPORTS_MS, CURRENT_MS + (engine.host.now() - oldest) // 10**6)
+        statuses = await survey_instances(engine, instances, reports_within_ms=within_ms)
+        self._answered_at = {one.instance.peer: began for one in statuses if one.report is not None}
+        clients = _newest_reports(statuses, self._records)
+        # If the registry stays unavailable, records that a newer report has replaced must not come back.
+        self._records = {peer: view for peer, view in clients.items() if view.relay is None}
+        return Observation(statuses, clients, error)
+
+    def close(self) -> None:
+        if self._reading is not None:
+            self._reading.cancel()
+
+    async def _refresh_from_registry(self) -> str:
+        """Read the registry, without waiting for long. Returns why that failed, or an empty string."""
+        host = self._engine.host
+        if self._reading is None or self._reading.done:
+            self._reading = host.spawn(self._read_registry(), "read the registry")
+        until = host.now() + REGISTRY_PATIENCE_NS
+        while not self._reading.done and host.now() < until:
+            await host.sleep(POLL_INTERVAL_NS)
+        return self._error if self._reading.done else self._error or "the registry does not answer"
+
+    async def _read_registry(self) -> None:
+        try:
+            self._instances = await self._engine.instances()
+            self._records, self._error = await _read_client_records(self._engine), ""
+        except RegistryError as error:
+            self._error = str(error)
+
+
+async def _read_client_records(engine: ClientEngine) -> dict[Peer, ClientView]:
+    # In a secure cluster, operators and the clients for nested calls register under prefixes of their own.
+    folders = ("clients", "operators", "callers") if engine.is_in_secure_cluster else ("clients",)
+    views: dict[Peer, ClientView] = {}
+    for folder in folders:
+        listing = await engine.host.registry.get(f"{cluster_prefix(engine.cluster)}{folder}/")
+        for entry in listing.records:
+            if (record := decode_client(entry.value)) is not None:
+                age_s = max(0.0, engine.host.wall() / 1e9 - record.at_ms / 1e3) if record.at_ms else 0.0
+                views[Peer(entry.key.rpartition("/")[2])] = ClientView(record, age_s, None)
+    return views
+
+
+def _newest_reports(instances: Iterable[InstanceStatus], records: dict[Peer, ClientView]) -> dict[Peer, ClientView]:
+    views = dict(records)
+    for status in instances:
+        for relayed in status.report.clients if status.report is not None else ():
+            record, known = decode_client(relayed.record), views.get(Peer(relayed.client))
+            if record is not None and (known is None or record.serial > known.record.serial):
+                views[Peer(relayed.client)] = ClientView(record, relayed.age_ms / 1e3, status.instance.peer)
+    return views
+
+
+def _jobs_of(client: Peer, view: ClientView) -> list[RunningJob]:
+    record, age_s = view.record, int(view.age_s)
+    jobs = (job._replace(ran_s=job.ran_s + age_s, still_s=job.still_s and job.still_s + age_s) for job in record.jobs)
+    return [RunningJob(client, record.name, record.host, job) for job in jobs]

@@ -1,0 +1,219 @@
+"""Publishes a client's jobs, backlog and message counts, and lets operators cancel its jobs.
+
+Reports go to one of the instances that the client is connected to (see `palm.wire.monitoring`), so a busy client writes
+nothing to etcd. Only a client with no such link, typically because its server has no instance, puts the report into its
+registry record, and looks there for cancellations.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from contextlib import suppress
+from typing import Hashable
+
+from palm.core.client.jobs import JobState
+from palm.core.message import Peer
+from palm.errors import JobCancelled, RegistryError
+from palm.ports.host import Task
+from palm.runtime.client.engine import ClientEngine
+from palm.runtime.client.route_text import route_text
+from palm.wire.client_record import NOT_WAITING, ClientRecord, JobRecord, encode_client
+from palm.wire.monitoring import ClientReport, encode_monitoring
+from palm.wire.record import cancel_prefix
+
+SECOND_NS = 1_000_000_000
+
+REPORT_INTERVAL_NS = SECOND_NS
+MAX_REPORT_INTERVAL_NS = 3 * SECOND_NS
+INTERVAL_PER_JOB_NS = 1_000_000
+"""A client with thousands of jobs reports less often, because a report visits each of them."""
+
+IDLE_REPORT_INTERVAL_NS = 30 * SECOND_NS
+"""How often unchanged counts are repeated, in case the instance that held them has gone."""
+
+REGISTRY_MIN_INTERVAL_NS = 5 * SECOND_NS
+REGISTRY_COUNTS_INTERVAL_NS = 30 * SECOND_NS
+"""etcd keeps every write until it is compacted, so a record in which only numbers changed is rewritten rarely."""
+
+LIST_AFTER_NS = 5 * SECOND_NS
+"""A job is listed once it has run for this long. It counts as stalled if no message has ended for as long."""
+
+RATE_WINDOW_NS = 30 * SECOND_NS
+MAX_LISTED_JOBS = 200
+
+
+class Reporter:
+    """Reports on one started client until the client is closed. `server` is the name of the server whose functions
+    make their nested calls through this client, if any."""
+
+    def __init__(self, engine: ClientEngine, server: str = "") -> None:
+        self._server = server
+        self._engine = engine
+        self._host = host = engine.host
+        self._plain_record = engine.registration.value
+        self._serial = 0
+        self._counting_since: int | None = None
+        self._progress: dict[int, deque[tuple[int, int]]] = {}
+        """By listed job: times within `RATE_WINDOW_NS` and the messages that had ended by then."""
+        self._sent: tuple[ClientRecord, Peer, int] | None = None
+        """The last report sent over a link, its relay and its time."""
+        self._written: tuple[ClientRecord, int] | None = None
+        """The report in the registry and its time, or None if the registry has the plain record."""
+        self._polling: Task | None = None
+        self._timer = host.call_at(host.now() + REPORT_INTERVAL_NS, self._on_timer)
+        engine.inbox.on_cancel = self._cancel_job
+        engine.registration.on_renewed = self._poll_for_cancellations
+        engine.on_closing = self._close
+
+    def _on_timer(self) -> None:
+        interval = min(
+            MAX_REPORT_INTERVAL_NS, max(REPORT_INTERVAL_NS, len(self._engine.node.jobs) * INTERVAL_PER_JOB_NS)
+        )
+        self._timer = self._host.call_at(self._host.now() + interval, self._on_timer)
+        self._report()
+
+    def _close(self) -> None:
+        self._timer.cancel()
+        if self._polling is not None:
+            self._polling.cancel()
+        self._report()
+
+    def _cancel_job(self, number: int) -> None:
+        if (job := self._engine.node.jobs.get(number)) is not None:
+            what = "the call" if job.endless else "the job"
+            self._engine.abort(number, JobCancelled(f"an operator cancelled {what} to {route_text(job.whole_route)}"))
+            self._report()
+
+    # -- publishing ---------------------------------------------------------------------------------------------------
+
+    def _report(self) -> None:
+        now = self._host.now()
+        record, relay = self._current_record(now), self._choose_relay()
+        if relay is None:
+            self._write_to_registry(record, now)
+            return
+        if self._is_worth_sending(record, relay, now):
+            self._sent = record, relay, now
+            self._host.transport.send(relay, encode_monitoring(ClientReport(self._encode(record, now))))
+        if self._written is not None and now - self._written[1] >= REGISTRY_MIN_INTERVAL_NS:
+            self._written, self._engine.registration.value = None, self._plain_record
+
+    def _choose_relay(self) -> Peer | None:
+        """Choose the same instance as long as it is healthy. Different clients choose different ones."""
+        links = [
+            link
+            for link in self._engine.node.instances()
+            if link.instance.monitoring and link.has_spoken and link.answers
+        ]
+        peers = [link.instance.peer for link in links if not link.leaving] or [link.instance.peer for link in links]
+        if self._sent is not None and self._sent[1] in peers:
+            return self._sent[1]
+        return peers[self._engine.node.incarnation % len(peers)] if peers else None
+
+    def _is_worth_sending(self, record: ClientRecord, relay: Peer, now: int) -> bool:
+        if record.jobs or record.backlog or self._written is not None:
+            return True  # observers ignore jobs and backlog that are not refreshed
+        if self._sent is None:
+            return bool(record.routes)
+        return (record, relay) != self._sent[:2] or now - self._sent[2] >= IDLE_REPORT_INTERVAL_NS
+
+    def _write_to_registry(self, record: ClientRecord, now: int) -> None:
+        if self._written is None:
+            is_due = bool(record.jobs or record.backlog or record.routes)
+        else:
+            previous, waited = self._written[0], now - self._written[1]
+            is_due = (waited >= REGISTRY_MIN_INTERVAL_NS and _outline(record) != _outline(previous)) or (
+                waited >= REGISTRY_COUNTS_INTERVAL_NS and _counts(record) != _counts(previous)
+            )
+        if is_due:
+            # The next lease renewal writes it.
+            self._written, self._engine.registration.value = (record, now), self._encode(record, now)
+
+    def _encode(self, record: ClientRecord, now: int) -> bytes:
+        self._serial += 1
+        if record.routes and self._counting_since is None:
+            self._counting_since = now - REPORT_INTERVAL_NS
+        counting_s = 0 if self._counting_since is None else (now - self._counting_since) // SECOND_NS
+        at_ms = self._host.wall() // 1_000_000
+        return encode_client(record._replace(serial=self._serial, at_ms=at_ms, counting_s=counting_s))
+
+    def _poll_for_cancellations(self) -> None:
+        if self._written is not None and self._written[0].jobs and (self._polling is None or self._polling.done):
+            self._polling = self._host.spawn(self._read_cancellations(), "read cancellations")
+
+    async def _read_cancellations(self) -> None:
+        prefix = cancel_prefix(self._engine.cluster, self._engine.node.peer)
+        with suppress(RegistryError):  # the next renewal tries again
+            keys = {record.key for record in (await self._host.registry.get(prefix)).records}
+            for number in [number for number in self._engine.node.jobs if f"{prefix}{number}" in keys]:
+                self._cancel_job(number)
+
+    # -- the record ---------------------------------------------------------------------------------------------------
+
+    def _current_record(self, now: int) -> ClientRecord:
+        engine, jobs = self._engine, self._engine.node.jobs
+        listed = [number for number, job in jobs.items() if self._is_listed(number, job, now)]
+        listed.sort(key=lambda number: (now - jobs[number].progress_at < LIST_AFTER_NS, jobs[number].opened_at))
+        del listed[MAX_LISTED_JOBS:]
+        self._progress = {
+            number: self._progress.get(number) or deque([(jobs[number].opened_at, 0)]) for number in listed
+        }
+        waiting, backlog = engine.tally.backlog()
+        return ClientRecord(
+            engine.name,
+            self._host.name,
+            [self._job_record(number, jobs[number], now) for number in listed],
+            server=self._server,
+            backlog=backlog,
+            waiting=waiting,
+            routes={route: counts for route, counts in engine.tally.by_route().items() if any(counts)},
+        )
+
+    def _is_listed(self, number: int, job: JobState, now: int) -> bool:
+        if job.parent is not None or job.ended:
+            return False
+        if job.endless:
+            return self._unanswered_calls(number, job) > 0 and now - job.progress_at >= LIST_AFTER_NS
+        return now - job.opened_at >= LIST_AFTER_NS
+
+    def _unanswered_calls(self, number: int, job: JobState) -> int:
+        return len(job.open_messages) + len(self._engine.tally.queues.get(number, ()))
+
+    def _job_record(self, number: int, job: JobState, now: int) -> JobRecord:
+        tally = self._engine.tally
+        still_s = (now - job.progress_at) // SECOND_NS if now - job.progress_at >= LIST_AFTER_NS else 0
+        waits = self._engine.describe(number, counts=False) if still_s else NOT_WAITING
+        record = JobRecord(number, route_text(job.whole_route), still_s, waits, backlog=tally.backlog_of(number))
+        if job.endless:
+            return record._replace(
+                ran_s=still_s, sent=self._unanswered_calls(number, job), source_ended=True, is_calls=True
+            )
+        counts, ended = tally.counts_of(number), job.sent - len(job.open_messages)
+        return record._replace(
+            ran_s=(now - job.opened_at) // SECOND_NS,
+            ended=ended,
+            sent=job.sent,
+            source_ended=job.source_ended,
+            total=job.sent if job.source_ended else tally.totals.get(number),
+            failed=counts.failed + counts.expired + counts.dead_lettered,
+            rate_per_s=self._measure_rate(number, ended, now),
+            needs_servers=not job.ready or len(job.open_messages) > 0 or (job.source_ended and not job.untaken),
+        )
+
+    def _measure_rate(self, number: int, ended: int, now: int) -> float:
+        samples = self._progress[number]
+        samples.append((now, ended))
+        while now - samples[1][0] >= RATE_WINDOW_NS:
+            samples.popleft()
+        since, ended_then = samples[0]
+        return round((ended - ended_then) * SECOND_NS / (now - since), 3)
+
+
+def _outline(record: ClientRecord) -> Hashable:
+    """What an operator or an autoscaler should learn within seconds."""
+    return tuple((job.number, job.still_s > 0) for job in record.jobs), tuple(record.backlog), tuple(record.routes)
+
+
+def _counts(record: ClientRecord) -> object:
+    """Everything in a record but its times, which readers extrapolate from `at_ms`."""
+    return [(job.ended, job.sent, job.waits) for job in record.jobs], record.backlog, record.routes

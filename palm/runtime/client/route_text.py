@@ -1,0 +1,47 @@
+"""Routes as one line of text, which is how clients report them: `a.f -> [b.g | c.h] -> d.i`."""
+
+from __future__ import annotations
+
+import re
+from functools import lru_cache
+
+from palm.core.route import Branching, Route, Stage
+
+MAX_LENGTH = 300
+"""Longer routes are abbreviated, because the text becomes a metric label."""
+
+_TOKEN = re.compile(r"[\[|\]]|[^\s\[|\].]+\.[^\s\[|\].]+")
+
+
+@lru_cache(maxsize=1024)
+def route_text(route: Route) -> str:
+    shape = re.sub(r"[^.\[|\]]", "", route.shape) if isinstance(route, Branching) else "." * len(route)
+    shape = re.sub(r"(?<=[.\]])(?=[.\[])", " -> ", shape).replace("|", " | ")
+    stages = iter(route)
+    text = re.sub(r"\.", lambda _: str(next(stages)), shape)
+    return text if len(text) <= MAX_LENGTH else text[:MAX_LENGTH].rpartition(" ")[0] + " ..."
+
+
+def stages_in(text: str) -> list[Stage]:
+    """Return the stages of a route's text, in order."""
+    return [Stage(*token.split(".")) for token in _TOKEN.findall(text) if "." in token]
+
+
+def edges_in(text: str) -> list[tuple[Stage, Stage]]:
+    """Return each pair of stages of which the first sends its results to the second."""
+    edges: list[tuple[Stage, Stage]] = []
+    senders: list[Stage] = []
+    open_forks: list[tuple[list[Stage], list[Stage]]] = []  # the stage before the branches, and the branches' ends
+    for token in _TOKEN.findall(text):
+        if token == "[":
+            open_forks.append((senders, []))
+        elif token == "|" and open_forks:
+            open_forks[-1][1].extend(senders)
+            senders = open_forks[-1][0]
+        elif token == "]" and open_forks:
+            senders = open_forks.pop()[1] + senders
+        elif "." in token:
+            stage = Stage(*token.split("."))
+            edges += [(sender, stage) for sender in senders]
+            senders = [stage]
+    return edges
