@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 
 from palm.cli.loading import run_program
-from palm.process.process import run_as_child
+from palm.process.children import run_as_child
 
 if __name__ == "__main__":
     sys.exit(run_as_child(lambda program, serve: run_program(program, lambda announced: serve(announced.server))))

@@ -19,7 +19,8 @@ def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:
     parser = subparsers.add_parser(
         "drain",
         help=ABOUT,
-        description=f"{ABOUT}. A supervisor (palm run --workers, systemd) starts new ones in their place.",
+        description=f"{ABOUT}. A supervisor (palm run --workers, systemd) starts new ones in their place. "
+        "To upgrade without a gap, use palm restart.",
     )
     parser.add_argument("server", type=name, help="the server's name")
     parser.add_argument("--instance", default="", metavar="ID", help="only this one: its id, or how that begins")
@@ -55,4 +56,4 @@ def _state(one: Departure) -> str:
         return "has left"
     if one.heard:
         return "drains, and has not left yet (look again with `palm ps`)"
-    return "did not answer (is it of an older release, or not to be reached?)"
+    return "has not started to drain: it is unreachable, or is the last instance and waits for its replacement"

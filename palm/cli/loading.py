@@ -42,7 +42,8 @@ def program_of(target: str, arguments: tuple[str, ...]) -> Program:
     if not path.endswith(".py") and os.sep not in path:
         return Program(module=path, is_imported=True, arguments=arguments, folder=os.getcwd(), class_name=class_name)
     _check_file(path)
-    return Program(file=path, arguments=arguments, folder=os.getcwd(), class_name=class_name)
+    real_file = os.path.realpath(path)
+    return Program(file=path, real_file=real_file, arguments=arguments, folder=os.getcwd(), class_name=class_name)
 
 
 def _check_file(path: str) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import os
+import re
 import sys
 from logging import ERROR
 from typing import Any
@@ -27,10 +28,16 @@ from palm.core.kinds import kind_of, processes
 from palm.core.text.printable import one_line
 from palm.errors import BadRequest, PalmError
 from palm.observe.machine import shared_by
+from palm.process.channel import report_failure, supervisor_channel
 from palm.process.dev_registry import DevRegistry
-from palm.process.process import ServerOptions, serve_process
+from palm.process.endpoints import DEFAULT_ENDPOINT
+from palm.process.launch import Launch, own_launch
+from palm.process.options import MISUSED, ServerOptions
+from palm.process.process import serve_process
 from palm.process.program import Program
-from palm.process.supervisor import supervise, supervise_servers
+from palm.process.reload import watched_files
+from palm.process.stopping import exit_on_sigterm_as_init
+from palm.process.supervisor import SupervisorSettings, supervise
 from palm.process.terminal import identify, print_json, say
 
 ABOUT = SUBCOMMANDS["run"]
@@ -41,11 +48,14 @@ def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:
     parser.add_argument(
         "server",
         nargs="+",
-        help="file.py, file.py:Class or module:Class; in another language file.jar, file.js or 'exec: COMMAND'. "
-        "Several have a process each",
+        help="file.py, file.py:Class or module:Class; for other languages, file.jar, file.js or 'exec: COMMAND'. "
+        "Each server gets its own process",
     )
     parser.add_argument(
-        "--name", type=name, default=None, help="server name (default: what the file says, or the class's)"
+        "--name",
+        type=name,
+        default=None,
+        help="server name (default: from run_server, or the class name)",
     )
     parser.add_argument(
         "--functions", default="", metavar="F[,F...]", help="functions that may be called (default: all public)"
@@ -64,30 +74,47 @@ def make_script_parser(server_name: str) -> argparse.ArgumentParser:
 
 def _add_serving_options(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
-        "-p", "--ip", default="", help="address to listen on (default: the one that faces the registry)"
+        "-p", "--ip", default="", help="address to listen on (default: the address from which the registry is reached)"
     )
-    parser.add_argument(
-        "--port", type=port, default=0, metavar="N", help="port to listen on (default: one that is free)"
-    )
+    parser.add_argument("--port", type=port, default=0, metavar="N", help="port to listen on (default: any free port)")
     parser.add_argument(
         "--advertise",
         default="",
         metavar="HOST[:PORT]",
-        help="address that others dial, where it is another one: of a container, or behind NAT",
+        help="address that others should connect to, if it differs, as in a container or behind NAT",
     )
     parser.add_argument(
         "-b",
         "--db",
         default="",
         metavar="DIR",
-        help="directory for its copy of the store, which outlasts it then, and for data of its own (self.db)",
+        help="directory in which to persist the store; also available to the server as self.db",
     )
-    parser.add_argument("--workers", type=workers, default=1, metavar="N", help="processes, under one supervisor")
+    parser.add_argument("--workers", type=workers, metavar="N", help="number of processes, run by a supervisor")
     parser.add_argument(
-        "--drain", type=seconds, default=30.0, metavar="S", help="how long to drain (default: %(default)g s)"
+        "--max-messages",
+        type=_message_count,
+        default=0,
+        metavar="N",
+        help="replace a worker after it has handled N messages",
     )
     parser.add_argument(
-        "--record", default="", metavar="FILE", help="append what it does to this file, for `palm calibrate`"
+        "--max-memory",
+        type=_memory_size,
+        default=0,
+        metavar="SIZE",
+        help="replace a worker whose resident memory exceeds SIZE, such as 500M or 2G",
+    )
+    parser.add_argument("--reload", action="store_true", help="restart when a source file changes (for development)")
+    parser.add_argument(
+        "--drain",
+        type=seconds,
+        default=30.0,
+        metavar="S",
+        help="seconds to finish messages at a stop (default: 30)",
+    )
+    parser.add_argument(
+        "--record", default="", metavar="FILE", help="append a recording to this file, for `palm calibrate`"
     )
     add_registry_options(parser)
     add_log_options(parser)
@@ -95,17 +122,20 @@ def _add_serving_options(parser: argparse.ArgumentParser) -> None:
 
 
 def run(args: argparse.Namespace) -> int:
+    exit_on_sigterm_as_init()
+    supervisor_channel()  # takes its variable out of the environment
+    launch = own_launch(os.getcwd())
     if args.json_logs:
         print_json()  # why a file cannot be served is logged, too
     if len(args.server) > 1:
-        return _run_several(args)
+        return _run_several(args, launch)
     [target] = args.server
     functions = tuple(part.strip() for part in args.functions.split(",") if part.strip())
     dev_registry = DevRegistry(endpoints(args))
 
     def serve(said: Announced) -> int:
         announced = Announced(said.server, args.name or said.name, functions or said.functions)
-        return run_announced(announced, args, program, dev_registry)
+        return run_announced(announced, args, program, launch, dev_registry)
 
     # What `python server.py` would see: the same words without the file.
     words = sys.argv[1:]
@@ -119,25 +149,33 @@ def run(args: argparse.Namespace) -> int:
         return _refuse(error)
 
 
-def _run_several(args: argparse.Namespace) -> int:
+def _run_several(args: argparse.Namespace, launch: Launch) -> int:
     set_up_logging(args)
     try:
         for option in ("name", "functions", "port", "advertise"):
             if getattr(args, option):
                 raise BadRequest(f"--{option} is for one server, not for {len(args.server)}: leave it out, or run one")
+        common = _with_registry(launch, args).without_arguments(*args.server)
+        settings = SupervisorSettings(drain_s=args.drain, role="supervisor" if _needs_supervisor(args) else "worker")
         with DevRegistry(endpoints(args)) as dev_registry:
-            return supervise_servers(args.server, endpoints(args), dev_registry)
+            return supervise({server: common.with_arguments(server) for server in args.server}, settings, dev_registry)
     except PalmError as error:
         return _refuse(error)
 
 
-def run_announced(announced: Announced, args: argparse.Namespace, program: Program, dev_registry: DevRegistry) -> int:
+def run_announced(
+    announced: Announced, args: argparse.Namespace, program: Program, launch: Launch, dev_registry: DevRegistry
+) -> int:
+    """Serve the class in this process, or supervise workers that do. Returns the exit code."""
     set_up_logging(args)
     if args.json_logs:
         print_json()
         identify(announced.name)
     for line in left_out(program, announced.server):
         say(f"palm: {line}")
+    supervisor = supervisor_channel()
+    is_worker = supervisor is not None and supervisor.role == "worker"
+    launch = _with_registry(launch, args).with_arguments("--workers", "1")  # the last --workers on a line counts
     try:
         options = ServerOptions(
             name=announced.name,
@@ -156,21 +194,68 @@ def run_announced(announced: Announced, args: argparse.Namespace, program: Progr
             key=args.key,
             drain_s=args.drain,
             record=args.record,
+            json_logs=args.json_logs,
+            launch=launch if str(program) else None,
+            max_messages=args.max_messages,
+            max_memory_bytes=args.max_memory,
+            replaces_if_hung=is_worker or args.workers is not None,
         )
-        if args.workers > 1 and args.port:
-            raise BadRequest("--port is for one process, and --workers asks for several: leave one of them out")
+        _check_fixed_port(args, options)
         with dev_registry:
-            if args.workers == 1:
+            if is_worker or not _needs_supervisor(args):
                 return serve_process(announced.server, options, dev_registry)
             for there in program.begun:
                 there.end()  # each worker has its own
-            os.environ.update(shared_by(args.workers) | os.environ)
-            count = processes(args.workers, parallel=kind_of(announced.server).parallel)
-            return supervise(count, options, dev_registry)
+            workers = args.workers or 1
+            count = processes(workers, parallel=kind_of(announced.server).parallel)
+            launch = launch.with_defaults(shared_by(workers) if workers > 1 else {})
+            settings = SupervisorSettings(
+                drain_s=args.drain,
+                can_overlap=not options.has_fixed_port,
+                watched=watched_files(launch.folder, [program.file, *program.command]) if args.reload else None,
+            )
+            names = [f"worker {number} of {options.name}" for number in range(1, count + 1)]
+            return supervise(dict.fromkeys(names, launch), settings, dev_registry)
     except PalmError as error:
         return _refuse(error)
 
 
+def _needs_supervisor(args: argparse.Namespace) -> bool:
+    return bool((args.workers or 1) > 1 or args.reload or args.max_messages or args.max_memory)
+
+
+def _with_registry(launch: Launch, args: argparse.Namespace) -> Launch:
+    """Name the default registry for a child if none is named, so that only its parent serves the development one."""
+    return launch if endpoints(args) else launch.with_arguments("--etcd", DEFAULT_ENDPOINT)
+
+
+def _check_fixed_port(args: argparse.Namespace, options: ServerOptions) -> None:
+    if (args.workers or 1) > 1 and args.port:
+        raise BadRequest("--port is for one process, and --workers asks for several: leave one of them out")
+    if options.has_fixed_port and (args.max_messages or args.max_memory):
+        raise BadRequest(
+            "--max-messages and --max-memory start the new worker beside the old one, which is not possible on a "
+            "fixed port: leave out the port, or the limit"
+        )
+
+
+def _message_count(text: str) -> int:
+    if not re.fullmatch(r"[1-9][0-9]{0,17}", text):
+        raise argparse.ArgumentTypeError(f"{text!r:.200} is not a whole number above 0")
+    return int(text)
+
+
+def _memory_size(text: str) -> int:
+    match = re.fullmatch(r"([0-9]{1,15}(?:\.[0-9]{1,9})?) ?(?:([kmgt])i?b?|(b))?", text.lower())
+    size = 0 if match is None else int(float(match[1]) * 1024 ** "bkmgt".index(match[2] or match[3] or "m"))
+    if not 1 << 20 <= size <= 1 << 45:
+        raise argparse.ArgumentTypeError(
+            f"{text!r:.200} is not a size from 1M to 32T, such as 500M or 2G (a number without a unit means MiB)"
+        )
+    return size
+
+
 def _refuse(error: PalmError) -> int:
     say(f"palm run: {one_line(error)}", ERROR)
-    return 2
+    report_failure(one_line(error))
+    return MISUSED

@@ -15,9 +15,12 @@ with ignoring_user_folder():
     from palm.cli.run import make_script_parser, run_announced
     from palm.cli.run_server_arguments import announced
     from palm.errors import BadRequest
+    from palm.process.channel import supervisor_channel
     from palm.process.dev_registry import DevRegistry
+    from palm.process.launch import own_launch
+    from palm.process.options import MISUSED
     from palm.process.parent import end_with_parent
-    from palm.process.process import MISUSED
+    from palm.process.stopping import exit_on_sigterm_as_init
 
 
 def run_script(server: Callable[[], object], name: str | None, functions: Sequence[str] | None, folder: str) -> None:
@@ -34,8 +37,10 @@ def run_script(server: Callable[[], object], name: str | None, functions: Sequen
         print(f"palm: {error}", file=sys.stderr)
         sys.exit(MISUSED)
     end_with_parent()
+    exit_on_sigterm_as_init()
+    supervisor_channel()  # takes its variable out of the environment
     args = make_script_parser(said.name).parse_args()
-    sys.exit(run_announced(said, args, present(folder), DevRegistry(endpoints(args))))
+    sys.exit(run_announced(said, args, present(folder), own_launch(folder), DevRegistry(endpoints(args))))
 
 
 def _started_as() -> str:

@@ -17,6 +17,7 @@ SUBCOMMANDS: Final = {
     "why": "show the progress of jobs older than five seconds, and what they are waiting for",
     "health": "check that the instances on this machine respond and accept messages",
     "drain": "shut down a server's instances gracefully, like SIGTERM: they finish their messages and exit",
+    "restart": "replace a server's instances one at a time with the code that is now on disk",
     "secure": "restrict the cluster to authenticated members and encrypt their traffic",
     "dlq": "list, show, replay or purge dead letters (undeliverable messages) saved on this machine",
     "demo": "start a temporary cluster, analyse the Python standard library with it and check the results",

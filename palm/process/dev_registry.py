@@ -37,6 +37,7 @@ class DevRegistry:
     def __init__(self, etcd: tuple[str, ...]) -> None:
         self._is_wanted = not etcd
         self._child: subprocess.Popen[bytes] | None = None
+        self._detached: subprocess.Popen[bytes] | None = None
         self._standing_by: asyncio.Task[None] | None = None
 
     def __enter__(self) -> Self:
@@ -63,6 +64,11 @@ class DevRegistry:
         """This process is about to end, so it must not begin to serve the registry."""
         if self._standing_by is not None:
             self._standing_by.cancel()
+
+    def detach(self) -> None:
+        """Leave the registry running until the process ends, which is about to `exec` a supervisor."""
+        self.stand_down()
+        self._detached, self._child = self._child, None
 
     def close(self) -> None:
         """End the registry that this process serves. May be repeated."""

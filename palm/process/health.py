@@ -43,18 +43,25 @@ class Checked:
         self._server = server
         self._peer = peer
         self._is_draining = is_draining
-        self.path = os.path.join(_folder(), f"{server[:NAME_CHARACTERS]}.{peer[:LIFE_CHARACTERS]}")
         self._listening: asyncio.Server | None = None
+
+    @property
+    def path(self) -> str:
+        """The path of the socket. Raises OSError if no directory is writable."""
+        return os.path.join(_folder(), f"{self._server[:NAME_CHARACTERS]}.{self._peer[:LIFE_CHARACTERS]}")
 
     async def start(self) -> None:
         import asyncio  # not above: `palm health` is called every few seconds and needs neither
         import logging
 
+        from palm.net.system import forks
+
         try:
             os.makedirs(_folder(), mode=0o700, exist_ok=True)
             self._listening = await asyncio.start_unix_server(self._answer, self.path)
+            forks.part_with(self.path)
         except OSError as error:
-            logging.getLogger("palm.server").info("`palm health` does not find this instance: %s: %s", self.path, error)
+            logging.getLogger("palm.server").warning("`palm health` will not find this instance: %s", error)
 
     def close(self) -> None:
         if self._listening is not None:
@@ -73,7 +80,7 @@ class Checked:
 def check(server: str, timeout_s: float) -> list[Health]:
     """The state of this user's instances on this machine, of one server or of all."""
     found: list[Health] = []
-    with suppress(FileNotFoundError):
+    with suppress(OSError):
         for name in sorted(os.listdir(_folder())):
             if not server or name.startswith(f"{server[:NAME_CHARACTERS]}."):
                 health = _ask(name, timeout_s)

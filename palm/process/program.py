@@ -10,7 +10,7 @@ import importlib.util
 import os
 import sys
 from contextlib import contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from importlib.machinery import SourceFileLoader
 from types import CodeType, ModuleType
 from typing import TYPE_CHECKING, Iterator
@@ -43,6 +43,18 @@ class Program:
     begun: list[StartedWorker] = field(default_factory=list, repr=False, compare=False)
     """Such a process that has said what it serves, until it gets work."""
 
+    real_file: str = ""
+    """`file` with its symlinks resolved when the server started."""
+
+    def same_release(self) -> Program:
+        """Return the program for a child process, which must run the same code as its parent.
+
+        If a symlink on the way to the file was switched since the start, that is the earlier target. Kubernetes
+        deletes the earlier target when it updates a ConfigMap; then only the new code is left.
+        """
+        is_switched = self.real_file and os.path.realpath(os.path.join(self.folder, self.file)) != self.real_file
+        return replace(self, file=self.real_file) if is_switched and os.path.isfile(self.real_file) else self
+
     def __str__(self) -> str:
         return self.file or self.module or " ".join(self.command)
 
@@ -61,6 +73,7 @@ class Program:
             code = _module(main, self.module)
         else:
             sys.path.insert(0, os.path.dirname(os.path.realpath(self.file)))
+            _add_symlink_folder(self.file)
             code = _file(main, os.path.abspath(self.file))
         sys.argv[:] = [main.__file__ if self.module else self.file, *self.arguments]  # type: ignore[list-item]  # it has one
         sys.modules["__main__"] = main
@@ -75,12 +88,25 @@ def present(folder: str) -> Program:
     # The program may have taken arguments of its own from `sys.argv`.
     given = sys.orig_argv[sys.orig_argv.index(first) + 1 :] if first in sys.orig_argv else sys.argv[1:]
     file = getattr(main, "__file__", None) or ""
+    _add_symlink_folder(file)
     return Program(
         file=file if os.path.isfile(file) else "",
         module=spec.name if spec is not None else "",
         arguments=tuple(given),
         folder=folder,
+        real_file=os.path.realpath(os.path.join(folder, file)) if os.path.isfile(file) else "",
     )
+
+
+def _add_symlink_folder(file: str) -> None:
+    """Keep late imports working after Kubernetes has updated the ConfigMap that holds the program.
+
+    The files of a ConfigMap are symlinks into a directory that is deleted by the next update. Python resolves the
+    link, and would look for modules only there.
+    """
+    folder = os.path.dirname(os.path.abspath(file))
+    if os.path.islink(os.path.join(folder, "..data")) and folder not in sys.path:
+        sys.path.append(folder)
 
 
 @contextmanager

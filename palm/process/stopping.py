@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import os
 import signal
+import socket
+import threading
 from typing import Callable
 
 SIGNALS = (signal.SIGINT, signal.SIGTERM)
@@ -12,6 +15,35 @@ def stop_signals() -> tuple[signal.Signals, ...]:
     """`SIGNALS`, and SIGHUP, which comes when the terminal is closed: unless `nohup` keeps it off, or the program has a
     handler of its own for it."""
     return (*SIGNALS, signal.SIGHUP) if signal.getsignal(signal.SIGHUP) is signal.SIG_DFL else SIGNALS
+
+
+def exit_on_sigterm_as_init() -> None:
+    """Let SIGTERM end a container's first process while it is loading.
+
+    The kernel drops signals that PID 1 has no handler for, so the container would stay until it is killed. A thread
+    reacts, because the main thread may spend minutes in a library. The server installs its own handlers later.
+    """
+    if os.getpid() != 1 or signal.getsignal(signal.SIGTERM) is not signal.SIG_DFL:
+        return
+    reader, writer = socket.socketpair()
+    writer.setblocking(False)
+
+    def on_sigterm(*_: object) -> None:
+        if os.getpid() != 1:  # a forked child
+            signal.signal(signal.SIGTERM, signal.SIG_DFL)
+            signal.raise_signal(signal.SIGTERM)
+        os._exit(128 + signal.SIGTERM)
+
+    def watch() -> None:
+        with reader, writer:
+            while numbers := reader.recv(64):
+                if signal.SIGTERM in numbers and signal.getsignal(signal.SIGTERM) is on_sigterm:
+                    os._exit(128 + signal.SIGTERM)
+
+    signal.signal(signal.SIGTERM, on_sigterm)
+    signal.set_wakeup_fd(writer.fileno(), warn_on_full_buffer=False)
+    os.register_at_fork(after_in_child=lambda: signal.set_wakeup_fd(-1))
+    threading.Thread(target=watch, name="palm-sigterm", daemon=True).start()
 
 
 def stop_signal_handler(drain: Callable[[], bool], stop_at_once: Callable[[], None]) -> Callable[[int], None]:

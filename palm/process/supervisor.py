@@ -1,9 +1,8 @@
-"""The supervisor of `--workers N`, and of a `palm run` with several servers: runs a process for each, and logs the
-reason for every restart.
+"""The supervisor behind `--workers N`, several servers in one `palm run`, `--reload` and the recycling limits.
 
-The children get the same command line, with one worker or one server each. They are started anew and not forked. A
-child that dies is started again after a pause, which doubles while it keeps dying, and falls back once it has lived for
-a while. If a child's first start shows that its class is wrong, all of them end.
+It keeps one child process in each slot. A child that dies is started again after a backoff. A child that asks to be
+replaced keeps serving until its replacement is ready, and only one child is replaced at a time. Children are started
+from the command line again, never forked, so each new one runs the code that is on disk.
 """
 
 from __future__ import annotations
@@ -11,123 +10,216 @@ from __future__ import annotations
 import asyncio
 import logging
 import signal
-import sys
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Callable
 
 from palm.net.children.process import cause
 from palm.net.threads import green_threads
 from palm.process import notify
+from palm.process.channel import Ready, Replace, Replaced, supervisor_channel
 from palm.process.dev_registry import DevRegistry
-from palm.process.endpoints import DEFAULT_ENDPOINT
-from palm.process.palm_command import environment
-from palm.process.process import MISUSED, ServerOptions
+from palm.process.launch import Launch
+from palm.process.options import MISUSED
+from palm.process.reload import WatchedFiles, watch_for_changes
 from palm.process.stopping import stop_signal_handler, stop_signals
 from palm.process.terminal import print_in_background, say, settle
+from palm.process.worker import Worker
 from palm.runtime.children.pool import RESTART_BACKOFF
 
 LIVED_S = 10.0
 """A child that has lived this long counts as healthy: its next death is treated as its first."""
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SupervisorSettings:
+    drain_s: float
+    role: str = "worker"
+    """The role of the children: "supervisor" if each starts workers of its own."""
+    can_overlap: bool = True
+    """Whether a replacement can run beside the old worker. It cannot if both need the same port."""
+    watched: WatchedFiles | None = None
+    """For `--reload`: a change in these files replaces all children."""
+
+
 @dataclass(slots=True)
-class _Child:
+class _Slot:
     name: str
-    command: list[str]
-    tells: str
-    """The socket on which it says that it is ready; "" if nobody asked for that."""
+    launch: Launch
+    worker: Worker | None = None
+    replacement: Worker | None = None
     deaths: int = 0
-    """Number of consecutive processes that lived for less than `LIVED_S`."""
-    process: asyncio.subprocess.Process | None = None
+    """How many workers in a row have died soon after their start."""
+    has_been_ready: bool = False
 
 
-def supervise(workers: int, options: ServerOptions, dev_registry: DevRegistry) -> int:
-    """Run the own command line in `workers` children until told to stop. Returns 0 if all of them ended well."""
-    command = [*sys.orig_argv[1:], "--workers", "1"]  # the last --workers on a line counts
-    commands = {f"worker {number} of {options.name}": command for number in range(1, workers + 1)}
-    return _run(commands, options.etcd, options.program.folder, dev_registry)
+def supervise(
+    launches: Mapping[str, Launch],
+    settings: SupervisorSettings,
+    dev_registry: DevRegistry,
+    adopt: Callable[[], Worker] | None = None,
+) -> int:
+    """Run a child for each launch until a stop signal arrives. Returns 0 if all of them exited cleanly.
 
-
-def supervise_servers(servers: list[str], etcd: tuple[str, ...], dev_registry: DevRegistry) -> int:
-    """Run the own command line, which names all of these servers, in a child for each."""
-    rest = sys.orig_argv[1:]
-    for server in servers:
-        rest.remove(server)
-    return _run({server: [*rest, server] for server in servers}, etcd, "", dev_registry)
-
-
-def _run(commands: dict[str, list[str]], etcd: tuple[str, ...], folder: str, dev_registry: DevRegistry) -> int:
-    """By the name of each child. If no etcd is named, the default is, as only the supervisor takes part in the
-    development registry."""
+    `launches` has the name of each child for the log. `adopt` returns a running process for the first slot.
+    """
     if (refusal := green_threads.refusal()) is not None:
         raise refusal
     print_in_background()
-    registry = [] if etcd else ["--etcd", DEFAULT_ENDPOINT]
-    whole = {name: [sys.executable, *command, *registry] for name, command in commands.items()}
-    return asyncio.run(_supervise(whole, folder, dev_registry))
+
+    async def run() -> int:
+        slots = [_Slot(name, launch) for name, launch in launches.items()]
+        if adopt is not None:
+            slots[0].worker, slots[0].has_been_ready = adopt(), True
+        return await _Supervisor(slots, settings, dev_registry).run()
+
+    code = asyncio.run(run())
+    settle()
+    return code
 
 
-async def _supervise(commands: dict[str, list[str]], folder: str, dev_registry: DevRegistry) -> int:
-    loop = asyncio.get_running_loop()
-    dev_registry.stand_by()
-    stopping = asyncio.Event()
-    told = notify.Workers(len(commands)) if notify.is_wanted() else None
-    children = [
-        _Child(name, command, "" if told is None else told.address(number))
-        for number, (name, command) in enumerate(commands.items(), 1)
-    ]
+class _Supervisor:
+    def __init__(self, slots: list[_Slot], settings: SupervisorSettings, dev_registry: DevRegistry) -> None:
+        self._slots = slots
+        self._settings = settings
+        self._dev_registry = dev_registry
+        self._is_stopping = False
+        self._is_replacing = False
+        self._reloads = 0
+        self._changed = asyncio.Event()
+        """Set, and replaced by a new one, whenever anything changes that a slot may be waiting for."""
 
-    def tell(number: signal.Signals) -> None:
-        for child in children:
-            if child.process is not None and child.process.returncode is None:
-                child.process.send_signal(number)
+    async def run(self) -> int:
+        loop = asyncio.get_running_loop()
+        self._dev_registry.stand_by()
+        on_signal = stop_signal_handler(self._stop, lambda: self._signal_all(signal.SIGKILL))
+        for number in stop_signals():
+            loop.add_signal_handler(number, on_signal, number)
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, (signal.SIGINT, signal.SIGTERM, signal.SIGHUP))  # see `takeover`
+        if (parent := supervisor_channel()) is not None:
+            parent.listen(lambda message: None, self._stop)
+        with watch_for_changes(self._settings.watched, self._reload):
+            codes = await asyncio.gather(*map(self._keep_alive, self._slots))
+        self._dev_registry.stand_down()
+        return max(codes)
 
-    def drain() -> bool:
-        if stopping.is_set():
+    async def _keep_alive(self, slot: _Slot) -> int:
+        """Keep a worker in the slot until the supervisor stops, and return the exit code for it."""
+        is_first = slot.worker is None
+        while True:
+            reloads = self._reloads
+            if slot.worker is None:
+                try:
+                    slot.worker = self._start(slot)
+                except OSError as error:
+                    if not await self._back_off(slot, f"cannot be started: {error}", reloads):
+                        return 0
+                    continue
+            worker = slot.worker
+            worker.on_change = self._on_change
+            await self._wait_until(self._needs_attention, worker)
+            if not worker.has_exited:
+                await self._replace(slot, worker)
+                is_first = False
+                continue
+            code, slot.worker = await worker.wait_for_exit(), None
+            if self._is_stopping:
+                return 0 if code in (0, -signal.SIGTERM) else 1  # SIGTERM kills a worker that is still loading
+            if code == MISUSED and is_first:  # later, a file has changed, and the other workers may be fine
+                self._stop()
+                return code
+            is_first = False
+            lived_s = asyncio.get_running_loop().time() - worker.started_at
+            if lived_s >= LIVED_S:
+                slot.deaths = 0
+            if not await self._back_off(slot, f"(pid {worker.pid}) {cause(code)} after {lived_s:.1f} s", reloads):
+                return 0
+
+    def _needs_attention(self, worker: Worker) -> bool:
+        """Whether the worker has exited, or wants to be replaced and it is its turn."""
+        return worker.has_exited or (worker.request is not None and not self._is_replacing and not self._is_stopping)
+
+    def _start(self, slot: _Slot) -> Worker:
+        return Worker.start(slot.launch, role=self._settings.role)
+
+    async def _back_off(self, slot: _Slot, what_happened: str, reloads: int) -> bool:
+        """Wait before the next start, unless a file changes. Returns False if the supervisor is stopping."""
+        slot.deaths += 1
+        pause_s = RESTART_BACKOFF.delay_ns(slot.deaths) / 1e9
+        say(f"palm: {slot.name} {what_happened}; a new one starts in {pause_s:g} s", logging.WARNING)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(pause_s):
+                await self._wait_until(lambda: self._is_stopping or self._reloads != reloads)
+        return not self._is_stopping
+
+    async def _replace(self, slot: _Slot, old: Worker) -> None:
+        request, old.request = old.request, None
+        assert request is not None
+        say(f"palm: replacing {slot.name} (pid {old.pid}): {request.reason}")
+        self._is_replacing = True
+        try:
+            if self._settings.can_overlap and old.is_ready:
+                error = await self._start_replacement(slot, old, request)
+                if not old.has_exited:
+                    old.channel.send(Replaced(error))
+                if error:
+                    say(f"palm: {slot.name} (pid {old.pid}) was not replaced: {error}", logging.ERROR)
+                    return
+            else:
+                old.send_signal(signal.SIGTERM)
+            await old.wait_for_exit(self._settings.drain_s)
+            slot.worker = slot.replacement
+            if slot.worker is None and self._is_stopping:
+                slot.worker = old  # for its exit code
+        finally:
+            slot.replacement, self._is_replacing = None, False
+            self._on_change()
+
+    async def _start_replacement(self, slot: _Slot, old: Worker, request: Replace) -> str:
+        """Return "" once `slot.replacement` serves, or the reason why it does not."""
+        try:
+            slot.replacement = self._start(slot)
+        except OSError as error:
+            return f"the new worker cannot be started: {error}"
+        return await slot.replacement.try_as_replacement(request, old.server, self._settings.drain_s)
+
+    def _reload(self, path: str) -> None:
+        self._reloads += 1
+        request = Replace(f"{path} has changed")
+        for slot in self._slots:
+            for worker in filter(None, (slot.worker, slot.replacement)):
+                worker.ask_for_replacement(request)
+            if slot.replacement is not None and not slot.replacement.is_ready:
+                slot.replacement.send_signal(signal.SIGTERM)  # it is loading code that is already outdated
+        self._on_change()
+
+    def _stop(self) -> bool:
+        """Drain all children. Returns False if that was requested before."""
+        if self._is_stopping:
             return False
-        stopping.set()
-        dev_registry.stand_down()
+        self._is_stopping = True
+        self._dev_registry.stand_down()
         notify.notify(notify.STOPPING)
-        tell(signal.SIGTERM)
+        self._signal_all(signal.SIGTERM)
+        self._on_change()
         return True
 
-    on_signal = stop_signal_handler(drain, lambda: tell(signal.SIGKILL))
-    for number in stop_signals():
-        loop.add_signal_handler(number, on_signal, number)
-    codes = await asyncio.gather(*(_keep_alive(child, folder, stopping, drain) for child in children))
-    if told is not None:
-        told.close()
-    dev_registry.stand_down()
-    settle()
-    return max(codes)
+    def _signal_all(self, number: signal.Signals) -> None:
+        for slot in self._slots:
+            for worker in filter(None, (slot.worker, slot.replacement)):
+                worker.send_signal(number)
 
+    def _on_change(self) -> None:
+        was_ready = all(slot.has_been_ready for slot in self._slots)
+        for slot in self._slots:
+            slot.has_been_ready |= slot.worker is not None and slot.worker.is_ready
+        if not was_ready and all(slot.has_been_ready for slot in self._slots):
+            notify.notify(notify.READY)
+            if (parent := supervisor_channel()) is not None:
+                parent.send(Ready())
+        self._changed.set()
+        self._changed = asyncio.Event()
 
-async def _keep_alive(child: _Child, folder: str, stopping: asyncio.Event, stop: Callable[[], object]) -> int:
-    loop = asyncio.get_running_loop()
-    is_first = True
-    surroundings = environment() | ({notify.SOCKET: child.tells} if child.tells else {})
-    while True:
-        begin = loop.time()
-        # A session of its own: Ctrl-C reaches the supervisor only, which passes it on once.
-        child.process = await asyncio.create_subprocess_exec(
-            *child.command, start_new_session=True, env=surroundings, cwd=folder or None
-        )
-        code = await child.process.wait()
-        if stopping.is_set():
-            return 0 if code in (0, -signal.SIGTERM) else 1  # by the signal: before it served anybody
-        if code == MISUSED and is_first:  # later it is a file that was changed, and the others may serve well
-            stop()
-            return code
-        is_first = False
-        lived_s = loop.time() - begin
-        child.deaths = 1 if lived_s >= LIVED_S else child.deaths + 1
-        pause_s = RESTART_BACKOFF.delay_ns(child.deaths) / 1e9
-        say(
-            f"palm: {child.name} (pid {child.process.pid}) {cause(code)} after {lived_s:.1f} s; a new one starts in "
-            f"{pause_s:g} s",
-            logging.WARNING,
-        )
-        with suppress(TimeoutError):
-            await asyncio.wait_for(stopping.wait(), pause_s)
-            return 0
+    async def _wait_until(self, condition: Callable[..., bool], *arguments: object) -> None:
+        while not condition(*arguments):
+            await self._changed.wait()

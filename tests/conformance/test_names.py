@@ -13,7 +13,7 @@ import pytest
 from examples.parallel.primes import Primes
 from examples.text.clean import Clean
 from palm.errors import NameTaken
-from palm.process.process import MISUSED
+from palm.process.options import MISUSED
 from palm.sim.cluster import ServerSpec, SimInstance
 from palm.testing.simulate import Simulation
 from tests.support.cluster import Cluster, Running, cluster, wait_until

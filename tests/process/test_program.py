@@ -15,7 +15,7 @@ import pytest
 from palm.cli.loading import program_of, run_program
 from palm.cli.run_server_arguments import Announced
 from palm.errors import BadRequest
-from palm.process.process import _equip as equip
+from palm.process.children import equip
 
 SERVER = """\
 from palm import RegisteredServer, run_server

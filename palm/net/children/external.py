@@ -69,9 +69,9 @@ def start_process(command: Sequence[str], environment: Mapping[str, str]) -> Pro
 def begun(command: Sequence[str], environment: Mapping[str, str], start: Start = start_process) -> StartedWorker:
     """Start the program, to hear what it serves. `BadRequest` says why it serves nothing."""
     with ExitStack() as opened:
-        path, listener = _listener(opened)
-        listener.settimeout(0.05)
         try:
+            path, listener = _listener(opened)
+            listener.settimeout(0.05)
             process = start(command, {**environment, SOCKET: path})
         except OSError as error:
             raise BadRequest(f"{command[0]} cannot be started: {error.strerror}") from error

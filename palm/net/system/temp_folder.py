@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import shutil
 import tempfile
@@ -21,9 +22,28 @@ LONGEST_SOCKET = 103
 
 
 def folder_for_sockets(longest: str) -> str:
-    """The temporary folder; `/tmp` where the path of a socket with such a long name in it would be too long."""
-    folder = tempfile.gettempdir()
-    return folder if len(os.fsencode(os.path.join(folder, longest))) <= LONGEST_SOCKET else "/tmp"
+    """Return a writable directory in which a socket named `longest` has a path that is short enough.
+
+    That is normally the temporary directory. A container with a read-only root file system has none, but still has
+    /dev/shm. Raises OSError if nothing is writable.
+    """
+    with suppress(FileNotFoundError):
+        folder = tempfile.gettempdir()
+        # Python's last resort is the working directory, which differs between a server and `palm health`.
+        is_named = folder in ("/tmp", *map(os.environ.get, ("TMPDIR", "TEMP", "TMP"))) or folder != _working_directory()
+        if is_named and len(os.fsencode(os.path.join(folder, longest))) <= LONGEST_SOCKET:
+            return folder
+    for folder in ("/tmp", "/dev/shm"):
+        if os.access(folder, os.W_OK | os.X_OK):
+            return folder
+    raise OSError(errno.EROFS, "no writable directory for sockets (mount one at /tmp, or set TMPDIR)")
+
+
+def _working_directory() -> str:
+    try:
+        return os.getcwd()
+    except OSError:  # it was deleted
+        return ""
 
 
 @contextmanager

@@ -27,7 +27,9 @@ wait for a full pipe."""
 
 
 class MainThread:
-    def __init__(self) -> None:
+    def __init__(self, exit_now: Callable[[int], None] = os._exit) -> None:
+        """`exit_now` ends the process if user code keeps the main thread busy after the server has stopped."""
+        self._exit_now = exit_now
         self._given: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
         self._is_free = threading.Event()
 
@@ -68,7 +70,7 @@ class MainThread:
                     last = threading.Thread(target=_end, daemon=True)
                     last.start()
                     last.join(FREE_S)
-                    os._exit(code)
+                    self._exit_now(code)
 
         threading.Thread(target=beside, name="palm", daemon=True).start()
         while (work := self._given.get()) is not None:

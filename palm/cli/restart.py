@@ -1,0 +1,64 @@
+"""`palm restart`: a rolling restart of a server's instances, on every machine."""
+
+from __future__ import annotations
+
+import argparse
+import json
+from typing import Any
+
+from palm.cli.cluster import add_client_options, open_client, say, say_error
+from palm.cli.options import name, seconds
+from palm.cli.subcommands import SUBCOMMANDS
+from palm.errors import PalmError
+from palm.runtime.client.restarting import Restart, restart
+
+ABOUT = SUBCOMMANDS["restart"]
+
+
+def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:
+    parser = subparsers.add_parser(
+        "restart",
+        help=ABOUT,
+        description=f"{ABOUT}. Each instance drains only after its replacement serves. "
+        "If the new code fails to start, the restart stops and the remaining instances keep serving.",
+    )
+    parser.add_argument("server", type=name, help="name of the server")
+    parser.add_argument("--instance", default="", metavar="ID", help="restart only the instance with this id or prefix")
+    parser.add_argument(
+        "--timeout",
+        type=seconds,
+        default=300.0,
+        metavar="S",
+        help="seconds that each new worker may take to start (default: %(default)g)",
+    )
+    add_client_options(parser)
+    parser.set_defaults(run=run)
+
+
+def run(args: argparse.Namespace) -> int:
+    """Return 0 if all instances were replaced, and 1 otherwise."""
+    timeout_ns = round(args.timeout * 1e9)
+    try:
+        with open_client(args) as client:
+            restarts = client.operate(lambda engine: restart(engine, args.server, args.instance, timeout_ns, _report))
+    except PalmError as error:
+        say_error("restart", error, debug=args.debug)
+        return 1
+    if args.json:
+        print(json.dumps([_entry(one) for one in restarts]))
+    return 1 if restarts[-1].error else 0
+
+
+def _report(one: Restart) -> None:
+    outcome = f"replaced by {one.new.peer}" if one.new is not None else f"not replaced, stopping here: {one.error}"
+    say("restart", f"{one.old.server} {one.old.peer} on {one.old.host}: {outcome}")
+
+
+def _entry(one: Restart) -> dict[str, Any]:
+    return {
+        "server": one.old.server,
+        "instance": one.old.peer,
+        "host": one.old.host,
+        "replacement": None if one.new is None else one.new.peer,
+        "error": one.error,
+    }

@@ -1,0 +1,137 @@
+"""The connection between a supervisor and one of its workers: a socket pair that carries one JSON message per line.
+
+The two may run different releases of PALM during an upgrade, so unknown messages and fields are ignored.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import socket
+from collections.abc import Callable
+from contextlib import suppress
+from functools import cache
+
+import msgspec
+
+from palm.net.system import forks
+
+VARIABLE = "PALM_SUPERVISOR"
+"""The environment variable that gives a child its role and its end of the socket pair, as in `worker:7`."""
+
+MAX_TEXT_LENGTH = 1_000
+"""Error texts are cut to this length, so that sending never blocks."""
+
+START_TIMEOUT_S = 300.0
+"""How long a replacement may take to start, unless the request says otherwise."""
+
+
+class Ready(msgspec.Struct, tag=True):
+    """From a worker: it is registered under the name `server`."""
+
+    server: str = ""
+
+
+class Healthy(msgspec.Struct, tag=True):
+    """From a worker, after `Ready`: its health checks have passed for the first time."""
+
+
+class Failed(msgspec.Struct, tag=True):
+    """From a worker: it cannot start, and is about to exit."""
+
+    error: str
+
+
+class Replace(msgspec.Struct, tag=True):
+    """From a worker: start another one in its place. `reason` is for the log.
+
+    With `is_strict`, the sender works well enough, so the new worker must pass its health checks and have the same
+    server name. The supervisor answers with `Replaced`.
+    """
+
+    reason: str
+    timeout_s: float = START_TIMEOUT_S
+    is_strict: bool = False
+
+
+class Replaced(msgspec.Struct, tag=True):
+    """To a worker: its replacement serves, so it should drain. With an `error`, it should continue to serve."""
+
+    error: str = ""
+
+
+Message = Ready | Healthy | Failed | Replace | Replaced
+
+
+class Channel:
+    """One end of the socket pair."""
+
+    def __init__(self, fd: int, role: str = "") -> None:
+        self.fd = fd
+        self.role = role
+        """In a child: "worker", or "supervisor" if it should start workers of its own."""
+        self._unread = b""
+        self._on_message: Callable[[Message], None] | None = None
+        self._on_close: Callable[[], object] = lambda: None
+        os.set_inheritable(fd, False)
+        os.set_blocking(fd, False)
+        forks.keep_fd(fd)
+
+    def send(self, message: Message) -> None:
+        """Send a message. It is dropped if the other side has exited."""
+        with suppress(OSError):
+            os.write(self.fd, msgspec.json.encode(message) + b"\n")
+
+    def listen(self, on_message: Callable[[Message], None], on_close: Callable[[], object] = lambda: None) -> None:
+        """Deliver messages on the running event loop. `on_close` is called if the other side exits."""
+        self._on_message, self._on_close = on_message, on_close
+        asyncio.get_running_loop().add_reader(self.fd, self._read)
+
+    def stop_listening(self) -> None:
+        self._on_message = None
+        asyncio.get_running_loop().remove_reader(self.fd)
+
+    def close(self) -> None:
+        """Deliver the messages that have already arrived, and close this end."""
+        self._read()
+        self.stop_listening()
+        forks.close(self.fd)
+
+    def _read(self) -> None:
+        while self._on_message is not None:
+            try:
+                data = os.read(self.fd, 1 << 16)
+            except BlockingIOError:
+                return
+            except OSError:
+                data = b""
+            if not data:
+                self.stop_listening()
+                self._on_close()
+                return
+            *lines, self._unread = (self._unread + data).split(b"\n")
+            for line in lines:
+                with suppress(msgspec.DecodeError):
+                    self._on_message(msgspec.json.decode(line, type=Message))
+
+
+def channel_pair() -> tuple[Channel, socket.socket]:
+    """Return the supervisor's end, and the socket to pass to the child."""
+    ours, theirs = socket.socketpair()
+    return Channel(ours.detach()), theirs
+
+
+@cache
+def supervisor_channel() -> Channel | None:
+    """Return the channel to this process's supervisor, or None if it has none."""
+    role, _, fd = os.environ.pop(VARIABLE, "").partition(":")  # not meant for children of this process
+    try:
+        return Channel(int(fd), role)
+    except (ValueError, OSError):
+        return None
+
+
+def report_failure(error: str) -> None:
+    """Tell the supervisor, if there is one, why this process cannot start."""
+    if (channel := supervisor_channel()) is not None:
+        channel.send(Failed(error[:MAX_TEXT_LENGTH].encode(errors="backslashreplace").decode()))

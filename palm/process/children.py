@@ -1,0 +1,92 @@
+"""Starts the child processes that run an instance's functions, and is the main function of a Python child."""
+
+from __future__ import annotations
+
+import logging
+import signal
+import sys
+from dataclasses import replace
+from functools import partial
+from types import FrameType
+from typing import Callable
+
+from palm.errors import PalmError
+from palm.net.children.child_main import ChildLife, ChildPipes
+from palm.net.children.external import ExternalAdapter
+from palm.net.children.process import ChildProcess
+from palm.net.children.python import Python
+from palm.net.client_world import NetWorld
+from palm.observe.machine import shared_by
+from palm.ports.child import Child, ChildConfig, Parent
+from palm.process.blame import make_server
+from palm.process.options import ServerOptions
+from palm.process.palm_command import environment
+from palm.process.parent import PARENT
+from palm.process.program import Program
+from palm.process.stopping import SIGNALS
+from palm.runtime.user_code.options import options_of
+from palm.runtime.user_code.process_context import ProcessContext, at_hand, bind
+from palm.server.answers import answered
+
+log = logging.getLogger("palm.server")
+
+
+def equip(server: object, db: str) -> None:
+    """Set `self.db`, unless `__init__` has made something else of that name: a connection to a database."""
+    if db and isinstance(getattr(server, "db", None), str | None):
+        object.__setattr__(server, "db", db)
+
+
+def process_context(options: ServerOptions) -> ProcessContext:
+    settings = options.etcd_settings()
+    return ProcessContext(
+        lambda name: NetWorld(
+            settings,
+            cluster=options.namespace,
+            name=f"{options.name}-{name}",
+            log=log.info,
+            on_behalf=options.name,
+        )
+    )
+
+
+def max_children(function: Callable[..., object]) -> int:
+    """How many child processes the function may have."""
+    return options_of(function).concurrency or 1 if options_of(function).process else 1
+
+
+def start_child(options: ServerOptions, inside: ProcessContext, most: int, duty: ChildConfig, parent: Parent) -> Child:
+    """`most`: how many there may be."""
+    surroundings = {**shared_by(most), **environment(), PARENT: ""}  # it has its own way of ending with us
+    if options.program.command:
+        begun = options.program.begun.pop() if options.program.begun else None
+        adapter = ExternalAdapter(duty, partial(answered, inside), options.db, begun)
+        return ChildProcess(options.program.command, surroundings, adapter, parent)
+    birth = duty, logging.getLogger().getEffectiveLevel(), replace(options, program=options.program.same_release())
+    return ChildProcess([sys.executable, "-P", "-m", "palm.cli.child"], surroundings, Python(birth), parent)
+
+
+def run_as_child(run: Callable[[Program, Callable[[Callable[[], object]], int]], int]) -> int:
+    """The main function of a child process. `run` runs the program of its parent, and serves its class."""
+    for number in SIGNALS:
+        signal.signal(number, _ignore_stop_signals)
+    life = ChildLife(ChildPipes(*map(int, sys.argv[1:])))
+    options: ServerOptions = life.settings
+
+    def make(server_class: Callable[[], object]) -> object:
+        server = make_server(server_class)
+        equip(server, options.db)
+        inside = process_context(options)
+        inside.server = options.name
+        inside.marks = at_hand(partial(life.voice.say, "marked"))
+        bind(server, inside)
+        return server
+
+    try:
+        return run(options.program, lambda server_class: life.serve(lambda: make(server_class)))
+    except PalmError as error:
+        return life.fail(error)
+
+
+def _ignore_stop_signals(number: int, frame: FrameType | None) -> None:
+    """Ignore signals to stop: service managers send them to each process of a unit, and the parent ends this one."""

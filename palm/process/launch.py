@@ -1,0 +1,61 @@
+"""Records how this `palm run` was started, so that a supervisor can start it again with the latest code.
+
+Deployments often switch a `current` symlink to a new release. Every path here is therefore kept as the user wrote it,
+with its symlinks unresolved.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
+
+
+@dataclass(frozen=True, slots=True)
+class Launch:
+    """A command line, with its working directory ("" to inherit it) and environment."""
+
+    command: tuple[str, ...]
+    folder: str
+    environment: Mapping[str, str] = field(repr=False)
+
+    def with_arguments(self, *arguments: str) -> Launch:
+        return replace(self, command=(*self.command, *arguments))
+
+    def without_arguments(self, *arguments: str) -> Launch:
+        command = list(self.command)
+        for argument in arguments:
+            del command[command.index(argument, 1)]
+        return replace(self, command=tuple(command))
+
+    def with_defaults(self, variables: Mapping[str, str]) -> Launch:
+        """Add the environment variables that are not set yet."""
+        return replace(self, environment={**variables, **self.environment})
+
+
+def own_launch(folder: str) -> Launch:
+    """Return the launch of this process, which started in `folder`.
+
+    Call it before the user's program runs, if possible: settings that the program loads into the environment would
+    otherwise override those of the next release.
+    """
+    return Launch(_own_command(), _unresolved(folder), dict(os.environ))
+
+
+def _own_command() -> tuple[str, ...]:
+    interpreter, *arguments = sys.orig_argv
+    script = arguments[0] if arguments else ""
+    if os.path.basename(script) == "palm" and os.path.isfile(script) and os.access(script, os.X_OK):
+        # The script's first line names the interpreter, and the next release may have its own virtual environment.
+        return (script if os.sep in script else os.path.join(os.curdir, script), *arguments[1:])
+    return (interpreter if os.sep in interpreter else sys.executable, *arguments)
+
+
+def _unresolved(folder: str) -> str:
+    """Return the shell's name for the working directory. The kernel only knows the one with symlinks resolved."""
+    named = os.environ.get("PWD", "")
+    try:
+        return named if os.path.isabs(named) and os.path.samefile(named, folder) else folder
+    except OSError:
+        return folder

@@ -1,0 +1,39 @@
+"""`--max-messages` and `--max-memory`: decides when a worker should be replaced by a fresh one."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable
+
+from palm.process.terminal import say
+
+MIB = 1 << 20
+
+MESSAGES_POLL_S = 0.05
+MEMORY_POLL_S = 1.0
+
+MIN_LIFE_S = 60.0
+"""How long a worker lives if it exceeds `--max-memory` from the start. Its replacement will be no smaller."""
+
+
+async def wait_for_message_limit(handled: Callable[[], int], max_messages: int) -> str:
+    """Return the reason for a replacement once `handled()` has reached the limit."""
+    while handled() < max_messages:
+        await asyncio.sleep(MESSAGES_POLL_S)
+    return f"it has handled {handled():,} messages (--max-messages {max_messages})"
+
+
+async def wait_for_memory_limit(memory_bytes: Callable[[], int], max_bytes: int) -> str:
+    """Return the reason for a replacement once `memory_bytes()` exceeds the limit."""
+    limit = f"--max-memory {max_bytes / MIB:g}M"
+    if (used := memory_bytes()) > max_bytes:
+        say(
+            f"palm: this worker uses {used / MIB:.0f} MiB at its start, which is above {limit}; "
+            f"it is replaced every {MIN_LIFE_S:g} s unless you raise the limit",
+            logging.WARNING,
+        )
+        await asyncio.sleep(MIN_LIFE_S)
+    while (used := await asyncio.to_thread(memory_bytes)) <= max_bytes:
+        await asyncio.sleep(MEMORY_POLL_S)
+    return f"it uses {used / MIB:.0f} MiB ({limit})"

@@ -1,0 +1,99 @@
+"""`palm run --reload`: notices when the server's source files change."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import threading
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from typing import NamedTuple
+
+from palm.core.text.commands import STARTERS
+from palm.process.terminal import say
+
+SUFFIXES = (".py", *STARTERS)
+
+QUIET_MS = 100
+"""Changes are collected until no more arrive for this long, because editors write a file in several steps."""
+
+SYMLINK_POLL_MS = 500
+
+
+class WatchedFiles(NamedTuple):
+    """The directories to watch, with their subdirectories, and the files named on the command line.
+
+    Symlinks are unresolved in both: switching one counts as a change.
+    """
+
+    folders: tuple[str, ...]
+    files: tuple[str, ...]
+
+
+def watched_files(folder: str, names: Sequence[str]) -> WatchedFiles:
+    """Choose what to watch for a server that was started in `folder`. `names` that are not files are ignored.
+
+    That is `folder` if it contains the server, and otherwise the directory of the server's file.
+    """
+    paths = (os.path.normpath(os.path.join(folder, name)) for name in names)
+    files = tuple(path for path in paths if os.path.isfile(path))
+    inside = folder.rstrip(os.sep) + os.sep
+    folders = [folder if inside != os.sep and file.startswith(inside) else os.path.dirname(file) for file in files]
+    return WatchedFiles(tuple(dict.fromkeys(folders or [folder])), files)
+
+
+@contextmanager
+def watch_for_changes(watched: WatchedFiles | None, on_change: Callable[[str], None]) -> Iterator[None]:
+    """Within the block, call `on_change` on the running event loop with the path of a file that has changed."""
+    if watched is None:
+        yield
+        return
+    loop, stop = asyncio.get_running_loop(), threading.Event()
+
+    def watch() -> None:
+        while not stop.is_set():
+            try:
+                for path in _changes(watched, stop):
+                    loop.call_soon_threadsafe(on_change, path)
+            except (OSError, RuntimeError) as error:
+                say(f"palm: --reload cannot watch {', '.join(watched.folders)}: {error}", logging.WARNING)
+                stop.wait(5)
+
+    thread = threading.Thread(target=watch, name="palm-reload", daemon=True)
+    thread.start()
+    try:
+        yield
+    finally:
+        stop.set()
+        thread.join()
+
+
+def _changes(watched: WatchedFiles, stop: threading.Event) -> Iterator[str]:
+    """Yield changed paths. Returns after a symlink was switched, because other directories must be watched then."""
+    import watchfiles  # only a supervisor with --reload needs it
+
+    logging.getLogger("watchfiles").setLevel(logging.WARNING)  # it logs every timeout
+    targets = {path: os.path.realpath(path) for path in (*watched.files, *watched.folders)}
+    roots = [targets[folder] for folder in watched.folders]
+    ignored = {*watchfiles.DefaultFilter.ignore_dirs, "site-packages"}
+
+    def is_source(change: watchfiles.Change, path: str) -> bool:
+        *folders, name = min((os.path.relpath(path, root) for root in roots), key=len).split(os.sep)
+        is_hidden = any(part.startswith(".") for part in (*folders, name))
+        return path in targets.values() or (name.endswith(SUFFIXES) and not is_hidden and ignored.isdisjoint(folders))
+
+    for changes in watchfiles.watch(
+        *roots,
+        watch_filter=is_source,
+        step=QUIET_MS,
+        stop_event=stop,
+        rust_timeout=SYMLINK_POLL_MS,
+        yield_on_timeout=True,
+        ignore_permission_denied=True,
+    ):
+        if switched := [path for path, target in targets.items() if os.path.realpath(path) != target]:
+            yield switched[0]
+            return
+        if changes:
+            yield min(path for _, path in changes)

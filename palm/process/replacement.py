@@ -1,0 +1,164 @@
+"""A serving process's side of a restart: it asks for its replacement, and drains once that serves.
+
+The reasons are `palm restart`, a recycling limit, a function that hangs, and `palm drain` of the last instance. The
+request goes to the supervisor, or to `palm.process.takeover` if there is none.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable, Coroutine
+from typing import Any
+
+from palm.core.backoff import Backoff
+from palm.core.effect import Retire
+from palm.core.message import RestartStatus
+from palm.process.channel import START_TIMEOUT_S, Message, Replace, Replaced, supervisor_channel
+from palm.process.options import ServerOptions
+from palm.process.takeover import Takeover
+from palm.process.terminal import say
+from palm.runtime.server_instance import ServerInstance
+
+RETRY_BACKOFF = Backoff(first_ns=5_000_000_000, max_ns=300_000_000_000)
+"""The delay before a worker that needs a replacement asks again, after the new code has failed to start."""
+
+SUCCESSOR_JOIN_S = 10.0
+"""How long a replaced instance expects its successor to appear and ask for the store."""
+
+
+def _restart_status(options: ServerOptions) -> RestartStatus:
+    """Return whether `palm restart` can replace a process with these options."""
+    if options.has_fixed_port:
+        return RestartStatus("impossible", detail="it has a fixed port, so a replacement cannot run beside it")
+    if options.launch is None:
+        return RestartStatus("impossible", detail="its program is not in a file, so it cannot be started again")
+    return RestartStatus("possible")
+
+
+class Replacement:
+    """Decides when one instance starts to drain. `drain` starts that, and may be called several times."""
+
+    def __init__(
+        self, instance: ServerInstance, options: ServerOptions, takeover: Takeover, drain: Callable[[], object]
+    ) -> None:
+        self._instance = instance
+        self._options = options
+        self._takeover = takeover
+        self._drain = drain
+        self._loop = asyncio.get_running_loop()
+        self._supervisor = supervisor_channel()
+        self._status = instance.restart_status = _restart_status(options)
+        self._pending: asyncio.Future[str] | None = None
+        """The outcome of the request that is under way: "" or an error."""
+        self._has_failed = False
+        """Whether the latest request has failed."""
+        self._replaced_at: float | None = None
+        self._is_drain_requested = False
+        self._is_stopping = False
+        self._tasks: set[asyncio.Task[None]] = set()
+        instance.on_restart = self._on_restart
+        instance.handover.expect_successor = self._expect_successor
+        if self._supervisor is not None:
+            self._supervisor.listen(self._on_message, self.stop)
+
+    @property
+    def is_replaced(self) -> bool:
+        """Whether another process has taken over the work of this one."""
+        return self._replaced_at is not None and not self._is_stopping
+
+    def stop(self) -> None:
+        """Drain without a replacement, because the whole `palm run` is stopping."""
+        self._is_stopping = True
+        self._takeover.stop()
+        self._drain()
+
+    def close(self) -> None:
+        for task in self._tasks:
+            task.cancel()
+
+    def replace_when(self, reason: Awaitable[str], *, is_strict: bool = True) -> None:
+        """Replace this process once `reason` has returned, and keep trying if the new code fails to start."""
+
+        async def replace() -> None:
+            request, failures = Replace(await reason, is_strict=is_strict), 0
+            while await self._request(request):
+                failures += 1
+                await asyncio.sleep(RETRY_BACKOFF.delay_ns(failures) / 1e9)
+
+        self._spawn(replace())
+
+    def on_drain_request(self) -> None:
+        """Handle `palm drain`. Under a supervisor, the server's last instance first waits for its replacement."""
+        if self._supervisor is None or self._options.has_fixed_port:
+            self.stop()
+        elif not self._is_drain_requested:
+            self._is_drain_requested = True
+            self._spawn(self._drain_without_gap())
+
+    async def _drain_without_gap(self) -> None:
+        instance = self._instance
+        if await instance.handover.other_instances() == []:
+            error = await self._request(Replace("the last instance was asked to drain"))
+            if error and instance.store.last_copy() is not None and instance.store.copy.store.items:
+                say(
+                    f"palm: {instance.name} does not drain, because it has the only replica of its store and was not "
+                    "replaced (SIGTERM stops it anyway)",
+                    logging.WARNING,
+                )
+                await asyncio.sleep(RETRY_BACKOFF.first_ns / 1e9)  # `palm drain` repeats its request
+                self._is_drain_requested = False
+                return
+        self._drain()
+
+    def _expect_successor(self) -> bool:
+        if self._is_stopping:
+            return False
+        if self._replaced_at is not None:
+            return self._loop.time() < self._replaced_at + SUCCESSOR_JOIN_S
+        if not self._is_drain_requested or self._has_failed:
+            return False
+        self._request(Replace("it is draining, and no other instance can take its store"))
+        return True
+
+    def _on_restart(self, order: Retire) -> None:
+        if self._status.state != "impossible" and order.restart != self._status.request:
+            self._status = RestartStatus("starting", order.restart)
+            self._instance.show_restart(self._status)
+            timeout_s = order.start_timeout_ms / 1e3 or START_TIMEOUT_S
+            self._request(Replace("`palm restart` asked for it", timeout_s, is_strict=True))
+
+    def _request(self, request: Replace) -> asyncio.Future[str]:
+        """Ask for a replacement, unless one is already on its way. The future has "" or an error."""
+        if self._pending is None:
+            self._pending = self._loop.create_future()
+            if self._supervisor is not None:
+                self._supervisor.send(request)
+            elif not self._is_stopping:
+                self._spawn(self._take_over(request))
+        return self._pending
+
+    async def _take_over(self, request: Replace) -> None:
+        if error := await self._takeover.replace(request):
+            say(f"palm: {self._options.name} was not replaced: {error}", logging.ERROR)
+        self._on_message(Replaced(error))
+
+    def _on_message(self, message: Message) -> None:
+        if not isinstance(message, Replaced):
+            return
+        self._has_failed = bool(message.error)
+        if self._pending is not None and not self._pending.done():
+            self._pending.set_result(message.error)
+        if not message.error:
+            self._replaced_at = self._loop.time()
+            self._drain()
+            return
+        self._pending = None
+        if self._status.state == "starting":
+            self._status = RestartStatus("failed", self._status.request, message.error)
+            self._instance.show_restart(self._status)
+
+    def _spawn(self, coroutine: Coroutine[Any, Any, None]) -> None:
+        task = self._loop.create_task(coroutine)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)

@@ -1,0 +1,163 @@
+"""Replaces a `palm run` that has no supervisor, without giving up its process id.
+
+The shell, systemd or the container runtime is waiting for this process, so it must not exit. It starts its replacement
+as a child, drains, and then turns into that child's supervisor with `exec`, which frees the memory of the old code.
+"""
+
+from __future__ import annotations
+
+import atexit
+import gc
+import io
+import os
+import signal
+import sys
+import threading
+from contextlib import suppress
+from typing import NoReturn
+
+import msgspec
+
+from palm.net.children.fork_server import importable
+from palm.net.system import forks
+from palm.process.channel import Channel, Replace
+from palm.process.dev_registry import DevRegistry
+from palm.process.launch import Launch
+from palm.process.options import ServerOptions
+from palm.process.supervisor import SupervisorSettings, supervise
+from palm.process.terminal import identify, print_json, say, settle
+from palm.process.worker import EXIT_TIMEOUT_S, Worker
+
+VARIABLE = "PALM_TAKEOVER"
+"""The environment variable that carries `_State` across the `exec`."""
+
+
+class _State(msgspec.Struct):
+    server: str
+    pid: int
+    fd: int
+    command: tuple[str, ...]
+    folder: str
+    python_path: str | None
+    """The launch's PYTHONPATH. The supervisor has another one, to find this installation of PALM."""
+    etcd: tuple[str, ...]
+    drain_s: float
+    json_logs: bool
+
+
+class Takeover:
+    """Starts the replacement of this process, and supervises it after this process has drained."""
+
+    def __init__(self, options: ServerOptions, dev_registry: DevRegistry) -> None:
+        self._options = options
+        self._dev_registry = dev_registry
+        self._successor: Worker | None = None
+        self._is_stopping = False
+        self._exiting = threading.Lock()
+
+    async def replace(self, request: Replace) -> str:
+        """Start the replacement. Returns "" once it serves, or the reason why it does not."""
+        options = self._options
+        assert options.launch is not None, "an instance without a launch refuses restarts"
+        say(f"palm: replacing {options.name} (pid {os.getpid()}): {request.reason}")
+        try:
+            # Not tethered, because the kernel would take the end of this thread for the death of the parent.
+            successor = self._successor = Worker.start(options.launch, is_tethered=False)
+        except OSError as error:
+            return f"the new worker cannot be started: {error}"
+        atexit.register(self._at_exit)
+        if error_text := await successor.try_as_replacement(request, options.name, options.drain_s):
+            atexit.unregister(self._at_exit)
+            self._successor = None
+            return error_text
+        successor.channel.stop_listening()  # its next messages are for the supervisor
+        self._dev_registry.detach()
+        # Threads of the old code must not leave the successor without a supervisor.
+        deadline = threading.Timer(options.drain_s + EXIT_TIMEOUT_S, self.exit, [0])
+        deadline.daemon = True
+        deadline.start()
+        return ""
+
+    def stop(self) -> None:
+        """Stop the replacement too, because the whole `palm run` was told to stop."""
+        self._is_stopping = True
+        if self._successor is not None:
+            self._successor.send_signal(signal.SIGTERM)
+
+    def exit(self, code: int) -> NoReturn:
+        """End the old code at once, like `os._exit`. If there is a successor, become its supervisor instead."""
+        self._exiting.acquire()
+        if self._successor is None or forks.is_child:
+            os._exit(code)
+        self._become_supervisor(self._successor)
+
+    def _at_exit(self) -> None:
+        """Do what Python would still do before it exits, since `exec` skips that."""
+        atexit.unregister(self._at_exit)
+        if self._successor is None or forks.is_child:
+            return
+        atexit._run_exitfuncs()
+        gc.unfreeze()
+        for file in [one for one in gc.get_objects() if issubclass(type(one), io.BufferedIOBase | io.TextIOBase)]:
+            with suppress(Exception):  # closed, or a user's class that raises
+                file.flush()
+        self.exit(0)
+
+    def _become_supervisor(self, successor: Worker) -> NoReturn:
+        options, launch = self._options, self._options.launch
+        assert launch is not None
+        state = _State(
+            options.name,
+            successor.pid,
+            -1 if successor.has_exited else successor.channel.fd,
+            launch.command,
+            launch.folder,
+            launch.environment.get("PYTHONPATH"),
+            options.etcd,
+            options.drain_s,
+            options.json_logs,
+        )
+        if not successor.has_exited:
+            os.set_inheritable(state.fd, True)
+        settle()
+        # Blocked signals stay pending across the exec, until the supervisor has installed its handlers.
+        signal.pthread_sigmask(signal.SIG_BLOCK, (signal.SIGINT, signal.SIGTERM, signal.SIGHUP))
+        if self._is_stopping:
+            signal.pthread_kill(threading.get_ident(), signal.SIGTERM)
+        environment = {
+            **launch.environment,
+            "PYTHONPATH": importable()["PYTHONPATH"],
+            VARIABLE: msgspec.json.encode(state).decode(),
+        }
+        os.execve(sys.executable, [sys.executable, "-P", "-m", "palm.process.takeover", options.name], environment)
+
+
+def _supervise_successor() -> int:
+    state = msgspec.json.decode(os.environ.pop(VARIABLE), type=_State)
+    if state.json_logs:
+        print_json()
+        identify(state.server)
+    environment = {name: value for name, value in os.environ.items() if name != "PYTHONPATH"}
+    if state.python_path is not None:
+        environment["PYTHONPATH"] = state.python_path
+
+    def adopt() -> Worker:
+        worker = Worker(state.pid, Channel(state.fd), lambda: _wait_for(state.pid))
+        worker.server, worker.is_ready, worker.is_healthy = state.server, True, True
+        return worker
+
+    launches = {f"the worker of {state.server}": Launch(state.command, state.folder, environment)}
+    with DevRegistry(state.etcd) as dev_registry:
+        settings = SupervisorSettings(drain_s=state.drain_s)
+        return supervise(launches, settings, dev_registry, adopt if state.fd >= 0 else None)
+
+
+def _wait_for(pid: int) -> int:
+    try:
+        return os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
+    except ChildProcessError:  # it exited just before the exec, and was collected then
+        return 0
+
+
+if __name__ == "__main__":
+    sys.exit(_supervise_successor())

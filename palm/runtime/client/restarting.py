@@ -1,0 +1,115 @@
+"""The client side of `palm restart`: replaces a server's instances one after another.
+
+Each instance is asked to start its replacement. It reports progress in its registry record, and drains when the
+replacement serves.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+from typing import NamedTuple
+
+from palm.core.message import Instance, Leave, Peer
+from palm.errors import BadRequest, RegistryError
+from palm.runtime.client.draining import _chosen as choose_instances
+from palm.runtime.client.engine import ClientEngine
+from palm.wire.control import encode_control
+from palm.wire.record import decode_instance, instances_prefix
+
+POLL_INTERVAL_NS = 100_000_000
+
+ANSWER_TIMEOUT_NS = 15_000_000_000
+"""How long an instance may take to confirm the request."""
+
+EXIT_TIMEOUT_NS = 120_000_000_000
+"""How long to wait, beyond the start timeout, for a failed worker to be stopped or a replaced one to drain."""
+
+
+class Restart(NamedTuple):
+    """The outcome for one instance: its replacement `new`, or an `error`."""
+
+    old: Instance
+    new: Instance | None = None
+    error: str = ""
+
+
+async def restart(
+    engine: ClientEngine, server: str, prefix: str, start_timeout_ns: int, on_done: Callable[[Restart], None]
+) -> list[Restart]:
+    """Replace every instance of `server`, or the one whose id starts with `prefix`. Stops at the first error.
+
+    Raises NoSuchServer, RegistryError, or BadRequest if an instance cannot be restarted. Nothing has changed then.
+    """
+    if engine.membership is not None and engine.membership.state == "on" and not engine.operates:
+        raise BadRequest(f"only operators may restart {server}: the cluster is secure (see palm secure roles)")
+    chosen = [one for one in choose_instances(await engine.instances(), server, prefix).values() if not one.draining]
+    if not chosen:
+        raise BadRequest(f"nothing to restart: {server} is draining")
+    for instance in chosen:
+        _check_restartable(instance)
+    engine.directory.follow(server)
+    request = 1 + engine.host.draw("restart", engine.host.wall()).getrandbits(48)
+    order = Leave(request, max(1, start_timeout_ns // 1_000_000))
+    done: list[Restart] = []
+    # The leader goes last, so that there is only one election.
+    for instance in sorted(chosen, key=lambda one: (one.term, one.started_ms, one.peer)):
+        taken = {one.peer for one in chosen} | {one.new.peer for one in done if one.new is not None}
+        done.append(await _restart_instance(engine, instance, order, taken))
+        on_done(done[-1])
+        if done[-1].error:
+            break
+    return done
+
+
+def _check_restartable(instance: Instance) -> None:
+    status = instance.restart
+    if status is None or status.state == "impossible":
+        why = status.detail if status else "it runs an older release of PALM, or was not started by `palm run`"
+        raise BadRequest(
+            f"{instance.server} {instance.peer} on {instance.host} cannot be restarted: {why}; start a new instance "
+            f"yourself, then run `palm drain {instance.server} --instance {instance.peer}`"
+        )
+
+
+async def _restart_instance(engine: ClientEngine, old: Instance, order: Leave, taken: Collection[Peer]) -> Restart:
+    """Ask for a replacement, and wait until `old` has left. Instances in `taken` are not its replacement."""
+    host = engine.host
+    began = host.now()
+    until = began + order.start_timeout_ms * 1_000_000 + EXIT_TIMEOUT_NS
+    earlier: set[Peer] | None = None
+    problem = "the registry is unavailable"
+    while host.now() < until:
+        instances = await _instances(engine, old.server)
+        if instances is not None:
+            if earlier is None:
+                # If `old` has gone already, it was recycled or died meanwhile, and its successor may be there.
+                earlier = {*taken, *(instances if old.peer in instances else ())}
+            current = instances.get(old.peer)
+            new = [one for one in instances.values() if one.peer not in earlier and one.host == old.host]
+            status = None if current is None else current.restart
+            if current is None:
+                if new:
+                    return Restart(old, max(new, key=lambda one: one.started_ms))
+                problem = "it has exited, and no replacement has appeared"
+            elif current.draining:
+                problem = "it is still draining"
+            elif status is None or status.request != order.restart:
+                if host.now() - began > ANSWER_TIMEOUT_NS:
+                    return Restart(old, error="it does not answer (see `palm ps`)")
+                host.transport.send(old.peer, (encode_control(order),))
+            elif status.state == "failed":
+                return Restart(old, error=status.detail)
+            else:
+                problem = "its replacement is still starting"
+        await host.sleep(POLL_INTERVAL_NS)
+    return Restart(old, error=f"gave up after {(until - began) / 1e9:g} s: {problem}")
+
+
+async def _instances(engine: ClientEngine, server: str) -> dict[Peer, Instance] | None:
+    """Return the registered instances of the server, or None if the registry is unavailable."""
+    try:
+        listing = await engine.host.registry.get(instances_prefix(engine.cluster, server))
+    except RegistryError:
+        return None
+    instances = (decode_instance(record.key, record.value) for record in listing.records)
+    return {one.peer: one for one in instances if one is not None}

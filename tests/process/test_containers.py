@@ -1,0 +1,93 @@
+"""`palm run` under the conditions of a container, which are imitated with Linux namespaces."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import psutil
+import pytest
+
+from palm import Client
+from palm.process.palm_command import command, environment
+from palm.process.parent import PARENT
+from tests.support.cluster import cluster, wait_until
+
+UNSHARE = ["unshare", *([] if os.geteuid() == 0 else ["--map-root-user"]), "--mount", "--pid", "--fork", "--kill-child"]
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _namespaces() -> None:
+    if not shutil.which("unshare") or subprocess.run([*UNSHARE, "true"], capture_output=True).returncode:
+        pytest.skip("namespaces cannot be created here (`unshare`)")
+
+
+@contextmanager
+def container(*words: str, folder: Path) -> Iterator[subprocess.Popen[bytes]]:
+    """Run a command as PID 1. Everything in its namespace is killed at the end."""
+    variables = {name: value for name, value in environment().items() if name not in (PARENT, "TMPDIR")}
+    with subprocess.Popen([*UNSHARE, "--mount-proc", *words], env=variables, cwd=folder) as process:
+        try:
+            yield process
+        finally:
+            process.kill()
+
+
+SLOW = """
+import ctypes, palm
+
+def load():
+    open("loading", "w").close()
+    while True:
+        ctypes.CDLL(None).sleep(600)
+
+class Slow(palm.RegisteredServer):
+    def echo(self, message):
+        return message
+    {hook}
+"""
+
+
+@pytest.mark.parametrize(("hook", "code"), [("load()", 143), ("def on_start(self): load()", 0)])
+def test_sigterm_ends_pid_1_while_it_is_loading(hook: str, code: int, tmp_path: Path) -> None:
+    """The kernel would ignore the signal until the server has started, which may take minutes."""
+    (tmp_path / "slow.py").write_text(SLOW.format(hook=hook))
+    with container(*command("run", "slow.py", "--etcd", "127.0.0.1:1"), folder=tmp_path) as process:
+        wait_until((tmp_path / "loading").exists, 60, lambda: "it does not begin to load")
+        [init] = psutil.Process(process.pid).children()
+        init.terminate()
+        assert process.wait(60) == code
+
+
+READ_ONLY = """
+import subprocess, sys, palm
+
+class Locked(palm.RegisteredServer):
+    def probe(self, message):
+        return subprocess.run([sys.executable, "-m", "palm", "health"], capture_output=True).stdout
+
+    @palm.function(process=True)
+    def nested(self, message):
+        return self.call("locked.probe", message)
+"""
+
+LOCK_FOLDERS = """
+mount -t tmpfs none /dev/shm
+for folder in /tmp /var/tmp "$PWD" "$HOME"; do
+    [ ! -d "$folder" ] || { mount --rbind "$folder" "$folder" && mount -o remount,bind,ro "$folder"; } || exit 1
+done
+cd "$PWD" && exec "$@"
+"""
+
+
+def test_server_runs_on_a_read_only_file_system(tmp_path: Path) -> None:
+    """Its supervisor, child processes, nested calls and `palm health` work with only /dev/shm writable."""
+    (tmp_path / "locked.py").write_text(READ_ONLY)
+    with cluster() as made, Client(made.endpoint, ready_timeout=60) as client:
+        run = command("run", "locked.py", "--max-messages", "1000", "--etcd", made.endpoint)
+        with container("sh", "-c", LOCK_FOLDERS, "sh", *run, folder=tmp_path):
+            assert client.call("locked.nested", b"").endswith(b"takes messages\n")
