@@ -15,6 +15,7 @@ SUBCOMMANDS: Final = {
     "ps": "list live instances with their functions, host, uptime, messages in flight and rate",
     "top": "show live throughput, errors and latency for all functions and jobs (prints once if piped)",
     "why": "show the progress of jobs older than five seconds, and what they are waiting for",
+    "cancel": "cancel a job of any client, by the id that `palm why` shows",
     "health": "check that the instances on this machine respond and accept messages",
     "drain": "shut down a server's instances gracefully, like SIGTERM: they finish their messages and exit",
     "restart": "replace a server's instances one at a time with the code that is now on disk",

@@ -22,6 +22,7 @@ from palm.core.route import Route, RouteText
 from palm.errors import ClientClosed, PalmError
 from palm.observe.ledger import Ledger
 from palm.runtime.client.engine import ClientEngine
+from palm.runtime.client.tally import length_of
 from palm.runtime.client.world import ClientWorld, Feed, Offer
 
 CALLER, NOBODY = "caller", "nobody"
@@ -68,6 +69,7 @@ class JobRunner:
         if errors not in ("raise", "yield", "skip"):
             raise ValueError(f"errors is {errors!r}; it takes 'raise', 'yield' or 'skip'")
         self.source = source
+        self._length = length_of(source)
         self.route = route
         self.ordered = ordered
         self.errors: Errors = errors
@@ -138,7 +140,8 @@ class JobRunner:
         """Open the job in the engine. Runs on the I/O thread."""
         self._world, self.engine = world, engine  # set before the flags below are read: see the class docstring
         self.number = engine.new_number()
-        engine.tally.note_source(self.number, self.source)
+        if self._length is not None:
+            engine.tally.totals[self.number] = self._length
         engine.open(
             self.number,
             self,

@@ -7,7 +7,10 @@ import threading
 import time
 from typing import Any
 
+import pytest
+
 from palm import Client
+from palm.errors import JobCancelled
 from tests.support.cluster import Cluster, wait_until
 
 
@@ -40,6 +43,11 @@ def test_why_names_what_jobs_of_all_clients_wait_for(letters: Cluster) -> None:
         assert steady["waits"] == "it goes on" and steady["ran_s"] >= 5 and 0 < steady["ended"] <= steady["sent"]
         said = letters.palm("why", missing["job"]).stdout.decode()
         assert said.endswith(" s: 0 of 1 messages ended\n    no live instance of elsewhere\n") and "shout" not in said
+        assert letters.palm("cancel", found["letters.shout"]["job"]).stdout.endswith(b" to letters.shout\n")
+        with pytest.raises(JobCancelled):
+            list(unread)
+        unknown = letters.palm("cancel", "nobody/1")
+        assert unknown.returncode == 1 and b"no running job matches 'nobody/1'" in unknown.stderr
         for job in (slow, absent, going, unread):
             job.close()
     assert json.loads(letters.palm("why", "--json").stdout) == []

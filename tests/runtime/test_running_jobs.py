@@ -62,6 +62,21 @@ def test_stalled_jobs_are_listed_with_what_they_wait_for() -> None:
         assert observer.running_jobs() == []
 
 
+def test_progress_is_measured_against_the_length_of_the_source() -> None:
+    """The time remaining follows from the recent rate."""
+    with simulate(Naps, name="naps", seed=1) as sim:
+        client, observer = reporting_client(sim), sim.client()
+        job = client.job([b"0.5", b"not a number"] * 1000, "naps.nap", window=8, errors="skip")
+        client.submit(job)
+        sim.run(60)
+        [running] = observer.running_jobs()
+        ended, failed = running.job.ended, running.job.failed
+        assert 220 < ended < 250 and abs(2 * failed - ended) <= 2
+        assert running.progress == f"{ended} of 2,000 messages ended, {failed} failed, about 7 min left"
+        assert 2000 - ended - 8 <= running.job.backlog <= 2000 - ended
+        job.cancel()
+
+
 def test_a_generator_has_no_total_and_no_estimate() -> None:
     with simulate(Naps, name="naps", seed=1) as sim:
         client, observer = reporting_client(sim), sim.client()
@@ -106,8 +121,11 @@ def test_backlog_is_counted_for_a_server_without_instances_until_it_is_worked_of
         results = client.submit(client.job(iter([b"0"] * 3), "late.nap"))
         sim.run(4)
         assert observer.operate(observe).backlog() == {"late": 1}, "a generator of unknown length counts as one"
+        more = client.submit(client.job([b"0"] * 5000, ["late.nap", "naps.nap"]))
+        sim.run(2)
+        assert observer.operate(observe).backlog() == {"late": 5001, "naps": 5000}
         sim.serve(Naps, name="late")
-        assert len(list(results)) == 3
+        assert (len(list(results)), len(list(more))) == (3, 5000)
         sim.run(2)
         assert observer.operate(observe).backlog() == {}
 

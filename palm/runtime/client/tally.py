@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections import Counter
-from contextlib import suppress
 from typing import Callable, Mapping, Sized
 
 from palm.core.client.jobs import JobState
@@ -11,6 +10,14 @@ from palm.core.route import Route
 from palm.observe.ledger import Ledger
 from palm.runtime.client.route_text import route_text
 from palm.wire.client_record import MAX_ROUTES, OTHER_ROUTES, RouteCounts
+
+
+def length_of(source: object) -> int | None:
+    """Return the number of payloads in a job's source, or None if it is unknown."""
+    try:
+        return len(source) if isinstance(source, Sized) else None
+    except Exception:  # `__len__` is user code; that of a PyTorch DataLoader raises for an iterable dataset
+        return None
 
 
 class Tally:
@@ -25,13 +32,6 @@ class Tally:
         self._ledger_of = ledger_of
         self._closed: dict[str, RouteCounts] = {}
         """By route: the counts that belong to no open job. Has an entry for every route that is counted separately."""
-
-    def note_source(self, number: int, source: object) -> None:
-        """Remember the length of a new job's source."""
-        # `__len__` is user code. It may refuse, as that of a PyTorch DataLoader does for an iterable dataset.
-        with suppress(Exception):
-            if isinstance(source, Sized):
-                self.totals[number] = len(source)
 
     def close(self, number: int) -> None:
         """Keep the counts of a job that the node is about to forget."""
