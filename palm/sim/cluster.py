@@ -143,6 +143,9 @@ class Cluster:
         self.recorder = Recorder(self.world.kernel)
         self.instances: dict[str, list[SimInstance]] = {}
         self.engines: dict[str, ClientEngine] = {}
+        self.instruments: dict[str, ClientInstrument] = {}
+        self.connecting: set[str] = set()
+        """The names of the clients that have not reached the registry yet."""
         self.sizes: dict[str, int] = {}
         """By server: number of instances that it should have."""
         self.namespace = namespace
@@ -151,6 +154,10 @@ class Cluster:
         self.wrap: Callable[[str, Function], Function] = lambda instance, function: function
         """Applied to every function of every instance, with the instance's name. The determinism guard sees user code
         by this."""
+        self.on_context: Callable[[ProcessContext], object] = lambda context: None
+        """Called with the context of each new server process, before its functions run."""
+        self.on_new_client: list[Callable[[], None]] = []
+        """Called when a client is about to connect for the first time, also one inside a server."""
         self._ttl_s = ttl_s
         self._renew = renew
         self._specs: dict[str, ServerSpec] = {}
@@ -193,7 +200,9 @@ class Cluster:
         instances, spec, before = self.instances[server], self._specs[server], self.sizes[server]
         for index in range(before, to):
             if index == len(instances):
-                instances.append(SimInstance(server, index, spec.places[index % len(spec.places)]))
+                has_own_hosts = spec.places[0] == instances[0].name
+                place = f"{server}[{index}]" if has_own_hosts else spec.places[index % len(spec.places)]
+                instances.append(SimInstance(server, index, place, make=instances[0].make if has_own_hosts else None))
             if not instances[index].is_up:
                 self.start(instances[index])
         for instance in instances[to:before]:
@@ -256,6 +265,7 @@ class Cluster:
             guarding=SecureListener(host, host.transport, self.namespace) if self.can_be_secure else None,
         )
         bind(server, inside)
+        self.on_context(inside)
         self._note(EntryKind.STARTED, instance, peer)
         host.on_crash(lambda dead: self._ended(dead, EntryKind.CRASHED))
         host.spawn(self._begin(instance, host, serving), "start")
@@ -272,6 +282,7 @@ class Cluster:
             inside = ProcessContext(lambda name: self.client_world(f"{child.name}/{name}", child))
             inside.server, inside.marks = spec.name, at_hand(parent.marked)
             bind(server, inside)
+            self.on_context(inside)
             ring = None if instance.serving is None else instance.serving.ring
             wrap = partial(self.wrap, instance.name)
             begins = parent.begun if duty.is_watched else None
@@ -372,6 +383,16 @@ class Cluster:
                     return f"{name} sees {len(table)} of {server}, not {len(self.registered.get(server, {}))}"
         return ""
 
+    @property
+    def has_connecting_client(self) -> bool:
+        """Whether a client is still making its first connection to the registry."""
+        return any(self.world.processes[name].alive for name in self.connecting)
+
+    def is_serving(self, instance: SimInstance) -> bool:
+        """Whether the instance is up and its current process is in the registry."""
+        registered = self.registered.get(instance.server, {})
+        return instance.is_up and instance.host is not None and instance.host.transport.peer in registered
+
     def leader(self, server: str) -> list[SimInstance]:
         """The instance that was elected last, or None."""
         for entry in reversed(self.recorder.entries):
@@ -390,6 +411,8 @@ class Cluster:
         return Membership(host, self.namespace) if self.can_be_secure else None
 
     def client_host(self, name: str, place: str, costs: Costs = FREE) -> Host:
+        for callback in self.on_new_client:
+            callback()
         return self.world.host(name, place=place, registry=self._credentials, costs=costs)
 
     def client(

@@ -260,6 +260,8 @@ class Network:
         self.version = 0
         self.loopback = Link(LOOPBACK)
         """Between two processes of one host. Say it before anything runs."""
+        self.default_link = Link()
+        """Applies to the links that no call of `link` matches. Set it before anything runs."""
         self._zones: dict[str, str] = {}
         self._parts: dict[str, str] = {}
         self._links: list[tuple[Ends, Link]] = []
@@ -374,7 +376,7 @@ class Network:
         for ends, link in reversed(self._links):
             if self.meant(ends, src, dst):
                 return link
-        return Link()
+        return self.default_link
 
     def rules_between(self, src: str, dst: str) -> tuple[Rule, ...]:
         if src == dst:

@@ -29,6 +29,8 @@ class ClientCluster(Protocol):
     recorder: Recorder
     namespace: str
     engines: dict[str, ClientEngine]
+    instruments: dict[str, ClientInstrument]
+    connecting: set[str]
 
     def client_host(self, name: str, place: str) -> Host: ...
     def membership(self, host: Host) -> Membership | None: ...
@@ -50,7 +52,8 @@ class SimWorld:
 
     def begin(self, ready: Callable[[ClientEngine | None, PalmError | None], None]) -> None:
         host = self._host = self._cluster.client_host(self.name, self._place)
-        instrument = ClientInstrument(self._cluster.recorder)
+        instrument = self._cluster.instruments[self.name] = ClientInstrument(self._cluster.recorder)
+        instrument.notes_deliveries = self._within is None
         engine = self._engine = ClientEngine(
             host,
             cluster=self._cluster.namespace,
@@ -59,6 +62,7 @@ class SimWorld:
             membership=self._cluster.membership(host),
         )
         self._cluster.engines[self.name] = engine
+        self._cluster.connecting.add(self.name)
         if self._within is not None:
             host.on_crash(lambda dead: self._forget(engine))
             host.processor = self._within.processor
@@ -74,6 +78,7 @@ class SimWorld:
                 self._cluster.world.kernel.call_soon(host.crash)  # `begin` makes another
                 ready(None, error)
             else:
+                self._cluster.connecting.discard(self.name)
                 ready(engine, None)
 
         host.spawn(start(), "start")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from itertools import repeat
 from typing import Any, Callable
 
 from palm.core.effect import Absorbed, Deliver, Effect, Invoke, PublishRole, Send, Settled
@@ -180,6 +181,8 @@ class ClientInstrument:
     def __init__(self, recorder: Recorder) -> None:
         self.numbers: dict[int, str] = {}
         """The scenario's name of each of the client's jobs."""
+        self.notes_deliveries = False
+        """Whether results are noted here as they arrive, because nobody notes them when they are taken."""
         self._recorder = recorder
         self._accepted: dict[int, int] = {}
 
@@ -193,6 +196,8 @@ class ClientInstrument:
         if isinstance(event, Offered):
             self._note_accepted(event)
         for effect in effects:
+            if self.notes_deliveries and isinstance(effect, Deliver) and effect.in_order and not effect.emitted:
+                self._note_deliveries(effect)
             if isinstance(effect, Send) and effect.batch.attempts is not None:
                 job = self._recorder.name_of(effect.batch.header.job)
                 for sequence, attempt in zip(effect.batch.sequences, effect.batch.attempts, strict=True):
@@ -217,6 +222,12 @@ class ClientInstrument:
         job = self.numbers.get(event.number, "")
         for sequence in range(first, first + len(event.payloads)):
             self._recorder.add(EntryKind.SENT, job, sequence)
+
+    def _note_deliveries(self, effect: Deliver) -> None:
+        job = self.numbers.get(effect.number, "")
+        for sequence, status in zip(effect.sequences, effect.statuses or repeat(Status.OK), strict=False):
+            if status in (Status.OK, Status.MANY):
+                self._recorder.add(EntryKind.DELIVERED, job, sequence)
 
     def _note_ends(self, effect: Deliver) -> None:
         assert effect.statuses is not None

@@ -1,72 +1,161 @@
-"""Faults as values, for drawn scripts: each says when, to whom and for how long, and every one ends by itself.
+"""Faults as values, for generated scripts. Each one says when it begins, what it affects and how long it lasts.
 
     crash = Crash(at=1.0, who="words[0]", back_after=2.0)
     inject_faults(sim, [crash, Cut(at=2.5, between="client -> words[1]", lasts=4.0)])
 
-What is printed of one is the code that makes it. Times are simulated seconds since the start.
+The `repr` of a fault is the code that creates it, so a script that Hypothesis prints can be pasted into a test.
+
+A fault with `after_message` is tied to the work instead of the clock, and stays within what PALM promises to survive:
+it does not kill the last replica of an in-memory store, and it lets a new client reach the registry.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
-from typing import Iterable
 
+from palm.sim.timeline.model import STORE
 from palm.testing.simulate import Simulation
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Crash:
-    """The instance is killed, and started again some time later."""
+    """Kills an instance and restarts it later.
+
+    Args:
+        at: Seconds from the start of the simulation, or from `after_message`.
+        who: The instance.
+        back_after: Seconds until the restart.
+        after_message: Count `at` from the moment at which the instance handles its nth message.
+    """
 
     at: float
     who: str
     back_after: float
+    after_message: int | None = None
 
     def befall(self, sim: Simulation) -> None:
-        sim.at(self.at, lambda: sim.crash(self.who))
-        sim.at(self.at + self.back_after, lambda: sim.restart(self.who))
+        """Schedule this fault in `sim`."""
+
+        def begin() -> None:
+            if self.after_message is None or not _has_last_replica(sim, self.who):
+                sim.crash(self.who)
+                sim.at(sim.now + self.back_after, lambda: sim.restart(self.who))
+
+        _schedule(sim, self, self.who, begin)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Freeze:
-    """The instance stands still, as at SIGSTOP."""
+    """Pauses an instance, as SIGSTOP does.
+
+    Args:
+        at: Seconds from the start of the simulation, or from `after_message`.
+        who: The instance.
+        lasts: The length of the pause in seconds.
+        after_message: Count `at` from the moment at which the instance handles its nth message.
+    """
 
     at: float
     who: str
     lasts: float
+    after_message: int | None = None
 
     def befall(self, sim: Simulation) -> None:
-        sim.at(self.at, lambda: sim.freeze(self.who, self.lasts))
+        """Schedule this fault in `sim`."""
+        _schedule(sim, self, self.who, lambda: sim.freeze(self.who, self.lasts))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Cut:
-    """Nothing passes on the links that match, such as `client -> words[0]` or `words[1] <-> registry`."""
+    """Drops everything that is sent on some links.
+
+    Args:
+        at: Seconds from the start of the simulation, or from `after_message`.
+        between: The links, such as `client -> words[0]` or `words[1] <-> registry`.
+        lasts: The length of the partition in seconds.
+        after_message: Count `at` from the moment at which the cluster handles its nth message.
+    """
 
     at: float
     between: str
     lasts: float
+    after_message: int | None = None
 
     def befall(self, sim: Simulation) -> None:
-        sim.at(self.at, lambda: sim.cut(self.between, self.lasts))
+        """Schedule this fault in `sim`."""
+
+        def begin() -> None:
+            rule = sim.cut(self.between, self.lasts)
+            if self.after_message is not None and "registry" in (rule.ends.src, rule.ends.dst):
+                sim.cluster.on_new_client.append(lambda: sim.heal(rule))
+
+        _schedule(sim, self, None, begin)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RegistryDown:
-    """The registry is away; its data stay."""
+    """Makes the registry unavailable. It keeps its data.
+
+    Args:
+        at: Seconds from the start of the simulation, or from `after_message`.
+        lasts: The length of the outage in seconds.
+        after_message: Count `at` from the moment at which the cluster handles its nth message.
+    """
 
     at: float
     lasts: float
+    after_message: int | None = None
 
     def befall(self, sim: Simulation) -> None:
-        sim.at(self.at, lambda: sim.registry_down(self.lasts))
+        """Schedule this fault in `sim`."""
+
+        def begin() -> None:
+            end = sim.registry_down(self.lasts)
+            if self.after_message is not None:
+                sim.cluster.on_new_client.append(end)
+
+        _schedule(sim, self, None, begin)
 
 
 Fault = Crash | Freeze | Cut | RegistryDown
 
+CONNECT_POLL_S = 0.01
+
+
+def _schedule(sim: Simulation, fault: Fault, who: str | None, begin: Callable[[], None]) -> None:
+    if fault.after_message is None:
+        sim.at(fault.at, begin)
+        return
+
+    def begin_once_connected() -> None:
+        if who is None and sim.cluster.has_connecting_client:
+            sim.at(sim.now + CONNECT_POLL_S, begin_once_connected)
+        else:
+            begin()
+
+    def on_message(instance: str) -> None:
+        if fault.at:
+            sim.at(sim.now + fault.at, begin_once_connected)
+        else:
+            begin_once_connected()  # at once, before the reply is sent
+
+    if who is not None:
+        sim.instance(who)  # raises for a misspelled name, which would otherwise wait forever
+    sim.when("handling", on_message, nth=fault.after_message, who=who)
+
+
+def _has_last_replica(sim: Simulation, who: str) -> bool:
+    """Whether the instance has the only replica of an in-memory store that its functions use."""
+    instance = sim.instance(who)
+    others = [one for one in sim.cluster.instances[instance.server] if one is not instance]
+    if who in sim.cluster.disks or any(map(sim.cluster.is_serving, others)):
+        return False
+    return any(step.kind == STORE and step.instance.startswith(f"{instance.server}[") for step in sim.timeline.steps)
+
 
 def inject_faults(sim: Simulation, script: Iterable[Fault]) -> None:
-    """Schedule faults in a simulation. Each one begins at its own `at` time and ends by itself.
+    """Schedule faults in a simulation. Each one begins at its own time and ends by itself.
 
     Args:
         sim: The simulation, from `simulate()`.

@@ -10,21 +10,22 @@ import re
 import sys
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, AsyncIterable, AsyncIterator, ClassVar, Iterable, Iterator
+from typing import Any, Callable, ClassVar
 
-from palm.client.aclient import AsyncClient
-from palm.client.aresults import AsyncJob
-from palm.client.client import Client
-from palm.client.jobs import Job, runner_of
+from palm.client.jobs import Job
+from palm.core.message import JobId
 from palm.core.route import RouteText
 from palm.errors import PalmError
 from palm.scenario.distributions import written
-from palm.scenario.document import Tree, quoted, write
+from palm.scenario.document import Tree, flow, quoted, said, write
 from palm.scenario.scenario import load
+from palm.scenario.script import Step
 from palm.scenario.units import show_duration
 from palm.sim.cluster import ServerSpec
 from palm.sim.kernel import Kernel
 from palm.sim.network import Link
+from palm.sim.recorder import Recorder
+from palm.sim.timeline.model import Timeline
 from palm.wire.payloads import encode_value
 
 NS = 1_000_000_000
@@ -37,24 +38,28 @@ _INSTANCE = re.compile(r"([\w-]+)\[(\d+)\]")
 
 @dataclass(slots=True, eq=False)
 class Fault:
-    """A step of a script; `keys` are those of its action, beside `for`."""
+    """A step of a script. `keys` are those of its action, except `for`. `server` is the class of an upgrade."""
 
     at: int
     do: str
     keys: dict[str, str]
     until: int | None = None
+    server: Callable[[], object] | None = None
 
 
 @dataclass(slots=True)
 class Sent:
-    """A job, and what its source has given so far. `at` is when it was first asked."""
+    """A job or a call, and the payloads sent so far. `at` is the time of the first one."""
 
     route: RouteText
     options: dict[str, Any]
     at: int = 0
     payloads: list[bytes] = field(default_factory=list)
+    count: int = 0
+    job: Job[Any] | None = None
 
-    def take(self, payload: Any) -> None:
+    def add(self, payload: Any) -> None:
+        self.count += 1
         if len(self.payloads) <= PAYLOADS_MOST:
             self.payloads += _bytes_of(payload)
 
@@ -63,15 +68,21 @@ class Recorded:
     """Grows with the simulation that it belongs to, and outlives it."""
 
     latest: ClassVar[Recorded | None] = None
-    """Of the last simulation that began: where a test fails, the pytest plugin writes it down."""
+    """That of the most recent simulation. The pytest plugin reports it when a test fails."""
 
-    def __init__(self, kernel: Kernel) -> None:
+    def __init__(self, kernel: Kernel, recorder: Recorder, timeline: Timeline) -> None:
+        self.hosts: dict[str, Tree] = {}
         self.servers: list[ServerSpec] = []
         self.links: list[tuple[str, Link]] = []
         self.faults: list[Fault] = []
+        self.steps: list[Tree] = []
+        """The steps of `Simulation.inject`, as a scenario file has them."""
         self.jobs: list[Sent] = []
+        self.named_jobs: dict[str, Sent] = {}
         self.seed = kernel.seed
+        self.timeline = timeline
         self._kernel: Kernel | None = kernel
+        self._job_names = recorder.jobs
         self._trace_hash = ""
 
     @property
@@ -79,8 +90,11 @@ class Recorded:
         return self._trace_hash if self._kernel is None else self._kernel.trace.hexdigest()
 
     def end(self) -> None:
-        """The simulation is over: nothing of it is held any more."""
+        """Stop recording, because the simulation is over."""
         self._trace_hash, self._kernel = self.trace_hash, None
+        self.timeline.stop()
+        for sent in self.jobs:
+            sent.job = None
 
     @property
     def _now(self) -> int:
@@ -89,70 +103,54 @@ class Recorded:
     def fault(self, do: str, *, seconds: float | None = None, **keys: str) -> Fault:
         now = self._now
         self.faults.append(Fault(now, do, keys, None if seconds is None else now + round(seconds * NS)))
+        text = _SENTENCES["suspend" if "memory" in keys else do].format(*keys.values(), seconds=seconds)
+        self.timeline.note(text, instance=keys.get("who", ""), is_fault=True)
         return self.faults[-1]
 
+    def step_done(self, step: Step) -> None:
+        [tree] = [one for one in self.steps if said(one["id"]) == step.id][-1:]
+        keys = {key: value for key, value in tree.items() if key not in ("id", "do", "at", "after", "when")}
+        self.timeline.note(f"the test injected {step.do} {flow(keys)}", is_fault=True)
+
+    def upgraded(self, instance: str, server: Callable[[], object]) -> None:
+        self.faults.append(Fault(self._now, "upgrade", {"who": instance}, server=server))
+        name = getattr(server, "__name__", "the new version")
+        self.timeline.note(f"`{instance}` was upgraded to `{name}`", instance=instance)
+
     def over(self, fault: Fault) -> None:
-        """It ends now, whenever it was to end."""
+        """Record that a fault ends now."""
         fault.until = self._now
 
     def call(self, route: RouteText, payload: Any, options: dict[str, Any]) -> None:
         self.jobs.append(Sent(route, options, self._now, _bytes_of(payload)))
 
-    def listen(self, job: Job[Any], route: RouteText, options: dict[str, Any]) -> None:
-        """Listen to the source of a job."""
-        runner = runner_of(job)
-        if isinstance(runner.source, AsyncIterable):
-            runner.source = self._heard_async(runner.source, route, options)
-        else:
-            runner.source = self._heard(runner.source, route, options)
+    def job_started(self, job: Job[Any], route: RouteText, options: dict[str, Any], job_id: JobId) -> tuple[str, Sent]:
+        """Record a job whose first payload is being read, and give it a name for the run's history."""
+        name, sent = f"job-{len(self.named_jobs)}", Sent(route, options, self._now, job=job)
+        self.jobs.append(sent)
+        self.named_jobs[name], self._job_names[job_id] = sent, name
+        return name, sent
 
-    def _heard(self, source: Iterable[Any], route: RouteText, options: dict[str, Any]) -> Iterator[Any]:
-        sent = self._begun(route, options)
-        for payload in source:
-            sent.take(payload)
-            yield payload
-
-    async def _heard_async(
-        self, source: AsyncIterable[Any], route: RouteText, options: dict[str, Any]
-    ) -> AsyncIterator[Any]:
-        sent = self._begun(route, options)
-        async for payload in source:
-            sent.take(payload)
-            yield payload
-
-    def _begun(self, route: RouteText, options: dict[str, Any]) -> Sent:
-        self.jobs.append(Sent(route, options, self._now))
-        return self.jobs[-1]
+    def cancel(self, name: str) -> int:
+        """Cancel a job, and return how many of its messages were in flight."""
+        sent = self.named_jobs.get(name)
+        if sent is None or sent.job is None:
+            return 0
+        in_flight = sent.job.ledger.in_flight
+        sent.job.cancel()
+        return in_flight
 
 
-class RecordedClient(Client):
-    """A client whose jobs are remembered."""
-
-    told: Recorded
-
-    def job(self, payloads: Iterable[Any], route: RouteText, **options: Any) -> Job:
-        job = super().job(payloads, route, **options)
-        self.told.listen(job, route, options)
-        return job
-
-    def call(self, route: RouteText, payload: Any, **options: Any) -> Any:
-        self.told.call(route, payload, options)
-        return super().call(route, payload, **options)
-
-
-class RecordedAsyncClient(AsyncClient):
-    """The same for coroutines."""
-
-    told: Recorded
-
-    def job(self, payloads: Iterable[Any] | AsyncIterable[Any], route: RouteText, **options: Any) -> AsyncJob[Any]:
-        job = super().job(payloads, route, **options)
-        self.told.listen(job, route, options)
-        return job
-
-    async def call(self, route: RouteText, payload: Any, **options: Any) -> Any:
-        self.told.call(route, payload, options)
-        return await super().call(route, payload, **options)
+_SENTENCES = {
+    "crash": "`{}` was killed",
+    "suspend": "`{}` was suspended",
+    "restart": "`{}` was restarted",
+    "drain": "`{}` was drained",
+    "freeze": "`{}` was paused for {seconds:g} s",
+    "disk-full": "the disk of `{}` was full",
+    "cut": "the link `{}` was cut",
+    "registry.down": "the registry was down for {seconds:g} s",
+}
 
 
 def _bytes_of(payload: Any) -> list[bytes]:
@@ -196,6 +194,8 @@ def _tree(told: Recorded, jobs: list[Sent], name: str, about: str, messages: str
         raise ValueError(f"a job has more than {PAYLOADS_MOST} messages")
     hosts = ["client", *(_host(place) for spec in told.servers for place in spec.places)]
     last = max([one.at for one in jobs] + [one.until or one.at for one in told.faults])
+    script = [_step(one, number, folder) for number, one in enumerate(told.faults)]
+    script += [{key: _host(one) if key == "link" else one for key, one in step.items()} for step in told.steps]
     return {
         "palm": "scenario/1",
         "name": quoted(name),
@@ -203,12 +203,12 @@ def _tree(told: Recorded, jobs: list[Sent], name: str, about: str, messages: str
         "runs": {"seeds": {"pinned": [str(told.seed)]}},
         "clock": {"limit": f"{last // NS + 1 + 2 * SETTLE_S}s", "settle": f"{SETTLE_S}s"},
         "world": {
-            "hosts": {host: {} for host in hosts},
+            "hosts": {host: {} for host in hosts} | told.hosts,
             "servers": {spec.name: _server(spec, folder) for spec in told.servers},
         },
         **({"links": [_link(*one) for one in told.links]} if told.links else {}),
         "load": [_job(one, number, messages) for number, one in enumerate(jobs)],
-        **({"script": [_step(one, number) for number, one in enumerate(told.faults)]} if told.faults else {}),
+        **({"script": script} if script else {}),
         # What a test does need not touch anything.
         "expect": {
             "finally": [{"check": "drained", "job": f"job-{number}"} for number in range(len(jobs))],
@@ -223,20 +223,24 @@ def _host(text: str) -> str:
 
 
 def _server(spec: ServerSpec, folder: Path) -> Tree:
-    made = spec.make
+    return {
+        "run": _class_reference(spec.make, spec.name, folder),
+        "hosts": [_host(place) for place in spec.places],
+        "instances": str(len(spec.places)),
+        "service": written(spec.service),
+        **({"functions": [quoted(one) for one in spec.functions]} if spec.functions else {}),
+        **({"memory": "durable"} if spec.durable else {}),
+        **({"options": {key: str(value) for key, value in spec.options.items()}} if spec.options else {}),
+    }
+
+
+def _class_reference(made: Callable[[], object], name: str, folder: Path) -> str:
     file = getattr(sys.modules.get(made.__module__), "__file__", None)
     if not isinstance(made, type) or not made.__qualname__.isidentifier() or file is None:
-        raise ValueError(f"{spec.name} is not a class at the top of a file")
+        raise ValueError(f"{name} is not a class at the top of a file")
     for above in folder.parents:
         if Path(file).is_relative_to(above):
-            return {
-                "run": quoted(f"{Path(file).relative_to(above).as_posix()}:{made.__name__}"),
-                "hosts": [_host(place) for place in spec.places],
-                "instances": str(len(spec.places)),
-                "service": written(spec.service),
-                **({"functions": [quoted(one) for one in spec.functions]} if spec.functions else {}),
-                **({"memory": "durable"} if spec.durable else {}),
-            }
+            return quoted(f"{Path(file).relative_to(above).as_posix()}:{made.__name__}")
     raise ValueError(f"{file} is on another drive")
 
 
@@ -278,13 +282,14 @@ def _route(route: Any) -> Any:  # lists and tables of stages, as deep as its bra
     return [_route(one) for one in route]
 
 
-def _step(fault: Fault, number: int) -> Tree:
+def _step(fault: Fault, number: int, folder: Path) -> Tree:
     lasts = None if fault.until is None else max(1, fault.until - fault.at)
     return {
         "id": f"{fault.do.replace('.', '-')}-{number}",
         "at": show_duration(fault.at),
         "do": fault.do,
         **{key: quoted(_host(value) if key == "link" else value) for key, value in fault.keys.items()},
+        **({"to": _class_reference(fault.server, fault.keys["who"], folder)} if fault.server else {}),
         **({"for": show_duration(lasts)} if lasts is not None else {}),
     }
 

@@ -1,65 +1,79 @@
-"""`simulate`: a user's own server classes in a simulated cluster, for a user's own tests.
+"""`Simulation` and `simulate`: a user's server classes in a simulated cluster.
 
     with simulate(SomeServer, name="my_server", instances=3, seed=7) as sim:
         assert sorted(sim.client().map(payloads, "my_server.business_logic")) == ...
 
-The client is `palm.Client`, the servers are what `palm run` would run; only the network, the registry and time are
+The client is a `palm.Client` and the servers are what `palm run` would run. Only the network, the registry and time are
 simulated.
 """
 
 from __future__ import annotations
 
 import asyncio
-import sys
+from collections.abc import Callable, Coroutine, Mapping, Sequence
 from contextlib import ExitStack
-from types import ModuleType, TracebackType
-from typing import Any, Callable, Coroutine, Self, Sequence, TypeVar
+from types import TracebackType
+from typing import Any, Self, TypeVar
 
 from palm.client.aclient import AsyncClient
 from palm.client.client import Client
-from palm.errors import BadRequest, HarnessError
-from palm.scenario.primitives import Undos, end_fault
-from palm.sim.cluster import Cluster, ServerSpec, SimInstance
+from palm.errors import BadRequest, HarnessError, did_you_mean
+from palm.scenario.run.simulation import cluster_with
+from palm.scenario.world import OPTIONS, RegistryBlock
+from palm.sim.cluster import ServerSpec, SimInstance
 from palm.sim.draws import Distribution, Fixed
-from palm.sim.history import EntryKind
+from palm.sim.history import EntryKind, History
 from palm.sim.host import Host
-from palm.sim.network import Cut, Ends, Link, Rule
-from palm.sim.portal import SimWorld
+from palm.sim.kernel import NANOSECONDS
+from palm.sim.network import Link
+from palm.sim.processor import FREE, Costs
+from palm.sim.timing import default_link, default_service_time
 from palm.sim.user_code import sandbox
 from palm.sim.user_code.kept import modules_around
 from palm.sim.user_code.refused import RefusedCall, refused_in
-from palm.testing.recorder import Fault, Recorded, RecordedAsyncClient, RecordedClient
+from palm.testing.clients import ClientProcess, RecordedAsyncClient, RecordedClient
+from palm.testing.fault_controls import NO_END_S, FaultControls
+from palm.testing.recorder import Recorded
+from palm.testing.scripting import assert_check, read_block
 
 Value = TypeVar("Value")
 
-NS = 1_000_000_000
 CLIENT_PLACE = "client"
-_TOLD = 100
-"""So much of why something was refused is in the failure that it leads to, however long that is."""
-_NO_END_S = 3600.0
-"""Longer than any test."""
+_QUOTED_CHARACTERS = 100
+"""A failure caused by a refused call contains at least this much of the reason."""
 
 
-class Simulation:
-    """A simulated cluster for a test. Use it in a `with` block. Times are simulated seconds.
+class Simulation(FaultControls):
+    """A simulated cluster for a test. Use it in a `with` block. All times are simulated seconds.
 
-    Each instance runs on a host of its own with the same name (`my_server[0]`). Clients run on the host `client`, the
-    registry on `registry`.
+    By default each instance runs on a host with the instance's name, such as `orders[0]`. Clients run on the host
+    `client`, and the registry on `registry`.
+
+    Args:
+        seed: Determines everything that is random, including latencies and the order of tasks. Seed 0 has no jitter.
+        registry: The `world.registry` block of a scenario file, such as `{"members": 3, "lease": {"ttl": 10}}`.
+        can_be_secure: Allow `inject("secure")`. Each process then watches the registry for the secure mode.
+        durable: Whether stores are kept on disk, for servers that do not say.
     """
 
-    def __init__(self, *, seed: int = 0) -> None:
-        self.cluster = Cluster(seed)
+    def __init__(
+        self,
+        *,
+        seed: int = 0,
+        registry: Mapping[str, Any] | None = None,
+        can_be_secure: bool = False,
+        durable: bool = False,
+    ) -> None:
+        block = RegistryBlock() if registry is None else read_block(RegistryBlock, registry, "registry")
+        super().__init__(cluster_with(block, seed))
+        self.cluster.can_be_secure = can_be_secure
+        self.cluster.world.network.default_link = default_link(seed)
         self.cluster.world.network.add_host(CLIENT_PLACE)
-        self.told = Recorded(self.cluster.world.kernel)
-        self._lasting: dict[object, Undos] = {}
-        self._cuts: dict[Rule, Fault] = {}
-        self._full: dict[str, Fault] = {}
+        self._durable = durable
         self._clients: list[RecordedClient | RecordedAsyncClient] = []
         self._program: Host | None = None
         """The process of the coroutines that `complete` runs."""
         self._stack = ExitStack()
-        self._modules: dict[str, ModuleType] = {}
-        """Where the servers' code stands: what it took by name (`from time import sleep`) is simulated as well."""
 
     def __enter__(self) -> Self:
         self._stack.enter_context(sandbox.installed(modules_around(self._modules.values())))
@@ -85,11 +99,23 @@ class Simulation:
             raise HarnessError(f"user code was refused this, and went on as it would not on real processes:{lines}")
 
     def _swallowed(self) -> list[RefusedCall]:
-        """What was refused without a message that failed of it: the test knows nothing of it."""
+        """Return the refused calls that made no message fail, so that the test has not noticed them."""
         failures = "\n".join(one.detail for one in self.cluster.recorder.entries if one.kind is EntryKind.FAILED)
-        return [one for one in refused_in(self.cluster.world.kernel) if one.reason[:_TOLD] not in failures]
+        return [one for one in refused_in(self._kernel) if one.reason[:_QUOTED_CHARACTERS] not in failures]
 
-    # -- who is there -------------------------------------------------------------------------------------------------
+    # -- servers and clients ------------------------------------------------------------------------------------------
+
+    def add_host(self, name: str, *, zone: str = "", cores: int | None = None) -> None:
+        """Add a machine, for `serve(hosts=...)` and `client(host=...)`.
+
+        Args:
+            name: The name of the host.
+            zone: A name that several hosts share. Links and faults refer to it as `zone:NAME`.
+            cores: How many of its processes can compute at the same time. None means no limit.
+        """
+        self.cluster.world.network.add_host(name, zone)
+        self.cluster.world.machine(name, cores)
+        self.told.hosts[name] = {**({"zone": zone} if zone else {}), **({"cores": str(cores)} if cores else {})}
 
     def serve(
         self,
@@ -98,171 +124,185 @@ class Simulation:
         name: str,
         instances: int = 1,
         functions: Sequence[str] = (),
-        service_s: float | Distribution = 0.0,
-        durable: bool = False,
+        service_s: float | Distribution | None = None,
+        durable: bool | None = None,
+        hosts: Sequence[str] = (),
+        cpu_s: float | Distribution | None = None,
+        options: Mapping[str, int] | None = None,
     ) -> list[SimInstance]:
-        """Start `instances` instances of a class, or of what a factory makes, each with an object of its own.
+        """Start instances of a server.
 
-        `functions` may be called; by default all public methods. `service_s` is how long a message takes, in seconds or
-        as a distribution from `palm.sim.draws`: the simulator cannot measure user code. `durable`: each instance has a
-        disk for its copy of the store, as with `palm run --db`.
+        Args:
+            server: The server's class, or a factory. Each process gets its own object.
+            name: The name under which clients reach it.
+            instances: How many instances to start.
+            functions: The methods that may be called. By default, all public methods.
+            service_s: How long a message takes, in seconds or as a distribution from `palm.sim.draws`. The simulator
+                cannot measure your code. By default the seed picks a time of at most a millisecond.
+            durable: Keep each replica of the store on a disk, as `palm run --db` does. The default is True under
+                `explore` and False otherwise.
+            hosts: The hosts on which the instances run, in turn. By default each has its own.
+            cpu_s: The CPU time that a message needs, for which the processes of a host compete.
+            options: Settings of the server, as in a scenario file, such as `{"max_in_flight": 10}`.
+
+        Returns:
+            The instances, which are named `name[0]`, `name[1]` and so on.
+
+        Raises:
+            BadRequest: If a function or an option does not exist.
+            StartFailed: If the constructor raises.
         """
-        service = Fixed(round(service_s * NS)) if isinstance(service_s, int | float) else service_s
-        module = sys.modules.get(getattr(server, "__module__", None) or "")
-        if module is not None:
-            self._modules[module.__name__] = module
-            for one in modules_around([module]):
-                sandbox.adopt(one)
-        places = [f"{name}[{index}]" for index in range(instances)]
+        for option in options or {}:
+            if option not in OPTIONS:
+                raise BadRequest(f"no option {option!r}{did_you_mean(option, OPTIONS)}; there are {', '.join(OPTIONS)}")
+        self._adopt(server)
+        places = [hosts[index % len(hosts)] if hosts else f"{name}[{index}]" for index in range(instances)]
         for place in places:
-            self.cluster.world.network.add_host(place)
+            self._ensure_host(place)
         spec = ServerSpec(
-            name=name, make=server, places=places, functions=tuple(functions), service=service, durable=durable
+            name=name,
+            make=server,
+            places=places,
+            functions=tuple(functions),
+            service=default_service_time(self._kernel.seed, name) if service_s is None else _distribution(service_s),
+            costs=FREE if cpu_s is None else Costs(handling=_distribution(cpu_s)),
+            options=options or {},
+            durable=self._durable if durable is None else durable,
         )
         self.told.servers.append(spec)
         return self.cluster.add_server(spec)
 
-    def client(self, *, timeout: float | None = None, window: int = 1024) -> Client:
-        """A new client process; closed at the end of the `with` block."""
-        world = SimWorld(self.cluster, f"client-{len(self._clients)}", CLIENT_PLACE)
-        client = RecordedClient(world=world, timeout=timeout, window=window)
-        client.told = self.told
+    def client(self, *, timeout: float | None = None, window: int = 1024, host: str = CLIENT_PLACE) -> Client:
+        """Start a client process, which is closed at the end of the simulation.
+
+        Args:
+            timeout: The default timeout of calls, in seconds.
+            window: How many messages of a job may be in flight.
+            host: The host on which it runs.
+
+        Returns:
+            The client. The simulation runs while the client waits.
+        """
+        client = RecordedClient(world=(world := self._client_world(host)), timeout=timeout, window=window)
+        client.process = world
         self._clients.append(client)
         return client
 
-    def async_client(self, *, timeout: float | None = None, window: int = 1024) -> AsyncClient:
-        """The same for coroutines, which `complete` runs."""
-        world = SimWorld(self.cluster, f"client-{len(self._clients)}", CLIENT_PLACE)
-        client = RecordedAsyncClient(world=world, timeout=timeout, window=window)
-        client.told = self.told
+    def async_client(
+        self, *, timeout: float | None = None, window: int = 1024, host: str = CLIENT_PLACE
+    ) -> AsyncClient:
+        """Start a client process for the coroutines that `complete` runs.
+
+        Args:
+            timeout: The default timeout of calls, in seconds.
+            window: How many messages of a job may be in flight.
+            host: The host on which it runs.
+
+        Returns:
+            The client.
+        """
+        client = RecordedAsyncClient(world=(world := self._client_world(host)), timeout=timeout, window=window)
+        client.process = world
         self._clients.append(client)
         return client
 
-    def complete(self, coroutine: Coroutine[Any, Any, Value], *, timeout: float = _NO_END_S) -> Value:
-        """Run a coroutine that uses an `async_client`, as `asyncio.run` does, and return its value. Its event loop is
-        simulated, too. AssertionError where it has not ended after `timeout` seconds."""
+    def complete(self, coroutine: Coroutine[Any, Any, Value], *, timeout: float = NO_END_S) -> Value:
+        """Run a coroutine on a simulated event loop, as `asyncio.run` does.
+
+        Args:
+            coroutine: The coroutine, which usually uses an `async_client`.
+            timeout: Simulated seconds to wait for it.
+
+        Returns:
+            The coroutine's result.
+
+        Raises:
+            AssertionError: If it has not finished in time.
+        """
         if self._program is None:
             self._program = self.cluster.world.host("program", place=CLIENT_PLACE)
         ended: list[asyncio.Task[Value]] = []
         self._program.loop().run(lambda _: coroutine, None, ended.append)
-        kernel = self.cluster.world.kernel
-        if not kernel.run_until(lambda: bool(ended), kernel.now + round(timeout * NS)):
+        if not self._kernel.run_until(lambda: bool(ended), self._after(timeout)):
             raise AssertionError(f"the coroutine has not ended after {timeout:g} simulated seconds")
+        self.settle()
         return ended[0].result()
 
-    def instance(self, name: str) -> SimInstance:
-        """The instance with that name, as `my_server[1]`."""
-        for instances in self.cluster.instances.values():
-            for instance in instances:
-                if instance.name == name:
-                    return instance
-        known = [instance.name for group in self.cluster.instances.values() for instance in group]
-        raise BadRequest(f"no instance {name!r}; there are {', '.join(known)}")
+    def _client_world(self, host: str) -> ClientProcess:
+        self._ensure_host(host)
+        return ClientProcess(self, f"client-{len(self._clients)}", host)
 
-    # -- time, and what goes wrong ------------------------------------------------------------------------------------
+    def _ensure_host(self, name: str) -> None:
+        if not self.cluster.world.network.knows(name):
+            self.cluster.world.network.add_host(name)
 
-    @property
-    def now(self) -> float:
-        """Simulated seconds since the start."""
-        return self.cluster.world.kernel.now / NS
+    # -- what happened ------------------------------------------------------------------------------------------------
 
     @property
     def trace_hash(self) -> str:
-        """Identifies the course of events: the same for each run of one seed."""
-        return self.cluster.world.kernel.trace.hexdigest()
+        """A hash of everything that has happened so far. Runs with the same seed have the same hash."""
+        return self._kernel.trace.hexdigest()
 
-    def run(self, seconds: float) -> None:
-        """Let simulated time pass."""
-        kernel = self.cluster.world.kernel
-        kernel.run(kernel.now + round(seconds * NS))
+    @property
+    def history(self) -> History:
+        """The events so far, as the custom check of a scenario gets them. Jobs are named `job-0`, `job-1` and so on."""
+        return History(
+            entries=tuple(self.cluster.recorder.entries),
+            end_ns=self._kernel.now,
+            seed=self._kernel.seed,
+            active=self._script.intervals(),
+            touched=self._script.touched(),
+            counts={name: sent.job.ledger for name, sent in self.told.named_jobs.items() if sent.job is not None},
+            sizes=self.cluster.sizes,
+            left_open=self.left_open(),
+        )
 
-    def at(self, seconds: float, action: Callable[[], object]) -> None:
-        """Call `action` at that time of the run."""
+    def count(self, event: str, *, who: str | None = None) -> int:
+        """Count events, as `sometimes` and `never` do in a scenario file.
 
-        def act() -> None:
-            action()
+        Args:
+            event: The kind of event, such as `"redelivered"` or `"elected"`.
+            who: Count only the events of this server or instance.
 
-        self.cluster.world.kernel.call_at(round(seconds * NS), act)
+        Returns:
+            How often it has happened so far.
 
-    def crash(self, name: str) -> None:
-        """Kill the instance, as by SIGKILL. Does nothing if it is down."""
-        self.cluster.crash(self.instance(name))
-        self.told.fault("crash", who=name)
+        Raises:
+            BadRequest: If there is no such event.
+        """
+        known = [kind.value for kind in EntryKind]
+        if event not in known:
+            raise BadRequest(f"no event {event!r}{did_you_mean(event, known)}")
+        entries = self.cluster.recorder.entries
+        return sum(one.kind.value == event and who in (None, one.server, one.instance) for one in entries)
 
-    def restart(self, name: str) -> None:
-        """Start the instance again. One that runs is killed first; one that was suspended goes on."""
-        instance = self.instance(name)
-        self.told.fault("restart", who=name)
-        if instance.is_up:
-            self.cluster.crash(instance)
-        self.cluster.start(instance)
+    def check(self, name: str, **keys: Any) -> None:
+        """Assert that a check of a scenario file's `expect` block holds.
 
-    def suspend(self, name: str) -> None:
-        """Suspend the machine of the instance, with its memory. Its connections break, and what is sent to it is lost.
-        It goes on at `restart`. Does nothing if it is down."""
-        self.cluster.suspend(self.instance(name))
-        self.told.fault("crash", who=name, memory="kept")
+        Args:
+            name: The check, such as `"latency"` or `"one-holder"`.
+            **keys: Its keys. Jobs are named `job-0`, `job-1` and so on, in the order in which they started.
 
-    def drain(self, name: str) -> None:
-        """Have the instance finish what it has, and end, as by Ctrl-C. Does nothing if it is down."""
-        self.cluster.drain(self.instance(name))
-        self.told.fault("drain", who=name)
+        Raises:
+            AssertionError: If the check is broken or inconclusive.
+            BadRequest: If the check or a key is unknown.
 
-    def freeze(self, name: str, seconds: float) -> None:
-        """Stop the instance for a while, as by SIGSTOP. Does nothing if it is down."""
-        instance = self.instance(name)
-        if instance.host is not None and instance.is_up:
-            instance.host.freeze()
-            self.told.fault("freeze", seconds=seconds, who=name)
-            self._lasts(instance.host.thaw, seconds)
-
-    def link(self, between: str, link: Link) -> None:
-        """Set how the links that match `between` behave, as `* <-> *` or `client -> my_server[0]`."""
-        self.cluster.world.network.link(Ends.parse(between), link)
-        self.told.links.append((between, link))
-
-    def cut(self, between: str, seconds: float | None = None) -> Rule:
-        """Let nothing through on the links that match `between`, for that time or until `heal`."""
-        network = self.cluster.world.network
-        rule = network.lay(Ends.parse(between), Cut())
-        self._cuts[rule] = self.told.fault("cut", link=between)
-        if seconds is not None:
-            kernel = self.cluster.world.kernel
-            kernel.call_at(kernel.now + round(seconds * NS), lambda: self.heal(rule))
-        return rule
-
-    def heal(self, rule: Rule) -> None:
-        """End a cut. Does nothing if it has ended."""
-        if rule.active:
-            self.cluster.world.network.lift(rule)
-            if rule in self._cuts:  # it may have been laid upon the network itself
-                self.told.over(self._cuts[rule])
-
-    def fill_disk(self, name: str, full: bool = True) -> None:
-        """Make the disk of the instance full, or with `full=False` free again."""
-        disk = self.cluster.disks.get(self.instance(name).name)
-        if disk is None:
-            raise BadRequest(f"{name} has no disk: serve it with durable=True")
-        if full and name not in self._full:
-            self._full[name] = self.told.fault("disk-full", seconds=_NO_END_S, who=name)
-        elif not full and name in self._full:
-            self.told.over(self._full.pop(name))
-        disk.full = full
-
-    def registry_down(self, seconds: float) -> None:
-        """The whole registry is away for that time. Its data stay."""
-        self.cluster.registry.down()
-        self.told.fault("registry.down", seconds=seconds)
-        self._lasts(self.cluster.registry.up, seconds)
-
-    def _lasts(self, undo: Callable[[], None], seconds: float) -> None:
-        fault, kernel = object(), self.cluster.world.kernel
-        self._lasting[fault] = (undo,)
-        kernel.call_at(kernel.now + round(seconds * NS), lambda: end_fault(fault, self._lasting))
+        Example:
+            sim.check("latency", job="job-0", p99=0.05)
+        """
+        assert_check(name, keys, self.history, self.told.named_jobs)
 
     def left_open(self) -> list[str]:
-        """What processes still hold for jobs that are over, in words: an empty list where all is well."""
+        """Look for leaks.
+
+        Returns:
+            A description of everything that processes still hold for finished jobs. Normally empty.
+        """
         return self.cluster.left_open()
+
+
+def _distribution(seconds: float | Distribution) -> Distribution:
+    return Fixed(round(seconds * NANOSECONDS)) if isinstance(seconds, int | float) else seconds
 
 
 def simulate(
@@ -272,14 +312,26 @@ def simulate(
     instances: int = 1,
     seed: int = 0,
     functions: Sequence[str] = (),
-    service_s: float | Distribution = 0.0,
+    service_s: float | Distribution | None = None,
     durable: bool = False,
 ) -> Simulation:
-    """A simulated cluster with one server. `Simulation.serve` adds more. `seed` decides everything that is random.
+    """Create a simulated cluster with one server. `Simulation.serve` adds more.
 
-    All instances, their later lives and the test share what the server's module and classes keep. So a list there shows
-    what ran, and a dict can stand for a database. On real processes, and in scenario files, each process has its own
-    and loses it with a crash: `palm simulate` finds code that relies on more. Keep state in `self`.
+    All instances and the test share the global variables of the server's module. A global list can therefore record
+    what ran, and a global dict can stand in for a database. Real processes each have their own globals, and lose them
+    in a crash.
+
+    Args:
+        server: The server's class, or a factory.
+        name: The name under which clients reach it.
+        instances: How many instances to start.
+        seed: Determines everything that is random, including latencies and the order of tasks.
+        functions: The methods that may be called. By default, all public methods.
+        service_s: How long a message takes. By default the seed picks a time of at most a millisecond.
+        durable: Keep each replica of the store on a disk, as `palm run --db` does.
+
+    Returns:
+        The simulation, for use in a `with` block.
     """
     simulation = Simulation(seed=seed)
     simulation.serve(server, name=name, instances=instances, functions=functions, service_s=service_s, durable=durable)

@@ -10,7 +10,7 @@ of the plainer kinds first. What they draw is the script only: every delay and l
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Callable, Sequence
+from typing import Any, Callable, Sequence
 
 from hypothesis import strategies as st
 
@@ -21,6 +21,7 @@ from palm.testing.simulate import CLIENT_PLACE, Link, Simulation, simulate
 NS = 1_000_000_000
 LONGEST_S = 30
 """Of one fault: longer than a lease, a retry and a reconnection together."""
+MAX_LOST_INSTANCES = 2
 
 
 def payloads(*, least: int = 1, most: int = 20, most_bytes: int = 16) -> st.SearchStrategy[list[bytes]]:
@@ -60,29 +61,47 @@ def topologies(*, most_instances: int = 3) -> st.SearchStrategy[Topology]:
 def fault_scripts(
     instances: Sequence[str], *, most: int = 5, within_s: int = 20, registry: bool = True
 ) -> st.SearchStrategy[tuple[Fault, ...]]:
-    """Up to `most` faults of the named instances and their links, in order of time; all are over by
-    `within_s + LONGEST_S`. `registry`: whether its links and itself are among them."""
-    at, lasts = _seconds(within_s), _seconds(LONGEST_S, least=1)
+    """Generate scripts of faults that land where the work is, for `inject_faults`.
+
+    Each fault begins while some message is being handled, or up to `within_s` later, and lasts at most 30 seconds. A
+    script contains only what PALM promises to survive. In particular, at most two of its faults take an instance out of
+    the cluster, because a message that was on three lost instances becomes a dead letter.
+
+    Args:
+        instances: The names of the instances that faults may affect, such as `["words[0]", "words[1]"]`.
+        most: The maximum number of faults.
+        within_s: The longest delay between the message and the fault.
+        registry: Whether to include outages of the registry and cuts of its links.
+
+    Returns:
+        A strategy for tuples of faults.
+    """
+    delays = st.sampled_from([0.0] * 3 * within_s + [*map(float, range(within_s + 1))])
+    timing: dict[str, st.SearchStrategy[Any]] = {"at": delays, "after_message": _MESSAGE_NUMBERS}
+    lasts = st.integers(1, LONGEST_S).map(float)
     who = st.sampled_from(list(instances))
     places = [CLIENT_PLACE, *instances, *(["registry"] if registry else [])]
-    pairs = [(one, other) for one in places for other in places if one != other]
-    links = st.builds(lambda pair, arrow: f"{pair[0]} {arrow} {pair[1]}", st.sampled_from(pairs), _ARROWS)
+    links = [f"{one} {arrow} {other}" for one in places for other in places if one != other for arrow in ("->", "<->")]
     kinds: list[st.SearchStrategy[Fault]] = [
-        st.builds(Crash, at=at, who=who, back_after=lasts),
-        st.builds(Cut, at=at, between=links, lasts=lasts),
-        st.builds(Freeze, at=at, who=who, lasts=lasts),
+        st.builds(Crash, **timing, who=who, back_after=lasts),
+        st.builds(Cut, **timing, between=st.sampled_from(links), lasts=lasts),
+        st.builds(Freeze, **timing, who=who, lasts=lasts),
     ]
     if registry:
-        kinds.append(st.builds(RegistryDown, at=at, lasts=lasts))
-    return st.lists(st.one_of(kinds), max_size=most).map(_in_time)
+        kinds.append(st.builds(RegistryDown, **timing, lasts=lasts))
+    return st.lists(st.one_of(kinds), max_size=most).filter(_is_survivable).map(_in_time)
 
 
-_ARROWS = st.sampled_from(["->", "<->"])
+_MESSAGE_NUMBERS = st.sampled_from([1, 1, 1, 2, 2, 2, 3, 3, 4, 5, 6, 8, 10, 20, 50, 200])
+"""Mostly small, so that a fault also reaches a job of one or two messages."""
 
 
-def _seconds(most: int, least: int = 0) -> st.SearchStrategy[float]:
-    """Whole seconds, or halves where that makes a difference."""
-    return st.one_of(st.integers(least, most).map(float), st.integers(2 * least, 2 * most).map(lambda half: half / 2))
+def _is_survivable(faults: list[Fault]) -> bool:
+    lost = sum(
+        isinstance(fault, Crash | Freeze) or (isinstance(fault, Cut) and "registry" in fault.between.split())
+        for fault in faults
+    )
+    return lost <= MAX_LOST_INSTANCES
 
 
 def _in_time(faults: list[Fault]) -> tuple[Fault, ...]:

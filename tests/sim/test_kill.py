@@ -120,6 +120,8 @@ def test_an_observer_kills_before_or_after_an_effect(name: str, phase: str, expe
     seen = []
 
     def observer(effect, now):
+        if effect.kind != "test":
+            return None
         seen.append((effect.process.name, effect.message.payload, effect.source.text))
         return Kill() if now == phase else None
 
@@ -137,6 +139,6 @@ def test_an_observer_holds_user_code_at_an_effect(name: str, fault: type) -> Non
     """Four points of half a second each add up to two seconds."""
     with simulate(Steps, name="steps") as sim:
         sim.run(1)
-        sim.cluster.world.observers.append(lambda effect, phase: fault(NANOSECONDS // 2))
+        sim.cluster.world.observers.append(lambda effect, _: fault(NANOSECONDS // 2) if effect.kind == "test" else None)
         assert 3 <= float(sim.client().call(f"steps.{name}", b"x")) < 3.5
     assert ran == ["one", "two", "finally"]

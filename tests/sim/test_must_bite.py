@@ -30,6 +30,7 @@ world:
   hosts: {edge: {zone: a}, one: {zone: a}, two: {zone: b}, idle: {zone: c}, spare: {zone: c}}
   servers:
     marked: {run: "marked.py:Marked", hosts: [one, two], functions: [work], memory: durable, service: 5ms, start: LATE}
+links: [{between: "* <-> *", delay: 100us}]
 load:
   - id: main
     client: edge

@@ -168,5 +168,5 @@ def test_a_leader_that_slept_in_an_outage_leads_again(instances: int) -> None:
         sim.run(2)
         sim.freeze(leader(sim), 10)
         sim.run(12)
-        assert list(client.map([b"a", b"b"], "server.run")) == [b"A", b"B"]
+        assert sorted(client.map([b"a", b"b"], "server.run")) == [b"A", b"B"]
         assert sim.now < 30

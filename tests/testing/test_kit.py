@@ -77,14 +77,14 @@ def test_drawn_scripts_keep_their_bounds(script: tuple[Fault, ...]) -> None:
 @pytest.mark.parametrize(
     ("wanted", "smallest"),
     [
-        (lambda script: len(script) > 0, (Crash(at=0.0, who="shout[0]", back_after=1.0),)),
+        (lambda script: len(script) > 0, (Crash(at=0.0, who="shout[0]", back_after=1.0, after_message=1),)),
         (
             lambda script: any(isinstance(one, Cut) and one.at > 2 for one in script),
-            (Cut(at=3.0, between="client -> shout[0]", lasts=1.0),),
+            (Cut(at=3.0, between="client -> shout[0]", lasts=1.0, after_message=1),),
         ),
         (
             lambda script: any(isinstance(one, Freeze) and one.lasts >= 10 for one in script),
-            (Freeze(at=0.0, who="shout[0]", lasts=10.0),),
+            (Freeze(at=0.0, who="shout[0]", lasts=10.0, after_message=1),),
         ),
     ],
 )

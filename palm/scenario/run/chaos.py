@@ -29,18 +29,22 @@ def with_chaos(scenario: Scenario, seed: int) -> tuple[Scenario, tuple[str, ...]
     `chaos` block."""
     if scenario.chaos is None:
         return scenario, ()
-    lines = draw(scenario.chaos, scenario.world, seed)
+    lines = draw(scenario.chaos, scenario.world, seed, _short_load(scenario, scenario.chaos))
     steps = SCRIPT.read(yaml_strict.parse("\n".join(lines), f"chaos of seed {seed}")) if lines else ()
     return replace(scenario, script=(*scenario.script, *(replace(step, drawn=True) for step in steps))), lines
 
 
-def draw(chaos: Chaos, world: WorldBlock, seed: int) -> tuple[str, ...]:
-    """At most `total` faults, `gap` apart, at most `at-once` at one time, and none that begins after `until`."""
+def draw(chaos: Chaos, world: WorldBlock, seed: int, short_load: int = 0) -> tuple[str, ...]:
+    """At most `total` faults, `gap` apart, at most `at-once` at one time, and none that begins after `until`.
+
+    If the load is only `short_load` messages, the first fault begins while one of them is handled. The others keep
+    their distance from it.
+    """
     victims = _victims(chaos, world)
     mix = _swarm(chaos, DrawKey(seed, "chaos/swarm").random(0))
     lines: list[str] = []
     ends: list[int] = []
-    start = FIRST_NS
+    start = first_start = FIRST_NS
     for number in range(chaos.budget.total):
         random = DrawKey(seed, "chaos/fault").random(number)
         room = max(1, (chaos.until_ns - FIRST_NS) // chaos.budget.total)
@@ -51,15 +55,38 @@ def draw(chaos: Chaos, world: WorldBlock, seed: int) -> tuple[str, ...]:
         if start >= chaos.until_ns:
             break
         [kind] = random.choices(list(mix), list(mix.values()))
-        drawn = MENU[kind](random, victims)
+        hits_busy_instance = short_load and number == 0 and not chaos.spare
+        drawn = MENU[kind](random, replace(victims, instances=["that"]) if hits_busy_instance else victims)
+        drawn = replace(drawn, undo=drawn.undo.replace('"that"', f'"step:{PREFIX}0"'))
         ends.append(start + drawn.lasts_ns)
-        lines += _lines(number, start, drawn)
+        trigger = f"at: {start // MS}ms"
+        if short_load and number == 0:
+            first_start, trigger = start, f"when: {{event: handling, nth: {random.randint(1, short_load)}}}"
+        elif short_load:
+            trigger = f"after: {{step: {PREFIX}0, plus: {(start - first_start) // MS}ms}}"
+        lines += _lines(number, trigger, drawn)
     return tuple(lines)
 
 
-def _lines(number: int, start: int, drawn: Drawn) -> list[str]:
+def _short_load(scenario: Scenario, chaos: Chaos) -> int:
+    """Return the number of messages if the load would end before most faults begin, and otherwise 0."""
+    ends = [0]
+    for job in scenario.load:
+        servers = [
+            scenario.world.servers[stage.server] for stage in job.route if stage.server in scenario.world.servers
+        ]
+        each_ns = max((server.service.sample(0.5) // len(server.places) for server in servers), default=0)
+        paced_ns = 0 if job.rate is None else job.rate.due_ns(job.messages.count)
+        ends.append(job.start_ns + max(paced_ns, each_ns * job.messages.count))
+    is_short = (
+        max(ends) < chaos.until_ns // 2 and not scenario.stores and not any(one.start_ns for one in scenario.load)
+    )
+    return sum(job.messages.count for job in scenario.load) if is_short else 0
+
+
+def _lines(number: int, trigger: str, drawn: Drawn) -> list[str]:
     name = f"{PREFIX}{number}"
-    lines = [f"- {{id: {name}, at: {start // MS}ms, {drawn.keys}}}"]
+    lines = [f"- {{id: {name}, {trigger}, {drawn.keys}}}"]
     if drawn.undo:
         lines.append(f"- {{id: {name}-over, after: {{step: {name}, plus: {drawn.lasts_ns // MS}ms}}, {drawn.undo}}}")
     return lines

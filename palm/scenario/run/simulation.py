@@ -19,7 +19,7 @@ from palm.runtime.client.engine import ClientEngine
 from palm.runtime.user_code.functions import Function
 from palm.scenario.checks.checkers import CheckResult, Verdict
 from palm.scenario.checks.judge import judge, judged_until, looked_at, overall
-from palm.scenario.expectations import Converged
+from palm.scenario.expectations import Converged, Goodput, Latency
 from palm.scenario.jobs import JobBlock
 from palm.scenario.names import LOCAL
 from palm.scenario.run.chaos import with_chaos
@@ -29,10 +29,13 @@ from palm.scenario.run.sim_testbed import SimTestbed
 from palm.scenario.run.steps import Script
 from palm.scenario.run.store_load import StoreLoad
 from palm.scenario.scenario import Scenario
+from palm.scenario.world import RegistryBlock
 from palm.sim.cluster import Cluster, RegistryShape, ServerSpec
+from palm.sim.draws import ZERO
 from palm.sim.history import EntryKind, History, Interval, results_of
 from palm.sim.linearizable import Operation
 from palm.sim.recorder import ClientInstrument
+from palm.sim.timing import default_link, default_service_time
 from palm.sim.user_code import sandbox
 from palm.sim.user_code.blame import raised_at
 from palm.sim.user_code.refused import refused_in
@@ -135,18 +138,9 @@ class _Run:
         wrap: Callable[[str, Function], Function] | None,
         frame_log: FrameLog | None,
     ) -> None:
-        registry = scenario.world.registry
-        lease = registry.lease
         self._scenario = scenario
         self._seed = seed
-        shape = RegistryShape(
-            members=registry.members,
-            history=registry.history,
-            progress_ns=registry.watch.progress_ns,
-            progress_overtakes=registry.watch.overtakes,
-            token_ns=None if registry.auth is None else registry.auth.token_ns,
-        )
-        self._cluster = Cluster(seed, ttl_s=lease.ttl_ns // NS, renew=lease.renew_ns, registry=shape)
+        self._cluster = cluster_with(scenario.world.registry, seed)
         self._cluster.can_be_secure = scenario.can_be_secure
         self._kernel = self._cluster.world.kernel
         self._kernel.trace.sink = trace
@@ -172,6 +166,8 @@ class _Run:
 
     def _build_network(self) -> None:
         network = self._cluster.world.network
+        if _leaves_timing_open(self._scenario):
+            network.default_link = default_link(self._seed)
         for name, host in self._scenario.world.hosts.items():
             network.add_host(name, host.zone or "")
             if host.cores is not None:
@@ -184,6 +180,7 @@ class _Run:
 
     def _build_servers(self) -> None:
         for name, block in self._scenario.world.servers.items():
+            varies = block.service is ZERO and _leaves_timing_open(self._scenario)
             place = f"{self._scenario.file or self._scenario.name}:{block.line}: world.servers.{name}"
             try:
                 make = class_of(block.run, self._seed)
@@ -193,7 +190,7 @@ class _Run:
                         make=make,
                         places=block.places,
                         functions=block.served or (),
-                        service=block.service,
+                        service=default_service_time(self._seed, name) if varies else block.service,
                         costs=block.cpu,
                         options=block.options,
                         durable=block.memory == "durable",
@@ -303,6 +300,28 @@ class _Run:
             history=history,
             waits=tuple(load.describe() for load in self._loads if not load.has_ended),
         )
+
+
+def _leaves_timing_open(scenario: Scenario) -> bool:
+    """Whether the seed picks the latencies, and the service times that are not stated.
+
+    A scenario that describes its links, or checks how fast something is, keeps the times that it states.
+    """
+    checks = (*scenario.expect.always, *scenario.expect.finally_)
+    is_timed = any(isinstance(check, Latency | Goodput) for check in checks)
+    return not (scenario.links or scenario.calibration or is_timed)
+
+
+def cluster_with(registry: RegistryBlock, seed: int) -> Cluster:
+    """Return an empty cluster whose registry is set up as the block says."""
+    shape = RegistryShape(
+        members=registry.members,
+        history=registry.history,
+        progress_ns=registry.watch.progress_ns,
+        progress_overtakes=registry.watch.overtakes,
+        token_ns=None if registry.auth is None else registry.auth.token_ns,
+    )
+    return Cluster(seed, ttl_s=registry.lease.ttl_ns // NS, renew=registry.lease.renew_ns, registry=shape)
 
 
 def calm_at(active: Mapping[str, tuple[Interval, ...]]) -> int:

@@ -56,16 +56,31 @@ class Script(Generic[A]):
         """By step after which the registry loses answers: how many."""
         self._waiting: dict[EntryKind, list[tuple[Step, When]]] = {}
         """By event: the steps that wait for it. Every event of a run is looked up here."""
+        self.on_step: Callable[[Step], None] = lambda step: None
+        """Called just before a step is performed."""
         for step in steps:
             if isinstance(step.trigger, When):
                 self._waiting.setdefault(EntryKind(step.trigger.event), []).append((step, step.trigger))
 
     def begin(self) -> None:
         if self._waiting or any(isinstance(step.action, Point) for step in self._steps):
-            self._testbed.recorder.notice = self._heard  # else nobody needs to hear of every message
+            self._testbed.recorder.notice = self.on_entry  # else nobody needs to hear of every message
         for step in self._steps:
             if isinstance(step.trigger, At):
                 self._clock.call_at(step.trigger.at_ns, lambda step=step: self._do(step, []))  # type: ignore[misc]  # bound per step
+
+    def add(self, step: Step) -> None:
+        """Add a step to a running script. The caller passes the run's events to `on_entry`."""
+        self._steps += (step,)
+        match step.trigger:
+            case When(event=event) as trigger:
+                self._waiting.setdefault(EntryKind(event), []).append((step, trigger))
+            case At(at_ns=at_ns) if at_ns <= self._clock.now:
+                self._do(step, [])
+            case At(at_ns=at_ns):
+                self._clock.call_at(at_ns, partial(self._do, step, []))
+            case After(step=earlier, plus_ns=plus_ns) if earlier in self._started:
+                self._clock.call_at(self._started[earlier] + plus_ns, partial(self._do, step, []))
 
     @property
     def is_done(self) -> bool:
@@ -117,7 +132,8 @@ class Script(Generic[A]):
                     self._started[step.id] = self._clock.now
                     self._clock.call_soon(lambda step=step, subjects=subjects: self._do(step, subjects))  # type: ignore[misc]  # bound
 
-    def _heard(self, entry: Entry) -> None:
+    def on_entry(self, entry: Entry) -> None:
+        """Check an event of the run against the triggers."""
         self._notice(entry)
         self._testbed.heard(entry)
 
@@ -135,6 +151,7 @@ class Script(Generic[A]):
     def _do(self, step: Step, subjects: Sequence[A]) -> None:
         now = self._clock.now
         self._started[step.id] = now
+        self.on_step(step)
         action = step.action
         match action:
             case Heal():

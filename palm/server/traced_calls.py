@@ -1,0 +1,89 @@
+"""Reports a server's store operations and its calls to other servers as effects. Only the simulator imports this."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from palm.client.client_core import Steps, Wake
+from palm.core.route import RouteText, parse_route
+from palm.core.store_data.protocol import FUNCTION as STORE_FUNCTION
+from palm.core.store_data.protocol import WRITES, Code, Op
+from palm.errors import WaitTimeout
+from palm.runtime.user_code.process_context import ProcessContext
+from palm.server.nested import Nested
+from palm.sim.cluster import Cluster
+from palm.sim.kernel import NANOSECONDS
+from palm.sim.timeline.functions import FunctionTracer
+from palm.sim.timeline.model import CALL, STORE, Timeline, show
+from palm.sim.user_code import effects
+from palm.wire.store import read_reply, read_request
+
+STORE_NOT_READY = "not ready, tried again"
+
+
+def record_timeline(cluster: Cluster, *, shuffles_tasks: bool = False) -> Timeline:
+    """Record what the user code of a cluster does. Call this before the first server is added."""
+    timeline = Timeline(cluster.world)
+    cluster.wrap = FunctionTracer(cluster, timeline, shuffles_tasks=shuffles_tasks).wrap
+    cluster.on_context = lambda context: context.keep(Nested, _TracedNested)
+    return timeline
+
+
+class _TracedNested(Nested):
+    """Intercepts `ClientCore.call`, through which `self.call`, `self.store` and their async forms all pass.
+
+    A `Delay` or `LoseReply` in `Effect.fault` is applied here by yielding, which suspends only the calling task.
+    """
+
+    def __init__(self, context: ProcessContext) -> None:
+        super().__init__(context)
+        self._call: Callable[..., Steps[Any]] = self.core.call
+        self.core.call = self._traced_call  # type: ignore[method-assign]  # only on this object
+
+    def _traced_call(
+        self, wake: Wake, route: RouteText, payload: object, timeout: float | None, *rest: Any, **named: Any
+    ) -> Steps[Any]:
+        stage = parse_route(route)[0]
+        is_store = stage.function == STORE_FUNCTION
+        effect = _begin_store_operation(payload) if is_store else effects.begin(CALL, f"call {stage} {show(payload)}")
+        if effect is None:
+            return (yield from self._call(wake, route, payload, timeout, *rest, **named))
+        began_ns, loses_reply = effect.process.now(), isinstance(effect.fault, effects.LoseReply)
+        try:
+            yield from _apply_delay(effect)
+            result = yield from self._call(wake, route, payload, timeout, *rest, **named)
+            if loses_reply and timeout is not None:
+                yield from _sleep_until(effect, began_ns + round(timeout * NANOSECONDS))
+                raise WaitTimeout(f"no result from {stage} within {timeout:g} s")
+        except BaseException as error:  # recorded, and raised again
+            effects.end(effect, f"raised {type(error).__name__}")
+            raise
+        effects.end(effect, _describe_reply(payload, result) if is_store else show(result))
+        yield from _apply_delay(effect)
+        return result
+
+
+def _begin_store_operation(payload: Any) -> effects.Effect | None:
+    request = read_request(payload)
+    name = "put" if request.op is Op.SET else request.op.name.lower()
+    value = f" {show(request.value)}" if request.op in (Op.SET, Op.APPEND) else ""
+    return effects.begin(STORE, f"store.{name} {request.key}{value}", writes=request.op in WRITES)
+
+
+def _describe_reply(payload: Any, raw: bytes) -> str:
+    reply, operation = read_reply(raw), read_request(payload).op
+    if reply.code != Code.OK:
+        return STORE_NOT_READY if reply.code == Code.WAITING else reply.text or "None"
+    return {Op.GET: show(reply.value), Op.LIST: f"{len(reply.keys)} keys"}.get(operation, "")
+
+
+def _apply_delay(effect: effects.Effect) -> Steps[None]:
+    fault, effect.fault = effect.fault, None
+    if isinstance(fault, effects.Delay):
+        yield from _sleep_until(effect, effect.process.now() + fault.duration_ns)
+
+
+def _sleep_until(effect: effects.Effect, until_ns: int) -> Steps[None]:
+    while (left_ns := until_ns - effect.process.now()) > 0:
+        yield left_ns / NANOSECONDS

@@ -1,0 +1,221 @@
+"""Wraps a server's functions, so that their starts, awaits and returns are reported as effects."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+from collections.abc import AsyncIterator, Callable, Generator, Iterator
+from functools import wraps
+from types import coroutine
+from typing import Any
+
+from palm.runtime.user_code.functions import Function
+from palm.sim.cluster import Cluster
+from palm.sim.draws import DrawKey
+from palm.sim.kernel import NANOSECONDS
+from palm.sim.timeline.model import AWAIT, RETURN, START, Execution, Timeline, show
+from palm.sim.timing import task_start_delay
+from palm.sim.user_code import effects
+from palm.sim.user_code.blame import is_users
+from palm.sim.user_code.origin import SourceLine, current_origin
+
+MAX_SHOWN_RESULTS = 10
+
+
+class FunctionTracer:
+    """Provides `Cluster.wrap`. A wrapper is the same kind of function as the one that it wraps."""
+
+    def __init__(self, cluster: Cluster, timeline: Timeline, *, shuffles_tasks: bool = False) -> None:
+        self._timeline = timeline
+        self._kernel = cluster.world.kernel
+        self._start_delay = task_start_delay(self._kernel.seed if shuffles_tasks else 0)
+        self._draws = DrawKey(self._kernel.seed, "timing/tasks")
+        self._tasks = 0
+
+    def wrap(self, instance: str, function: Function) -> Function:
+        original = inspect.unwrap(function, stop=inspect.ismethod)
+        version = type(getattr(original, "__self__", None)).__name__
+        name = f"{instance.partition('[')[0]}.{getattr(function, '__name__', 'function')}"
+        code = getattr(inspect.unwrap(function), "__code__", None)
+        line = SourceLine(code.co_filename, code.co_firstlineno) if code and is_users(code.co_filename) else None
+
+        def begin(payloads: tuple[Any, ...]) -> Execution | None:
+            return self._begin(instance, name, version, line, payloads)
+
+        if inspect.isasyncgenfunction(function):
+            return wraps(function)(self._wrap_async_generator(function, begin))
+        if inspect.iscoroutinefunction(function):
+            return wraps(function)(self._wrap_coroutine(function, begin))
+        return wraps(function)(self._wrap_plain(function, begin))
+
+    def _begin(
+        self, instance: str, function: str, version: str, line: SourceLine | None, payloads: tuple[Any, ...]
+    ) -> Execution | None:
+        process = effects.current_process()
+        if process is None or self._timeline.is_full:
+            return None
+        message = current_origin().message
+        payload = ", ".join(map(show, payloads))
+        job, stage, sequence = (message.header.job, message.header.stage, message.sequence) if message else (None, 0, 0)
+        identity = (job, stage, sequence, function, payload)
+        execution = Execution(
+            identity, job, int(sequence), instance, function, version, payload, self._kernel.now, line
+        )
+        self._timeline.begin(execution, process, message)
+        return execution
+
+    def _returned(self, execution: Execution, result: str) -> None:
+        self._timeline.end(execution, "returned", result)
+        effects.end(effects.begin(RETURN, f"returns {result}", writes=False))
+
+    def _raised(self, execution: Execution, error: BaseException) -> None:
+        text = f"{type(error).__name__}: {error}".removesuffix(": ").partition("\n")[0][:200]
+        execution.line = _raised_at(error) or execution.line
+        execution.error_types = tuple(kind.__name__ for one in causes(error) for kind in type(one).__mro__)
+        self._timeline.end(execution, "raised", text)
+        effects.end(effects.begin(RETURN, f"raises {text}", writes=False))
+
+    # -- plain functions ----------------------------------------------------------------------------------------------
+
+    def _wrap_plain(self, function: Function, begin: Callable[[tuple[Any, ...]], Execution | None]) -> Function:
+        def traced(*payloads: Any) -> Any:
+            execution = begin(payloads)
+            if execution is None:
+                return function(*payloads)
+            effects.end(effects.begin(START, f"starts {execution.function}", writes=False))
+            try:
+                result = function(*payloads)
+            except Exception as error:  # recorded, and raised again
+                self._raised(execution, error)
+                raise
+            if isinstance(result, Iterator):
+                return self._follow(execution, result)
+            self._returned(execution, show(result))
+            return result
+
+        return traced
+
+    def _follow(self, execution: Execution, results: Iterator[Any]) -> Iterator[Any]:
+        first: list[Any] = []
+        try:
+            for result in results:
+                first += [result][: MAX_SHOWN_RESULTS - len(first)]
+                yield result
+        except Exception as error:  # recorded, and raised again
+            self._raised(execution, error)
+            raise
+        except GeneratorExit:
+            self._timeline.end(execution, "returned", show(first))
+            raise
+        self._returned(execution, show(first))
+
+    # -- async functions ----------------------------------------------------------------------------------------------
+
+    def _wrap_coroutine(self, function: Function, begin: Callable[[tuple[Any, ...]], Execution | None]) -> Function:
+        async def traced(*payloads: Any) -> Any:
+            await self._shuffle()
+            execution = begin(payloads)
+            if execution is None:
+                return await function(*payloads)
+            try:
+                await _report(START, f"starts {execution.function}")
+                running = function(*payloads)
+                result = await _report_awaits(execution, running, running)
+            except (Exception, asyncio.CancelledError) as error:  # recorded, and raised again
+                self._raised(execution, error)
+                raise
+            self._returned(execution, show(result))
+            return result
+
+        return traced
+
+    def _wrap_async_generator(
+        self, function: Function, begin: Callable[[tuple[Any, ...]], Execution | None]
+    ) -> Function:
+        async def traced(*payloads: Any) -> AsyncIterator[Any]:
+            await self._shuffle()
+            execution, results = begin(payloads), function(*payloads)
+            if execution is None:
+                async for result in results:
+                    yield result
+                return
+            first: list[Any] = []
+            try:
+                await _report(START, f"starts {execution.function}")
+                while True:
+                    result = await _report_awaits(execution, anext(results), results)
+                    first += [result][: MAX_SHOWN_RESULTS - len(first)]
+                    yield result
+            except StopAsyncIteration:
+                self._returned(execution, show(first))
+            except (Exception, asyncio.CancelledError) as error:  # recorded, and raised again
+                self._raised(execution, error)
+                raise
+            except GeneratorExit:
+                self._timeline.end(execution, "returned", show(first))
+                raise
+
+        return traced
+
+    async def _shuffle(self) -> None:
+        self._tasks += 1
+        if delay_ns := self._draws.sample(self._start_delay, self._tasks):
+            await asyncio.sleep(delay_ns / NANOSECONDS)
+
+
+async def _report(kind: str, description: str) -> None:
+    async with effects.async_effect(kind, description, writes=False):
+        pass
+
+
+@coroutine
+def _report_awaits(execution: Execution, awaitable: Any, owner: object) -> Generator[Any, None, Any]:
+    """Await `awaitable`, and report each time that it resumes. `owner` is the coroutine or generator behind it.
+
+    A wait inside an effect, such as an HTTP request, is not reported again.
+    """
+    error: BaseException | None = None
+    while True:
+        try:
+            future = awaitable.send(None) if error is None else awaitable.throw(error)
+        except StopIteration as stop:
+            return stop.value
+        execution.line = _suspended_at(owner) or execution.line
+        is_in_effect, error = execution.open_effects > 0, None
+        try:
+            yield future
+            if not is_in_effect:
+                yield from _report(AWAIT, "resumes").__await__()
+        except GeneratorExit:
+            awaitable.close()
+            raise
+        except BaseException as thrown:  # passed on to the user's coroutine
+            error = thrown
+
+
+def _suspended_at(awaited: Any) -> SourceLine | None:
+    """Return the innermost line of user code in a chain of suspended coroutines."""
+    line = None
+    while frame := getattr(awaited, "cr_frame", None) or getattr(awaited, "ag_frame", None):
+        if is_users(frame.f_code.co_filename):
+            line = SourceLine(frame.f_code.co_filename, frame.f_lineno)
+        awaited = getattr(awaited, "cr_await", None) or getattr(awaited, "ag_await", None)
+    return line
+
+
+def causes(error: BaseException) -> list[BaseException]:
+    """Return the exception, its causes and contexts, and the members of exception groups among them."""
+    found = [error]
+    for one in found:
+        linked = (one.__cause__, one.__context__, *(one.exceptions if isinstance(one, BaseExceptionGroup) else ()))
+        found += [other for other in linked if other is not None and not any(other is seen for seen in found)]
+    return found
+
+
+def _raised_at(error: BaseException) -> SourceLine | None:
+    line, traceback = None, error.__traceback__
+    while traceback is not None:
+        if is_users(traceback.tb_frame.f_code.co_filename):
+            line = SourceLine(traceback.tb_frame.f_code.co_filename, traceback.tb_lineno)
+        traceback = traceback.tb_next
+    return line

@@ -1,0 +1,197 @@
+"""`Timeline`: every call of a user's function in one run, and every effect of it, in order.
+
+The timeline observes `palm.sim.user_code.effects`. It injects no faults itself, but asks its `injector` at each step.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Hashable
+from dataclasses import dataclass, field
+from functools import partial
+
+from palm.sim.user_code.effects import Effect, Fault, Phase, Process
+from palm.sim.user_code.origin import Message, SourceLine
+from palm.sim.world import World
+
+MAX_STEPS = 20_000
+"""Recording stops here, so that a run with a million messages is not slowed down by a record that nobody reads."""
+MAX_SHOWN_CHARACTERS = 60
+
+# The kinds of step that PALM reports itself. Other kinds, such as `sqlite` and `http`, come from the sandbox.
+SEND, START, RETURN, AWAIT, STORE, CALL = "send", "start", "return", "await", "store", "call"
+EVENT = "event"
+"""Something that happened to the cluster, such as a crash, and not a step of user code."""
+
+
+@dataclass(eq=False, slots=True)
+class Execution:
+    """One call of a user's function. A message that is redelivered has several.
+
+    Attributes:
+        message: Equal for all executions of the same message at the same stage.
+        job: Equal for all messages of a job.
+        sequence: The position of the message in its job.
+        function: The function's name, as `server.function`.
+        version: The name of the server's class.
+        payload: The payload, as shown to the user.
+        outcome: `returned`, `raised` or `killed`. Empty while the function runs.
+        result: The result or the exception, as shown to the user.
+        error_types: The names of the classes and base classes of the exception and its causes. The exception itself
+            is not kept, because its traceback would keep the function's connections and locks alive.
+        open_effects: How many of its effects have begun and not ended.
+        line: The line at which it was last suspended in an `await`, or else the function's first line.
+    """
+
+    message: Hashable
+    job: Hashable
+    sequence: int
+    instance: str
+    function: str
+    version: str
+    payload: str
+    began_ns: int
+    line: SourceLine | None = None
+    ended_ns: int | None = None
+    outcome: str = ""
+    result: str = ""
+    error_types: tuple[str, ...] = ()
+    steps: list[Step] = field(default_factory=list)
+    open_effects: int = 0
+
+    @property
+    def effects(self) -> list[Step]:
+        """The steps that reach the world outside the process."""
+        return [step for step in self.steps if step.kind not in (START, RETURN, AWAIT, EVENT)]
+
+
+@dataclass(eq=False, slots=True)
+class Step:
+    """One effect of user code, the start or end of a function, or an event in the cluster.
+
+    Attributes:
+        index: Its position in the timeline.
+        number: Its position among the steps of its kind, from 1. Kind and number identify it in a replay.
+        is_done: False if its process died before it had finished.
+        is_fault: Whether the event is a fault.
+    """
+
+    index: int
+    at_ns: int
+    instance: str
+    kind: str
+    number: int
+    description: str
+    writes: bool = False
+    source: SourceLine | None = None
+    execution: Execution | None = None
+    outcome: str = ""
+    is_done: bool = False
+    is_fault: bool = False
+
+
+Injector = Callable[[Step, Phase, Effect], Fault | None]
+
+
+class Timeline:
+    """The steps and executions of one world."""
+
+    def __init__(self, world: World) -> None:
+        self.steps: list[Step] = []
+        self.executions: list[Execution] = []
+        self.running: dict[Execution, Process] = {}
+        self.injector: Injector | None = None
+        self._now: Callable[[], int] = lambda: world.kernel.now
+        self._counts = Counter[str]()
+        self._latest: dict[Hashable, Execution] = {}
+        self._open: dict[Effect, Step] = {}
+        self._watched: set[str] = set()
+        world.observers.append(self._observe)
+
+    @property
+    def is_full(self) -> bool:
+        return len(self.steps) >= MAX_STEPS
+
+    def begin(self, execution: Execution, process: Process, message: Message | None) -> None:
+        """Record the start of an execution. Later effects of this process for this message belong to it."""
+        self.executions.append(execution)
+        self.running[execution] = process
+        self._latest[_key(process, message)] = execution
+        if process.label not in self._watched:
+            self._watched.add(process.label)
+            process.at_end(partial(self._on_process_end, process))
+
+    def end(self, execution: Execution, outcome: str, result: str = "") -> None:
+        """Record the end of an execution, unless it has ended already."""
+        if self.running.pop(execution, None) is not None:
+            execution.ended_ns, execution.outcome = self._now(), outcome
+            execution.result = result
+
+    def note(self, text: str, *, instance: str = "", is_fault: bool = False) -> Step:
+        """Record an event in the cluster."""
+        step = self._add(instance, EVENT, text)
+        step.is_done, step.is_fault = True, is_fault
+        return step
+
+    def stop(self) -> None:
+        """End the recording before the world is closed, which kills all processes."""
+        end_ns = self._now()
+        self._now = lambda: end_ns  # the timeline outlives the world, and must not keep it in memory
+        self.running.clear()
+        self._open.clear()
+        self._latest.clear()
+        self.injector = None
+
+    def _observe(self, effect: Effect, phase: Phase) -> Fault | None:
+        step = self._open_step(effect) if phase == "before" else self._close_step(effect)
+        return None if step is None or self.injector is None else self.injector(step, phase, effect)
+
+    def _open_step(self, effect: Effect) -> Step | None:
+        if self.is_full:
+            return None
+        # Child processes and the clients inside a server are named `instance/part`.
+        step = self._open[effect] = self._add(effect.process.name.partition("/")[0], effect.kind, effect.description)
+        step.writes, step.source = effect.writes, effect.source
+        execution = step.execution = self._latest.get(_key(effect.process, effect.message))
+        if execution is not None:
+            execution.steps.append(step)
+            execution.open_effects += 1
+            if step.kind in (START, RETURN, AWAIT):
+                step.source = execution.line
+        return step
+
+    def _close_step(self, effect: Effect) -> Step | None:
+        step = self._open.pop(effect, None)
+        if step is not None:
+            step.outcome, step.is_done = effect.outcome, True
+            if step.execution is not None:
+                step.execution.open_effects -= 1
+        return step
+
+    def _add(self, instance: str, kind: str, description: str) -> Step:
+        self._counts[kind] += 1
+        step = Step(len(self.steps), self._now(), instance, kind, self._counts[kind], description)
+        self.steps.append(step)
+        return step
+
+    def _on_process_end(self, process: Process) -> None:
+        for execution in [one for one, host in self.running.items() if host is process]:
+            self.end(execution, "killed")
+
+
+def _key(process: Process, message: Message | None) -> Hashable:
+    return None if message is None else (process.label, message.header, message.sequence)
+
+
+def show(value: object) -> str:
+    """Return a payload or a result as short text."""
+    if isinstance(value, list | tuple):
+        text = f"[{', '.join(map(show, value[:MAX_SHOWN_CHARACTERS]))}]"
+    elif isinstance(value, bytes):
+        head = value[: 4 * MAX_SHOWN_CHARACTERS]
+        text = head.decode(errors="replace")
+        if not text or not text.isprintable() or "\ufffd" in text[:MAX_SHOWN_CHARACTERS]:
+            text = repr(head)
+    else:
+        text = repr(value)
+    return text if len(text) <= MAX_SHOWN_CHARACTERS else f"{text[: MAX_SHOWN_CHARACTERS - 3]}..."

@@ -1,0 +1,116 @@
+"""The clients of a `Simulation`. They record what the test sends, and wait for injected faults to finish."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterable, AsyncIterator, Iterable, Iterator
+from typing import Any
+
+from palm.client.aclient import AsyncClient
+from palm.client.aresults import AsyncJob
+from palm.client.client import Client
+from palm.client.jobs import Job, runner_of
+from palm.core.message import JobId
+from palm.core.route import RouteText
+from palm.errors import PalmError
+from palm.ports.host import Signal
+from palm.sim.portal import SimWorld
+from palm.sim.timeline.model import SEND, show
+from palm.sim.user_code import effects
+from palm.testing.fault_controls import FaultControls
+from palm.testing.recorder import Sent
+
+SETTLE_POLL_S = 0.05
+
+
+class ClientProcess(SimWorld):
+    """The process of a client that the test itself uses."""
+
+    def __init__(self, sim: FaultControls, name: str, place: str) -> None:
+        super().__init__(sim.cluster, name, place)
+        self.sim = sim
+
+    def gate(self) -> Signal:
+        return _SettlingSignal(super().gate(), self.sim)
+
+    def record_source(self, job: Job[Any], route: RouteText, options: dict[str, Any]) -> None:
+        runner = runner_of(job)
+        if isinstance(runner.source, AsyncIterable):
+            runner.source = self._read_async(runner.source, job, route, options)
+        else:
+            runner.source = self._read(runner.source, job, route, options)
+
+    def _read(self, source: Iterable[Any], job: Job[Any], route: RouteText, options: dict[str, Any]) -> Iterator[Any]:
+        sent = self._started(job, route, options)
+        for payload in source:
+            sent.add(payload)
+            if self.sim.timeline.injector is None or self.sim.timeline.is_full:
+                yield payload
+                continue
+            with effects.effect(SEND, f"sends {show(sent.payloads[-1] if sent.payloads else payload)}", writes=False):
+                yield payload
+
+    async def _read_async(
+        self, source: AsyncIterable[Any], job: Job[Any], route: RouteText, options: dict[str, Any]
+    ) -> AsyncIterator[Any]:
+        sent = self._started(job, route, options)
+        async for payload in source:
+            sent.add(payload)
+            yield payload
+
+    def _started(self, job: Job[Any], route: RouteText, options: dict[str, Any]) -> Sent:
+        runner = runner_of(job)
+        engine, number = runner.engine, runner.number
+        assert engine is not None and number is not None, "only open jobs are read"
+        job_id = JobId(engine.node.peer, engine.node.incarnation, number)
+        instrument = self.sim.cluster.instruments[engine.host.name]  # another client may have submitted the job
+        instrument.numbers[number], sent = self.sim.told.job_started(job, route, options, job_id)
+        return sent
+
+
+class _SettlingSignal:
+    def __init__(self, signal: Signal, sim: FaultControls) -> None:
+        self._signal = signal
+        self._sim = sim
+
+    def set(self) -> None:
+        self._signal.set()
+
+    def wait(self, timeout_s: float | None) -> bool:
+        is_set = self._signal.wait(timeout_s)
+        if is_set:
+            self._sim.settle()
+        return is_set
+
+
+class RecordedClient(Client):
+    process: ClientProcess
+
+    def job(self, payloads: Iterable[Any], route: RouteText, **options: Any) -> Job:
+        job = super().job(payloads, route, **options)
+        self.process.record_source(job, route, options)
+        return job
+
+    def call(self, route: RouteText, payload: Any, **options: Any) -> Any:
+        self.process.sim.told.call(route, payload, options)
+        try:
+            return super().call(route, payload, **options)
+        except PalmError:
+            self.process.sim.settle()  # the call may still take effect after a timeout
+            raise
+
+
+class RecordedAsyncClient(AsyncClient):
+    process: ClientProcess
+
+    def job(self, payloads: Iterable[Any] | AsyncIterable[Any], route: RouteText, **options: Any) -> AsyncJob[Any]:
+        job = super().job(payloads, route, **options)
+        self.process.record_source(job, route, options)
+        return job
+
+    async def call(self, route: RouteText, payload: Any, **options: Any) -> Any:
+        self.process.sim.told.call(route, payload, options)
+        result = await super().call(route, payload, **options)
+        while not self.process.sim.is_settled():
+            await asyncio.sleep(SETTLE_POLL_S)
+        return result

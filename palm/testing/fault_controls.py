@@ -1,0 +1,354 @@
+"""The methods of `Simulation` that let time pass, inject faults and change the cluster."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable
+from types import ModuleType
+from typing import Any
+
+from palm.errors import BadRequest, did_you_mean
+from palm.scenario.primitives import Undos, end_fault
+from palm.scenario.run.sim_testbed import SimTestbed
+from palm.scenario.run.steps import Script
+from palm.scenario.script import EVENTS
+from palm.server.traced_calls import record_timeline
+from palm.sim.cluster import Cluster, SimInstance
+from palm.sim.history import Entry
+from palm.sim.kernel import NANOSECONDS
+from palm.sim.network import Cut, Ends, Link, Rule
+from palm.sim.rollout import Rollout
+from palm.sim.user_code import sandbox
+from palm.sim.user_code.kept import modules_around
+from palm.testing.recorder import Fault, Recorded
+from palm.testing.scripting import as_tree, read_step
+
+NO_END_S = 3600.0
+"""Longer than any test."""
+
+
+class FaultControls:
+    """The base class of `Simulation`. All times are simulated seconds."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self.cluster = cluster
+        self.timeline = record_timeline(cluster, shuffles_tasks=True)
+        self.told = Recorded(cluster.world.kernel, cluster.recorder, self.timeline)
+        self.is_settled: Callable[[], bool] = lambda: True
+        """False while a fault that `explore` injected is in progress."""
+        self._kernel = cluster.world.kernel
+        self._lasting: dict[object, Undos] = {}
+        self._cuts: dict[Rule, Fault] = {}
+        self._full: dict[str, Fault] = {}
+        self._zones: dict[str, str] = {}
+        self._script = Script((), SimTestbed(cluster, self.told.cancel), self._zones, self._kernel.seed)
+        self._script.on_step = self.told.step_done
+        self._modules: dict[str, ModuleType] = {}
+        self._listeners: list[Callable[[Entry], None]] = []
+
+    def instance(self, name: str) -> SimInstance:
+        """Look up an instance.
+
+        Args:
+            name: The name of the instance, such as `orders[1]`.
+
+        Returns:
+            The instance. Its `is_up` tells whether it is running.
+
+        Raises:
+            BadRequest: If there is no such instance.
+        """
+        known = {instance.name: instance for group in self.cluster.instances.values() for instance in group}
+        if name not in known:
+            raise BadRequest(f"no instance {name!r}; there are {', '.join(known)}")
+        return known[name]
+
+    # -- time ---------------------------------------------------------------------------------------------------------
+
+    @property
+    def now(self) -> float:
+        """Simulated seconds since the start."""
+        return self._kernel.now / NANOSECONDS
+
+    def run(self, seconds: float) -> None:
+        """Let simulated time pass.
+
+        Args:
+            seconds: How long to run.
+        """
+        self._kernel.run(self._after(seconds))
+        self.settle()
+
+    def settle(self) -> None:
+        """Run until the faults that `explore` injected are over. Every wait of the test ends with this.
+
+        Otherwise an assertion would miss what a paused instance does when it wakes up.
+        """
+        if not self._kernel.running:
+            self._kernel.run_until(self.is_settled)
+
+    def at(self, seconds: float, action: Callable[[], object]) -> None:
+        """Schedule a call.
+
+        Args:
+            seconds: The time of the call, counted from the start of the simulation.
+            action: The function to call, such as `lambda: sim.crash("orders[0]")`.
+        """
+
+        def act() -> None:
+            action()
+
+        self._kernel.call_at(round(seconds * NANOSECONDS), act)
+
+    def when(self, event: str, action: Callable[[str], object], *, nth: int = 1, who: str | None = None) -> None:
+        """Call a function once, right after an event.
+
+        Args:
+            event: An event of a scenario's `when` trigger, such as `"handling"` or `"elected"`.
+            action: Called with the name of the instance at which the event happened. `sim.crash` is such a function.
+            nth: Which occurrence to wait for, counted from now on.
+            who: Count only the events of this server or instance.
+
+        Raises:
+            BadRequest: If there is no such event.
+        """
+        if event not in EVENTS:
+            raise BadRequest(f"no event {event!r}{did_you_mean(event, EVENTS)}; there are {', '.join(EVENTS)}")
+        left = nth
+
+        def listen(entry: Entry) -> None:
+            nonlocal left
+            if entry.kind.value == event and who in (None, entry.server, entry.instance):
+                left -= 1
+                if left == 0:
+                    self._listeners.remove(listen)
+                    self.at(0, lambda: action(entry.instance))
+
+        self._listen(listen)
+
+    # -- processes ----------------------------------------------------------------------------------------------------
+
+    def crash(self, name: str) -> None:
+        """Kill an instance, as SIGKILL does. Does nothing if it is down.
+
+        Args:
+            name: The instance.
+        """
+        instance = self.instance(name)
+        self.told.fault("crash", who=name)
+        self.cluster.crash(instance)
+
+    def restart(self, name: str) -> None:
+        """Start an instance again. A running instance is killed first, and a suspended one resumes.
+
+        Args:
+            name: The instance.
+        """
+        instance = self.instance(name)
+        self.told.fault("restart", who=name)
+        if instance.is_up:
+            self.cluster.crash(instance)
+        self.cluster.start(instance)
+
+    def suspend(self, name: str) -> None:
+        """Suspend an instance's machine until `restart`. It keeps its memory and loses its connections.
+
+        Args:
+            name: The instance.
+        """
+        self.cluster.suspend(self.instance(name))
+        self.told.fault("crash", who=name, memory="kept")
+
+    def drain(self, name: str) -> None:
+        """Shut an instance down gracefully, as SIGTERM does. Does nothing if it is down.
+
+        Args:
+            name: The instance.
+        """
+        self.cluster.drain(self.instance(name))
+        self.told.fault("drain", who=name)
+
+    def freeze(self, name: str, seconds: float) -> None:
+        """Pause an instance, as SIGSTOP does. Does nothing if it is down.
+
+        Args:
+            name: The instance.
+            seconds: The length of the pause.
+        """
+        instance = self.instance(name)
+        if instance.host is not None and instance.is_up:
+            instance.host.freeze()
+            self.told.fault("freeze", seconds=seconds, who=name)
+            self._lasts(instance.host.thaw, seconds)
+
+    def fill_disk(self, name: str, full: bool = True) -> None:
+        """Make the disk that holds an instance's store refuse writes.
+
+        Args:
+            name: The instance.
+            full: False frees the disk again.
+
+        Raises:
+            BadRequest: If the server was not started with `durable=True`.
+        """
+        disk = self.cluster.disks.get(self.instance(name).name)
+        if disk is None:
+            raise BadRequest(f"{name} has no disk: serve it with durable=True")
+        if full and name not in self._full:
+            self._full[name] = self.told.fault("disk-full", seconds=NO_END_S, who=name)
+        elif not full and name in self._full:
+            self.told.over(self._full.pop(name))
+        disk.full = full
+
+    def scale(self, name: str, instances: int) -> None:
+        """Start or drain instances of a server.
+
+        Args:
+            name: The server.
+            instances: How many instances it has from now on.
+        """
+        self.inject("scale", server=name, to=instances)
+
+    def upgrade(self, name: str, server: Callable[[], object], *, interval_s: float = 5.0) -> Rollout:
+        """Start a rolling deploy, which drains and replaces one instance at a time.
+
+        This returns as soon as the first instance runs the new version, so the messages that the test sends next meet
+        both versions. The deploy continues in the background. When called by `at` or `when`, it returns at once.
+
+        Args:
+            name: The server.
+            server: The new class, or a factory for it.
+            interval_s: The pause before each further instance is replaced.
+
+        Returns:
+            The deploy. Call its `wait()` to run until all instances have been replaced.
+
+        Raises:
+            BadRequest: If there is no such server.
+            StartFailed: If the new version does not start.
+        """
+        if name not in self.cluster.instances:
+            raise BadRequest(f"no server {name!r}; there are {', '.join(self.cluster.instances)}")
+        self._adopt(server)
+        rollout = Rollout(self.cluster, name, server, round(interval_s * NANOSECONDS), self.told.upgraded)
+        if not self._kernel.running:
+            rollout.wait(instances=1)
+        return rollout
+
+    # -- the network and the registry ---------------------------------------------------------------------------------
+
+    def link(self, between: str, link: Link) -> None:
+        """Set the latency, loss and bandwidth of network links.
+
+        Args:
+            between: The links, such as `"* <-> *"` or `"client -> orders[0]"`.
+            link: Their behaviour from now on.
+        """
+        self.cluster.world.network.link(Ends.parse(between), link)
+        self.told.links.append((between, link))
+
+    def cut(self, between: str, seconds: float | None = None) -> Rule:
+        """Partition the network: drop everything that is sent on some links.
+
+        Args:
+            between: The links, such as `"orders[0] <-> *"`.
+            seconds: The length of the partition. With None, it lasts until `heal`.
+
+        Returns:
+            A handle for `heal`.
+        """
+        rule = self.cluster.world.network.lay(Ends.parse(between), Cut())
+        self._cuts[rule] = self.told.fault("cut", link=between)
+        if seconds is not None:
+            self._kernel.call_at(self._after(seconds), lambda: self.heal(rule))
+        return rule
+
+    def heal(self, rule: Rule) -> None:
+        """End a partition. Does nothing if it has ended.
+
+        Args:
+            rule: The handle that `cut` returned.
+        """
+        if rule.active:
+            self.cluster.world.network.lift(rule)
+            if rule in self._cuts:  # it may have been laid upon the network itself
+                self.told.over(self._cuts[rule])
+
+    def registry_down(self, seconds: float) -> Callable[[], None]:
+        """Make the registry unavailable. It keeps its data.
+
+        Args:
+            seconds: The length of the outage.
+
+        Returns:
+            A function that ends the outage early.
+        """
+        self.cluster.registry.down()
+        self.told.fault("registry.down", seconds=seconds)
+        return self._lasts(self.cluster.registry.up, seconds)
+
+    # -- everything else that a scenario can do -----------------------------------------------------------------------
+
+    def inject(self, action: str, *, seconds: float | None = None, **keys: Any) -> str:
+        """Perform any action of a scenario file's `script`, now or on a trigger.
+
+        Args:
+            action: The action, such as `"slow"`, `"jump-clock"` or `"registry.expire"`.
+            seconds: How long the fault lasts. This is the key `for` of a scenario.
+            **keys: The other keys of the step, and optionally one of the triggers `at`, `after` and `when`. A value is
+                text as in a scenario (`by="50ms"`), or a number of seconds, a probability or bytes per second.
+
+        Returns:
+            The id of the step, for `after={"step": id}` and `who=f"step:{id}"`.
+
+        Raises:
+            BadRequest: If the action, a key or a target is unknown.
+
+        Example:
+            sim.inject("slow", link="client -> orders[0]", by=0.05, seconds=2)
+            sim.inject("crash", who="that", when={"event": "handling", "server": "orders", "nth": 3})
+        """
+        if action == "upgrade" and callable(keys.get("to")):
+            raise BadRequest("to upgrade to a class, call sim.upgrade(name, NewClass)")
+        trigger = {} if keys.keys() & {"at", "after", "when"} else {"at": self.now}
+        name = f"step-{len(self.told.steps) + 1}"
+        tree = as_tree({"id": name, **trigger, "do": action, "for": seconds, **keys})
+        step = read_step(tree, self.cluster)
+        self._zones.update(
+            {host: zone for host, zone in self.cluster.world.network.hosts.items() if host != "registry"}
+        )
+        self.told.steps.append(tree)
+        if self._script.on_entry not in self._listeners:
+            self._listen(self._script.on_entry)
+        self._script.add(step)
+        return step.id
+
+    def _adopt(self, server: Callable[[], object]) -> None:
+        """Simulate what the server's module imported by name, as in `from time import sleep`."""
+        module = sys.modules.get(getattr(server, "__module__", None) or "")
+        if module is not None and module.__name__ not in self._modules:
+            self._modules[module.__name__] = module
+            for one in modules_around([module]):
+                sandbox.adopt(one)
+
+    def _listen(self, listener: Callable[[Entry], None]) -> None:
+        self._listeners.append(listener)
+        self.cluster.recorder.notice = self._notify
+
+    def _notify(self, entry: Entry) -> None:
+        for listener in list(self._listeners):
+            listener(entry)
+
+    def _after(self, seconds: float) -> int:
+        return self._kernel.now + round(seconds * NANOSECONDS)
+
+    def _lasts(self, undo: Callable[[], None], seconds: float) -> Callable[[], None]:
+        fault = object()
+        self._lasting[fault] = (undo,)
+
+        def end() -> None:
+            if fault in self._lasting:
+                end_fault(fault, self._lasting)
+
+        self._kernel.call_at(self._after(seconds), end)
+        return end

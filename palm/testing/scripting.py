@@ -1,0 +1,140 @@
+"""Gives a test the vocabulary of scenario files: their actions, their triggers and their checks.
+
+Keyword arguments are written out as YAML and parsed by the scenario reader, so both accept the same values and report
+the same mistakes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import Any
+
+from palm.core.route import parse_route
+from palm.errors import BadRequest, ScenarioError, did_you_mean
+from palm.scenario import yaml_strict
+from palm.scenario.checks.judge import run_check
+from palm.scenario.checks.verdict import Verdict
+from palm.scenario.distributions import written
+from palm.scenario.document import Tree, flow, quoted, said
+from palm.scenario.expectations import CHECK, CHECKS
+from palm.scenario.forms import D, take
+from palm.scenario.jobs import JobBlock, Messages
+from palm.scenario.names import HalfOf, InstanceOf, LeaderOf, Named, OneOf, TheRegistry, members_meant
+from palm.scenario.script import SCRIPT, Step
+from palm.scenario.units import show_duration
+from palm.sim.cluster import Cluster
+from palm.sim.history import History
+from palm.sim.kernel import NANOSECONDS
+from palm.sim.network import Ends
+from palm.testing.recorder import Sent
+
+_DURATION_KEYS = {
+    *("at", "by", "for", "plus", "within", "grace", "p50", "p99"),
+    *("ttl", "renew", "token", "progress", "handling", "handover", "frame", "message"),
+}
+_CHECKED_IN_PYTHON = {
+    "results": "assert on the results themselves",
+    "in-order": "assert on the results themselves",
+    "per-key-order": "assert on the results themselves",
+    "custom": "call your function with sim.history",
+    "linearizable": "use palm.testing.linearizable",
+    "converged": "assert not sim.cluster.behind()",
+}
+
+
+def as_tree(keys: Mapping[str, Any]) -> Tree:
+    """Convert Python values to those of a scenario file. Numbers are seconds, probabilities or bytes per second."""
+    return {key: _as_word(key, value) for key, value in keys.items() if value is not None}
+
+
+def _as_word(key: str, value: Any) -> Any:
+    match value:
+        case bool():
+            return str(value).lower()
+        case str():
+            return quoted(value)
+        case int() | float() if key in _DURATION_KEYS:
+            return "-" * (value < 0) + show_duration(round(abs(value) * NANOSECONDS))
+        case int() | float() if key == "chance":
+            return f"{100 * value:.6f}%"
+        case int() if key == "rate":
+            return f"{value}B/s"
+        case Mapping():
+            return as_tree(value)
+        case list() | tuple():
+            return [_as_word(key, one) for one in value]
+    return written(value) if hasattr(value, "sample") else str(value)
+
+
+def read_block(shape: type[D], keys: Mapping[str, Any], what: str) -> D:
+    """Parse keyword arguments as one block of a scenario file."""
+    try:
+        return take(yaml_strict.parse(flow(as_tree(keys)), what), shape, what=what)
+    except ScenarioError as error:
+        raise BadRequest(str(error)) from None
+
+
+def read_step(tree: Tree, cluster: Cluster) -> Step:
+    """Parse one step of a script, and check that its target exists."""
+    # In a test, unlike in a scenario file, a host can be named after its instance, as in `client -> orders[0]`.
+    link = said(tree.get("link"))
+    try:
+        readable = {**tree, "link": '"a -> b"'} if link else tree
+        [step] = SCRIPT.read(yaml_strict.parse(flow([readable]), "sim.inject"))
+    except ScenarioError as error:
+        raise BadRequest(str(error)) from None
+    if link:
+        action: Any = step.action
+        step = replace(step, action=replace(action, link=Ends.parse(link)))
+    servers, hosts = list(cluster.instances), list(cluster.world.network.hosts)
+    for holder in (step.action, step.trigger):
+        _check_name("server", getattr(holder, "server", None), servers)
+    match getattr(step.action, "who", TheRegistry()):
+        case InstanceOf(server=name) | OneOf(server=name) | LeaderOf(server=name):
+            _check_name("server", name, servers)
+        case HalfOf(of=name):
+            _check_name("server", name, [*servers, "hosts"])
+        case Named(name=name):
+            _check_name("server or host", name, [*servers, *hosts])
+    if (ends := getattr(step.action, "link", None)) is not None:
+        for end in (ends.src, ends.dst):
+            if end != "*" and not end.startswith("zone:") and members_meant(end) is None:
+                _check_name("host", end, hosts)
+    if step.do in ("secure", "open", "revoke") and not cluster.can_be_secure:
+        raise BadRequest(f"{step.do!r} needs a simulation that was created with can_be_secure=True")
+    return step
+
+
+def _check_name(what: str, name: str | None, known: list[str]) -> None:
+    if name is not None and name not in known:
+        raise BadRequest(f"there is no {what} {name!r}{did_you_mean(name, known) or '; there are ' + ', '.join(known)}")
+
+
+def assert_check(name: str, keys: Mapping[str, Any], history: History, jobs: Mapping[str, Sent]) -> None:
+    """Run one check of a scenario's `expect` block, and raise AssertionError unless it holds."""
+    if name in _CHECKED_IN_PYTHON:
+        raise BadRequest(f"the check {name!r} is for scenario files: in a test, {_CHECKED_IN_PYTHON[name]}")
+    if name not in CHECKS:
+        raise BadRequest(f"{name!r} is not {CHECK.expected}{did_you_mean(name, CHECKS)}")
+    check: Any = read_block(CHECKS[name], keys, f"check {name}")
+    _check_name("job", getattr(check, "job", None), list(jobs))
+    for server in getattr(check, "servers", ()):
+        _check_name("server", server, list(history.sizes))
+    blocks = {job: _as_block(job, sent) for job, sent in jobs.items()}
+    if name == "deadline-honest" and blocks[check.job].deadline_ns is None:
+        raise BadRequest(f"the check 'deadline-honest' needs a job with a deadline, and {check.job} has none")
+    result = run_check(check, history, history.sizes, blocks)
+    if result.verdict is not Verdict.HOLDS:
+        raise AssertionError(f"{name} is {result.verdict.value}: {result.why}")
+
+
+def _as_block(name: str, sent: Sent) -> JobBlock:
+    deadline_s = sent.options.get("deadline")
+    return JobBlock(
+        id=name,
+        client="client",
+        route=parse_route(sent.route),
+        messages=Messages(count=sent.count),
+        deadline_ns=None if deadline_s is None else round(deadline_s * NANOSECONDS),
+    )
