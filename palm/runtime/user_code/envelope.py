@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from typing import Protocol
 
 from palm.core.delivery.parts import path_of
-from palm.core.message import Batch
+from palm.core.message import Batch, Status
 
 
 class HasUnwanted(Protocol):
@@ -38,6 +38,13 @@ class Work:
     """All messages of the batch; empty where there is no batch."""
     invocation: HasUnwanted | None = None
     """None in a reduction, where a function has no message of its own."""
+
+    def status_if_unwanted(self) -> Status | None:
+        """Return the status with which to abandon the running message, or None if its result is still wanted."""
+        if self.invocation is not None and self.index in self.invocation.unwanted:
+            # A client that was only cut off sends a cancelled message again, which at_most_once forbids.
+            return Status.UNKNOWN_FATE if self.batch.header.at_most_once else Status.CANCELLED
+        return Status.EXPIRED if self.expires is not None and self.now() >= self.expires else None
 
 
 CURRENT: ContextVar[Work | None] = ContextVar("palm.message", default=None)

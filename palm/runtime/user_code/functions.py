@@ -11,6 +11,7 @@ from palm.core.kinds import kind_of, traits_of
 from palm.core.message import Header, TaskKind
 from palm.core.text.names import check_name
 from palm.errors import BadRequest, did_you_mean
+from palm.runtime.user_code.health_checks import health_checks_of
 from palm.runtime.user_code.hooks import NAMES
 from palm.runtime.user_code.options import options_of
 from palm.runtime.user_code.type_hints import coded, coded_pair
@@ -163,7 +164,7 @@ def listed_by_default(server: object) -> list[str]:
     """
     names: dict[str, None] = {}
     kind = kind_of(server)
-    hooks = HOOKS.union(kind.hooks)
+    hooks = HOOKS.union(kind.hooks, (check.name for check in health_checks_of(server)))
     for base in reversed(type(server).__mro__):
         if base is object or base.__module__.partition(".")[0] == "palm":
             continue

@@ -10,6 +10,7 @@ from typing import Any, Callable, NamedTuple
 from palm.errors import place_in
 from palm.observe.log_ring import RING, LogRing
 from palm.ports.host import Executor
+from palm.runtime.user_code.health_checks import HealthCheck, health_checks_of
 
 Hook = Callable[..., Any]
 
@@ -23,14 +24,17 @@ class Lifecycle(NamedTuple):
     """Runs after the drain."""
     on_term: Hook | None = None
     """Called with the term each time this instance has become leader."""
+    health_checks: tuple[HealthCheck, ...] = ()
 
 
-NAMES = frozenset(Lifecycle._fields)
+_IN_ORDER = ("on_start", "on_stop", "on_term")
+NAMES = frozenset(_IN_ORDER)
 
 
 def lifecycle_of(server: object) -> Lifecycle:
-    found = (getattr(server, name, None) for name in Lifecycle._fields)
-    return Lifecycle(*(hook if callable(hook) and not _is_palms(hook) else None for hook in found))
+    found = (getattr(server, name, None) for name in _IN_ORDER)
+    on_start, on_stop, on_term = (hook if callable(hook) and not _is_palms(hook) else None for hook in found)
+    return Lifecycle(on_start, on_stop, on_term, health_checks_of(server))
 
 
 def run_hook(

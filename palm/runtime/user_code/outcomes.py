@@ -29,6 +29,7 @@ _OWN_FRAMES = (
     "palm.runtime.user_code.type_hints",
     "palm.runtime.user_code.fold",
     "palm.core.reduction.folding",
+    "palm.sim.timeline.functions",
 )
 
 
@@ -114,7 +115,7 @@ class Outcomes:
         if task == TaskKind.PART and isinstance(outcome, Split):
             text = f"gave {len(outcome.results)} results for one part, gather takes one of each: join them"
             raise RefusedResult("BAD_RESULT", "TypeError", text)
-        return Status.EMPTY if self.duty.consume else outcome
+        return Status.EMPTY if self.duty.consume and not isinstance(outcome, Status) else outcome
 
     def raised(self, name: str, error: BaseException, attempt: int, tries: int = 1, most: int = 1) -> Failure:
         """The failure for an exception. It is logged as well, unless the sender is to blame. `tries` and `most`: see

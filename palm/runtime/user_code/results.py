@@ -3,13 +3,14 @@ goes to."""
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Generator, Iterator, Sequence
 from typing import Any, Protocol
 
 from palm.core.delivery.parts import MAX_PARTS
 from palm.core.limits import MOST_PAYLOAD_BYTES
 from palm.core.message import Split, Status
 from palm.core.route import Branch
+from palm.runtime.user_code.envelope import CURRENT, Work
 from palm.wire.numpy_payloads import holds_array
 
 MAX_RESULTS_BYTES = 256 * 1024 * 1024
@@ -65,27 +66,39 @@ class ResultRouter:
         """A single result of at most this many bytes is the outcome without any change. -1: none is."""
 
     def collect(self, result: object) -> bytes | Status | Split:
-        """The outcome of what a function returned. Runs a generator to its end. Raises what the generator raises, or
-        RefusedResult."""
+        """Return the outcome for a function's return value. Raises RefusedResult, or whatever a generator raises.
+
+        A generator runs to its end, unless its message is cancelled or expires. It is then closed at its next `yield`.
+        """
         if result is None:
             return Status.EMPTY
         gathered = _Gathered(self)
-        if isinstance(result, Iterator):
-            if self._preview is not None:
-                result = _shown(result, self._preview())
-            for each in result:
-                gathered.add(each)
-        else:
+        if not isinstance(result, Iterator):
             gathered.add(result)
+            return gathered.outcome()
+        try:
+            gathered.begin_stream(self._preview)
+            for each in result:
+                if (status := gathered.add_from_stream(each)) is not None:
+                    return status
+        finally:
+            gathered.end_stream()
+            if isinstance(result, Generator):
+                result.close()
         return gathered.outcome()
 
     async def collect_async(self, result: AsyncIterator[object]) -> bytes | Status | Split:
-        """As `collect`, for an async generator."""
+        """Like `collect`, for an asynchronous generator."""
         gathered = _Gathered(self)
-        if self._preview is not None:
-            result = _shown_async(result, self._preview())
-        async for each in result:
-            gathered.add(each)
+        try:
+            gathered.begin_stream(self._preview)
+            async for each in result:
+                if (status := gathered.add_from_stream(each)) is not None:
+                    return status
+        finally:
+            gathered.end_stream()
+            if isinstance(result, AsyncGenerator):
+                await result.aclose()
         return gathered.outcome()
 
     def of(self, each: object) -> list[tuple[int, bytes]]:
@@ -138,31 +151,10 @@ class ResultRouter:
         return payload
 
 
-def _shown(results: Iterator[object], preview: Preview) -> Iterator[object]:
-    """The same results, each of which the preview gets, too."""
-    try:
-        for each in results:
-            if type(each) is bytes:  # else the message is about to fail
-                preview.add(each)
-            yield each
-    finally:
-        preview.end()
-
-
-async def _shown_async(results: AsyncIterator[object], preview: Preview) -> AsyncIterator[object]:
-    try:
-        async for each in results:
-            if type(each) is bytes:
-                preview.add(each)
-            yield each
-    finally:
-        preview.end()
-
-
 class _Gathered:
     """The results of one message so far."""
 
-    __slots__ = ("_outlets", "_results", "_bytes")
+    __slots__ = ("_outlets", "_results", "_bytes", "_preview", "_work")
 
     def __init__(self, outlets: ResultRouter) -> None:
         self._outlets = outlets
@@ -170,6 +162,28 @@ class _Gathered:
         """Each with the stage that it goes to."""
         self._bytes = 0
         """Size of all results: at most `most_bytes`."""
+        self._preview: Preview | None = None
+        self._work: Work | None = None
+
+    def begin_stream(self, make_preview: Callable[[], Preview] | None) -> None:
+        work = CURRENT.get()
+        if work is not None and len(work.together) <= 1:  # in a batch, the current work may be another message's
+            self._work = work
+        if make_preview is not None:
+            self._preview = make_preview()
+
+    def add_from_stream(self, each: object) -> Status | None:
+        """Add a yielded result. Returns the message's status instead if nobody is waiting for it any more."""
+        if self._work is not None and (status := self._work.status_if_unwanted()) is not None:
+            return status
+        if self._preview is not None and type(each) is bytes:  # otherwise the message is about to fail
+            self._preview.add(each)
+        self.add(each)
+        return None
+
+    def end_stream(self) -> None:
+        if self._preview is not None:
+            self._preview.end()
 
     def add(self, each: object) -> None:
         results = self._outlets.of(each)

@@ -6,8 +6,10 @@ A function without hints, or with `bytes`, is not wrapped, so that it costs noth
 from __future__ import annotations
 
 import inspect
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Callable, Generator, Iterator
+from contextlib import aclosing, closing
 from functools import partial, wraps
+from types import GeneratorType
 from typing import Any, get_origin, get_type_hints
 
 from palm.core.message import PartFailed
@@ -232,7 +234,13 @@ def _for_each(
     def one(value: Any) -> Any:
         return None if value is None else give(value)
 
+    def each_of(generator: Generator[Any, None, None]) -> Iterator[Any]:
+        with closing(generator):
+            yield from map(one, generator)
+
     def all_of(value: Any) -> Any:
+        if isinstance(value, GeneratorType):
+            return each_of(value)
         if isinstance(value, Iterator) or many and isinstance(value, list):
             return map(one, value)
         return whole(value) if whole is not None and isinstance(value, list) else one(value)
@@ -266,8 +274,9 @@ def _wrapped(function: Function, take: Callable[[Any], Any], give: Callable[[Any
 
         @wraps(function)
         async def many(payload: Any) -> AsyncIterator[Any]:
-            async for value in function(take(payload)):
-                yield give(value)
+            async with aclosing(function(take(payload))) as values:
+                async for value in values:
+                    yield give(value)
 
         return many
     if inspect.iscoroutinefunction(function):

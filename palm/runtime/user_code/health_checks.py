@@ -1,0 +1,180 @@
+"""`@palm.health_check`: methods with which a server reports whether it can do its work, and their periodic runs."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable
+from typing import Any, NamedTuple, TypeVar, overload
+
+from palm.errors import BadRequest
+from palm.observe.log_ring import RING, LogRing
+from palm.ports.host import Executor, Host, Timer
+from palm.runtime.user_code.options import nanoseconds
+
+_ATTRIBUTE = "_palm_health_check"
+_LABEL = "_health_check"
+
+F = TypeVar("F", bound=Callable[..., Any])
+
+
+class HealthCheck(NamedTuple):
+    name: str
+    method: Callable[[], Any]
+    interval_ns: int
+    timeout_ns: int
+
+
+@overload
+def health_check(method: F, /) -> F: ...
+
+
+@overload
+def health_check(*, interval: float = 2.0, timeout: float = 5.0) -> Callable[[F], F]: ...
+
+
+def health_check(method: F | None = None, /, *, interval: float = 2.0, timeout: float = 5.0) -> F | Callable[[F], F]:
+    """Mark a method as a health check. While it fails, the instance gets no messages.
+
+    The method takes no arguments, and may be `def` or `async def`. It fails by raising an exception, by returning
+    False, or by returning a string with the reason. `palm ps`, `palm health --ready` and the dashboard show that
+    reason. A server may have several checks. They cannot be called by clients.
+
+    Args:
+        method: The method, if the decorator is used without parentheses.
+        interval: Seconds between the end of one run and the start of the next.
+        timeout: Seconds after which a run counts as failed. A coroutine is cancelled then.
+
+    Returns:
+        The method itself, or a decorator if only options were given.
+
+    Raises:
+        palm.errors.BadRequest: `interval` or `timeout` is not a positive number.
+
+    Example:
+        class Shop(RegisteredServer):
+            @palm.health_check
+            def database(self):
+                self.connection.execute("SELECT 1")
+    """
+
+    def decorate(wanted: F) -> F:
+        name = getattr(wanted, "__name__", repr(wanted))
+        setattr(wanted, _ATTRIBUTE, (nanoseconds(name, "interval", interval), nanoseconds(name, "timeout", timeout)))
+        return wanted
+
+    if method is not None and not callable(method):
+        raise BadRequest(f"health_check takes its options by name, as in @palm.health_check(interval={method!r})")
+    return decorate if method is None else decorate(method)
+
+
+def is_health_check(member: object) -> bool:
+    """Whether an attribute of a server class has the decorator."""
+    function = getattr(member, "__func__", member)
+    return inspect.isfunction(function) and hasattr(function, _ATTRIBUTE)
+
+
+def health_checks_of(server: object) -> tuple[HealthCheck, ...]:
+    """Return the server's health checks, including inherited ones. Raises BadRequest for one that takes arguments.
+
+    A method that overrides a check is a check too, with the same options unless it has the decorator itself.
+    """
+    options: dict[str, tuple[int, int]] = {}
+    for base in reversed(type(server).__mro__):
+        for name, member in vars(base).items():
+            if is_health_check(member):
+                options[name] = getattr(getattr(member, "__func__", member), _ATTRIBUTE)
+    checks = tuple(HealthCheck(name, getattr(server, name), *options[name]) for name in options)
+    for check in checks:
+        try:
+            inspect.signature(check.method).bind()
+        except TypeError as error:
+            raise BadRequest(
+                f"health check {check.name!r} of class {type(server).__name__} must take no arguments ({error}): "
+                f"def {check.name}(self)"
+            ) from error
+    return checks
+
+
+class HealthCheckRunner:
+    """Runs one check again and again, where the server's functions run. Runs never overlap.
+
+    `on_result` gets the reason for each failure, and "" for each success.
+    """
+
+    def __init__(
+        self, host: Host, executor: Executor, check: HealthCheck, ring: LogRing | None, on_result: Callable[[str], None]
+    ) -> None:
+        self._host = host
+        self._executor = executor
+        self._check = check
+        self._ring = ring
+        self._on_result = on_result
+        self._run = 0
+        """The number of the run that is under way, or of the next one."""
+        self._timer: Timer | None = None
+        """Ends the present run's time, or starts the next run."""
+        self._is_overdue = False
+        self._is_stopped = False
+        executor.waits(_LABEL)
+
+    def start(self) -> None:
+        self._is_overdue = False
+        if inspect.iscoroutinefunction(self._check.method):
+            cancel = self._executor.execute_async(self._call_async, [None], lambda _, reason: self._on_end(reason))
+            self._start_timeout(self._run, cancel)
+        else:
+            self._executor.execute(_LABEL, self._call, [self._run], lambda reasons: self._on_end(reasons[0]))
+
+    def stop(self) -> None:
+        self._is_stopped = True
+        if self._timer is not None:
+            self._timer.cancel()
+
+    def _start_timeout(self, run: int, cancel: Callable[[], None] = lambda: None) -> None:
+        def on_timeout() -> None:
+            self._is_overdue = True
+            check = self._check
+            self._on_result(f"health check {check.name} did not finish within {check.timeout_ns / 1e9:g} s")
+            cancel()
+
+        if run == self._run and not self._is_stopped:
+            self._timer = self._host.call_at(self._host.now() + self._check.timeout_ns, on_timeout)
+
+    def _on_end(self, reason: str | None) -> None:
+        self._run += 1
+        if self._timer is not None:
+            self._timer.cancel()
+        if self._is_stopped:
+            return
+        if not self._is_overdue:
+            self._on_result(reason or "")
+        self._timer = self._host.call_at(self._host.now() + self._check.interval_ns, self.start)
+
+    # -- where user code runs -----------------------------------------------------------------------------------------
+
+    def _call(self, run: int) -> str:
+        # The time counts from here: waiting behind a long function is not a failure.
+        self._host.submit(lambda: self._start_timeout(run))
+        RING.set(self._ring)
+        try:
+            return self._reason_for(self._check.method())
+        except (Exception, SystemExit) as error:  # any error of the check is its result
+            return self._reason_for(error)
+
+    async def _call_async(self, _: None) -> str:
+        RING.set(self._ring)
+        try:
+            return self._reason_for(await self._check.method())
+        except BaseException as error:  # as above; also CancelledError after the timeout
+            return self._reason_for(error)
+
+    def _reason_for(self, result: object) -> str:
+        name = self._check.name
+        if isinstance(result, BaseException):
+            return f"health check {name} raised {type(result).__name__}: {result}".removesuffix(": ")
+        if isinstance(result, str) and result:
+            return f"health check {name} returned {result!r}"
+        if inspect.iscoroutine(result):
+            result.close()
+            return f"health check {name} returned a coroutine: make it `async def`, and await that"
+        return f"health check {name} returned False" if result is False else ""
