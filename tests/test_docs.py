@@ -91,7 +91,7 @@ def test_python_compiles(page: Path) -> None:
         compile(text, name_of(page), "exec", flags=ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)
 
 
-RUN = ["servers", "functions", "payloads", "clients", "store", "models", "from-pylm"]
+RUN = ["servers", "functions", "payloads", "clients", "store", "models", "how-to", "from-pylm", "from-celery-dask-ray"]
 """Pages whose `python` blocks are run, in order, by one reader; blocks marked `py` are only compiled."""
 
 

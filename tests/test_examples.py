@@ -167,7 +167,7 @@ def errors(client: Client) -> None:
         "1.1",
         "KeyError: 'XXX'",
         "ann gets 5",
-        "ValueError in pay: -5 is no amount to pay",
+        "ValueError in pay: -5 is not a valid amount",
         "function 'pay' of server 'bank' cannot read its payload as Transfer: Object missing required field `amount`",
         "ann is in order",
         "bob is in order",

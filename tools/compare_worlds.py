@@ -1,7 +1,7 @@
 """Run scenarios in both worlds, and write down how far the simulator is off: checks and quantiles as a Markdown table.
 
 `python tools/compare_worlds.py FILE..` runs them one after another, each by `palm simulate --compare`, and writes
-docs/two-worlds.md. Figures between its two marks are made, never typed.
+docs/internals/real-processes.md. Figures between its two marks are made, never typed.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any
 
 ROOT = Path(__file__).resolve().parents[1]
-PAGE = ROOT / "docs" / "two-worlds.md"
+PAGE = ROOT / "docs" / "internals" / "real-processes.md"
 BEGIN, END = "<!-- made by tools/compare_worlds.py -->\n", "<!-- end -->\n"
 SCENARIOS = (
     *("partition.yaml --scale 0.45", "real/one-way.yaml", "real/connections.yaml", "real/processes.yaml"),
@@ -99,7 +99,7 @@ def main() -> int:
             print(rows[-1], flush=True)
     told = (
         f"{time.strftime('%Y-%m-%d')}, {os.cpu_count()} cores, {args.at_once} at a time, "
-        f"load average {min(loads):.1f} to {max(loads):.1f} (with what else ran there).\n\n"
+        f"load average {min(loads):.1f} to {max(loads):.1f} (including other work).\n\n"
         "| scenario | checks that agree | p50 | p90 | p99 | first to last |\n|---|---|---|---|---|---|\n"
     )
     text = args.out.read_text()

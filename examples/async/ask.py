@@ -1,4 +1,4 @@
-"""Ask the desk for prices: `python ask.py`, with `palm run desk.py` and `palm run stock.py` beside it."""
+"""Asks the desk for prices. Start `palm run desk.py stock.py`, then run `python ask.py`."""
 
 from palm import Client
 

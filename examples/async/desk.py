@@ -1,4 +1,4 @@
-"""Handlers that call another server: `self.call` in plain functions, `await self.acall` in coroutines."""
+"""Calling another server: `self.call` in `def` functions, and `await self.acall` in `async def` functions."""
 
 import asyncio
 
@@ -7,14 +7,14 @@ from palm import RegisteredServer, run_server
 
 class Desk(RegisteredServer):
     def price(self, message):
-        """Two calls, one after the other. Blocks this function only."""
+        """Make two calls, one after the other."""
         self.mark("asks")
         price = int(self.call("stock.price", message))
         count = int(self.call("stock.count", message))
         return b"%s: %d" % (message, price * count)
 
     async def price_all(self, message):
-        """One call for each word, all beside each other."""
+        """Make one call per word, concurrently."""
         words = message.split()
         prices = await asyncio.gather(*(self.acall("stock.price", word) for word in words))
         return b"%d" % sum(map(int, prices))

@@ -1,4 +1,4 @@
-"""A server that others call: the price of a thing, and how many there are."""
+"""The server that desk.py calls. It returns an item's price and the number in stock."""
 
 import asyncio
 

@@ -1,6 +1,6 @@
-"""A route of two stages, server to server: `python client.py [FILE]` counts the words of a text, line by line.
+"""A two-stage pipeline: `python client.py [FILE]` counts the words of a text, line by line.
 
-Beside the two servers in ../text; what the first makes of a line goes straight to the second, not by way of the client.
+Start the two servers in ../text first. The first sends its results directly to the second, not through the client.
 """
 
 import sys
@@ -14,7 +14,7 @@ TEXT = Path(__file__).parent.parent / "text" / "harbour.txt"
 
 def main(client, path=TEXT):
     totals = Counter()
-    with open(path, "rb") as lines:  # read as the job needs them, never as a whole
+    with open(path, "rb") as lines:  # read lazily, as the job needs more lines
         for result in client.map(lines, ["clean.line", "count.words"]):
             for word in result.split():
                 text, _, count = word.decode().partition("=")

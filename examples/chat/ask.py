@@ -1,4 +1,4 @@
-"""Shows an answer of chat.py while it is written: `python ask.py What is the capital of France?`"""
+"""Prints an answer from chat.py as it is generated: `python ask.py What is the capital of France?`"""
 
 import sys
 

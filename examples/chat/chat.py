@@ -9,19 +9,19 @@ from collections.abc import Iterator
 from palm import RegisteredServer, run_server
 
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
-LONGEST = 300
-"""Of an answer, in tokens."""
+MAX_TOKENS = 300
+"""The maximum length of an answer."""
 
 
 class Model:
     def __init__(self) -> None:
-        from transformers import AutoModelForCausalLM, AutoTokenizer  # here, so that only those load it who use it
+        from transformers import AutoModelForCausalLM, AutoTokenizer  # imported late to keep the supervisor small
 
         self.tokenizer = AutoTokenizer.from_pretrained(MODEL)
         self.model = AutoModelForCausalLM.from_pretrained(MODEL)
 
     def pieces(self, question: str) -> Iterator[str]:
-        """Always the likeliest token: so a question has one answer, and another instance can go on with it."""
+        """Generate text greedily. The output is deterministic, so another instance can resume it after a crash."""
         import torch
 
         chat = [{"role": "user", "content": question}]
@@ -29,7 +29,7 @@ class Model:
             chat, add_generation_prompt=True, return_tensors="pt", return_dict=True
         )["input_ids"]
         tokens, shown, cache = [], "", None
-        while len(tokens) < LONGEST:
+        while len(tokens) < MAX_TOKENS:
             with torch.inference_mode():
                 made = self.model(ids, past_key_values=cache, use_cache=True)
             ids, cache = made.logits[:, -1:].argmax(-1), made.past_key_values
@@ -37,7 +37,7 @@ class Model:
                 return
             tokens.append(ids.item())
             text = self.tokenizer.decode(tokens)
-            if not text.endswith("\N{REPLACEMENT CHARACTER}"):  # a token may have only a part of a letter
+            if not text.endswith("\N{REPLACEMENT CHARACTER}"):  # a token can end in the middle of a character
                 yield text[len(shown) :]
                 shown = text
 
@@ -46,12 +46,12 @@ class Chat(RegisteredServer):
     def __init__(self):
         self.model = self.load()
 
-    def load(self):  # a method of its own, so that tests can use something small: test_chat.py
+    def load(self):  # a separate method, so that test_chat.py can substitute a fake
         return Model()
 
     def answer(self, question: str) -> Iterator[str]:
         for piece in self.model.pieces(question):
-            if self.message.cancelled:  # nobody reads on
+            if self.message.cancelled:  # the caller has stopped reading
                 return
             yield piece
 

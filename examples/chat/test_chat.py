@@ -1,4 +1,4 @@
-"""Tests the server without its model, which takes seconds to load: `pytest examples/chat`."""
+"""Tests the server with a fake model, because the real one is slow to load: `pytest examples/chat`."""
 
 import time
 
@@ -10,7 +10,7 @@ ANSWER = "The capital of France is Paris."
 
 
 class Parrot:
-    """In the model's place: says the same to every question, a word every 0.2 s."""
+    """A fake model that gives the same answer to every question, one word every 0.2 s."""
 
     def pieces(self, question):
         for word in ANSWER.split(" "):
@@ -23,9 +23,9 @@ class Small(Chat):
         return Parrot()
 
 
-def test_an_answer_is_shown_once_also_when_an_instance_dies_in_the_middle(capsys):
+def test_answer_is_printed_once_when_an_instance_dies_midway(capsys):
     with simulate(Small, name="chat", instances=2, seed=1) as sim:
         sim.at(1, lambda: sim.crash("chat[0]"))
         assert main(sim.client(), "What is the capital of France?") == ANSWER
-        assert sim.now > 2, "chat[0] had the question"
+        assert sim.now > 2, "the crash must interrupt the answer"
     assert capsys.readouterr().out == f"{ANSWER}\n"

@@ -1,4 +1,4 @@
-"""Finds the lines of a text that are nearest to a question: `python find.py "ships that sail at night"`."""
+"""Finds the lines of a text that are closest in meaning to a query: `python find.py "ships that sail at night"`."""
 
 import sys
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""Vectors from a pretrained model: texts that mean something alike have vectors that are near.
+"""Text embeddings from a pretrained model. Texts with similar meanings get similar vectors.
 
 pip install sentence-transformers
 palm run examples/embed/meaning.py --workers 2
@@ -16,13 +16,13 @@ class Meaning(RegisteredServer):
     def __init__(self):
         self.model = self.load()
 
-    def load(self):  # a method of its own, so that tests can use something small: test_meaning.py
-        from sentence_transformers import SentenceTransformer  # here, so that only those load it who use it
+    def load(self):  # a separate method, so that test_meaning.py can substitute a fake
+        from sentence_transformers import SentenceTransformer  # imported late to keep the supervisor small
 
         return SentenceTransformer(MODEL)
 
     @palm.function(batch=256)
-    def vector(self, texts: list[str]) -> numpy.ndarray:  # a row for each text
+    def vector(self, texts: list[str]) -> numpy.ndarray:  # one row per text
         return self.model.encode(texts)
 
 

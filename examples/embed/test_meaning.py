@@ -1,4 +1,4 @@
-"""Tests the server without its model, which takes seconds to load: `pytest examples/embed`."""
+"""Tests the server with a fake model, because the real one is slow to load: `pytest examples/embed`."""
 
 from string import ascii_lowercase
 
@@ -10,7 +10,7 @@ from palm.testing import simulate
 
 
 class Letters:
-    """In the model's place: counts letters, so that texts of the same letters are near."""
+    """A fake model that counts letters, so that texts with the same letters get similar vectors."""
 
     def encode(self, texts):
         return numpy.array([[text.lower().count(letter) for letter in ascii_lowercase] for text in texts], "float32")
@@ -21,7 +21,7 @@ class Small(Meaning):
         return Letters()
 
 
-def test_the_nearest_line_is_found_also_when_an_instance_dies():
+def test_nearest_line_is_found_when_an_instance_dies():
     with simulate(Small, name="meaning", instances=2, seed=1, service_s=0.01) as sim:
         sim.at(0.05, lambda: sim.crash("meaning[0]"))
         assert main(sim.client(), "The boy did not come back once.", count=1) == ["Once the boy did not come back."]

@@ -1,4 +1,4 @@
-"""What becomes of errors: `python errors.py`, with `palm run bank.py` beside it."""
+"""Three ways for a client to handle errors. Start `palm run bank.py`, then run `python errors.py`."""
 
 from palm import Client, HandlerFailed, MessageFailed
 

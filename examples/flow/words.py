@@ -1,11 +1,11 @@
-"""The servers of the flow scenarios: lines become words, branches keep some, and a sink puts them together again."""
+"""Servers for the scenarios in scenarios/flow. They split lines into words, filter them and join them again."""
 
 from palm import RegisteredServer, SinkServer, SourceServer
 
 
 class Lines(RegisteredServer):
     def split(self, message):
-        """A part for each word; a blank line has none."""
+        """Yield one result per word, and none for a blank line."""
         yield from message.split()
 
 

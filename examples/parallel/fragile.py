@@ -1,4 +1,4 @@
-"""A server that a bad message takes down with it, as a native library might: what PALM's dead letters are for."""
+"""A server that crashes on a bad message, as a native library might. PALM turns that message into a dead letter."""
 
 import os
 
@@ -7,7 +7,7 @@ from palm import ButterflyServer, run_server
 
 class Fragile(ButterflyServer):
     def measure(self, message: bytes) -> bytes:
-        """The length of the message. An empty one ends the process on the spot."""
+        """Return the message's length. An empty message kills the process."""
         if not message:
             os._exit(70)
         return b"%d" % len(message)

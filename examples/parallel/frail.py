@@ -1,4 +1,4 @@
-"""The weakness of fragile.py without a leader: each instance takes messages itself, as a later stage of a route."""
+"""The crashing server of fragile.py without a leader, for use as a later stage of a route."""
 
 import os
 
@@ -8,14 +8,14 @@ from palm import RegisteredServer, run_server
 
 class Frail(RegisteredServer):
     def measure(self, message: bytes) -> bytes:
-        """The length of the message. An empty one ends the process on the spot."""
+        """Return the message's length. An empty message kills the process."""
         if not message:
             os._exit(70)
         return b"%d" % len(message)
 
 
 class Sturdy(Frail):
-    """The same with a process for that function: a new one replaces it, and the instance does not notice."""
+    """The same function in a child process. A crash then kills only the child, and the instance keeps running."""
 
     @palm.function(process=True)
     def measure(self, message: bytes) -> bytes:

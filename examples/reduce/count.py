@@ -1,6 +1,6 @@
-"""Counts the words of the standard library's sources in a cluster, and by itself.
+"""Counts the words in the standard library's source files on a cluster, and checks the result locally.
 
-python examples/reduce/count.py [FILES]    # after `palm run` of the two servers in words.py
+python examples/reduce/count.py [FILES]    # after starting the two servers in words.py
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ import sysconfig
 from collections import Counter
 from pathlib import Path
 
-from words import WORD  # type: ignore[import-not-found]  # beside this file
+from words import WORD  # type: ignore[import-not-found]  # in this directory
 
 from palm import Client
 
@@ -21,7 +21,7 @@ def sources(most: int) -> list[bytes]:
 
 
 def main(client: Client, most: int = 1000) -> tuple[Counter[bytes], Counter[bytes]]:
-    """What the cluster counts, and what a serial count does."""
+    """Return the cluster's word counts, and the same counts computed locally."""
     files = sources(most)
     counted: Counter[bytes] = Counter()
     for result in client.map(files, ["words.of", "count.add"]):
@@ -35,4 +35,4 @@ if __name__ == "__main__":
         counted, serial = main(client, *map(int, sys.argv[1:2]))
     for word, count in counted.most_common(10):
         print(f"{count:8}  {word.decode()}")
-    print(f"{len(counted)} words, {'the same as' if counted == serial else 'NOT what'} a serial count says")
+    print(f"{len(counted)} words, {'matching' if counted == serial else 'NOT matching'} a local count")

@@ -1,8 +1,8 @@
-"""A word count in two servers: source files become words, and words become counts.
+"""A map-reduce word count: one server splits files into words, and another adds up the counts.
 
 palm run examples/reduce/words.py:Words
 palm run examples/reduce/words.py:Count --workers 2
-python examples/reduce/count.py            # the standard library's sources, beside a serial count
+python examples/reduce/count.py
 """
 
 from __future__ import annotations
@@ -18,13 +18,13 @@ WORD = re.compile(rb"[A-Za-z_]+")
 
 class Words(RegisteredServer):
     def of(self, source: bytes) -> Iterator[bytes]:
-        """A part for each word of a file, with how often it is there: `word 12`."""
+        """Yield each distinct word of a file with its count, such as `word 12`."""
         for word, count in Counter(WORD.findall(source)).items():
             yield b"%s %d" % (word, count)
 
 
 class Count(ReduceServer):
-    """A result for each word of the job."""
+    """Adds up the counts, giving one result per word."""
 
     def key(self, counted: bytes) -> bytes:
         return counted.partition(b" ")[0]
@@ -35,7 +35,7 @@ class Count(ReduceServer):
 
 
 class Sum(ReduceServer):
-    """The sum of each 50 numbers."""
+    """Sums the numbers in groups of 50."""
 
     every = 50
 
@@ -44,7 +44,7 @@ class Sum(ReduceServer):
 
 
 class Join(ReduceServer):
-    """All messages behind each other, in the order sent: what is associative need not be commutative."""
+    """Concatenates all messages in the order sent. This is associative but not commutative."""
 
     def lines(self, one: bytes, other: bytes) -> bytes:
         return one + b"," + other

@@ -1,7 +1,7 @@
-"""Monte Carlo on as many processes as there are cores; each message is a seed and a number of futures.
+"""A Monte Carlo simulation on several processes. Each message has a seed and a number of outcomes to simulate.
 
-python examples/risk/futures.py run --workers 2     # two that work, and one that leads them
-python examples/risk/value_at_risk.py               # equal, bit for bit, to a serial run
+palm run examples/risk/futures.py --workers 2    # two workers and a leader
+python examples/risk/value_at_risk.py            # matches a serial run bit for bit
 """
 
 from portfolio import losses
@@ -11,7 +11,7 @@ from palm import ButterflyServer, run_server
 
 class Futures(ButterflyServer):
     def losses(self, message):
-        """`b"SEED FUTURES"`. Whichever worker it is, and however often it runs, the seed decides all that is drawn."""
+        """Simulate `b"SEED COUNT"`. The result depends only on the seed, so a rerun on any worker gives the same."""
         seed, futures = message.split()
         return losses(int(seed), int(futures))
 

@@ -1,6 +1,6 @@
-"""A small portfolio and one future for it: what it may lose within ten trading days, in plain Python.
+"""Simulates the possible losses of a small portfolio over ten trading days, in plain Python.
 
-A future is drawn from a random stream of its own, so the same seed gives the same futures on any machine, in any order.
+Each seed has its own random generator, so it gives the same outcomes on any machine and in any order.
 """
 
 import math
@@ -11,7 +11,7 @@ from typing import NamedTuple
 DAYS = 10
 YEAR = 252
 CORRELATION = 0.4
-"""Of any two assets: one common factor stands behind all of them."""
+"""The correlation between any two assets, which all depend on one common factor."""
 
 
 class Position(NamedTuple):
@@ -19,9 +19,9 @@ class Position(NamedTuple):
     units: float
     price: float
     volatility: float
-    """Of a year, as a share of the price."""
+    """The annual volatility, as a fraction of the price."""
     strike: float = 0.0
-    """Of a European put that a holder has bought on each unit, at the horizon; 0: none."""
+    """The strike of a protective European put on each unit, expiring at the horizon. 0 means no put."""
 
 
 PORTFOLIO = [
@@ -34,7 +34,7 @@ PORTFOLIO = [
 
 
 def loss(draw: random.Random) -> float:
-    """What is lost in one future; a gain is negative."""
+    """Simulate one outcome and return the loss. A gain is negative."""
     step = math.sqrt(DAYS / YEAR)
     common = draw.gauss(0.0, 1.0)
     lost = 0.0
@@ -49,20 +49,20 @@ def loss(draw: random.Random) -> float:
 
 
 def losses(seed: int, futures: int) -> bytes:
-    """The losses of that many futures, as doubles: bytes, because bytes are compared bit for bit."""
+    """Simulate `futures` outcomes. The losses are packed as doubles, so that they can be compared bit for bit."""
     draw = random.Random(seed)
     return struct.pack(f"<{futures}d", *(loss(draw) for _ in range(futures)))
 
 
 class Risk(NamedTuple):
     value_at_risk: float
-    """Lost or exceeded in one of a hundred futures."""
+    """The loss that is reached or exceeded in 1% of outcomes."""
     expected_shortfall: float
-    """The mean loss of that worst hundredth."""
+    """The mean loss in the worst 1% of outcomes."""
 
 
 def risk(packed: bytes) -> Risk:
-    """Of all losses together."""
+    """Compute the risk measures from packed losses."""
     worst = sorted((loss for (loss,) in struct.iter_unpack("<d", packed)), reverse=True)
     tail = worst[: max(1, len(worst) // 100)]
     return Risk(tail[-1], math.fsum(tail) / len(tail))

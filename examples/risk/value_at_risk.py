@@ -1,4 +1,4 @@
-"""Value at risk and expected shortfall of the portfolio: `python value_at_risk.py [SEEDS]`, beside futures.py."""
+"""Computes value at risk and expected shortfall. Start futures.py, then run `python value_at_risk.py [SEEDS]`."""
 
 import sys
 
@@ -7,7 +7,7 @@ from portfolio import PORTFOLIO, losses, risk
 from palm import Client
 
 FUTURES = 500
-"""In one message: some 5 ms of work, so that workers are busy and the wire is not."""
+"""Outcomes per message. That is about 5 ms of work, enough to make the messaging overhead negligible."""
 
 
 def main(client, seeds):
@@ -17,8 +17,8 @@ def main(client, seeds):
     same = packed == b"".join(losses(seed, FUTURES) for seed in range(seeds))
     for position in PORTFOLIO:
         print(f"{position.asset:10} {position.units:8,.0f} at {position.price:8.2f}")
-    print(f"of {seeds * FUTURES:,} futures, one in a hundred loses {at_risk.value_at_risk:,.0f} or more in ten days,")
-    print(f"and {at_risk.expected_shortfall:,.0f} on average. Bit for bit the serial run: {'yes' if same else 'NO'}")
+    print(f"of {seeds * FUTURES:,} outcomes, the worst 1% lose {at_risk.value_at_risk:,.0f} or more in ten days,")
+    print(f"and {at_risk.expected_shortfall:,.0f} on average. Identical to a serial run: {'yes' if same else 'NO'}")
     return at_risk, same
 
 

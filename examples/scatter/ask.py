@@ -1,4 +1,4 @@
-"""Looks words up: `python ask.py WORD...`, beside search.py."""
+"""Searches for words. Start search.py, then run `python ask.py WORD...`."""
 
 import sys
 

@@ -1,4 +1,4 @@
-"""Full-text search: each query goes to all shards of a text at the same time, and a silent shard does not hold it up.
+"""Full-text search: each query runs on all shards in parallel, and does not wait for a shard that hangs.
 
 palm run examples/scatter/search.py --workers 2
 palm call search.find harbour
@@ -14,16 +14,16 @@ SHARDS = [LINES[at : at + 9] for at in range(0, len(LINES), 9)]
 
 
 class Search(ScatterGatherServer):
-    partial = "show"  # gather is told which shards are missing
+    partial = "show"  # tell `gather` which shards failed
     part_deadline = 0.5
 
     def scatter(self, query):
-        """A part for each shard: its number, and what to look for."""
+        """Yield one part per shard, with the shard's number and the query."""
         for number in range(len(SHARDS)):
             yield b"%d %s" % (number, query)
 
     async def find(self, part):
-        """The lines of one shard that hold the word."""
+        """Return the lines of one shard that contain the word."""
         number, word = part.split(b" ", 1)
         return b"\n".join(line for line in await self.read(int(number)) if word.lower() in line.lower())
 
@@ -31,7 +31,7 @@ class Search(ScatterGatherServer):
         return SHARDS[number]
 
     def gather(self, results):
-        """How many lines there are, of how many shards; then the lines, in the order of the text."""
+        """Return a summary line, followed by the matching lines in their original order."""
         found = [line for result in results if isinstance(result, bytes) for line in result.splitlines()]
         missing = sum(isinstance(result, PartFailed) for result in results)
         head = b"%d lines in %d of %d shards" % (len(found), len(results) - missing, len(results))
@@ -39,7 +39,7 @@ class Search(ScatterGatherServer):
 
 
 class Stuck(Search):
-    """The same on a bad disk: every tenth query never hears of shard 2."""
+    """The same server with a bad disk: shard 2 hangs on every tenth query."""
 
     async def read(self, number):
         if number == 2 and self.message.sequence % 10 == 9:

@@ -1,4 +1,4 @@
-"""How long each word of a line is: a part for each word, and their lengths in the order of the line.
+"""Measures each word of a line in parallel, and returns the lengths in order.
 
 palm run examples/scatter/words.py --workers 2
 palm call words.count "the quick brown fox"
@@ -9,7 +9,7 @@ from palm import ScatterGatherServer, run_server
 
 class Words(ScatterGatherServer):
     def scatter(self, line):
-        """A part for each word; an empty line has one that is empty."""
+        """Yield one part per word. There must be at least one part, so an empty line yields an empty one."""
         yield from line.split() or [b""]
 
     def count(self, word):

@@ -1,4 +1,4 @@
-"""A server that keeps something for each of its users, under the session that a job names.
+"""A shopping basket per user, kept in the store session that each job names.
 
 palm run examples/sessions/basket.py
 """
@@ -8,7 +8,7 @@ from palm import RegisteredServer, run_server
 
 class Basket(RegisteredServer):
     def put(self, message):
-        self.session.set(b"1", message.decode())
+        self.session.put(message.decode(), b"1")
         return b"%d" % len(self.session.list())
 
 

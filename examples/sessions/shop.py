@@ -1,4 +1,4 @@
-"""Two shoppers with a basket each: `python shop.py`."""
+"""Fills the baskets of two shoppers. Start basket.py, then run `python shop.py`."""
 
 from palm import Client
 
@@ -12,7 +12,7 @@ def main(client):
     store = client.store("basket")
     baskets = {shopper: store.session(shopper).list() for shopper in WANTS}
     print(baskets, store.list("bob/"))
-    dropped = [store.session(shopper).drop() for shopper in WANTS]  # at the till
+    dropped = [store.session(shopper).drop() for shopper in WANTS]  # empty the baskets
     return baskets, dropped, store.list()
 
 

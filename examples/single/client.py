@@ -1,4 +1,4 @@
-"""Streams a job to the server of shout.py, asks it one thing, and leaves it another job: `python client.py [COUNT]`."""
+"""Runs a job, a call and a fire-and-forget job. Start shout.py, then run `python client.py [COUNT]`."""
 
 import sys
 
@@ -7,11 +7,11 @@ from palm import Client
 
 def main(client, count):
     job = client.job((b"message %d" % number for number in range(count)), ["shout.loud"])
-    results = list(client.submit(job))  # in the order of their arrival; ordered=True for the order sent
+    results = list(client.submit(job))  # in completion order, unless the job has ordered=True
     print(job.ledger)
     print(client.call("shout.loud", b"just one").decode())
     client.job((b"nobody asks %d" % number for number in range(count)), ["shout.loud"])
-    client.submit()  # without a loop: every message runs all the same, before the program ends
+    client.submit()  # no need to iterate: every message runs before the program exits
     return results
 
 

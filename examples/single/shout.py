@@ -1,4 +1,4 @@
-"""One server, one function: the smallest server there is.
+"""The smallest server, with one function.
 
 palm run examples/single/shout.py           # or: python examples/single/shout.py run
 """

@@ -1,5 +1,7 @@
-"""Sends numbers along two branches that meet: `python join.py [COUNT]`, beside ../source/parity.py, ../source/work.py
-and pairs.py."""
+"""Sends numbers through two branches that join again: `python join.py [COUNT]`.
+
+Start ../source/parity.py, ../source/work.py and pairs.py first.
+"""
 
 import sys
 

@@ -1,4 +1,4 @@
-"""Sinks: one zips what two branches made of each message, the other writes results down in order, and sends none on."""
+"""Two sinks. `Pairs` joins the results of two branches, and `Book` records results in order and returns nothing."""
 
 from palm import SinkServer, run_server
 
@@ -7,7 +7,7 @@ class Pairs(SinkServer):
     join = "zip"
 
     def show(self, parts):
-        """`parts` is a tuple, one for each branch; None where a branch has filtered the message out."""
+        """Join a tuple with one item per branch. An item is None if that branch filtered the message out."""
         return b" and ".join(part or b"nothing" for part in parts)
 
 

@@ -1,4 +1,4 @@
-"""Sends numbers along a route with two named branches: `python split.py [COUNT]`, beside parity.py and work.py."""
+"""Sends numbers through two named branches. Start parity.py and work.py, then run `python split.py [COUNT]`."""
 
 import sys
 

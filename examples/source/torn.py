@@ -1,11 +1,11 @@
-"""A generator that may raise in the middle: what it yielded before is not handed over, and its message fails."""
+"""A generator that can raise partway through. The message then fails, and its earlier results are discarded."""
 
 from palm import RegisteredServer, run_server
 
 
 class Torn(RegisteredServer):
     def words(self, message: bytes):
-        """Each word of the line; a line that ends without a full stop is torn."""
+        """Yield each word of the line, then raise if the line does not end with a full stop."""
         yield from message.split()
         if not message.rstrip().endswith(b"."):
             raise ValueError(f"the line ends with {message[-20:]!r}")

@@ -1,4 +1,4 @@
-"""What the branches behind the sources of these examples do."""
+"""The functions that run in the branches of the source and sink examples."""
 
 from palm import RegisteredServer, run_server
 
@@ -11,7 +11,7 @@ class Work(RegisteredServer):
         return b"%d" % (3 * int(message) + 1)
 
     def factors(self, message):
-        """Yields many results: the prime factors of a number."""
+        """Yield the prime factors of a number, one result each."""
         number, factor = int(message), 2
         while number > 1:
             while number % factor == 0:

@@ -1,4 +1,4 @@
-"""Signs the book of guests.py, and watches it fill: `python book.py NAME...`."""
+"""Signs the guest book and watches the store change. Start guests.py, then run `python book.py NAME...`."""
 
 import sys
 from itertools import islice
@@ -8,7 +8,7 @@ from palm import Client
 
 def main(client, names):
     store = client.store("guests")
-    watch = store.watch("guest/", timeout=30)  # from now on
+    watch = store.watch("guest/", timeout=30)  # reports changes from this point on
     keys = list(client.map([name.encode() for name in names], "guests.sign"))
     seen = {change.key: change.value.decode() for change in islice(watch, len(names))}
     for key in keys:

@@ -1,6 +1,6 @@
-"""A server that keeps what it was told in its own store, which all its instances and all clients share.
+"""A guest book kept in the server's store, which all of its instances and clients share.
 
-palm run examples/store/guests.py --workers 2      # --db DIR keeps it on disk
+palm run examples/store/guests.py --workers 2      # add --db DIR to keep it on disk
 """
 
 from palm import RegisteredServer, run_server
@@ -8,11 +8,10 @@ from palm import RegisteredServer, run_server
 
 class Guests(RegisteredServer):
     def sign(self, message):
-        # A function may run twice for one message: a key made of the message's own identity is then written twice,
-        # and still there once.
+        # The key identifies the message, so running the function twice overwrites the same entry.
         mine = self.message
         key = f"guest/{mine.client[:8]}-{mine.job}-{mine.sequence:06d}"
-        self.store.set(message, key)
+        self.store.put(key, message)
         return key.encode()
 
     async def count(self, message):

@@ -1,9 +1,8 @@
-"""Property-based tests of a server of your own, to be copied: `pytest examples/testing`.
+"""Property-based tests to copy for your own server: `pytest examples/testing`.
 
-They run your real server class and the real client in one process. Network, registry and time are simulated, from a
-seed: a frozen machine or a registry that is away for six seconds costs no second of yours, and the same seed gives the
-same run, to the last frame. Hypothesis draws what goes wrong; what it finds it shrinks to the few faults that matter,
-and prints them.
+They run your real server class and the real client in one process, with a simulated network, registry and clock. A
+six-second outage takes milliseconds, and the same seed always gives the same run. Hypothesis generates the faults, and
+shrinks any failure to the few faults that matter.
 """
 
 from collections import Counter
@@ -16,30 +15,28 @@ from palm import HandlerFailed, RegisteredServer
 from palm.testing import Simulation, simulate
 
 
-# Yours: `from my_server import WordServer`. Nothing in it knows that it is tested.
+# Replace this with an import of your own server. It needs no changes to be tested.
 class WordServer(RegisteredServer):
     def count(self, message):
         return b"%d" % len(message.split())
 
     def longest(self, message):
-        return max(message.split(), key=len)  # a blank line has none: this raises
+        return max(message.split(), key=len)  # raises ValueError for a blank line
 
 
-# -- what your functions mean -----------------------------------------------------------------------------------------
-# The simplest property: through a cluster the function gives what it gives without one. Hypothesis draws the payloads;
-# `ordered=True` so that results can be compared one to one.
+# -- results ----------------------------------------------------------------------------------------------------------
 
 
+# The simplest property: calling the function through a cluster gives the same result as calling it directly.
 @settings(max_examples=25, deadline=None)
 @given(st.lists(st.binary(max_size=40), max_size=30))
-def test_a_line_has_as_many_words_in_the_cluster_as_without_it(lines):
+def test_cluster_gives_the_same_counts_as_a_direct_call(lines):
     with simulate(WordServer, name="words", instances=2) as sim:
         results = list(sim.client().map(lines, "words.count", ordered=True))
     assert results == [WordServer().count(line) for line in lines]
 
 
-# An exception in a function is that message's end, and no other's. `errors="yield"` gives the error in the result's
-# place.
+# An exception fails only its own message. With `errors="yield"`, the error takes the place of the result.
 
 
 @settings(max_examples=25, deadline=None)
@@ -56,13 +53,13 @@ def test_a_line_without_words_fails_alone(lines):
             assert isinstance(result, HandlerFailed) and result.kind == "ValueError"
 
 
-# -- what goes wrong --------------------------------------------------------------------------------------------------
-# A fault is a plain tuple, so that Hypothesis can draw it, shrink it and print it. Instances are called as you called
-# the server, and numbered: words[0], words[1]. The client runs on the host `client`, the registry on `registry`.
+# -- faults -----------------------------------------------------------------------------------------------------------
 
+# A fault is a plain tuple, so that Hypothesis can generate, shrink and print it. Instances are named after their
+# server: words[0], words[1] and so on. The client runs on the host `client`, and the registry on `registry`.
 INSTANCES = ["words[0]", "words[1]", "words[2]"]
 
-seconds = st.floats(0.5, 8.0).map(lambda s: round(s, 2))  # rounded: a failure is easier to read
+seconds = st.floats(0.5, 8.0).map(lambda s: round(s, 2))  # rounded to make failures easier to read
 crashes = st.tuples(st.just("crash"), seconds, st.sampled_from(INSTANCES))
 others = st.one_of(
     st.tuples(st.just("drain"), seconds, st.sampled_from(INSTANCES)),
@@ -70,29 +67,28 @@ others = st.one_of(
     st.tuples(st.just("cut"), seconds, st.sampled_from(INSTANCES)),
     st.tuples(st.just("registry-down"), seconds, st.just("registry")),
 )
-# Two crashes at most: PALM takes a message that was with three instances when they died for the cause of it, and
-# dead-letters it.
+# At most two crashes: after three, PALM would treat the affected messages as poison and dead-letter them.
 scripts = st.builds(list.__add__, st.lists(crashes, max_size=2), st.lists(others, max_size=4))
 
 
-def make_it_happen(sim: Simulation, fault):
+def inject(sim: Simulation, fault):
     kind, at, who = fault
-    if kind == "crash":  # as by SIGKILL; the next life begins three seconds later
+    if kind == "crash":  # like SIGKILL, with a restart three seconds later
         sim.at(at, lambda: sim.crash(who))
         sim.at(at + 3.0, lambda: sim.restart(who))
-    elif kind == "drain":  # as by Ctrl-C
+    elif kind == "drain":  # like Ctrl-C
         sim.at(at, lambda: sim.drain(who))
         sim.at(at + 3.0, lambda: sim.restart(who))
-    elif kind == "freeze":  # as by SIGSTOP
+    elif kind == "freeze":  # like SIGSTOP
         sim.at(at, lambda: sim.freeze(who, seconds=4.0))
-    elif kind == "cut":  # one way only: f"client -> {who}"
+    elif kind == "cut":  # use f"client -> {who}" to cut only one direction
         sim.at(at, lambda: sim.cut(f"client <-> {who}", seconds=4.0))
     else:
         sim.at(at, lambda: sim.registry_down(seconds=6.0))
 
 
-# The simulator cannot measure your code, so `service_s` says how long a message takes. 400 messages of 20 ms on three
-# instances are 2.7 s of work: long enough for the faults to find them at it.
+# The simulator does not time your code, so `service_s` says how long a message takes. Here the job takes 2.7 s (400
+# messages of 20 ms on three instances), which is long enough for faults to hit it.
 
 
 @settings(max_examples=40, deadline=None)
@@ -101,7 +97,7 @@ def test_every_line_is_counted_once_whatever_goes_wrong(script, seed):
     lines = [b"word " * (n % 7) for n in range(400)]
     with simulate(WordServer, name="words", instances=3, seed=seed, service_s=0.02) as sim:
         for fault in script:
-            make_it_happen(sim, fault)
+            inject(sim, fault)
         client = sim.client()
         job = client.job(lines, ["words.count"])
         results = Counter(client.submit())
@@ -109,11 +105,10 @@ def test_every_line_is_counted_once_whatever_goes_wrong(script, seed):
         assert job.ledger.adds_up and job.ledger.delivered == len(lines)
 
 
-# -- how long it may take ---------------------------------------------------------------------------------------------
-# Simulated seconds are exact, so a bound on time is a property like any other: here, that one frozen instance of three
-# costs the others its share of the work and the time to notice, and no more.
+# -- timing -----------------------------------------------------------------------------------------------------------
 
 
+# Simulated time is exact, so you can assert on it. Here, one frozen instance of three must not stall the job.
 @settings(max_examples=10, deadline=None)
 @given(st.sampled_from(INSTANCES), st.floats(0.1, 2.0))
 def test_a_frozen_instance_does_not_hold_up_the_job(who, at):
@@ -126,10 +121,10 @@ def test_a_frozen_instance_does_not_hold_up_the_job(who, at):
         assert sim.now - began < 20.0
 
 
-# -- when a test fails ------------------------------------------------------------------------------------------------
-# The seed is part of what Hypothesis prints; the same one is the same run. `trace_hash` says so.
+# -- reproducing a failure --------------------------------------------------------------------------------------------
 
 
+# Hypothesis prints the seed of a failing run. The same seed gives the same run, as `trace_hash` shows.
 @pytest.mark.parametrize("seed", [0, 7])
 def test_one_seed_is_one_run(seed):
     def run():

@@ -1,4 +1,4 @@
-"""First stage of the text example: one line of text to lower-case words with single spaces between them."""
+"""The first stage of the text example: normalizes a line to lower-case words separated by single spaces."""
 
 import re
 

@@ -1,4 +1,4 @@
-"""Second stage of the text example: how often each word is in a line, as `word=count` in order of the words."""
+"""The second stage of the text example: counts the words of a line, as sorted `word=count` pairs."""
 
 from collections import Counter
 

@@ -1,4 +1,4 @@
-"""Two versions of one server, for a rolling upgrade: the new one answers in another schema, and reads both."""
+"""Two versions of a server, for a rolling upgrade. The new one accepts both formats and answers in JSON."""
 
 import json
 
@@ -11,7 +11,7 @@ class Old(RegisteredServer):
 
 
 class New(RegisteredServer):
-    """Takes plain text, as the old one did, or JSON; answers in JSON."""
+    """Accepts plain text, like the old version, or JSON."""
 
     def hello(self, message):
         name = json.loads(message)["name"] if message.startswith(b"{") else message.decode()

@@ -1,4 +1,4 @@
-"""The second version of a shop: orders may have a note."""
+"""The second version of a shop, in which orders can have a note."""
 
 from itertools import count
 
@@ -20,14 +20,14 @@ class Shop(RegisteredServer):
 
 
 class Desk(RegisteredServer):
-    """Where priced orders go to."""
+    """The next stage, which describes priced orders."""
 
     def tell(self, order: Order) -> str:
         return f"{order.count} x {order.item}: {order.cents} cents, {order.note or 'no note'}"
 
 
 def orders(random):
-    """What a scenario sends: `payload: shop.py:orders`. `random` is the seed's; these need no chance."""
+    """Generate the payloads for a scenario with `payload: shop.py:orders`. The seeded `random` is not needed."""
     for number in count():
         yield Order(item=f"item-{number}", count=1 + number % 7, note=f"note {number}").SerializeToString()
 

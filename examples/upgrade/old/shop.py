@@ -1,4 +1,4 @@
-"""The first version of a shop: it prices orders, and hands on what it does not know as it came."""
+"""The first version of a shop. It prices orders, and passes unknown protobuf fields through unchanged."""
 
 from itertools import count
 
@@ -17,14 +17,14 @@ class Shop(RegisteredServer):
 
 
 class Desk(RegisteredServer):
-    """Where priced orders go to."""
+    """The next stage, which describes priced orders."""
 
     def tell(self, order: Order) -> str:
         return f"{order.count} x {order.item}: {order.cents} cents"
 
 
 def orders(random):
-    """What a scenario sends: `payload: shop.py:orders`. `random` is the seed's; these need no chance."""
+    """Generate the payloads for a scenario with `payload: shop.py:orders`. The seeded `random` is not needed."""
     for number in count():
         yield Order(item=f"item-{number}", count=1 + number % 7).SerializeToString()
 

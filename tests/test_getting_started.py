@@ -1,0 +1,109 @@
+"""Follows docs/getting-started.md: saves its files, runs its commands, and compares their output with the page."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import shlex
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from palm.process.palm_command import environment
+from tests.support.cluster import Cluster, Running, cluster, wait_until
+
+PAGE = Path(__file__).parents[1] / "docs" / "getting-started.md"
+BLOCKS = re.findall(r"^```(\w+)\n(.*?)^```", PAGE.read_text(encoding="utf-8"), re.DOTALL | re.MULTILINE)
+COMMANDS = [line for kind, text in BLOCKS if kind == "sh" for line in text.splitlines()]
+OUTPUTS = {
+    command.strip(): output
+    for (kind, command), (next_kind, output) in zip(BLOCKS, BLOCKS[1:], strict=False)
+    if (kind, next_kind) == ("sh", "text")
+}
+"""The output that the page shows below each command. `...` stands for any text."""
+
+BATCH = "python batch.py"
+
+
+@pytest.fixture
+def folder(tmp_path: Path) -> Path:
+    for kind, text in BLOCKS:
+        if kind == "python":
+            (tmp_path / text.partition("\n")[0].removeprefix("# ")).write_text(text, encoding="utf-8")
+    return tmp_path
+
+
+@pytest.fixture
+def running() -> Iterator[Cluster]:
+    with cluster() as made:
+        yield made
+
+
+def serve(running: Cluster, folder: Path, command: str, instances: int) -> Running:
+    assert command in COMMANDS
+    _, subcommand, script, *options = command.split()
+    server = running.start(subcommand, str(folder / script), *options)
+    server.wait_for("serves at", times=instances)
+    return server
+
+
+def start(command: str, folder: Path, running: Cluster) -> subprocess.Popen[str]:
+    program, *arguments = shlex.split(command)
+    module = [] if program == "python" else ["-m", program]
+    return subprocess.Popen(
+        [sys.executable, *module, *arguments],
+        cwd=folder,
+        env={**environment(), "PALM_ETCD": running.endpoint},
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+    )
+
+
+def assert_shown(command: str, output: str) -> None:
+    pattern = ".*".join(re.escape(part.strip()) for part in OUTPUTS[command].split("..."))
+    assert re.fullmatch(pattern, output.strip(), re.DOTALL), f"{command}\n{output}"
+
+
+def pids(running: Cluster) -> set[int]:
+    return {instance["pid"] for instance in json.loads(running.palm("ps", "--json").stdout)}
+
+
+def test_commands_print_what_the_page_shows(folder: Path, running: Cluster) -> None:
+    """This covers the calls, the Python client and the simulator test."""
+    serve(running, folder, "palm run shop.py", instances=1)
+    commands = [command for command in OUTPUTS if command != BATCH]
+    assert len(commands) == 4
+    for command in commands:
+        assert_shown(command, start(command, folder, running).communicate(timeout=120)[0])
+
+
+def test_batch_has_the_same_output_when_a_worker_is_killed(folder: Path, running: Cluster) -> None:
+    """The worker is killed after the first quarter of the job, and the supervisor replaces it."""
+    server = serve(running, folder, "palm run shop.py --workers 3", instances=3)
+    victim = min(pids(running))
+    with start(BATCH, folder, running) as batch:
+        assert batch.stdout is not None
+        first_line = batch.stdout.readline()
+        os.kill(victim, signal.SIGKILL)
+        assert_shown(BATCH, first_line + batch.stdout.read())
+    server.wait_for("serves at", times=4)
+
+
+@pytest.mark.long
+def test_a_second_supervisor_joins_the_cluster(folder: Path) -> None:
+    """The section on a second machine, with loopback in place of the first machine's address."""
+    assert "palm registry --host 10.0.0.1" in COMMANDS
+    with cluster() as running:
+        assert running.registry is not None
+        running.registry.kill()
+        running.start_registry("--host", "127.0.0.1")
+        for _ in range(2):
+            serve(running, folder, "palm run shop.py --workers 3", instances=3)
+        wait_until(lambda: len(pids(running)) == 6, 30, lambda: str(pids(running)))
+        assert_shown(BATCH, start(BATCH, folder, running).communicate(timeout=120)[0])
