@@ -1,4 +1,4 @@
-"""The site: the Markdown files of the repository as they are. `nox -s site` builds it in build/site."""
+"""Sphinx configuration. `nox -s site` builds the repository's Markdown files into a website in build/site."""
 
 from __future__ import annotations
 
@@ -16,18 +16,19 @@ html_title = "PALM"
 pygments_style = "default"
 
 ROOT = Path(__file__).parents[1]
-# Files beside the pages are shown by the repository's host, not by the site.
+# Pages link to source files, which are not part of the site. tests/test_docs.py checks all links.
 suppress_warnings = ["myst.xref_missing"]
 
 
 def _add_contents(app: Any, name: str, source: list[str]) -> None:
-    """The README's table of pages is the site's contents, too."""
-    if name == root_doc:
-        pages = re.findall(r"^\| \[[^\]]+\]\(([\w./-]+)\.md\)", source[0], re.MULTILINE)
-        internals = [f"docs/internals/{one.stem}" for one in sorted((ROOT / "docs/internals").glob("*.md"))]
-        names = "\n".join([*pages, "ARCHITECTURE", "CONTRIBUTING", "CHANGELOG"])
-        source[0] += f"\n```{{toctree}}\n:hidden:\n:caption: Manual\n\n{names}\n```\n"
-        source[0] += "\n```{toctree}\n:hidden:\n:caption: How it works\n\n" + "\n".join(internals) + "\n```\n"
+    """Build the sidebar from the README's tables of pages, with one group per heading."""
+    if name != root_doc:
+        return
+    for caption, table in re.findall(r"^### (.+)\n\n((?:\|.*\n)+)", source[0], re.MULTILINE):
+        pages = re.findall(r"^\| \[[^\]]+\]\(([\w./-]+)\.md\)", table, re.MULTILINE)
+        if caption == "Internals":
+            pages += [f"docs/internals/{page.stem}" for page in sorted((ROOT / "docs/internals").glob("*.md"))]
+        source[0] += f"\n```{{toctree}}\n:hidden:\n:caption: {caption}\n\n" + "\n".join(pages) + "\n```\n"
 
 
 def setup(app: Any) -> None:

@@ -1,4 +1,4 @@
-"""The manual is true: its links lead somewhere, its examples run, and the options that it names exist."""
+"""Checks the manual: its links resolve, its examples run, and the commands and messages that it quotes exist."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ def prose(page: Path) -> str:
 
 
 def anchors(page: Path) -> set[str]:
-    """As GitHub makes them: lower case, spaces to dashes, other signs left out."""
+    """Return a page's heading anchors as GitHub generates them."""
     return {re.sub(r"[^\w\- ]", "", title.lower()).replace(" ", "-") for title in _HEADING.findall(prose(page))}
 
 
@@ -63,7 +63,7 @@ def anchors(page: Path) -> set[str]:
 
 @pytest.mark.parametrize("page", PAGES, ids=name_of)
 def test_links_lead_to_files_and_headings_that_exist(page: Path) -> None:
-    """Those within the repository."""
+    """External links are not checked."""
     broken = []
     for link in _LINK.findall(prose(page)):
         if re.match(r"[a-z]+:", link):
@@ -76,7 +76,7 @@ def test_links_lead_to_files_and_headings_that_exist(page: Path) -> None:
 
 
 def test_the_readme_leads_to_every_page() -> None:
-    """Its table is where a reader looks."""
+    """The README's tables are the manual's table of contents."""
     linked = set(_LINK.findall(prose(ROOT / "README.md")))
     assert {f"docs/{page.name}" for page in (ROOT / "docs").glob("*.md")} <= linked
 
@@ -86,30 +86,30 @@ def test_the_readme_leads_to_every_page() -> None:
 
 @pytest.mark.parametrize("page", PAGES, ids=name_of)
 def test_python_compiles(page: Path) -> None:
-    """All of it, also what is not run here."""
+    """This includes the blocks that no other test runs."""
     for text in blocks(page, "python", "py"):
         compile(text, name_of(page), "exec", flags=ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)
 
 
 RUN = ["servers", "functions", "payloads", "clients", "store", "models", "how-to", "from-pylm", "from-celery-dask-ray"]
-"""Pages whose `python` blocks are run, in order, by one reader; blocks marked `py` are only compiled."""
+"""Pages whose `python` blocks are run in order, in one namespace. Blocks marked `py` are only compiled."""
 
 
 def promised(text: str) -> dict[int, object]:
-    """By line: the value that a comment at its end says it has."""
+    """Map line numbers to the literal values in their trailing comments."""
     found = {}
     for token in tokenize.generate_tokens(StringIO(text).readline):
         if token.type == tokenize.COMMENT and token.line[: token.start[1]].strip():
             try:
                 found[token.start[0]] = ast.literal_eval(token.string.lstrip("# "))
             except (SyntaxError, ValueError):
-                continue  # words
+                continue  # an ordinary comment
     return found
 
 
 @pytest.mark.parametrize("name", RUN)
 def test_examples_give_what_their_comments_say(name: str) -> None:
-    """In the simulator: each server class under the name that `palm run` gives it, and the lines behind it."""
+    """Each server class on the page is started in the simulator, under its default name."""
     page = ROOT / "docs" / f"{name}.md"
     module = ModuleType(f"docs_{name}")  # where type hints are looked up
     space: dict[str, Any] = vars(module)
@@ -134,26 +134,25 @@ def test_examples_give_what_their_comments_say(name: str) -> None:
 
 
 def test_the_server_and_the_client_of_the_readme_run(tmp_path: Path) -> None:
-    """As its reader copies them into files, on real processes."""
+    """The two blocks are saved as files and run on real processes."""
     for text in blocks(ROOT / "README.md", "python"):
         (tmp_path / text.split("\n")[0].removeprefix("# ")).write_text(text, encoding="utf-8")
     with cluster() as made:
         made.serve(script=str(tmp_path / "server.py"))
         client = [sys.executable, str(tmp_path / "client.py")]
         done = subprocess.run(client, env={**environment(), "PALM_ETCD": made.endpoint}, capture_output=True, text=True)
-    assert (done.returncode, sorted(done.stdout.split()), done.stderr) == (0, ["b'ONE'", "b'TWO'"], "")
+    assert (done.returncode, done.stdout, done.stderr) == (0, "HELLO\n100000 results\n", "")
 
 
-def test_the_test_that_the_page_on_testing_begins_with_passes() -> None:
-    """As its reader copies it."""
+def test_first_example_of_the_testing_page_passes() -> None:
     (text,) = blocks(ROOT / "docs" / "testing.md", "python")
     space: dict[str, Any] = {"__name__": "docs_testing"}
     exec(text, space)
     space["test_nothing_is_lost_when_an_instance_dies"]()
 
 
-def test_the_api_page_is_what_the_docstrings_say() -> None:
-    """`python tools/api.py` writes it."""
+def test_api_page_is_up_to_date() -> None:
+    """Regenerate it with `python tools/api.py`."""
     assert (ROOT / "docs/api.md").read_text(encoding="utf-8") == api.text()
 
 
@@ -163,7 +162,7 @@ SCENARIOS = ROOT / "docs" / "scenarios.md"
 
 
 def words_of(shape: object) -> set[str]:
-    """Every key, and every word that stands for a choice, of a JSON Schema."""
+    """Return every key and enum value of a JSON Schema."""
     if isinstance(shape, list):
         return set().union(*map(words_of, shape))
     if not isinstance(shape, dict):
@@ -175,14 +174,13 @@ def words_of(shape: object) -> set[str]:
     return words | words_of([one for key, one in shape.items() if key not in ("enum", "const")])
 
 
-def test_the_page_on_scenarios_names_every_word_of_their_language() -> None:
-    """Keys, actions, checks and events, as the schema has them."""
+def test_scenarios_page_documents_the_whole_schema() -> None:
+    """Every key, action, check and event is mentioned."""
     said = set(re.findall(r"[\w./-]+", " ".join(re.findall(r"`([^`]+)`", prose(SCENARIOS)))))
     assert words_of(schema()) - said == set()
 
 
-def test_the_scenario_that_it_begins_with_holds() -> None:
-    """In the simulator."""
+def test_example_of_the_scenarios_page_passes() -> None:
     (text,) = blocks(SCENARIOS, "yaml")
     result = run(parse(text, str(ROOT / "scenario.yaml")), 1)
     assert result.verdict.name == "HOLDS", result
@@ -199,19 +197,19 @@ def parser() -> argparse.ArgumentParser:
     return whole
 
 
-def verbs_of(of: argparse.ArgumentParser) -> dict[str, argparse.ArgumentParser]:
+def subcommands_of(of: argparse.ArgumentParser) -> dict[str, argparse.ArgumentParser]:
     groups = [one for one in of._actions if isinstance(one, argparse._SubParsersAction)]
     return dict(groups[0].choices) if groups else {}
 
 
 def misnamed(line: str, at: argparse.ArgumentParser) -> list[str]:
-    """The verbs and options of a command that there are not."""
+    """Return the subcommands and options in a command line that do not exist."""
     wrong = []
     words = [word for word in shlex.split(line.partition(" # ")[0])[1:] if word not in ("...", "|")]
-    if words and not words[0].startswith("-") and words[0] not in verbs_of(at):
+    if words and not words[0].startswith("-") and words[0] not in subcommands_of(at):
         return words[:1]
     for word in words:
-        below = verbs_of(at)
+        below = subcommands_of(at)
         if word in below:
             at = below[word]
         elif re.match(r"--?[a-z]", word) and word.partition("=")[0] not in {*at._option_string_actions, "--version"}:
@@ -220,12 +218,26 @@ def misnamed(line: str, at: argparse.ArgumentParser) -> list[str]:
 
 
 @pytest.mark.parametrize("page", PAGES, ids=name_of)
-def test_commands_have_the_verbs_and_options_that_are_named(page: Path) -> None:
-    """Of every `palm ...` in text and in shell blocks."""
+def test_quoted_subcommands_and_options_exist(page: Path) -> None:
+    """This covers every `palm ...` in the text and in shell blocks."""
     lines = [re.split(r"[;|&>]", line)[0] for text in blocks(page, "sh") for line in text.splitlines()]
     commands = [line for line in lines if line.startswith("palm ")] + _CODE.findall(prose(page))
     whole = parser()
     assert {line: wrong for line in commands if (wrong := misnamed(line, whole))} == {}
+
+
+# -- error messages ---------------------------------------------------------------------------------------------------
+
+
+def test_troubleshooting_quotes_messages_that_exist() -> None:
+    """The text around each `<placeholder>` must occur in a string of PALM's source code."""
+    trees = (ast.parse(path.read_text(encoding="utf-8")) for path in (ROOT / "palm").rglob("*.py"))
+    nodes = [node for tree in trees for node in ast.walk(tree) if isinstance(node, ast.Constant | ast.Expr)]
+    docstrings = {node.value for node in nodes if isinstance(node, ast.Expr)}
+    strings = "\n".join(str(node.value) for node in nodes if isinstance(node, ast.Constant) and node not in docstrings)
+    quotes = blocks(ROOT / "docs" / "troubleshooting.md", "text")
+    pieces = [piece for quote in quotes for piece in re.split(r"<\w+>", quote.strip())]
+    assert quotes and [piece for piece in pieces if piece not in strings] == []
 
 
 # -- what each fault costs --------------------------------------------------------------------------------------------
@@ -240,14 +252,14 @@ class Shared(palm.ButterflyServer):
     same = Echo.same
 
 
-def slowest(server: type[palm.RegisteredServer], befall: Callable[[Simulation, str], object]) -> float:
-    """Simulated seconds of the slowest message beside a fault of one instance: of the leader, where one leads."""
+def slowest(server: type[palm.RegisteredServer], inject: Callable[[Simulation, str], object]) -> float:
+    """Return the highest latency when one instance has a fault. The leader is chosen if there is one."""
     with simulate(server, name="echo", instances=3, seed=1, service_s=0.05) as sim:
         client = sim.client(timeout=60)
         sim.run(8)
         who = next((one.host for one in client.instances() if one.role == "leader"), "echo[0]")
         begin = sim.now
-        sim.at(begin + 0.5, lambda: befall(sim, who))
+        sim.at(begin + 0.5, lambda: inject(sim, who))
 
         def moments() -> Iterator[bytes]:
             while sim.now < begin + 2:
@@ -260,7 +272,7 @@ def slowest(server: type[palm.RegisteredServer], befall: Callable[[Simulation, s
 
 
 @pytest.mark.parametrize(
-    ("server", "befall", "least", "most"),
+    ("server", "inject", "least", "most"),
     [
         (Echo, Simulation.crash, 0, 1),
         (Echo, lambda sim, who: sim.freeze(who, 20), 3, 5),
@@ -271,7 +283,7 @@ def slowest(server: type[palm.RegisteredServer], befall: Callable[[Simulation, s
     ids=["kill", "freeze", "registry", "leader-killed", "leader-drained"],
 )
 def test_faults_cost_what_the_page_on_guarantees_says(
-    server: type[palm.RegisteredServer], befall: Callable[[Simulation, str], object], least: float, most: float
+    server: type[palm.RegisteredServer], inject: Callable[[Simulation, str], object], least: float, most: float
 ) -> None:
-    """Nothing is lost, and the slowest message takes that long."""
-    assert least < slowest(server, befall) < most
+    """No message is lost, and the slowest one is within the documented delay."""
+    assert least < slowest(server, inject) < most
