@@ -1,4 +1,4 @@
-"""The ledger of a job: every message ends in exactly one way, and the columns add up at all times."""
+"""A job's message counts. Every message ends in exactly one way, so the counts always add up."""
 
 from __future__ import annotations
 
@@ -15,27 +15,32 @@ class Columns(NamedTuple):
 
 
 class Ledger(Columns):
-    """How many messages of a job ended in which way: sent = delivered + failed + expired + dead_lettered + in_flight.
+    """The message counts of a job, from `Job.ledger` or `Job.wait`. `sent` is the sum of the next five.
 
-    `in_flight` counts messages that have not ended, and results that the caller has not taken. It is counted by itself
-    and not computed from the other columns, so `adds_up` can be false; it is checked at the end of every job.
-    `cancelled` says how many of the failed messages were cancelled. These may have run, and nothing is wrong with them.
+    Attributes:
+        sent: Messages that have been read from the job's payloads.
+        delivered: Messages that finished successfully.
+        failed: Messages that failed, for example because the function raised or the job was cancelled.
+        expired: Messages whose deadline passed.
+        dead_lettered: Messages that PALM gave up on.
+        in_flight: Messages that have not finished, or whose results you have not read.
+        cancelled: How many of the failed messages were cancelled. They may still have run.
     """
 
     cancelled: int = 0
 
     @property
     def adds_up(self) -> bool:
-        """Whether the columns add up to `sent`."""
+        """Whether the other counts add up to `sent`. PALM checks this at the end of every job."""
         return self.sent == self.delivered + self.failed + self.expired + self.dead_lettered + self.in_flight
 
     def with_cancelled(self, count: int) -> Self:
-        """The same ledger, with this number of cancelled messages."""
+        """Internal: set the number of cancelled messages, and return this ledger."""
         self.cancelled = count
         return self
 
     def all_taken(self) -> Self:
-        """The ledger after the end of a job: nobody will take the remaining results, so they count as delivered."""
+        """Internal: return the ledger of a finished job, with its unread results counted as delivered."""
         return self._replace(delivered=self.delivered + self.in_flight, in_flight=0)
 
     def _replace(self, **columns: int) -> Self:
