@@ -1,4 +1,4 @@
-"""Errors as their callers meet them: whole in another process, and with the place that is the user's own."""
+"""Errors survive pickling, and point to the user's own code."""
 
 from __future__ import annotations
 
@@ -50,8 +50,8 @@ JAVASCRIPT_TRACE = """RangeError: no such word
 
 
 @pytest.mark.parametrize("kind", [one for one in kinds(PalmError) if one.__module__ == errors.__name__])
-def test_an_error_crosses_a_process_pool_whole(kind: type[PalmError]) -> None:
-    """Text, fields and notes; with every protocol of pickle, and copied."""
+def test_errors_survive_pickling(kind: type[PalmError]) -> None:
+    """The text, fields and notes survive every pickle protocol, and copying."""
     error = one_of(kind)
     if isinstance(error, MessageFailed):
         error.sequence = 3
@@ -80,13 +80,13 @@ def test_an_error_crosses_a_process_pool_whole(kind: type[PalmError]) -> None:
         ("", ""),
     ],
 )
-def test_the_place_of_an_error_is_the_users_own(trace: str, place: str) -> None:
-    """The last one outside of libraries; where there is none, the last."""
+def test_place_is_in_user_code(trace: str, place: str) -> None:
+    """It is the innermost frame outside libraries, or else the innermost frame."""
     error = HandlerFailed(kind="ValueError", text="no JSON", remote_traceback=trace, server="shop", function="f")
     assert error.place == place and (f"({place}; attempt 1)" if place else "(attempt 1)") in str(error)
 
 
 def test_an_exception_without_a_text_ends_with_its_name() -> None:
-    """As that of a bare `assert` does."""
+    """A bare `assert` raises such an exception."""
     error = HandlerFailed(kind="AssertionError", text="", server="shop", function="f", instance="i")
     assert str(error) == "shop.f raised AssertionError (instance i, attempt 1)"

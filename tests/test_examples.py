@@ -1,4 +1,4 @@
-"""Every example runs: one table of servers and of what a client gets from them, in the simulator and with processes."""
+"""Runs every example, in the simulator and on real processes, from one table of servers and expected results."""
 
 from __future__ import annotations
 
@@ -21,9 +21,9 @@ EXAMPLES = Path(__file__).parents[1] / "examples"
 
 class Served(NamedTuple):
     script: str
-    """`file.py`, which says what it serves; or `file.py:Class`, under the name of the class."""
+    """`file.py`, which calls `run_server`, or `file.py:Class`, which is served under the class's name."""
     options: tuple[str, ...] = ()
-    """Of `palm run`."""
+    """Options for `palm run`."""
     instances: int = 2
 
 
@@ -33,7 +33,7 @@ class Example(NamedTuple):
 
 
 def load(name: str) -> Any:
-    """A module from its file, with its folder on the path, as when it is run."""
+    """Import a file with its directory on `sys.path`, as when it is run as a script."""
     spec = util.spec_from_file_location(f"palm_example_{name.replace('/', '_')}", EXAMPLES / name)
     assert spec is not None and spec.loader is not None
     module = util.module_from_spec(spec)
@@ -46,7 +46,7 @@ def load(name: str) -> Any:
 
 
 def named(served: Served) -> tuple[type, str]:
-    """The class and the server's name, as `palm run` takes them from the script."""
+    """Return the class and server name that `palm run` would take from the script."""
     file, _, wanted = served.script.partition(":")
     module = load(file)
     if wanted:
@@ -62,13 +62,13 @@ def named(served: Served) -> tuple[type, str]:
 
 
 def single(client: Client) -> None:
-    """As many results as messages, each the function's own."""
+    """Each message gets the expected result."""
     results = load("single/client.py").main(client, 2000)
     assert sorted(results) == sorted(b"MESSAGE %d!" % number for number in range(2000))
 
 
 def chain(client: Client) -> None:
-    """The words of the text, as a serial count has them."""
+    """The word counts match a local count."""
     totals = load("chain/client.py").main(client)
     clean = load("text/clean.py").Clean()
     lines = (EXAMPLES / "text" / "harbour.txt").read_bytes().splitlines()
@@ -77,7 +77,7 @@ def chain(client: Client) -> None:
 
 
 def parallel(client: Client) -> None:
-    """Primes, counted."""
+    """The prime counts match a local run."""
     limits = (EXAMPLES / "parallel" / "limits.txt").read_bytes().split()[:40]
     results = list(client.map(limits, "primes.below", ordered=True))
     primes = load("parallel/primes.py").Primes()
@@ -90,7 +90,7 @@ def source(client: Client) -> None:
 
 
 def sink(client: Client) -> None:
-    """One result for each message, with both parts; and a job that ends in a sink has an exact ledger."""
+    """Each message gets one joined result, and a job that ends in a sink has a correct ledger."""
     assert load("sink/join.py").main(client, 3) == [b"0 and 4", b"1 and 7", b"1 and 10"]
     job = client.job([b"%d" % number for number in range(200)], ["work.half", "book.write"])
     assert list(client.submit(job)) == []
@@ -106,14 +106,14 @@ def flow(client: Client) -> None:
 
 
 def risk(client: Client) -> None:
-    """Bit for bit what a serial run gives, and the shortfall is beyond the value at risk."""
+    """The result matches a serial run bit for bit, and the shortfall exceeds the value at risk."""
     at_risk, same = load("risk/value_at_risk.py").main(client, 8)
     assert same
     assert at_risk.expected_shortfall > at_risk.value_at_risk > 0
 
 
 def search(client: Client) -> None:
-    """What a serial search finds, in the order of the text."""
+    """The matches are those of a local search, in the order of the text."""
     lines = (EXAMPLES / "text" / "harbour.txt").read_bytes().splitlines()
     asked = ["Boats", "pier", "no such word"]
     for word, answer in zip(asked, load("scatter/ask.py").main(client, asked), strict=True):
@@ -123,7 +123,7 @@ def search(client: Client) -> None:
 
 
 def words(client: Client) -> None:
-    """Each word of a line, in its place."""
+    """Each word's length is returned in order."""
     assert list(client.map([b"the quick fox", b""], "words.count", ordered=True)) == [b"the 3, quick 5, fox 3", b" 0"]
 
 
@@ -133,7 +133,7 @@ def asks(client: Client) -> None:
 
 
 def store(client: Client) -> None:
-    """Every name is there once, and the watch has seen it; a missing key is None."""
+    """Every name is stored once and reported by the watch. A missing key gives None."""
     names = ["Ann", "Bob", "Cleo"]
     seen = load("store/book.py").main(client, names)
     assert sorted(seen.values()) == names
@@ -142,25 +142,24 @@ def store(client: Client) -> None:
 
 
 def sessions(client: Client) -> None:
-    """Each basket by itself, and nothing is left at the end."""
+    """Each session has its own basket, and the store is empty at the end."""
     assert load("sessions/shop.py").main(client) == ({"ann": ["rope", "tar"], "bob": ["tar"]}, [2, 1], [])
 
 
 def reduce(client: Client) -> None:
-    """The words of some of the standard library, as a serial count has them."""
+    """The word counts for part of the standard library match a local count."""
     counted, serial = load("reduce/count.py").main(client, 6)
     assert counted == serial and len(serial) > 1000
 
 
 def upgrade(client: Client) -> None:
-    """The new version reads what clients of the old one send, and what its own do; the old one is in
-    scenarios/restart/upgrade.yaml."""
+    """The new version accepts both payload formats. scenarios/restart/upgrade.yaml tests the old version."""
     answers = list(client.map([b"Ann", b'{"name": "Bob"}'], "greet.hello", ordered=True))
     assert [json.loads(answer)["name"] for answer in answers] == ["Ann", "Bob"]
 
 
 def errors(client: Client) -> None:
-    """Tried again, limited in time, refused by type, and told to the caller. Without the places of files."""
+    """Covers retries, a timeout, a type error and an exception. File paths are stripped from the messages."""
     said = [line.split(" (/")[0] for line in load("errors/errors.py").main(client)]
     assert said == [
         "1.0",
@@ -183,11 +182,11 @@ RUNS: dict[str, list[Example]] = {
     "single": [Example([Served("single/shout.py")], single)],
     "text": [Example([Served("text/clean.py"), Served("text/count.py")], chain)],
     "chain": [Example([Served("text/clean.py"), Served("text/count.py")], chain)],
-    # Its other half, fragile.py, is the server of scenarios/butterfly/poison.yaml.
+    # fragile.py is tested by scenarios/butterfly/poison.yaml.
     "parallel": [Example([Served("parallel/primes.py", WORKERS, 3)], parallel)],
     "risk": [Example([Served("risk/futures.py", WORKERS, 3)], risk)],
     "reduce": [Example([Served("reduce/words.py:Words"), Served("reduce/words.py:Count", WORKERS, 3)], reduce)],
-    # Its third server, Stuck, is that of scenarios/scatter/silent-shard.yaml.
+    # The Stuck server is tested by scenarios/scatter/silent-shard.yaml.
     "scatter": [
         Example([Served("scatter/search.py", WORKERS, 3)], search),
         Example([Served("scatter/words.py", WORKERS, 3)], words),
@@ -201,7 +200,7 @@ RUNS: dict[str, list[Example]] = {
     "upgrade": [Example([Served("upgrade/greet.py")], upgrade)],
     "errors": [Example([Served("errors/bank.py")], errors)],
 }
-"""By folder. An example of another shape has tests of its own, and is in `ELSEWHERE`."""
+"""The examples by directory. Those with their own tests are in `ELSEWHERE` instead."""
 
 ELSEWHERE = {
     "testing": "examples/testing/test_word_server.py",
@@ -217,7 +216,7 @@ FOLDERS = sorted(path.name for path in EXAMPLES.iterdir() if any(path.glob("*.py
 
 @pytest.mark.parametrize("folder", FOLDERS)
 def test_each_example_is_listed_and_run(folder: str) -> None:
-    """It has its line in examples/README.md, with a command, and a test."""
+    """Each has a row with a command in examples/README.md, and a test."""
     lines = (EXAMPLES / "README.md").read_text(encoding="utf-8").splitlines()
     assert [line for line in lines if line.startswith(f"| [{folder}]({folder}) |") and "`" in line], folder
     assert folder in RUNS or (EXAMPLES.parent / ELSEWHERE[folder]).is_file()
@@ -225,7 +224,6 @@ def test_each_example_is_listed_and_run(folder: str) -> None:
 
 @pytest.mark.parametrize("name", ALL)
 def test_the_example_in_the_simulator(name: str) -> None:
-    """It gives what it should."""
     servers, use = ALL[name]
     with simulate(named(servers[0])[0], name=named(servers[0])[1], instances=servers[0].instances, seed=1) as sim:
         for served in servers[1:]:
@@ -236,7 +234,7 @@ def test_the_example_in_the_simulator(name: str) -> None:
 
 @pytest.mark.parametrize("name", ALL)
 def test_the_example_with_processes(name: str) -> None:
-    """The same, with `palm run` as examples/README.md says."""
+    """The servers are started with `palm run`, as in examples/README.md."""
     servers, use = ALL[name]
     with cluster() as made:
         for served in servers:
@@ -246,7 +244,7 @@ def test_the_example_with_processes(name: str) -> None:
 
 
 def test_an_ordered_sink_sees_messages_in_the_order_sent() -> None:
-    """Whatever order three instances before it answer in."""
+    """The three instances of the previous stage can answer in any order."""
     book = load("sink/pairs.py").Book()
     with simulate(load("source/work.py").Work, name="work", instances=3, seed=3, service_s=0.001) as sim:
         sim.serve(lambda: book, name="book")
@@ -257,6 +255,6 @@ def test_an_ordered_sink_sees_messages_in_the_order_sent() -> None:
 
 
 def test_no_example_has_the_name_of_a_module_of_the_standard_library() -> None:
-    """`python examples/x/y.py` puts its folder first in the path: the file would be imported in that module's place."""
+    """A script's directory comes first on `sys.path`, so such a file would shadow the module."""
     taken = [str(path.name) for path in EXAMPLES.rglob("*.py") if path.stem in sys.stdlib_module_names]
     assert taken == []

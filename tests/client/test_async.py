@@ -37,7 +37,7 @@ def letters() -> Iterator[Cluster]:
 
 
 async def trickle(payloads: list[bytes]) -> AsyncIterator[bytes]:
-    """An async source that gives way now and then."""
+    """An async source that periodically yields to other tasks."""
     for place, payload in enumerate(payloads):
         if place % 100 == 0:
             await asyncio.sleep(0.001)
@@ -46,14 +46,13 @@ async def trickle(payloads: list[bytes]) -> AsyncIterator[bytes]:
 
 @in_loop
 async def test_a_call_returns_its_result(letters: Cluster) -> None:
-    """`await client.call(...)`."""
     async with AsyncClient(letters.endpoint) as client:
         assert await client.call("letters.shout", b"x") == b"X"
 
 
 @in_loop
-async def test_calls_run_beside_each_other(letters: Cluster) -> None:
-    """A hundred coroutines wait half a second each, which would be 50 s in all, and each gets its own answer."""
+async def test_calls_run_concurrently(letters: Cluster) -> None:
+    """A hundred half-second calls would take 50 s in sequence. Each gets its own answer."""
     async with AsyncClient(letters.endpoint) as client:
         begin = time.monotonic()
         payloads = [b"0.5" + b"0" * place for place in range(100)]
@@ -62,8 +61,8 @@ async def test_calls_run_beside_each_other(letters: Cluster) -> None:
 
 
 @in_loop
-async def test_the_engine_can_live_on_the_callers_loop(letters: Cluster) -> None:
-    """Without a thread of its own: calls, sources of threads, a first connection that fails, and the end."""
+async def test_engine_can_run_on_the_callers_event_loop(letters: Cluster) -> None:
+    """Covers calls, blocking sources, a failed first connection and closing, all without an I/O thread."""
     [port] = free_ports(1)
     for endpoint in (f"127.0.0.1:{port}", letters.endpoint):
         client = AsyncClient(world=open_world(endpoint, "palm", "here", timeout=0.3, on_callers_loop=True))
@@ -82,7 +81,7 @@ async def test_the_engine_can_live_on_the_callers_loop(letters: Cluster) -> None
 
 @in_loop
 async def test_a_job_streams_from_an_async_source(letters: Cluster) -> None:
-    """`client.job` and `async for ... in client.submit()`, in order, over two stages."""
+    """An ordered job on a two-stage route."""
     async with AsyncClient(letters.endpoint) as client:
         job = client.job(trickle(NUMBERS), ["letters.echo", "other.echo"], ordered=True)
         assert [result async for result in client.submit()] == NUMBERS
@@ -90,8 +89,8 @@ async def test_a_job_streams_from_an_async_source(letters: Cluster) -> None:
 
 
 @in_loop
-async def test_an_async_source_gives_no_more_bytes_than_the_window_has(letters: Cluster) -> None:
-    """Three of 400 bytes fill one of 1,000, also at first, when nobody knows how large they are."""
+async def test_async_source_is_read_only_up_to_window_bytes(letters: Cluster) -> None:
+    """Three 400-byte payloads fill a 1,000-byte window, even before their size is known."""
     async with AsyncClient(letters.endpoint, window_bytes=1_000) as client:
         job = client.job(trickle([b"x" * 400] * 20), "letters.echo")
         ahead: list[int] = []
@@ -102,7 +101,7 @@ async def test_an_async_source_gives_no_more_bytes_than_the_window_has(letters: 
 
 @in_loop
 async def test_a_plain_source_may_block(letters: Cluster) -> None:
-    """It is read beside the loop: what it waits for may be done there."""
+    """A plain iterable is read in a thread, so it can wait for something that the event loop does."""
     loop = asyncio.get_running_loop()
 
     def source() -> Iterator[bytes]:
@@ -115,7 +114,7 @@ async def test_a_plain_source_may_block(letters: Cluster) -> None:
 
 @in_loop
 async def test_results_stream_while_an_async_source_still_runs(letters: Cluster) -> None:
-    """The source gives the next message only when the answer to the one before is there."""
+    """The source yields each message only after the previous one has been answered."""
     answered = asyncio.Semaphore(1)
 
     async def source() -> AsyncIterator[bytes]:
@@ -129,8 +128,8 @@ async def test_results_stream_while_an_async_source_still_runs(letters: Cluster)
 
 
 @in_loop
-async def test_other_tasks_get_their_turn_while_results_pour_in(letters: Cluster) -> None:
-    """A reader that is never kept waiting does not keep the loop."""
+async def test_fast_result_loop_does_not_starve_other_tasks(letters: Cluster) -> None:
+    """A reader that always finds a result must still yield to the event loop."""
     turns = 0
 
     async def count() -> None:
@@ -147,8 +146,8 @@ async def test_other_tasks_get_their_turn_while_results_pour_in(letters: Cluster
 
 
 @in_loop
-async def test_a_source_that_raises_ends_what_was_sent_and_then_says_so(letters: Cluster) -> None:
-    """All that was sent is delivered; then the caller gets the original exception."""
+async def test_source_exception_is_raised_after_earlier_results(letters: Cluster) -> None:
+    """Messages sent before the exception are delivered, and then the original exception is raised."""
 
     async def source() -> AsyncIterator[bytes]:
         for payload in NUMBERS[:300]:
@@ -166,8 +165,8 @@ async def test_a_source_that_raises_ends_what_was_sent_and_then_says_so(letters:
 
 
 @in_loop
-async def test_errors_are_those_of_the_client(letters: Cluster) -> None:
-    """User code, payloads, names, time: the same types and texts."""
+async def test_errors_match_those_of_the_blocking_client(letters: Cluster) -> None:
+    """Failed functions, bad payloads, wrong names and timeouts give the same types and messages."""
     async with AsyncClient(letters.endpoint, max_payload_bytes=1000) as client:
         with pytest.raises(HandlerFailed, match="raised KeyError: 'x'"):
             await client.call("letters.fail", b"x")
@@ -188,8 +187,8 @@ async def test_errors_are_those_of_the_client(letters: Cluster) -> None:
 
 
 @in_loop
-async def test_errors_modes_are_those_of_the_client(letters: Cluster) -> None:
-    """'raise' goes on after it raised, 'yield' and 'skip' do as they say."""
+async def test_error_modes_match_those_of_the_blocking_client(letters: Cluster) -> None:
+    """Covers "raise" (after which iteration continues), "yield" and "skip"."""
     async with AsyncClient(letters.endpoint) as client:
         raising = client.map(NUMBERS[:3], "letters.odd", ordered=True)
         assert await anext(raising) == b"0"
@@ -203,7 +202,7 @@ async def test_errors_modes_are_those_of_the_client(letters: Cluster) -> None:
 
 @in_loop
 async def test_a_cancelled_wait_loses_no_result(letters: Cluster) -> None:
-    """`asyncio.timeout` around `anext`: the result comes with a later `anext`."""
+    """After `asyncio.timeout` interrupts `anext`, a later `anext` gets the result."""
     async with AsyncClient(letters.endpoint) as client:
         results = client.map([b"2"], "letters.doze")
         with pytest.raises(TimeoutError):
@@ -214,7 +213,7 @@ async def test_a_cancelled_wait_loses_no_result(letters: Cluster) -> None:
 
 @in_loop
 async def test_a_cancelled_call_is_forgotten(letters: Cluster) -> None:
-    """The client goes on, and the late answer bothers nobody."""
+    """The client keeps working, and ignores the late answer."""
     async with AsyncClient(letters.endpoint) as client:
         with pytest.raises(TimeoutError):
             async with asyncio.timeout(0.3):
@@ -224,7 +223,7 @@ async def test_a_cancelled_call_is_forgotten(letters: Cluster) -> None:
 
 @in_loop
 async def test_an_async_source_is_closed_with_its_job(letters: Cluster) -> None:
-    """What a source holds open is let go when the client goes in the middle of the job."""
+    """Closing the client in the middle of a job runs the source's cleanup code."""
     closed = asyncio.Event()
 
     async def source() -> AsyncIterator[bytes]:
@@ -242,7 +241,7 @@ async def test_an_async_source_is_closed_with_its_job(letters: Cluster) -> None:
 
 @in_loop
 async def test_a_cancelled_job_ends(letters: Cluster) -> None:
-    """What is in flight ends as cancelled, and the ledger adds up."""
+    """Messages in flight end as cancelled, and the ledger adds up."""
     async with AsyncClient(letters.endpoint) as client:
         job = client.job([b"0", b"30"], "letters.doze", errors="yield")
         results = client.submit()
@@ -253,8 +252,8 @@ async def test_a_cancelled_job_ends(letters: Cluster) -> None:
 
 
 @in_loop
-async def test_a_client_closed_under_a_call_lets_it_go(letters: Cluster) -> None:
-    """An error, not silence."""
+async def test_closing_the_client_fails_a_pending_call(letters: Cluster) -> None:
+    """The call raises instead of hanging."""
     async with AsyncClient(letters.endpoint) as client:
         calling = asyncio.create_task(client.call("letters.doze", b"60"))
         await client.call("letters.echo", b"x")
@@ -266,8 +265,8 @@ async def test_a_client_closed_under_a_call_lets_it_go(letters: Cluster) -> None
 
 
 @in_loop
-async def test_no_registry_is_said_within_the_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The endpoint that was tried, and the way out; the client's own time for the registry is much longer here."""
+async def test_missing_registry_is_reported_within_the_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The error names the endpoint and the fix. The registry's own timeout is much longer here."""
     monkeypatch.setattr("palm.client.connection.REGISTRY_S", 60.0)
     endpoint = f"127.0.0.1:{free_ports(1)[0]}"
     begin = time.monotonic()
@@ -278,8 +277,8 @@ async def test_no_registry_is_said_within_the_timeout(monkeypatch: pytest.Monkey
 
 
 @in_loop
-async def test_a_time_limit_of_asyncio_holds_while_the_registry_is_away() -> None:
-    """Whatever the client is asked for: it would look for the registry for longer by itself."""
+async def test_asyncio_timeout_works_while_the_registry_is_down() -> None:
+    """This holds for every operation, although the client itself would keep trying for longer."""
     async with asyncio.timeout(60):
         client = AsyncClient(f"127.0.0.1:{free_ports(1)[0]}")
         for ask in (
@@ -299,15 +298,15 @@ async def test_a_time_limit_of_asyncio_holds_while_the_registry_is_away() -> Non
 
 @in_loop
 async def test_many_tasks_connect_a_client_once(letters: Cluster) -> None:
-    """The first use connects; uses at the same time wait for that."""
+    """The first use connects, and concurrent uses wait for it."""
     client = AsyncClient(letters.endpoint)
     assert await asyncio.gather(*(client.call("letters.echo", b"x") for _ in range(20))) == [b"x"] * 20
     await client.aclose()
 
 
 @in_loop
-async def test_a_survey_tells_who_lives(letters: Cluster) -> None:
-    """Each instance with its own word about itself."""
+async def test_survey_lists_live_instances(letters: Cluster) -> None:
+    """Each instance reports its own state."""
     async with AsyncClient(letters.endpoint) as client:
         standings = await client.survey()
     assert [standing.instance.server for standing in standings] == ["letters", "other"]

@@ -1,4 +1,4 @@
-"""Single calls run the client's event loop themselves while they wait: what else it must not cost."""
+"""A blocking call runs the client's event loop on the caller's thread. These tests check that nothing else suffers."""
 
 from __future__ import annotations
 
@@ -33,8 +33,8 @@ def client(letters: Cluster) -> Iterator[Client]:
         yield client
 
 
-def test_an_interrupt_ends_a_call_at_once_and_the_client_goes_on(client: Client) -> None:
-    """KeyboardInterrupt within the call, and the next call is answered, in time and with its own result."""
+def test_interrupt_ends_a_call_and_leaves_the_client_usable(client: Client) -> None:
+    """After a KeyboardInterrupt, the next call gets its own result in time."""
     begin = time.monotonic()
     for number in range(5):
         with pytest.raises(KeyboardInterrupt):
@@ -45,7 +45,7 @@ def test_an_interrupt_ends_a_call_at_once_and_the_client_goes_on(client: Client)
 
 
 def test_interrupts_at_any_moment_leave_the_client_usable(client: Client) -> None:
-    """Wherever in a call one falls, calls after it are answered."""
+    """Later calls are answered, no matter where in a call the interrupt arrives."""
     for number in range(100):
         timer = threading.Timer(0.002 + number / 50_000, os.kill, (os.getpid(), signal.SIGINT))
         with pytest.raises(KeyboardInterrupt):
@@ -56,32 +56,32 @@ def test_interrupts_at_any_moment_leave_the_client_usable(client: Client) -> Non
     assert client.call("letters.echo", b"y") == b"y"
 
 
-def test_a_client_outlives_its_lease_between_calls_and_during_one(client: Client) -> None:
-    """Neither a caller that stays away nor a long call keeps the client from renewing it."""
+def test_lease_is_renewed_between_calls_and_during_one(client: Client) -> None:
+    """Neither an idle caller nor a long call stops the client from renewing its lease."""
     client.call("letters.echo", b"x")
-    time.sleep(LEASE_TTL_S + 1)  # the time itself is what is tested
+    time.sleep(LEASE_TTL_S + 1)  # the passage of time is what is being tested
     assert client.call("letters.echo", b"x") == b"x"
     assert client.call("letters.doze", b"%d" % (LEASE_TTL_S + 1), timeout=3 * LEASE_TTL_S) is not None
     assert client.call("letters.echo", b"x") == b"x"
 
 
 def test_a_call_that_takes_too_long_does_not_disturb_the_next(client: Client) -> None:
-    """The late answer finds nobody, and nobody else gets it."""
+    """The late answer is dropped, and is not given to another caller."""
     for _ in range(3):
         with pytest.raises(WaitTimeout):
             client.call("letters.doze", b"0.2", timeout=0.05)
         assert client.call("letters.echo", b"mine") == b"mine"
 
 
-def test_a_caller_that_wakes_late_hears_of_its_own_time_out(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
-    """On a busy machine the message's end may come first; the caller set no deadline, and hears of none."""
+def test_caller_that_wakes_late_gets_a_timeout(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    """On a busy machine the message can expire first, but the caller set no deadline and must not see one."""
     monkeypatch.setattr("palm.client.client_core.SLACK", 0.5)
     with pytest.raises(WaitTimeout, match="no answer from letters.doze within 0.2 s"):
         client.call("letters.doze", b"20", timeout=0.2)
 
 
-def test_a_stream_flows_beside_calls(client: Client) -> None:
-    """A job in one thread, calls in another: both get everything that is theirs."""
+def test_job_and_calls_run_concurrently(client: Client) -> None:
+    """With a job in one thread and calls in another, each gets all of its own results."""
     taken: list[bytes] = []
     numbers = [b"%d" % number for number in range(5_000)]
     reader = threading.Thread(target=lambda: taken.extend(client.map(numbers, "letters.echo")))
@@ -93,8 +93,8 @@ def test_a_stream_flows_beside_calls(client: Client) -> None:
     assert sorted(taken) == sorted(numbers) and calls
 
 
-def test_who_lives_can_be_asked_beside_calls(client: Client) -> None:
-    """A question to the registry ends while another thread calls without a pause."""
+def test_instances_can_be_listed_during_calls(client: Client) -> None:
+    """A registry request finishes while another thread makes calls continuously."""
     answers: list[Any] = []
     asker = threading.Thread(target=lambda: answers.extend(client.instances() for _ in range(20)))
     asker.start()
@@ -103,8 +103,8 @@ def test_who_lives_can_be_asked_beside_calls(client: Client) -> None:
     assert [len(instances) for instances in answers] == [1] * 20
 
 
-def test_a_client_closed_under_a_call_lets_it_go(letters: Cluster) -> None:
-    """Closed by another thread while the caller itself runs the loop: an error that says so."""
+def test_closing_the_client_fails_a_pending_call(letters: Cluster) -> None:
+    """Another thread closes the client while the caller is running the event loop."""
     client = Client(letters.endpoint)
     client.call("letters.echo", b"x")
     errors: list[PalmError] = []
@@ -125,13 +125,13 @@ def test_a_client_closed_under_a_call_lets_it_go(letters: Cluster) -> None:
     assert isinstance(errors[0], JobCancelled | ClientClosed), errors
 
 
-def test_a_function_that_was_always_quick_may_wait_without_stopping_its_instance(client: Client) -> None:
-    """Thousands of quick messages do not bring it to the thread that answers pings and keeps the lease."""
+def test_usually_quick_function_can_block_without_stalling_its_instance(client: Client) -> None:
+    """Thousands of quick calls must not move a function onto the thread that handles heartbeats and the lease."""
     for _ in range(2000):
         client.call("letters.nap", b"0")
     long = threading.Thread(target=client.call, args=("letters.nap", b"3"))
     long.start()
-    time.sleep(0.5)  # it has begun by then; where it has not, there is nothing to be seen
+    time.sleep(0.5)  # time for the function to start; if it has not, the test just passes
     client.call("letters._ping", b"")
     assert long.is_alive(), "a ping waited for the function"
     long.join()

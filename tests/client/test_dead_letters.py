@@ -1,4 +1,4 @@
-"""The store of dead letters: what is kept, for how long, and what happens where nothing can be."""
+"""The dead letter store: saving, eviction and unusable files."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ def letter(sequence: int, payload: bytes = b"x") -> DeadLetter:
     return DeadLetter(sequence, payload, ROUTE, "three died")
 
 
-def test_letters_come_back_as_they_were(tmp_path: Path) -> None:
-    """Payload, route and evidence, the oldest first, from another store on the same file; for the owner's eyes only."""
+def test_letters_round_trip(tmp_path: Path) -> None:
+    """Another store on the same file reads them, oldest first. Only the owner can read the file."""
     DeadLetterStore(str(tmp_path / "new"), "palm").keep("me", 3, [letter(5, bytes(range(256))), letter(7)])
     store = DeadLetterStore(str(tmp_path / "new"), "palm")
     first, second = store.all()
@@ -29,8 +29,8 @@ def test_letters_come_back_as_they_were(tmp_path: Path) -> None:
     assert store.get([second.id]) == [second] and store.path.stat().st_mode & 0o077 == 0
 
 
-def test_what_is_removed_is_gone_and_ids_are_not_used_again(tmp_path: Path) -> None:
-    """A replay removes what it has read, not what came since."""
+def test_removed_ids_are_not_reused(tmp_path: Path) -> None:
+    """A replay must remove only the letters that it read, and not newer ones."""
     store = DeadLetterStore(str(tmp_path), "palm")
     store.keep("me", 1, [letter(0)])
     [old] = store.all()
@@ -41,8 +41,8 @@ def test_what_is_removed_is_gone_and_ids_are_not_used_again(tmp_path: Path) -> N
         store.get([old.id])
 
 
-def test_the_oldest_make_room(tmp_path: Path) -> None:
-    """By number, and by the bytes of their payloads."""
+def test_oldest_letters_are_evicted(tmp_path: Path) -> None:
+    """Both the number of letters and their total size are limited."""
     few = DeadLetterStore(str(tmp_path / "few"), "palm", most=3)
     few.keep("me", 1, [letter(n) for n in range(10)])
     assert [one.letter.sequence for one in few.all()] == [7, 8, 9]
@@ -53,14 +53,14 @@ def test_the_oldest_make_room(tmp_path: Path) -> None:
 
 
 def test_namespaces_do_not_see_each_other(tmp_path: Path) -> None:
-    """One file, and several clusters."""
+    """Several clusters share one file."""
     one, two = DeadLetterStore(str(tmp_path), "one"), DeadLetterStore(str(tmp_path), "two")
     one.keep("me", 1, [letter(0)])
     assert two.all() == [] and two.remove([one.all()[0].id]) == 0 and len(one.all()) == 1
 
 
 def test_a_store_that_cannot_be_written_is_a_warning(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    """The job goes on; the line says how many, and where."""
+    """The job continues, and the warning gives the count and the path."""
     (tmp_path / "file").write_text("in the way")
     with caplog.at_level(logging.WARNING, "palm.client"):
         store = DeadLetterStore(str(tmp_path / "file"), "palm")
@@ -69,8 +69,8 @@ def test_a_store_that_cannot_be_written_is_a_warning(tmp_path: Path, caplog: pyt
     assert "1 dead letters could not be saved in" in caplog.text
 
 
-def test_nobody_waits_for_the_disk_but_who_reads(tmp_path: Path) -> None:
-    """A client keeps letters on the thread that sends its heartbeats. Here the file is in use until that goes on."""
+def test_only_readers_wait_for_the_disk(tmp_path: Path) -> None:
+    """Letters are saved from the heartbeat thread, so saving must return while the file is locked."""
     store = DeadLetterStore(str(tmp_path), "palm")
     store.keep("me", 1, [letter(0)])
     assert len(store.all()) == 1
@@ -82,8 +82,8 @@ def test_nobody_waits_for_the_disk_but_who_reads(tmp_path: Path) -> None:
     assert [one.letter.sequence for one in store.all()] == [0, 1, 2]
 
 
-def test_a_file_that_is_no_store_is_said(tmp_path: Path) -> None:
-    """Its path, and the way out."""
+def test_invalid_file_is_reported(tmp_path: Path) -> None:
+    """The error gives the path and the fix."""
     store = DeadLetterStore(str(tmp_path), "palm")
     store.path.write_text("this is no database, however long it is" * 100)
     with pytest.raises(BadRequest, match="--dlq"):
@@ -91,7 +91,7 @@ def test_a_file_that_is_no_store_is_said(tmp_path: Path) -> None:
 
 
 def test_an_empty_file_holds_no_letters(tmp_path: Path) -> None:
-    """SQLite makes it before the first letter is in it, and a full disk leaves it so."""
+    """SQLite creates the file before the first write, and a full disk leaves it empty."""
     store = DeadLetterStore(str(tmp_path), "palm")
     store.path.touch()
     assert (store.all(), store.remove([1])) == ([], 0)
@@ -99,8 +99,8 @@ def test_an_empty_file_holds_no_letters(tmp_path: Path) -> None:
     assert [one.letter for one in store.all()] == [letter(1)]
 
 
-def test_the_folder_is_the_named_one_or_that_of_the_users_state(monkeypatch: pytest.MonkeyPatch) -> None:
-    """PALM_DLQ, then XDG_STATE_HOME, then ~/.local/state."""
+def test_default_folder_follows_the_environment(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The order is PALM_DLQ, XDG_STATE_HOME, ~/.local/state."""
     monkeypatch.setenv("PALM_DLQ", "named")
     assert default_folder() == "named"
     monkeypatch.delenv("PALM_DLQ")
@@ -111,8 +111,8 @@ def test_the_folder_is_the_named_one_or_that_of_the_users_state(monkeypatch: pyt
     assert default_folder() == "mine/.local/state/palm"
 
 
-def test_a_list_reads_no_payloads_and_a_purge_gives_the_disk_back(tmp_path: Path) -> None:
-    """Headings say how large each is; what is removed is no longer on the disk."""
+def test_listing_skips_payloads_and_purging_shrinks_the_file(tmp_path: Path) -> None:
+    """The listing still gives each payload's size."""
     letters = DeadLetterStore(str(tmp_path), "palm")
     letters.keep("client", 1, [letter(number, bytes(1_000_000)) for number in range(8)])
     headings = letters.headings()

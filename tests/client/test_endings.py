@@ -1,5 +1,4 @@
-"""How clients on real processes end, and begin again: programs that are over, jobs that are left, a registry that is
-away."""
+"""Client lifecycle on real processes: program exit, abandoned jobs, forks and a registry that is unavailable."""
 
 from __future__ import annotations
 
@@ -81,7 +80,7 @@ def client(letters: Cluster) -> Iterator[Client]:
 
 
 def handled(client: Client, function: str) -> int:
-    """How many messages that function has run for."""
+    """Return the number of messages that a function has processed."""
     count: int = json.loads(client.call("letters._stats", b""))["functions"].get(function, {"count": 0})["count"]
     return count
 
@@ -94,7 +93,7 @@ def numbers() -> Iterator[bytes]:
 def test_a_program_that_submits_a_job_and_ends_has_sent_every_message(
     letters: Cluster, client: Client, tmp_path: Path, text: str
 ) -> None:
-    """No loop over results, no `close`: three windows full, and what fails is said."""
+    """The program neither iterates nor closes its client. The job spans three windows, and its failures are logged."""
     script = tmp_path / "script.py"
     script.write_text(text.format(function="odd"))
     before = handled(client, "odd")
@@ -104,8 +103,8 @@ def test_a_program_that_submits_a_job_and_ends_has_sent_every_message(
     assert "is odd" in program.said and "sent 3000  delivered 1500  failed 1500" in program.said
 
 
-def test_an_interrupt_stops_what_an_ended_program_still_does(letters: Cluster, client: Client, tmp_path: Path) -> None:
-    """Ctrl-C while the last job runs: the end, what became of it, and no success for the shell."""
+def test_interrupt_cancels_jobs_that_are_awaited_at_exit(letters: Cluster, client: Client, tmp_path: Path) -> None:
+    """The program logs the job's counts, and exits with a failure status."""
     script = tmp_path / "script.py"
     script.write_text(SYNC.format(function="step").replace("3000", "10**9"))
     before = handled(client, "step")
@@ -116,9 +115,8 @@ def test_an_interrupt_stops_what_an_ended_program_still_does(letters: Cluster, c
     assert "the job to letters.step was stopped: sent" in program.said and "Traceback" not in program.said
 
 
-def test_a_client_that_was_used_before_a_fork_serves_both(letters: Cluster, client: Client, tmp_path: Path) -> None:
-    """As with a pool of processes, or a web server that loads the application first. The job of before is the
-    parent's."""
+def test_client_works_in_parent_and_child_after_a_fork(letters: Cluster, client: Client, tmp_path: Path) -> None:
+    """This is how process pools and preloading web servers use it. Jobs from before the fork stay with the parent."""
     script = tmp_path / "script.py"
     script.write_text(FORKS)
     before = handled(client, "nap")
@@ -128,8 +126,8 @@ def test_a_client_that_was_used_before_a_fork_serves_both(letters: Cluster, clie
     assert handled(client, "nap") - before == 500
 
 
-def test_jobs_that_are_left_leave_nothing(client: Client) -> None:
-    """`break` after the first result: no thread, no job, and nobody's next call waits for them."""
+def test_abandoned_jobs_leak_nothing(client: Client) -> None:
+    """After `break`, no thread or job remains, and later calls are not delayed."""
     before = threading.active_count()
     for _ in range(20):
         for _ in client.map(numbers(), "letters.echo"):
@@ -139,8 +137,8 @@ def test_jobs_that_are_left_leave_nothing(client: Client) -> None:
 
 
 @in_loop
-async def test_jobs_that_a_coroutine_leaves_leave_nothing(letters: Cluster) -> None:
-    """`break`, `aclose`, and a task that is cancelled."""
+async def test_abandoned_async_jobs_leak_nothing(letters: Cluster) -> None:
+    """Covers `break`, `aclose` and a cancelled task."""
     async with AsyncClient(letters.endpoint) as client:
 
         async def read() -> None:
@@ -165,7 +163,7 @@ async def test_jobs_that_a_coroutine_leaves_leave_nothing(letters: Cluster) -> N
 
 @in_loop
 async def test_a_coroutine_waits_for_a_job_without_its_results(letters: Cluster) -> None:
-    """`await job.wait()`, and `aclose` for those that nobody waits for."""
+    """Covers `await job.wait()`, and `aclose` for jobs that nobody awaits."""
     async with AsyncClient(letters.endpoint) as client:
         job = client.job((b"%d" % number for number in range(3000)), "letters.echo")
         client.submit()
@@ -174,8 +172,8 @@ async def test_a_coroutine_waits_for_a_job_without_its_results(letters: Cluster)
     assert last.ledger.delivered == 3000
 
 
-def test_a_client_that_is_thrown_away_leaves_nothing(letters: Cluster, client: Client) -> None:
-    """Without `close`, as in a function that makes one each time; but not before its job has run."""
+def test_discarded_client_finishes_its_job_and_leaks_nothing(letters: Cluster, client: Client) -> None:
+    """The client is garbage-collected without `close`, but only after its job has run."""
 
     def forgetful() -> None:
         one = Client(letters.endpoint)
@@ -189,8 +187,8 @@ def test_a_client_that_is_thrown_away_leaves_nothing(letters: Cluster, client: C
     assert handled(client, "nap") - ran == 10_000
 
 
-def test_each_thread_submits_the_job_that_it_described(client: Client) -> None:
-    """`client.job(...)`, `client.submit()`, with the threads switched in between."""
+def test_each_thread_submits_its_own_job(client: Client) -> None:
+    """Threads are switched between `client.job(...)` and `client.submit()`."""
     got: dict[bytes, list[bytes]] = {}
     both = threading.Barrier(2)
 
@@ -207,8 +205,8 @@ def test_each_thread_submits_the_job_that_it_described(client: Client) -> None:
     assert got == {b"ann": [b"ANN"], b"bob": [b"BOB"]}
 
 
-def test_a_client_whose_first_use_failed_works_once_the_registry_is_there(monkeypatch: pytest.MonkeyPatch) -> None:
-    """An application keeps its client; coroutines that give up waiting do so in time, and close it for nobody."""
+def test_client_recovers_after_its_first_connection_fails(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A coroutine that gives up waiting does so on time, and leaves the client usable for others."""
 
     async def impatient(client: AsyncClient) -> None:
         begin = time.monotonic()
@@ -243,8 +241,8 @@ def test_a_client_whose_first_use_failed_works_once_the_registry_is_there(monkey
 
 
 @in_loop
-async def test_a_job_that_could_not_begin_says_why(caplog: pytest.LogCaptureFixture) -> None:
-    """To whoever waits or iterates; in the log, where nobody does."""
+async def test_job_that_cannot_start_reports_why(caplog: pytest.LogCaptureFixture) -> None:
+    """The error is raised to a caller that waits or iterates, and is logged otherwise."""
     client = AsyncClient(f"127.0.0.1:{free_ports(1)[0]}", timeout=0.5)
     job = client.job([b"x"], "letters.echo")
     results = client.submit()
@@ -259,8 +257,8 @@ async def test_a_job_that_could_not_begin_says_why(caplog: pytest.LogCaptureFixt
     assert "the job to letters.echo did not complete: no etcd endpoint served" in caplog.text
 
 
-def test_a_call_waits_no_longer_for_the_registry_than_it_says() -> None:
-    """Nor does the client that is closed meanwhile: each of them would wait for five seconds more."""
+def test_call_timeout_applies_while_the_registry_is_down() -> None:
+    """Closing the client does not wait for the registry's five-second timeout either."""
     client = Client(f"127.0.0.1:{free_ports(1)[0]}")
     with pytest.raises(WaitTimeout, match=r"no answer from the registry within 0\.2 s"):
         client.call("letters.echo", b"x", timeout=0.2)
@@ -270,10 +268,10 @@ def test_a_call_waits_no_longer_for_the_registry_than_it_says() -> None:
     assert [type(error) for error in told] == [ClientClosed]
 
 
-def test_results_that_nobody_takes_take_no_memory(letters: Cluster) -> None:
-    """40 MB go through a job of which the client holds one window, of 800 kB."""
+def test_discarded_results_use_no_memory(letters: Cluster) -> None:
+    """The job carries 40 MB, of which the client holds one 800 kB window."""
     with Client(letters.endpoint) as client:
-        assert client.call("letters.echo", b"x") == b"x"  # what a first use imports is not the job's
+        assert client.call("letters.echo", b"x") == b"x"  # keep first-use imports out of the measurement
         tracemalloc.start()
         try:
             job = client.job((b"%d" % number + bytes(100_000) for number in range(400)), ["letters.echo"], window=8)

@@ -1,4 +1,4 @@
-"""Jobs on real processes that are killed, frozen and drained under them: nothing is lost, nothing comes twice."""
+"""Jobs on real processes that are killed, frozen or drained. No result may be lost or duplicated."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ WHOLE = Ledger(sent=COUNT, delivered=COUNT)
 
 
 def job_through(made: Cluster, route: list[str], halfway: Callable[[], None]) -> tuple[Counter[bytes], Ledger]:
-    """Run a job of NUMBERS; `halfway` is called once a third of the results is there."""
+    """Run a job of NUMBERS, and call `halfway` once a third of the results have arrived."""
     received: Counter[bytes] = Counter()
     with Client(made.endpoint, timeout=60) as client:
         job = client.job(iter(NUMBERS), route)
@@ -41,7 +41,7 @@ def test_one_of_two_instances_is_killed_in_mid_job(registry: Literal["embedded",
 
 
 def test_an_instance_of_the_second_stage_is_killed_in_mid_job() -> None:
-    """What it held is asked for again; the first stage answers from memory."""
+    """Its messages are resent, and the first stage answers them from its deduplication table."""
     with cluster() as made:
         made.serve("--name", "first")
         victim, _ = made.serve("--name", "second"), made.serve("--name", "second")
@@ -50,7 +50,7 @@ def test_an_instance_of_the_second_stage_is_killed_in_mid_job() -> None:
 
 
 def test_the_only_instance_is_killed_and_another_started() -> None:
-    """The job waits for the next life of the server, and goes on."""
+    """The job waits for the new instance, and then continues."""
     with cluster() as made:
         victim = made.serve()
 
@@ -63,7 +63,7 @@ def test_the_only_instance_is_killed_and_another_started() -> None:
 
 
 def test_an_instance_is_frozen_and_wakes_up_again() -> None:
-    """Longer than its lease: what it held is given away, and its late answers are dropped."""
+    """The freeze outlasts its lease, so its messages go to others and its late answers are dropped."""
     with cluster() as made:
         frozen, _ = made.serve(), made.serve()
 
@@ -77,8 +77,8 @@ def test_an_instance_is_frozen_and_wakes_up_again() -> None:
     assert received == Counter(NUMBERS) and ledger == WHOLE
 
 
-def test_instances_come_and_go_under_a_job() -> None:
-    """A rolling upgrade: one starts, one drains, in the middle; nobody notices."""
+def test_rolling_upgrade_during_a_job() -> None:
+    """One instance starts and another drains, with no effect on the results."""
     with cluster() as made:
         old = made.serve()
 
@@ -91,8 +91,8 @@ def test_instances_come_and_go_under_a_job() -> None:
     assert received == Counter(NUMBERS) and ledger == WHOLE
 
 
-def test_the_registry_goes_away_under_a_job() -> None:
-    """A running job does not need it."""
+def test_registry_outage_does_not_stop_a_job() -> None:
+    """A running job does not need the registry."""
     with cluster() as made:
         made.serve()
         assert made.registry is not None
@@ -100,8 +100,8 @@ def test_the_registry_goes_away_under_a_job() -> None:
     assert received == Counter(NUMBERS) and ledger == WHOLE
 
 
-def test_a_message_that_kills_who_takes_it_is_dead_lettered() -> None:
-    """After three deaths, under a supervisor that starts the dead again; the caller learns it."""
+def test_poison_message_is_dead_lettered() -> None:
+    """The caller is told after three crashes. A supervisor restarts the instances."""
     with cluster() as made:
         made.start("run", LETTERS, "--workers", "3").wait_for("serves at", times=3)
         with Client(made.endpoint, timeout=120) as client, pytest.raises(DeadLettered, match="used up"):

@@ -1,4 +1,4 @@
-"""What the caller of `stream` is given, from words of which any may be lost, come twice, or be of another run."""
+"""The results that `stream` delivers when partial results are lost, duplicated or come from another run."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ ROUTE = parse_route("chat.answer")
 
 def given(known: GivenResults, first: int, *results: bytes) -> tuple[bytes, ...]:
     chunk = known.next(Early(1, 1, 0, first, results))
-    return () if chunk is None else tuple(chunk[1][0])  # type: ignore[arg-type]  # results are what it has
+    return () if chunk is None else tuple(chunk[1][0])  # type: ignore[arg-type]  # always a tuple of results
 
 
 def rest(known: GivenResults, *results: bytes) -> tuple[bytes, ...] | str:
@@ -22,7 +22,7 @@ def rest(known: GivenResults, *results: bytes) -> tuple[bytes, ...] | str:
 
 
 def test_each_result_is_given_once() -> None:
-    """Words that overlap, as of two runs, and one that comes twice."""
+    """Covers overlapping batches from two runs, and a duplicated batch."""
     known = GivenResults()
     assert given(known, 0, b"a", b"b") == (b"a", b"b")
     assert given(known, 0, b"a", b"b") == ()
@@ -31,16 +31,16 @@ def test_each_result_is_given_once() -> None:
     assert rest(known, b"a", b"b", b"c", b"d") == (b"d",)
 
 
-def test_what_comes_after_a_lost_word_waits_for_the_answer() -> None:
-    """Results are never given out of order."""
+def test_results_after_a_lost_batch_wait_for_the_answer() -> None:
+    """Results are never delivered out of order."""
     known = GivenResults()
     assert given(known, 0, b"a") == (b"a",)
     assert given(known, 2, b"c") == ()
     assert rest(known, b"a", b"b", b"c") == (b"b", b"c")
 
 
-def test_a_run_that_differs_adds_nothing_to_what_was_given() -> None:
-    """Nor does it end the call: the first run may be the one that answers."""
+def test_diverging_run_is_ignored() -> None:
+    """It does not fail the call either, because the first run may still answer."""
     known = GivenResults()
     assert given(known, 0, b"a", b"b") == (b"a", b"b")
     assert given(known, 0, b"x") == ()
@@ -49,8 +49,8 @@ def test_a_run_that_differs_adds_nothing_to_what_was_given() -> None:
     assert rest(known, b"a", b"b", b"c") == (b"c",)
 
 
-def test_an_answer_that_does_not_begin_with_what_was_given_is_an_error() -> None:
-    """Also where it is only shorter."""
+def test_answer_that_contradicts_delivered_results_is_an_error() -> None:
+    """This includes an answer that is merely shorter."""
     for answer in ([b"x", b"b", b"c"], [b"a"], []):
         known = GivenResults()
         assert given(known, 0, b"a", b"b") == (b"a", b"b")

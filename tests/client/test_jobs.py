@@ -30,7 +30,7 @@ from tests.support.etcd import free_ports
 
 NUMBERS = [b"%d" % number for number in range(1000)]
 CLIENT_S = 20.0
-"""What the client waits for where a call says nothing else."""
+"""The client's default timeout in these tests."""
 
 
 @pytest.fixture(scope="module")
@@ -61,7 +61,7 @@ def test_job_and_submit_as_a_newcomer_writes_them(client: Client) -> None:
 
 
 def test_results_come_in_order_where_that_is_asked_for(client: Client) -> None:
-    """ordered=True, over two instances and two stages on two servers."""
+    """The route has two stages on two servers, and there are two instances."""
     assert list(client.map(NUMBERS, ["letters.echo", "other.shout"], ordered=True)) == NUMBERS
 
 
@@ -72,7 +72,7 @@ def test_a_route_may_visit_a_server_twice(client: Client) -> None:
 
 
 def test_results_stream_while_the_source_still_runs(client: Client) -> None:
-    """The source gives the next message only when the answer to the one before is there."""
+    """The source yields each message only after the previous one has been answered."""
     answered = threading.Semaphore(1)
 
     def source() -> Iterator[bytes]:
@@ -85,7 +85,7 @@ def test_results_stream_while_the_source_still_runs(client: Client) -> None:
 
 
 def test_nothing_is_sent_before_submit(client: Client) -> None:
-    """A described job does not touch its source."""
+    """Creating a job does not read its source."""
     touched: list[bool] = []
 
     def source() -> Iterator[bytes]:
@@ -98,22 +98,22 @@ def test_nothing_is_sent_before_submit(client: Client) -> None:
 
 
 def test_an_empty_source_is_a_job_too(client: Client) -> None:
-    """No message, no result, no wait."""
+    """The job ends immediately, with no results."""
     assert list(client.map([], "letters.echo")) == []
 
 
 def test_a_job_is_submitted_once(client: Client) -> None:
-    """A second submit says so; without a job it says that."""
+    """Submitting twice, or without a job, raises a clear error."""
     job = client.job([b"x"], "letters.echo")
     list(client.submit(job))
     with pytest.raises(ValueError, match="was already submitted"):
         client.submit(job)
     with pytest.raises(TypeError, match="not 'letters.echo'; use call for one message"):
-        client.submit("letters.echo")  # type: ignore[call-overload]  # as with other tools
+        client.submit("letters.echo")  # type: ignore[call-overload]  # a mistake that users of other tools make
 
 
 def test_calls_of_many_threads_do_not_mix(client: Client) -> None:
-    """Each gets its own answer."""
+    """Each thread gets its own answer."""
     wrong: list[bytes] = []
 
     def ask(number: int) -> None:
@@ -134,7 +134,7 @@ def test_calls_of_many_threads_do_not_mix(client: Client) -> None:
 
 
 def test_an_exception_of_a_handler_reaches_the_caller(client: Client) -> None:
-    """Type, text, remote traceback, server, function, instance and attempt."""
+    """The error has the type, text, remote traceback, server, function, instance and attempt."""
     with pytest.raises(HandlerFailed) as caught:
         client.call("letters.fail", b"key")
     failed = caught.value
@@ -143,15 +143,15 @@ def test_an_exception_of_a_handler_reaches_the_caller(client: Client) -> None:
     assert "letters.py" in failed.remote_traceback and "raise KeyError" in failed.remote_traceback
 
 
-def test_a_failure_travels_on_through_later_stages(client: Client) -> None:
-    """The second stage does not run it; the error names the first."""
+def test_failure_skips_later_stages(client: Client) -> None:
+    """The second stage does not run, and the error names the first."""
     with pytest.raises(HandlerFailed) as caught:
         client.call(["letters.fail", "other.echo"], b"key")
     assert caught.value.server == "letters"
 
 
-def test_errors_raise_and_the_rest_of_the_job_goes_on(client: Client) -> None:
-    """errors='raise': `next` raises for each failed message, and can be called on."""
+def test_errors_raise_lets_iteration_continue(client: Client) -> None:
+    """`next` raises for each failed message, and can be called again."""
     job = client.job(NUMBERS[:100], "letters.odd", ordered=True)
     results, delivered, failed = client.submit(job), [], []
     while True:
@@ -165,21 +165,21 @@ def test_errors_raise_and_the_rest_of_the_job_goes_on(client: Client) -> None:
     assert ledger_of(job) == (100, 50, 50, 0, 0, 0)
 
 
-def test_errors_may_come_in_place_of_results(client: Client) -> None:
-    """errors='yield': the error object, in its place."""
+def test_errors_yield_returns_errors_in_place_of_results(client: Client) -> None:
+    """The exception object takes the position of the result."""
     results = list(client.map(NUMBERS[:4], "letters.odd", ordered=True, errors="yield"))
     assert [type(result) for result in results] == [bytes, HandlerFailed, bytes, HandlerFailed]
 
 
-def test_errors_may_be_left_to_the_ledger(client: Client) -> None:
-    """errors='skip': results only; the ledger counts the rest."""
+def test_errors_skip_only_counts_failures(client: Client) -> None:
+    """Only results are yielded, and the ledger counts the failures."""
     job = client.job(NUMBERS[:100], "letters.odd", errors="skip")
     assert sorted(client.submit()) == sorted(NUMBERS[:100:2])
     assert ledger_of(job) == (100, 50, 50, 0, 0, 0)
 
 
-def test_a_result_that_is_no_bytes_is_explained(client: Client) -> None:
-    """The function, what it returned, what is needed, and how to get there."""
+def test_result_that_is_not_bytes_is_explained(client: Client) -> None:
+    """The error names the function, the type that it returned, and the fix."""
     with pytest.raises(HandlerFailed, match="'text' of server 'letters' returned str, bytes are needed: encode it"):
         client.call("letters.text", b"x")
 
@@ -187,8 +187,8 @@ def test_a_result_that_is_no_bytes_is_explained(client: Client) -> None:
 # -- bad input --------------------------------------------------------------------------------------------------------
 
 
-def test_a_source_that_raises_ends_what_was_sent_and_then_says_so(client: Client) -> None:
-    """All that was sent is delivered; then the caller gets the original exception, once."""
+def test_source_exception_is_raised_after_earlier_results(client: Client) -> None:
+    """Messages sent before the exception are delivered, and then the original exception is raised once."""
 
     def source() -> Iterator[bytes]:
         yield from NUMBERS[:500]
@@ -203,8 +203,8 @@ def test_a_source_that_raises_ends_what_was_sent_and_then_says_so(client: Client
     assert ledger_of(job) == (500, 500, 0, 0, 0, 0)
 
 
-def test_a_source_that_belongs_to_the_callers_thread_says_what_to_do(client: Client) -> None:
-    """Rows of SQLite, whose connection works in the thread that opened it."""
+def test_thread_bound_source_gets_a_helpful_error(client: Client) -> None:
+    """An SQLite cursor works only in the thread that opened its connection."""
     rows = (row for (row,) in sqlite3.connect(":memory:").execute("select 'x'"))
     with pytest.raises(sqlite3.ProgrammingError) as refused:
         list(client.map(rows, "letters.echo", returns=str))
@@ -213,7 +213,7 @@ def test_a_source_that_belongs_to_the_callers_thread_says_what_to_do(client: Cli
 
 @pytest.mark.parametrize("bad", [None, object(), bytearray(b"x")])
 def test_a_payload_that_has_no_codec_is_refused(client: Client, bad: Any) -> None:
-    """By a call at once; in a job after what was before it."""
+    """A call fails immediately. A job fails after the earlier payloads have run."""
     with pytest.raises(TypeError, match="letters.echo cannot be sent: .*(no|needed)"):
         client.call("letters.echo", bad)
     results = client.map([b"good", bad], "letters.echo")
@@ -223,7 +223,7 @@ def test_a_payload_that_has_no_codec_is_refused(client: Client, bad: Any) -> Non
 
 
 def test_a_payload_over_the_limit_is_refused(letters: Cluster) -> None:
-    """The error names both sizes and the way out; what is at the limit passes."""
+    """The error gives both sizes and the fix. A payload exactly at the limit is accepted."""
     with Client(letters.endpoint, max_payload_bytes=1000) as client:
         assert len(client.call("letters.echo", bytes(1000))) == 1000
         with pytest.raises(PayloadTooLarge, match=r"payload of 1001 bytes exceeds 1000 \(raise max_payload_bytes"):
@@ -233,14 +233,14 @@ def test_a_payload_over_the_limit_is_refused(letters: Cluster) -> None:
 
 
 def test_large_payloads_pass(client: Client) -> None:
-    """Up to the limit of 32 MiB, uncopied in a frame of their own."""
+    """Payloads of up to 32 MiB are accepted."""
     payload = bytes(8 * 1024 * 1024)
     assert client.call("letters.echo", payload) == payload
 
 
 @pytest.mark.parametrize("kind", [list, iter])
-def test_no_source_gives_more_bytes_than_the_window_has(letters: Cluster, kind: Any) -> None:
-    """Three of 400 bytes fill one of 1,000, also at first, when nobody knows how large they are."""
+def test_source_is_read_only_up_to_window_bytes(letters: Cluster, kind: Any) -> None:
+    """Three 400-byte payloads fill a 1,000-byte window, even before their size is known."""
     with Client(letters.endpoint, timeout=CLIENT_S, window_bytes=1_000) as client:
         job = client.job(kind([b"x" * 400] * 20), "letters.echo")
         ahead = [job.ledger.sent - taken for taken, _ in enumerate(client.submit())]
@@ -248,17 +248,17 @@ def test_no_source_gives_more_bytes_than_the_window_has(letters: Cluster, kind: 
 
 
 def test_an_unknown_function_is_refused_at_once(client: Client) -> None:
-    """It lists what the server has, with the nearest name."""
+    """The error lists the server's functions, and suggests the closest name."""
     with pytest.raises(NoSuchFunction, match=r"no function 'ecko' \(did you mean 'echo'\?\); it lists .*shout"):
         client.call("letters.ecko", b"x")
     with pytest.raises(NoSuchFunction, match="did you mean 'echo'"):
         list(client.map([b"x"], "letters.ecko"))
 
 
-def test_a_long_wait_for_a_server_says_early_what_it_waits_for(
+def test_waiting_for_a_missing_server_logs_a_warning(
     client: Client, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Servers may come late, so a wrong name is waited for; one line tells the reader meanwhile, whoever waits."""
+    """A server may start late, so even a wrong name is waited for. One warning is logged for all waiting callers."""
     monkeypatch.setattr("palm.client.client_core.HINT_S", 0.2)
     monkeypatch.setattr("palm.client.client_core.HINT_AGAIN_S", 2.0)
     monkeypatch.setattr("palm.client.result_wait.HINT_S", 0.2)
@@ -275,8 +275,8 @@ def test_a_long_wait_for_a_server_says_early_what_it_waits_for(
         assert line.startswith("waiting for") and "(did you mean 'letters'?)" in line
 
 
-def test_an_unknown_server_is_refused_after_its_time(client: Client) -> None:
-    """It lists who lives, with the nearest name; the time is the caller's."""
+def test_unknown_server_is_reported_after_the_timeout(client: Client) -> None:
+    """The error lists the live servers, and suggests the closest name."""
     begin = time.monotonic()
     with pytest.raises(NoSuchServer, match=r"'leters' \(did you mean 'letters'\?\) after 0.5 s; .* servers: letters"):
         client.call("leters.echo", b"x", timeout=0.5)
@@ -288,8 +288,8 @@ def test_an_unknown_server_is_refused_after_its_time(client: Client) -> None:
 @pytest.mark.parametrize(
     "wrong", [{"window": 0}, {"window": -1}, {"window": "5"}, {"window_bytes": 0}, {"max_payload_bytes": 64 << 20}]
 )
-def test_a_limit_with_which_nothing_could_pass_is_refused(client: Client, wrong: dict[str, Any]) -> None:
-    """No room for a message would be a job that waits for ever; a payload that fits no frame, a client that falls."""
+def test_unusable_size_limits_are_refused(client: Client, wrong: dict[str, Any]) -> None:
+    """A zero window would hang forever, and a payload too large for a frame would crash the client."""
     [name] = wrong
     with pytest.raises(BadRequest, match=f"{name} is .*; a whole number from 1 to"):
         Client(**wrong)
@@ -299,7 +299,7 @@ def test_a_limit_with_which_nothing_could_pass_is_refused(client: Client, wrong:
 
 
 def test_jobs_whose_payloads_are_in_lists_need_no_threads(client: Client) -> None:
-    """Systems limit them, and a client may have thousands of jobs; what is no payload is named as ever."""
+    """Threads are limited, and a client can have thousands of jobs. Invalid payloads are still reported."""
     jobs = [client.job([b"%d" % number] * 3, "letters.echo") for number in range(40)]
     jobs += [client.job([number], "letters.echo") for number in range(40, 50)]
     results = [client.submit(job) for job in jobs]
@@ -311,15 +311,15 @@ def test_jobs_whose_payloads_are_in_lists_need_no_threads(client: Client) -> Non
 
 
 def test_the_largest_payload_that_a_client_may_send_arrives(letters: Cluster) -> None:
-    """Its result would be too large, and the failure says what to do."""
+    """Its result would be too large, and the error says how to fix that."""
     with Client(letters.endpoint, max_payload_bytes=63 << 20, timeout=60) as client:
         with pytest.raises(HandlerFailed, match="66060288 bytes, over the limit of 33554432 .*yield it in pieces"):
             client.call("letters.echo", bytes(63 << 20))
 
 
 @pytest.mark.parametrize("route", ["letters", "a.b.c", [], ["letters.echo", 3], "let ters.echo", "letters.é"])
-def test_a_route_of_another_form_is_refused(client: Client, route: Any) -> None:
-    """At the door, with the text and the form."""
+def test_malformed_route_is_refused(client: Client, route: Any) -> None:
+    """The error is raised immediately, and shows the expected form."""
     with pytest.raises(BadRequest):
         client.call(route, b"x")
     with pytest.raises(BadRequest):
@@ -327,22 +327,22 @@ def test_a_route_of_another_form_is_refused(client: Client, route: Any) -> None:
 
 
 @pytest.mark.parametrize("limit", [0, -1, float("nan"), 1e18, "5", timedelta(seconds=5)])
-def test_a_time_limit_that_is_none_is_refused(client: Client, limit: Any) -> None:
-    """Zero, negative, not a number, beyond a life, a setting that is still text: refused by name."""
+def test_invalid_timeout_is_refused(client: Client, limit: Any) -> None:
+    """Covers zero, negative, NaN, absurdly large and string values. The error names the argument."""
     with pytest.raises(BadRequest, match="timeout"):
         client.call("letters.echo", b"x", timeout=limit)
     with pytest.raises(BadRequest, match="deadline"):
         client.job([b"x"], "letters.echo", deadline=limit)
 
 
-def test_a_mode_of_errors_that_is_none_is_refused(client: Client) -> None:
-    """It lists the three there are."""
+def test_unknown_error_mode_is_refused(client: Client) -> None:
+    """The error lists the three valid modes."""
     with pytest.raises(ValueError, match="'raise', 'yield' or 'skip'"):
         client.job([b"x"], "letters.echo", errors="ignore")  # type: ignore[arg-type]  # that is the point
 
 
-def test_no_registry_is_said_within_the_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The endpoint that was tried, and the way out; the client's own time for the registry is much longer here."""
+def test_missing_registry_is_reported_within_the_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The error names the endpoint and the fix. The registry's own timeout is much longer here."""
     monkeypatch.setattr("palm.client.connection.REGISTRY_S", 60.0)
     endpoint = f"127.0.0.1:{free_ports(1)[0]}"
     client = Client(endpoint, timeout=1)
@@ -355,8 +355,8 @@ def test_no_registry_is_said_within_the_timeout(monkeypatch: pytest.MonkeyPatch)
 # -- time -------------------------------------------------------------------------------------------------------------
 
 
-def test_a_call_that_takes_too_long_is_given_up(client: Client) -> None:
-    """WaitTimeout says who is busy in what; the client goes on."""
+def test_slow_call_times_out(client: Client) -> None:
+    """WaitTimeout names the busy instance and function, and the client keeps working."""
     begin = time.monotonic()
     with pytest.raises(WaitTimeout, match=r"no answer from letters.doze within 1 s: .*busy in doze"):
         client.call("letters.doze", b"20", timeout=1)
@@ -364,8 +364,8 @@ def test_a_call_that_takes_too_long_is_given_up(client: Client) -> None:
     assert client.call("letters.echo", b"x") == b"x"
 
 
-def test_a_wait_for_results_that_takes_too_long_can_be_taken_up_again(client: Client) -> None:
-    """WaitTimeout loses nothing: the next `next` waits on."""
+def test_iteration_can_continue_after_a_timeout(client: Client) -> None:
+    """WaitTimeout loses no result."""
     results = client.map([b"2"], "letters.doze", timeout=0.5)
     with pytest.raises(WaitTimeout, match="no result within 0.5 s"):
         next(results)
@@ -381,15 +381,15 @@ def test_a_wait_for_results_that_takes_too_long_can_be_taken_up_again(client: Cl
 
 
 def test_a_deadline_ends_messages_that_are_late(client: Client) -> None:
-    """What has not ended by then is expired, each message by its own sending; the rest is delivered."""
+    """Each message's deadline counts from when it was sent. Late ones expire, and the rest are delivered."""
     job = client.job([b"0", b"20", b"0"], "letters.doze", deadline=3.0, errors="yield", ordered=True)
     results = list(client.submit())
     assert results[0] == results[2] == b"0" and isinstance(results[1], DeadlineExpired)
     assert ledger_of(job) == (3, 2, 0, 1, 0, 0)
 
 
-def test_limits_of_any_number_cost_no_job_each(client: Client) -> None:
-    """Callers who compute their limits anew each time leave no trail behind."""
+def test_calls_with_different_timeouts_share_a_job(client: Client) -> None:
+    """A caller that computes a new timeout for each call must not leak jobs."""
     for step in range(200):
         client.call("letters.echo", b"x", timeout=10 + step / 1000)
     assert len(client.connect().node.jobs) <= 2
@@ -399,7 +399,7 @@ def test_limits_of_any_number_cost_no_job_each(client: Client) -> None:
 
 
 def test_a_cancelled_job_ends(client: Client) -> None:
-    """What is in flight ends as cancelled, and the ledger adds up."""
+    """Messages in flight end as cancelled, and the ledger adds up."""
     job = client.job([b"0", b"30", b"30"], "letters.doze", errors="yield")
     results = client.submit()
     assert next(results) == b"0"
@@ -410,7 +410,7 @@ def test_a_cancelled_job_ends(client: Client) -> None:
 
 
 def test_a_function_ends_when_nobody_waits_for_it(client: Client) -> None:
-    """It looks whether its message was cancelled."""
+    """The function polls `self.message.cancelled`."""
     job = client.job([b""], "letters.attend")
     client.submit(job)
     store = client.store("letters")
@@ -419,8 +419,8 @@ def test_a_function_ends_when_nobody_waits_for_it(client: Client) -> None:
     wait_until(lambda: store.get("attend") == b"ended", 60, lambda: "it goes on")
 
 
-def test_a_client_closed_under_a_job_lets_its_reader_go(letters: Cluster) -> None:
-    """The thread that waits for a result gets an error, not silence."""
+def test_closing_the_client_wakes_a_blocked_reader(letters: Cluster) -> None:
+    """The thread that is waiting for a result gets an error instead of hanging."""
     client = Client(letters.endpoint)
     results = client.map([b"60"], "letters.doze")
     errors: list[PalmError] = []
@@ -439,8 +439,8 @@ def test_a_client_closed_under_a_job_lets_its_reader_go(letters: Cluster) -> Non
     assert not reader.is_alive() and len(errors) == 1
 
 
-def test_a_closed_client_says_so(letters: Cluster) -> None:
-    """Every use after `close`; closing twice is harmless."""
+def test_closed_client_raises(letters: Cluster) -> None:
+    """Every use after `close` raises, but closing twice is harmless."""
     client = Client(letters.endpoint)
     client.call("letters.echo", b"x")
     client.close()
@@ -451,7 +451,7 @@ def test_a_closed_client_says_so(letters: Cluster) -> None:
 
 
 def test_a_client_leaves_no_thread_behind(letters: Cluster) -> None:
-    """Its loop, its feeds, its sockets: gone with it."""
+    """Closing it stops its event loop, feed threads and sockets."""
 
     def ours() -> set[str]:
         return {thread.name for thread in threading.enumerate() if thread.name.startswith("palm-")}
@@ -469,7 +469,7 @@ def test_a_client_leaves_no_thread_behind(letters: Cluster) -> None:
 
 
 def test_a_long_lived_client_forgets_its_jobs(client: Client) -> None:
-    """A job that was read to its end leaves nothing in the client."""
+    """A job that was read to the end leaves no state in the client."""
     for _ in range(20):
         list(client.map(NUMBERS[:10], "letters.echo"))
     assert not client.connect().node.jobs

@@ -1,4 +1,4 @@
-"""What notebooks (`_repr_html_`) and Python's prompt show of a client, a job and a cluster."""
+"""How clients, jobs and clusters are displayed in notebooks (`_repr_html_`) and at the Python prompt."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ from tests.support.cluster import cluster, wait_until
 EVIL = "<img src=x onerror=alert(1)>\u202e"
 
 
-def test_a_client_a_job_and_a_cluster_show_themselves() -> None:
-    """As they are at that moment; to show a client connects nobody."""
+def test_client_job_and_cluster_are_displayed() -> None:
+    """They show their current state. Displaying a client does not connect it."""
     with cluster() as made:
         made.serve()
         client = Client(made.endpoint)
@@ -39,8 +39,8 @@ def test_a_client_a_job_and_a_cluster_show_themselves() -> None:
         assert "<p>client: closed" in client._repr_html_()
 
 
-def test_text_of_others_is_text() -> None:
-    """A host may call itself anything."""
+def test_remote_text_is_escaped() -> None:
+    """A host name can contain HTML."""
     instance = Instance(server="letters", peer=Peer("one"), address=EVIL, functions=(), host=EVIL)
     shown = Cluster([InstanceStatus(instance)])._repr_html_()
     assert "<img" not in shown and "\u202e" not in shown and shown.count("&lt;img src=x onerror=alert(1)&gt;") == 2

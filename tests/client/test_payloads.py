@@ -1,4 +1,4 @@
-"""Callers name types as servers do: values go out by their own, and results come back as the one that was asked for."""
+"""Typed payloads on the client: values are encoded by their own type, and results are decoded as `returns`."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def client(sim: Simulation) -> Client:
 
 
 def test_a_call_takes_and_gives_values(client: Client) -> None:
-    """JSON, text, a dataclass; a type that may be absent; bytes in either place."""
+    """Covers JSON, text, a dataclass, an optional type, and bytes in both directions."""
     assert client.call("shop.total", [1, 2], returns=float) == 1.5
     assert client.call("shop.more", Order("tea"), returns=Order) == Order("tea", 2)
     assert client.call("shop.shout", "grün", returns=str | None) == "GRÜN"
@@ -65,20 +65,20 @@ def test_a_call_takes_and_gives_values(client: Client) -> None:
 
 
 def test_jobs_take_and_give_values(client: Client) -> None:
-    """In the order sent, too; the ledger counts as ever."""
+    """This includes ordered jobs, and the ledger is unaffected."""
     assert sorted(client.map([[1], [2, 3]], "shop.total", returns=float)) == [0.5, 2.5]
     job = client.job(iter(["a", "b"]), ["shop.shout", "shop.shout"], returns=str, ordered=True)
     assert list(client.submit(job)) == ["A", "B"] and job.ledger.delivered == 2
 
 
 def test_without_a_type_results_are_bytes(client: Client) -> None:
-    """Payloads may be values all the same, as where nobody takes the results."""
+    """Payloads can still be values."""
     assert client.call("shop.total", [1, 2]) == b"1.5"
     assert list(client.map(["x", b"y"], "shop.shout", ordered=True)) == [b"X", b"Y"]
 
 
 def test_a_result_of_another_type_is_an_error_of_its_message(client: Client) -> None:
-    """`errors` says what becomes of it; the others go on."""
+    """It is reported according to `errors`, and the other messages continue."""
     with pytest.raises(MessageFailed, match=r"message 0 from shop.shout is not the int .*\(it is b'X'\)"):
         client.call("shop.shout", "x", returns=int)
     sent: dict[str, Any] = {"payloads": ["1", "x", "3"], "route": "shop.shout", "returns": int, "ordered": True}
@@ -87,8 +87,8 @@ def test_a_result_of_another_type_is_an_error_of_its_message(client: Client) -> 
     assert list(client.map(**sent, errors="skip")) == [1, 3]
 
 
-def test_what_has_no_codec_is_refused_before_it_is_sent(client: Client) -> None:
-    """The type that is asked for at once, a payload with its place in the job."""
+def test_unencodable_types_are_refused_before_sending(client: Client) -> None:
+    """A bad `returns` type fails immediately, and a bad payload is reported with its index."""
     with pytest.raises(BadRequest, match="returns is complex: msgspec cannot represent complex"):
         client.job([b"1"], "shop.raw", returns=complex)
     with pytest.raises(TypeError, match="the payload of a call to shop.raw cannot be sent: JSON cannot represent nan"):
@@ -99,8 +99,8 @@ def test_what_has_no_codec_is_refused_before_it_is_sent(client: Client) -> None:
         list(client.map([1, object()], "shop.raw", returns=int))
 
 
-def test_coroutines_do_the_same(sim: Simulation) -> None:
-    """Calls, and a job whose source is async."""
+def test_async_client_takes_and_gives_values(sim: Simulation) -> None:
+    """Covers calls, and a job with an async source."""
     found: list[Any] = []
 
     async def prices() -> AsyncIterator[list[int]]:
@@ -130,15 +130,15 @@ async def one() -> AsyncIterator[bytes]:
         (one(), "AsyncClient takes these"),
     ],
 )
-def test_payloads_that_are_none_say_so_at_once(client: Client, payloads: Any, said: str) -> None:
-    """And not after the job was sent."""
-    for route in ("shop.raw", [1, 2]):  # the latter where the two were exchanged
+def test_invalid_source_is_refused_immediately(client: Client, payloads: Any, said: str) -> None:
+    """The error comes from `job`, before anything is submitted."""
+    for route in ("shop.raw", [1, 2]):  # the second case has its arguments swapped
         with pytest.raises(TypeError, match=said):
             client.job(payloads, route)  # type: ignore[arg-type]  # as above
 
 
-def test_an_async_client_without_a_loop_of_asyncio_says_what_to_do() -> None:
-    """As on trio's."""
+def test_async_client_without_an_asyncio_loop_gets_a_helpful_error() -> None:
+    """This happens under trio, for example."""
     connecting = AsyncClient("127.0.0.1:1", dead_letters="").connect()
     with pytest.raises(RuntimeError, match="running asyncio event loop, and there is none: .*trio.to_thread"):
         connecting.send(None)

@@ -5,8 +5,8 @@ from __future__ import annotations
 from palm.client.progress import RATE_OVER_S, Bar, ResultRate
 
 
-def test_the_rate_is_that_of_the_last_seconds() -> None:
-    """It falls where nothing comes any more, and is not held back by a slow beginning."""
+def test_rate_covers_only_the_last_seconds() -> None:
+    """It falls when results stop, and a slow start does not hold it down."""
     pace = ResultRate()
     assert pace.at(0.0, 0) == 0.0
     assert [pace.at(float(second), 100 * second) for second in (1, 2, 10)] == [100.0] * 3
@@ -15,6 +15,6 @@ def test_the_rate_is_that_of_the_last_seconds() -> None:
     assert pace.at(13.0 + RATE_OVER_S, 2000) == 1000 / (1.0 + RATE_OVER_S)
 
 
-def test_a_bar_that_was_interrupted_while_it_was_made_goes_silently() -> None:
-    """Ctrl-C printed the error of its end."""
+def test_partly_constructed_bar_stops_silently() -> None:
+    """Ctrl-C can interrupt the constructor, and `__del__` must not raise afterwards."""
     Bar.__new__(Bar).stop()

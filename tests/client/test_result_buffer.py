@@ -1,4 +1,4 @@
-"""Results between the thread that delivers them and the one that takes them."""
+"""The buffer between the thread that delivers results and the thread that consumes them."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from tests.core.cast import FIRST
 
 
 def test_only_results_that_the_caller_took_count_as_taken() -> None:
-    """Those that lie ready do not, whenever it is asked."""
+    """Prefetched results do not count until they are consumed."""
     buffer = ResultBuffer(FIRST, ordered=False, piece=4)
     buffer.put((range(6), [b"%d" % one for one in range(6)], None))
     assert buffer.pop() == (0, b"0") and not buffer.ready
@@ -19,8 +19,8 @@ def test_only_results_that_the_caller_took_count_as_taken() -> None:
     assert buffer.pop() == (4, b"4") and buffer.count() == (3, 3, 3)
 
 
-def test_what_needs_a_look_is_never_ready() -> None:
-    """Failures, and results whose order is wanted."""
+def test_failures_and_ordered_results_are_never_prefetched() -> None:
+    """These must go through `pop`."""
     failure = Failure("HANDLER_RAISED", "ValueError", "no")
     one_failed: list[int] = [Status.OK, Status.FAILED]
     for ordered, statuses in ((False, one_failed), (True, None)):
@@ -34,7 +34,7 @@ def test_what_needs_a_look_is_never_ready() -> None:
 
 
 def test_results_that_are_taken_together_count_once() -> None:
-    """Beside those that were taken one by one."""
+    """They can be mixed with results that are popped one at a time."""
     buffer = ResultBuffer(FIRST, ordered=False, piece=6)
     buffer.put((range(8), [b"12"] * 8, None))
     assert buffer.pop() == (0, b"12")

@@ -1,5 +1,4 @@
-"""`stream` against real processes. After each result the function waits for its caller: if results came only with the
-answer, both would wait for ever."""
+"""`stream` on real processes. The function waits for its caller after each result, so buffering would deadlock."""
 
 from __future__ import annotations
 
@@ -24,8 +23,8 @@ def chat() -> Iterator[Cluster]:
 
 
 @pytest.mark.parametrize("function", FUNCTIONS)
-def test_a_caller_has_each_result_while_the_function_goes_on(chat: Cluster, function: str) -> None:
-    """Wherever the function runs."""
+def test_results_arrive_while_the_function_is_running(chat: Cluster, function: str) -> None:
+    """This holds for every way of running a function."""
     with Client(chat.endpoint) as client:
         came = []
         for said in client.stream(f"chat.{function}", function, returns=str, timeout=30):
@@ -35,8 +34,8 @@ def test_a_caller_has_each_result_while_the_function_goes_on(chat: Cluster, func
 
 
 @in_loop
-async def test_a_coroutine_has_them_as_well(chat: Cluster) -> None:
-    """`async for`."""
+async def test_async_client_streams_results(chat: Cluster) -> None:
+    """The same with `async for`."""
     async with AsyncClient(chat.endpoint) as client:
         came = []
         async for said in client.stream("chat.answer", "hello", returns=str, timeout=30):
@@ -45,8 +44,8 @@ async def test_a_coroutine_has_them_as_well(chat: Cluster) -> None:
         assert came == ["hello 0", "hello 1", "hello 2"]
 
 
-def test_to_stop_cancels_the_message(chat: Cluster) -> None:
-    """Its function learns of it."""
+def test_stopping_cancels_the_message(chat: Cluster) -> None:
+    """The function sees the cancellation."""
     with Client(chat.endpoint) as client:
         for said in client.stream("chat.answer", b"enough", timeout=30):
             assert said == b"enough 0"

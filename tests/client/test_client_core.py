@@ -1,4 +1,4 @@
-"""What clients share: a connection that failed is tried anew."""
+"""`ClientCore` retries a failed connection."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from palm.runtime.client.world import ClientWorld
 
 
 class NoThreads:
-    """A world that cannot begin at first, and finds no registry after that."""
+    """A world that fails to start the first time, and finds no registry after that."""
 
     def __init__(self) -> None:
         self.times = 0
@@ -22,9 +22,9 @@ class NoThreads:
         ready(None, RegistryUnavailable("nobody answers"))
 
 
-def test_the_next_use_tries_anew_where_the_first_could_not_even_begin() -> None:
-    """It does not wait for what will never come."""
-    world: ClientWorld = NoThreads()  # type: ignore[assignment]  # no more of it is needed
+def test_next_use_retries_after_the_world_failed_to_start() -> None:
+    """It must not wait forever for the first attempt."""
+    world: ClientWorld = NoThreads()  # type: ignore[assignment]  # a partial fake
     session = ClientCore(world, timeout=1, ready_timeout=1, window=1, window_bytes=1, max_payload_bytes=1)
     with pytest.raises(RuntimeError, match="new thread"):
         next(session.connect(lambda: None))
