@@ -9,15 +9,15 @@ import functools
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from palm.client.store import StoreSession, Version, changes_in
 from palm.core.limits import MAX_PAYLOAD_BYTES
-from palm.errors import BadRequest, PalmError
+from palm.errors import PalmError
 from palm.net.children.blocking_worker import BlockingWorker, WorkerDied
 from palm.ports.child import ChildMessages
 from palm.process.palm_command import environment
 from palm.runtime.user_code.envelope import CURRENT, Work, all_current
 from palm.runtime.user_code.outcomes import ForeignError, RetriableForeignError
 from palm.runtime.user_code.process_context import inside_of
+from palm.server.answers import execute_blocking
 from palm.server.other_languages import server_class
 from palm.server.servers import RegisteredServer
 from palm.sim.host import Host
@@ -99,7 +99,7 @@ def _called(server: RegisteredServer, process: BlockingWorker, name: str, payloa
     ]
     _outside(lambda: process.give(name, asked))
     while True:
-        match _outside(process.heard):
+        match _outside(process.next_event):
             case FunctionRequest() as ask:
                 word = _answered(server, ask)
                 _outside(functools.partial(process.answer, word))
@@ -148,34 +148,10 @@ def _result(outcome: Outcome) -> Any:
 
 
 def _answered(server: RegisteredServer, ask: FunctionRequest) -> bytes:
-    """`palm.server.answers`, for a function that waits in simulated time."""
+    """Execute a request as `palm.server.answers` does, but waiting in simulated time."""
     try:
-        return answer(ask.number, _found(server, ask))
+        if ask.op == RequestKind.CALL:
+            return answer(ask.number, Found([server.call(ask.key, ask.value, timeout=ask.timeout_s)]))
+        return answer(ask.number, execute_blocking(server.store, ask))
     except PalmError as error:
         return refusal(ask.number, error)
-
-
-def _found(server: RegisteredServer, ask: FunctionRequest) -> Found:
-    if ask.op == RequestKind.CALL:
-        return Found([server.call(ask.key, ask.value, timeout=ask.timeout_s)])
-    store = server.store.session(ask.session) if ask.session else server.store
-    match ask.op:
-        case RequestKind.GET:
-            value = store.get(ask.key)
-            return Found([] if value is None else [value])
-        case RequestKind.SET:
-            return Found([store.set(ask.value, ask.key or None).encode()])
-        case RequestKind.APPEND:
-            return Found(total=store.append(ask.value, ask.key))
-        case RequestKind.DELETE:
-            return Found(total=int(store.delete(ask.key)))
-        case RequestKind.LIST:
-            return Found([key.encode() for key in store.list(ask.key)])
-        case RequestKind.NOW:
-            return Found(version=store.now())
-        case RequestKind.CHANGES:
-            changes, version = changes_in(store, ask.key, Version(*ask.after))
-            return Found(changes=changes, version=version)
-    if not isinstance(store, StoreSession):
-        raise BadRequest("only the keys of a session can be dropped together")
-    return Found(total=store.drop())

@@ -6,8 +6,10 @@ The Python instance that hosts such a function makes these requests on its behal
 from __future__ import annotations
 
 import logging
+from collections.abc import Callable
 
-from palm.client.store import AsyncStore, AsyncStoreSession, Operations, Version, changes_in
+from palm.client.client_core import Steps, Wake
+from palm.client.store import AsyncStore, AsyncStoreSession, Operations, Store, Version, changes_in
 from palm.errors import BadRequest, DeadlineExpired, PalmError
 from palm.runtime.user_code.process_context import ProcessContext
 from palm.server.nested import Nested
@@ -29,7 +31,7 @@ async def answered(inside: ProcessContext, ask: FunctionRequest) -> bytes:
             return answer(ask.number, Found([result]))
         limits = [one for one in (ask.timeout_s, ask.left_s) if one is not None]
         store = AsyncStore(Operations(own.core, inside.server, "", min(limits, default=None)), own.aclient.perform)
-        return answer(ask.number, await _found(store.session(ask.session) if ask.session else store, ask))
+        return answer(ask.number, await _execute(store, ask))
     except PalmError as error:
         return refusal(ask.number, error)
     except Exception as error:  # without a reply, the function would wait forever
@@ -37,7 +39,23 @@ async def answered(inside: ProcessContext, ask: FunctionRequest) -> bytes:
         return refusal(ask.number, PalmError(f"PALM failed: {type(error).__name__}: {error}"))
 
 
-async def _found(store: AsyncStore, ask: FunctionRequest) -> Found:
+def execute_blocking(store: Store, ask: FunctionRequest) -> Found:
+    """Execute a store request with a blocking store, for the simulator."""
+
+    async def perform(steps: Callable[[Wake], Steps[object]]) -> object:
+        return store._perform(steps)
+
+    try:
+        _execute(AsyncStore(store._operations, perform), ask).send(None)
+    except StopIteration as done:
+        found: Found = done.value
+        return found
+    raise AssertionError("the coroutine never suspends, because its store blocks instead")
+
+
+async def _execute(store: AsyncStore, ask: FunctionRequest) -> Found:
+    if ask.session:
+        store = store.session(ask.session)
     match ask.op:
         case RequestKind.GET:
             value = await store.get(ask.key)

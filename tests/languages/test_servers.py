@@ -22,8 +22,8 @@ import pytest
 from palm import Client, DeadLettered, FateUnknown, HandlerFailed
 from palm.core.message import Header, JobId, Peer
 from palm.core.route import Stage
+from palm.net.children.connection import LanguageAdapter, Process
 from palm.net.children.external import START_S, ExternalAdapter, begun
-from palm.net.children.process import LanguageAdapter, Process
 from palm.net.children.python import Python
 from palm.ports.child import ChildConfig, ChildMessages
 from palm.wire import worker

@@ -17,10 +17,12 @@ import pytest
 from palm.core.message import Header, JobId, Peer
 from palm.core.route import Stage
 from palm.errors import BadRequest
+from palm.net.children import driver
 from palm.net.children import external as other_languages
 from palm.net.children import process as children
+from palm.net.children.connection import Process
 from palm.net.children.external import SOCKET, ExternalAdapter, begun, start_process
-from palm.net.children.process import ChildProcess, Process
+from palm.net.children.process import ChildProcess
 from palm.ports.child import ChildConfig, ChildMessages
 from palm.wire import worker
 
@@ -119,7 +121,7 @@ def test_one_that_tells_of_a_call_that_it_has_not_begun_is_ended(sizes: list[int
 
 def test_one_that_was_late_and_stands_still_keeps_no_work(monkeypatch: pytest.MonkeyPatch) -> None:
     """It has some time to begin, as it may with large payloads, and not for ever."""
-    monkeypatch.setattr(children, "BEGIN_S", 0.1)
+    monkeypatch.setattr(driver, "BEGIN_TIMEOUT_S", 0.1)
 
     async def live() -> None:
         child, words = start(*ODD, "serves")

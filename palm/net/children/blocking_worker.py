@@ -1,35 +1,37 @@
-"""A process in another language that is given one call at a time, by somebody who waits for the end of each.
+"""Runs a worker process for the simulator, which waits for each call while simulated time is stopped.
 
-The simulator's world stands still meanwhile. `palm.net.children.process` has those that run beside their instance.
+The protocol is that of `palm.net.children.driver`, as in production. Only the waiting differs: a small blocking loop
+takes the place of asyncio's.
 """
 
 from __future__ import annotations
 
-import os
 import select
 import socket
 import subprocess
 from collections import deque
-from collections.abc import Mapping, Sequence
-from contextlib import ExitStack
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 
 from palm.core.message import Peer
 from palm.errors import StartFailed
-from palm.net.children.external import ENDED, SOCKET, TURNS, begun, start_process
-from palm.net.children.process import READ, Process, cause
+from palm.net.children.connection import Process
+from palm.net.children.driver import WorkerDriver
+from palm.net.children.external import SOCKET, begun, connect, start_process
+from palm.net.children.process import cause
 from palm.ports.child import ChildMessages
 from palm.wire import worker
 
 END_S = 10.0
-"""How long one may take that ends in good order."""
+"""How long a process may take to clean up and exit."""
 
 
 HOST = "PALM_PROGRAM_HOST"
-"""The variable that names the socket of somebody who runs programs in his own process, so that a debugger has them."""
+"""The variable that names the socket of a test runner that runs programs in its own process, for its debugger."""
 
 
 class Guest:
-    """A program in the process of its host: it ends where the connection does. See `ProgramHost.java`."""
+    """A program that runs inside the test runner, and ends when this connection closes. See `ProgramHost.java`."""
 
     def __init__(self, words: socket.socket) -> None:
         self._words = words
@@ -60,7 +62,7 @@ class Guest:
 
 
 def started(command: Sequence[str], environment: Mapping[str, str]) -> Process:
-    """By the host, where there is one who takes it."""
+    """Start the program inside the test runner if that accepts it, and otherwise as a process."""
     if host := environment.get(HOST):
         words = socket.socket(socket.AF_UNIX)
         words.connect(host)
@@ -73,101 +75,137 @@ def started(command: Sequence[str], environment: Mapping[str, str]) -> Process:
 
 
 class WorkerDied(Exception):
-    """The process did, in its call. The text says how: "exited with code 7"."""
+    """The worker process exited during a call. The text says how, as in "exited with code 7"."""
+
+
+class _BlockingPoller:
+    """Implements `palm.net.children.driver.Poller`."""
+
+    def __init__(self) -> None:
+        self._callbacks: dict[tuple[int, int], Callable[[], object]] = {}
+
+    def add_reader(self, fd: int, callback: Callable[[], object], /) -> None:
+        self._callbacks[fd, select.POLLIN] = callback
+
+    def remove_reader(self, fd: int, /) -> None:
+        self._callbacks.pop((fd, select.POLLIN), None)
+
+    def add_writer(self, fd: int, callback: Callable[[], object], /) -> None:
+        self._callbacks[fd, select.POLLOUT] = callback
+
+    def remove_writer(self, fd: int, /) -> None:
+        self._callbacks.pop((fd, select.POLLOUT), None)
+
+    def run_once(self) -> None:
+        """Wait until a descriptor is ready, and run the callbacks of those that are."""
+        poll = select.poll()  # `select.select` is limited to 1,024 descriptors
+        for fd, _ in self._callbacks:
+            poll.register(fd, sum(event for other, event in self._callbacks if other == fd))
+        for fd, events in poll.poll():
+            for event in (select.POLLIN, select.POLLOUT):
+                if events & (event | select.POLLHUP | select.POLLERR) and (fd, event) in self._callbacks:
+                    self._callbacks[fd, event]()
 
 
 class BlockingWorker:
-    """`offers` is what the program serves. BadRequest says why it serves nothing."""
+    """A worker process that runs one call at a time. Raises BadRequest if the program serves nothing.
+
+    It is its driver's `CallCodec` and `DriverEvents`. Outcomes are left as the process sent them, because the
+    simulator's own code judges them.
+    """
 
     def __init__(self, command: Sequence[str], environment: Mapping[str, str]) -> None:
         there = begun(command, environment, started)
         self.offers = there.offers
-        self._process, self._words = there.process, there.words
-        self._read = bytearray()
-        self._said: deque[worker.Said] = deque()
-        """Words that were read, and that nobody has heard yet."""
-        self._outcomes = bytearray()
-        self._opened = ExitStack()
-        self._opened.callback(there.end)
-        self._words.settimeout(None)
-        for name in (TURNS, ENDED):
-            os.mkfifo(there.path + name)
-        self._turns = os.open(there.path + TURNS, os.O_RDWR)
-        self._opened.callback(os.close, self._turns)
-        self._ended = os.open(there.path + ENDED, os.O_RDWR | os.O_NONBLOCK)
-        self._opened.callback(os.close, self._ended)
-        self._speaks = select.poll()  # `select.select` knows no more than 1,024 descriptors
-        for descriptor in (self._words.fileno(), self._ended):
-            self._speaks.register(descriptor, select.POLLIN)
+        self._process = there.process
+        self._connection = connect(there)
+        self._poller = _BlockingPoller()
+        self._driver = WorkerDriver(self._poller, self._connection, self, self)
+        self._birth = b""
+        self._is_ready = False
+        self._outcomes: list[worker.Outcome] = []
+        self._events: deque[worker.FunctionRequest | worker.Logged | list[worker.Outcome]] = deque()
+        self._is_silent = False
+        self._start_error = ""
+        self._violation = ""
 
     def begin(self, server: str, instance: Peer, max_payload_bytes: int) -> None:
-        """Before its first call. Raises Died, or StartFailed with what it says."""
-        self._say(worker.birth(server, instance, max_payload_bytes))
-        while not isinstance(word := self._next(), worker.WorkerReady):
-            if isinstance(word, worker.Failed):
-                raise StartFailed(word.why)
+        """Have the process create its server. Raises WorkerDied or StartFailed."""
+        self._birth = worker.birth(server, instance, max_payload_bytes)
+        self._driver.start()
+        self._run_until(lambda: self._is_ready)
+        self._events.clear()
 
     def give(self, function: str, call: Sequence[ChildMessages]) -> None:
-        """Have it make one call for those messages; `heard` says what comes of it."""
-        os.write(self._turns, worker.GO + worker.NO_MORE)
-        self._say(worker.work(function, call, [len(call)]))
+        """Start one call for these messages. Follow it with `next_event`."""
+        self._driver.give(function, call, [len(call)])
 
-    def answer(self, word: bytes) -> None:
-        """To the last `Ask` that was heard."""
-        self._say(word)
+    def next_event(self) -> worker.FunctionRequest | worker.Logged | list[worker.Outcome]:
+        """Wait for the call's next request or log line, or finally for its outcomes. Raises WorkerDied."""
+        self._run_until(lambda: bool(self._events))
+        return self._events.popleft()
 
-    def heard(self) -> worker.FunctionRequest | worker.Logged | list[worker.Outcome]:
-        """What the function says next, and at last what came of each message. Raises Died."""
-        while True:
-            word = self._next()
-            if isinstance(word, worker.FunctionRequest | worker.Logged):
-                return word
-            if isinstance(word, worker.Ring) and word.over:
-                self._hear_outcomes()
-                return worker.ended(self._outcomes)
+    def answer(self, reply: bytes) -> None:
+        """Reply to a `FunctionRequest`."""
+        self._driver.send(reply)
 
     def end(self) -> None:
-        """Have it clean up, and wait for that."""
-        self._say(worker.end())
-        try:
+        """Tell the process to clean up and exit, and wait for that."""
+        self._driver.send(worker.end())
+        with suppress(subprocess.TimeoutExpired):
             self._process.wait(END_S)
-        except subprocess.TimeoutExpired:
-            pass
         self.kill()
 
     def kill(self) -> None:
-        """End it at once. Harmless when it has ended."""
-        self._opened.close()
+        """End the process at once. May be called again."""
+        self._process.kill()
+        self._process.wait()
+        self._connection.theirs.close()
+        self._connection.open.close()
 
-    def _say(self, word: bytes) -> None:
-        try:
-            self._words.sendall(word)
-        except OSError:
-            pass  # it is gone, and whoever listens next learns how
+    def _run_until(self, condition: Callable[[], bool]) -> None:
+        while not condition():
+            if self._start_error:
+                raise StartFailed(self._start_error)
+            if self._violation or self._is_silent:
+                raise WorkerDied(self._violation or self._describe_exit())
+            self._poller.run_once()
 
-    def _next(self) -> worker.Said:
-        """Outcomes are read meanwhile, as their pipe holds little."""
-        while not self._said:
-            readable = [descriptor for descriptor, _ in self._speaks.poll()]
-            if self._ended in readable:
-                self._hear_outcomes()
-            if self._words.fileno() in readable:
-                data = self._words.recv(READ)
-                if not data:
-                    raise WorkerDied(self._how())
-                self._read += data
-                self._said.extend(worker.heard(self._read))
-        return self._said.popleft()
-
-    def _how(self) -> str:
+    def _describe_exit(self) -> str:
         try:
             return cause(self._process.wait(END_S))
         except subprocess.TimeoutExpired:
             return "closed its socket"
 
-    def _hear_outcomes(self) -> None:
-        try:
-            while data := os.read(self._ended, READ):
-                self._outcomes += data
-        except BlockingIOError:
-            pass
+    # -- called by the driver -----------------------------------------------------------------------------------------
+
+    def birth(self) -> bytes:
+        return self._birth
+
+    def work(self, function: str, messages: Sequence[ChildMessages], sizes: Sequence[int] | None) -> bytes:
+        return worker.work(function, messages, sizes)
+
+    def judged(
+        self, function: str, given: Sequence[ChildMessages], outcomes: Sequence[worker.Outcome]
+    ) -> Sequence[worker.Outcome]:
+        return outcomes
+
+    def on_ready(self) -> None:
+        self._is_ready = True
+
+    def on_outcomes(self, outcomes: Sequence[worker.Outcome], took_ns: int, over: bool) -> None:
+        self._outcomes += outcomes
+        if over:
+            self._events.append(self._outcomes)
+            self._outcomes = []
+
+    def on_message(self, message: worker.Own) -> None:
+        if isinstance(message, worker.FunctionRequest | worker.Logged):
+            self._events.append(message)
+
+    def on_silence(self, error: str) -> None:
+        self._is_silent = True
+        self._start_error = self._start_error or error
+
+    def on_violation(self, what: str) -> None:
+        self._violation = f"was ended: {what}"

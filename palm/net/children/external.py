@@ -15,7 +15,8 @@ from typing import Any, NamedTuple
 from palm.core.effect import Invoke
 from palm.core.message import Batch, Status
 from palm.errors import BadFrame, BadRequest
-from palm.net.children.process import ChildConnection, Process, cause
+from palm.net.children.connection import ChildConnection, Process
+from palm.net.children.process import cause
 from palm.net.children.shared_memory import CallMemory
 from palm.net.system import forks
 from palm.net.system.temp_folder import own_folder
@@ -121,8 +122,46 @@ def _first_words(listener: socket.socket, process: Process, name: str) -> tuple[
     raise BadRequest(f"{name} did not connect to ${SOCKET} within {START_S:g} s")
 
 
+def connect(there: StartedWorker | None) -> ChildConnection:
+    """Create the connection to a started process, or to one that is about to start.
+
+    The process finds it by names in a directory, because it may run under a wrapper that passes on no descriptors.
+    """
+    with ExitStack() as opened, ExitStack() as theirs:
+        if there is None:
+            path, listener = _listener(theirs)
+        else:
+            path, listener = there.path, there.listener
+            theirs.push(there.opened)
+            there.words.setblocking(False)
+            forks.keep_fd(there.words.fileno())
+            opened.callback(lambda: forks.close(there.words.detach()))
+        listener.setblocking(False)
+        for name in (TURNS, ENDED):
+            os.mkfifo(path + name)
+        turns = os.open(path + TURNS, os.O_RDWR | os.O_NONBLOCK)
+        opened.callback(os.close, turns)
+        ended = os.open(path + ENDED, os.O_RDONLY | os.O_NONBLOCK)
+        opened.callback(os.close, ended)
+        memory = None
+        with suppress(OSError):  # the FIFOs do without it
+            memory = opened.enter_context(closing(CallMemory(path + SHARED)))
+        return ChildConnection(
+            words=None if there is None else there.words,
+            process=None if there is None else there.process,
+            listener=listener,
+            put=turns,
+            take=turns,
+            ended=ended,
+            memory=memory,
+            open=opened.pop_all(),
+            theirs=theirs.pop_all(),
+            environment={SOCKET: path},
+        )
+
+
 class ExternalAdapter:
-    """`palm.net.children.process.LanguageAdapter` of all languages but Python."""
+    """The `palm.net.children.connection.LanguageAdapter` for every language except Python."""
 
     def __init__(self, duty: ChildConfig, answer: Answers, db: str, begun: StartedWorker | None) -> None:
         """`db`: the directory where the server may keep what it has; empty: none. `begun`: a process that is there."""
@@ -136,40 +175,9 @@ class ExternalAdapter:
         self._outcomes = Outcomes(duty, {}, time.monotonic_ns)
 
     def join(self) -> ChildConnection:
-        """By names in a folder, as programs start others, which inherit no descriptors."""
-        with ExitStack() as opened, ExitStack() as theirs:
-            opened.callback(self._leave)
-            there = self._begun
-            if there is None:
-                path, listener = _listener(theirs)
-            else:
-                path, listener = there.path, there.listener
-                theirs.push(there.opened)
-                there.words.setblocking(False)
-                forks.keep_fd(there.words.fileno())
-                opened.callback(lambda: forks.close(there.words.detach()))
-            listener.setblocking(False)
-            for name in (TURNS, ENDED):
-                os.mkfifo(path + name)
-            turns = os.open(path + TURNS, os.O_RDWR | os.O_NONBLOCK)
-            opened.callback(os.close, turns)
-            ended = os.open(path + ENDED, os.O_RDONLY | os.O_NONBLOCK)
-            opened.callback(os.close, ended)
-            memory = None
-            with suppress(OSError):  # the FIFOs do without it
-                memory = opened.enter_context(closing(CallMemory(path + SHARED)))
-            return ChildConnection(
-                words=None if there is None else there.words,
-                process=None if there is None else there.process,
-                listener=listener,
-                put=turns,
-                take=turns,
-                ended=ended,
-                memory=memory,
-                open=opened.pop_all(),
-                theirs=theirs.pop_all(),
-                environment={SOCKET: path},
-            )
+        connection = connect(self._begun)
+        connection.open.callback(self._leave)
+        return connection
 
     def birth(self) -> bytes:
         return worker.birth(self._duty.server, self._duty.peer, self._duty.max_payload_bytes, db=self._db)

@@ -15,7 +15,7 @@ from contextlib import ExitStack
 from typing import Any
 
 from palm.core.message import Peer, Status
-from palm.net.children.process import ChildConnection
+from palm.net.children.connection import ChildConnection
 from palm.net.system import forks
 from palm.ports.child import ChildMessages, Parent
 from palm.wire import worker
@@ -23,7 +23,7 @@ from palm.wire.worker import Native, Outcome
 
 
 class Python:
-    """`palm.net.children.process.LanguageAdapter`."""
+    """`palm.net.children.connection.LanguageAdapter`."""
 
     def __init__(self, birth: Sequence[object], inherits: Sequence[int] = ()) -> None:
         """The child reads `birth` first. `inherits` are descriptors that it has under the same numbers."""

@@ -1,0 +1,80 @@
+"""The descriptors between an instance and a child process, and the adapter that knows the child's language."""
+
+from __future__ import annotations
+
+import socket
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import ExitStack
+from dataclasses import dataclass, field
+from typing import Any, Protocol
+
+from palm.net.children.shared_memory import CallMemory
+from palm.ports.child import ChildMessages, Parent
+from palm.wire import worker
+
+
+class Process(Protocol):
+    """The part of `subprocess.Popen` that PALM uses."""
+
+    @property
+    def pid(self) -> int: ...
+    @property
+    def returncode(self) -> int | None: ...
+    def poll(self) -> int | None: ...
+    def kill(self) -> None: ...
+    def wait(self, timeout: float | None = None) -> int: ...
+
+
+@dataclass(slots=True, kw_only=True)
+class ChildConnection:
+    """The descriptors between an instance and one child process, and how the process finds its own ends."""
+
+    words: socket.socket | None = None
+    """The socket for control messages. None until the process has connected to `listener`."""
+    process: Process | None = None
+    """A process that is already running and has sent its offers. None if one must be started."""
+    listener: socket.socket | None = None
+    put: int
+    take: int
+    """The two ends of the pipe of turns: the instance writes turns to `put`, and withdraws them from `take`."""
+    ended: int
+    """The pipe from which outcomes are read."""
+    memory: CallMemory | None = None
+    """Replaces these pipes if the process can use shared memory."""
+    open: ExitStack
+    """Closes everything."""
+    theirs: ExitStack
+    """Closes what is only needed until the process is ready."""
+    arguments: tuple[str, ...] = ()
+    environment: Mapping[str, str] = field(default_factory=dict)
+    passed: tuple[int, ...] = ()
+
+
+class CallCodec(Protocol):
+    """Encodes calls and decodes outcomes for a child of one language."""
+
+    def birth(self) -> bytes:
+        """Encode the message that tells the process to create its server."""
+        ...
+
+    def work(self, function: str, messages: Sequence[ChildMessages], sizes: Sequence[int] | None) -> bytes:
+        """Encode the calls of `palm.ports.child.Child.give`."""
+        ...
+
+    def judged(
+        self, function: str, given: Sequence[ChildMessages], outcomes: Sequence[worker.Outcome]
+    ) -> Sequence[Any]:
+        """Convert the process's outcomes to those of `palm.runtime.user_code.runner`."""
+        ...
+
+
+class LanguageAdapter(CallCodec, Protocol):
+    """Everything about a child process that depends on its language."""
+
+    def join(self) -> ChildConnection:
+        """Create the connection for a process that is about to start."""
+        ...
+
+    def heard(self, word: worker.Own, parent: Parent, say: Callable[[bytes], None]) -> None:
+        """Handle a message that only children of this language send. `say` sends a reply."""
+        ...
