@@ -1,1 +1,1 @@
-"""The implementation for the real world: asyncio, ZeroMQ, etcd, threads and processes."""
+"""The production implementations of the ports, using asyncio, ZeroMQ, etcd, threads and processes."""

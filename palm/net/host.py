@@ -1,6 +1,6 @@
-"""The host port for the real world: an asyncio event loop, with ZeroMQ and etcd.
+"""The production host: an asyncio event loop with a ZeroMQ transport and an etcd client.
 
-The loop's thread owns the sockets, the node and all callbacks. Other threads may only use `submit` and gates.
+The loop's thread owns the sockets, the node and all callbacks. Other threads may only use `submit` and signals.
 """
 
 from __future__ import annotations
@@ -21,6 +21,8 @@ from palm.ports.transport import Transport
 
 
 class NetHost:
+    """Implements `palm.ports.host.Host` on the running asyncio event loop."""
+
     cancelled: type[BaseException] = asyncio.CancelledError
 
     def __init__(
@@ -31,15 +33,18 @@ class NetHost:
         tape: Tape | None = None,
         main: MainThread | None = None,
     ) -> None:
-        """Call this on the thread of a running event loop, to which the host then belongs. `tape` records what happens
-        here. `main` runs plain functions; None: they have a thread of their own."""
+        """Create the host on the thread of a running event loop, to which it then belongs.
+
+        `tape`, if given, records the host's activity. `main` runs plain functions on the main thread; without it they
+        get a thread of their own.
+        """
         self.name = name
         self.transport = transport if tape is None else RecordedTransport(transport, tape)
         self._tape = tape
         self._main = main
         self.registry = registry
         self.failed: asyncio.Future[BaseException] = asyncio.get_running_loop().create_future()
-        """Set when a coroutine or callback of PALM's own has raised. This is a bug, and the host must end."""
+        """Completed when one of PALM's own coroutines or callbacks raises. That is a bug, and the host must stop."""
         self._loop = asyncio.get_running_loop()
         self._loop.set_exception_handler(self._on_exception)
         self._seed = randbits(64)
@@ -110,7 +115,9 @@ class _NetTask:
 
 
 class NetSignal:
-    """A lock, as this is the cheapest way in Python for one thread to wait for another."""
+    """Implements `palm.ports.host.Signal` with a bare lock, the cheapest way for one Python thread to wait for
+    another.
+    """
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -120,7 +127,7 @@ class NetSignal:
         try:
             self._lock.release()
         except RuntimeError:
-            pass  # open already
+            pass  # already set
 
     def wait(self, timeout_s: float | None) -> bool:
         return self._lock.acquire(timeout=-1 if timeout_s is None else max(0.0, timeout_s))

@@ -1,8 +1,7 @@
-"""Records a process of a real run: its frames, its calls of user code, and its processor time.
+"""Records the frames, user code calls and CPU time of a real process, for `palm calibrate`.
 
-Any thread may append to the lists here. The event loop writes them every 50 ms, with a single `write` of whole lines,
-so that all processes of a machine can share a file. This costs some microseconds for each message. A killed process
-loses its last 50 ms.
+Any thread may add records. The event loop flushes them every 50 ms in a single `write` of whole lines, so all processes
+on a machine can share one file. Recording costs a few microseconds per message. A killed process loses its last 50 ms.
 """
 
 from __future__ import annotations
@@ -26,12 +25,12 @@ from palm.runtime.driver import Instrument
 
 WRITE_S = 0.05
 USED_EVERY = 4
-"""Processor time is recorded once in this many writes."""
+"""CPU time is recorded once per this many flushes."""
 
 _CONTROL = 1
 _KIND = 3
 _MARK = slice(8, 12)
-"""Position of the kind and the checksum in a frame's prefix: see `palm.wire.frame`."""
+"""The offsets of the kind and the checksum in a frame's prefix (see `palm.wire.frame`)."""
 
 log = logging.getLogger("palm.record")
 
@@ -39,16 +38,19 @@ _NOT_RUN = (Status.EXPIRED, Status.CANCELLED)
 
 
 class Tape:
-    """The recording of one process. Call `start` and `close` on the thread of its event loop."""
+    """The recording of one process. Call `start` and `close` on its event loop's thread."""
 
     def __init__(self, path: str, *, server: str = "", host: str = "") -> None:
-        """`server` is empty for a client. Raises BadRequest if the file cannot be written, or is no recording."""
+        """Open the file for appending. `server` is empty for a client.
+
+        Raises BadRequest if the file cannot be written or is not a recording.
+        """
         try:
             if os.path.isfile(path) and not _is_recording(path):
-                raise BadRequest(f"cannot record to {path}: it holds something else, to which nothing is to be added")
+                raise BadRequest(f"cannot record to {path}: the file exists and is not a recording")
             self._fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o644)
         except OSError as error:
-            raise BadRequest(f"cannot record to {path}: {error.strerror} (name a file that can be written)") from error
+            raise BadRequest(f"cannot record to {path}: {error.strerror} (choose a writable file)") from error
         self.frames = 0
         self.messages = 0
         machine = life()
@@ -90,11 +92,11 @@ class Tape:
     # -- on the event loop --------------------------------------------------------------------------------------------
 
     def start(self) -> None:
-        """Write regularly, as long as the running loop does."""
+        """Start flushing periodically on the running event loop."""
         self._timer = asyncio.get_running_loop().call_later(WRITE_S, self._turn)
 
     def close(self) -> None:
-        """Write the rest. May be repeated."""
+        """Flush the remaining records and close the file. Idempotent."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
@@ -118,7 +120,7 @@ class Tape:
 
     def _flush(self) -> None:
         lines, self._lines = self._lines, RecordLine(self._process)
-        count = len(self._handled)  # other threads append meanwhile: what is taken is what was counted
+        count = len(self._handled)  # other threads keep appending, so remove only what was counted
         lines.handled = self._handled[:count]
         del self._handled[:count]
         if lines != RecordLine(self._process):
@@ -133,21 +135,21 @@ class Tape:
         else:
             why = "the disk is full"
         if written != len(data) and self._fd >= 0:
-            # A server goes on serving; a recording with a torn line would be refused as a whole.
-            log.warning("the recording in %s ends: %s", self._path, why)
+            # Keep serving, but stop recording: a torn line in the middle would make the whole file invalid.
+            log.warning("stopped recording to %s: %s", self._path, why)
             os.close(self._fd)
             self._fd = -1
 
 
 def _is_recording(path: str) -> bool:
-    """Whether the file is a recording, or empty."""
+    """Whether the file is empty or a recording."""
     beginning = line_of(RecordLine("")).partition(b'""')[0]
     with open(path, "rb") as file:
         return file.read(len(beginning)) in (b"", beginning)
 
 
 class RecordedTransport:
-    """A `palm.ports.transport.Transport` that records frames when they are sent and when they arrive."""
+    """Wraps a `palm.ports.transport.Transport` and records the frames that it sends and receives."""
 
     def __init__(self, inner: Transport, tape: Tape) -> None:
         self._inner = inner
@@ -204,7 +206,7 @@ class RecordedTransport:
 
 
 class RecordedExecutor:
-    """A `palm.ports.host.Executor` that measures each item where it runs."""
+    """Wraps a `palm.ports.host.Executor` and times each item on the thread that runs it."""
 
     def __init__(self, inner: Executor, tape: Tape) -> None:
         self._inner = inner
@@ -255,27 +257,26 @@ class RecordedExecutor:
             self._note(label, began, time.thread_time_ns() - computed, waited, outcome)
             return outcome
 
-        return run if label.startswith("_") else timed  # hooks are no handlings
+        return run if label.startswith("_") else timed  # hooks are not recorded
 
     def _note(self, label: str, began: int, computed: int, waited: int, outcome: Any) -> None:
-        # A status is a number too: 2 is equal to one of these.
+        # Check the type first: Status is an IntEnum, so a result of 2 would compare equal to one.
         if not (isinstance(outcome, Status) and outcome in _NOT_RUN):
             self._tape.handled(label, began, computed, waited)
 
 
 class RecordedSteps:
-    """A `palm.runtime.driver.Instrument` that counts messages, and records which of them a client takes from sources
-    and gives to callers."""
+    """A `palm.runtime.driver.Instrument` that counts messages, and records when a client reads and delivers them."""
 
     def __init__(self, tape: Tape) -> None:
         self._tape = tape
         self._taken: dict[int, int] = {}
 
     def begins(self, header: Header, sequence: int, attempt: int) -> None:
-        """Does nothing, as the executor is measured."""
+        """Do nothing; `RecordedExecutor` times the calls."""
 
     def marks(self, name: str, header: Header | None, sequence: int) -> None:
-        """Does nothing: marks are for scenarios."""
+        """Do nothing; marks matter only in scenarios."""
 
     def step(self, now: int, event: Event, effects: list[Effect]) -> None:
         tape = self._tape
@@ -293,7 +294,7 @@ class RecordedSteps:
 
 
 class Both:
-    """Calls two instruments."""
+    """An instrument that forwards to two others."""
 
     def __init__(self, one: Instrument, other: Instrument) -> None:
         self._each = one, other
@@ -315,7 +316,7 @@ _of_thread = threading.local()
 
 
 def _waited() -> int:
-    """How long this thread has waited for a processor (ns). -1 if the system does not say."""
+    """Return how long this thread has waited for a CPU (ns), or -1 if the system does not report it."""
     fd = getattr(_of_thread, "fd", None)
     if fd is None:
         try:

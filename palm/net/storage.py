@@ -1,13 +1,13 @@
-"""The storage port on LMDB: one environment for each copy, written by a thread of its own.
+"""Disk storage on LMDB, with one environment and one writer thread per replica.
 
-LMDB writes pages that nobody reads yet and then, in one small write, says where the newest tree begins; so after a kill
-or a power cut a batch is there or not, and never a half of it. `done` waits for its fsync.
+LMDB is copy-on-write and switches to the new tree with one small write, so a batch is atomic even if the process is
+killed or the power fails. `done` is called after the fsync.
 
-LMDB holds in memory all that a transaction writes. So a batch that is large, as a whole copy of a store is, goes into a
-copy of the file, in many transactions, and that takes the file's place.
+LMDB holds a transaction's writes in memory. So a large batch, such as a whole snapshot, is written to a copy of the
+file in many transactions, and the copy then replaces the original.
 
-The processes of one machine may share a base directory: each claims a free place of its own below it. A restart leaves
-outdated replicas in the places of the old processes, so the place of the most recent store primary is claimed first.
+Processes on one machine may share a base directory; each claims a free numbered subdirectory. A restart leaves outdated
+replicas in the subdirectories of the old processes, so that of the most recent primary is claimed first.
 """
 
 from __future__ import annotations
@@ -31,23 +31,26 @@ from palm.errors import StorageError
 from palm.ports.storage import Changes, next_piece
 
 MAP_BYTES = 4 << 30
-"""Address space, not disk space: twice the limit of a store, and room for the pages of a batch beside the old ones."""
+"""The size of the memory map (address space, not disk space): twice a store's limit, plus room for a batch's new
+pages.
+"""
 
 PLACES = 64
-"""Limit for the processes of one server on one machine."""
+"""Maximum number of processes of one server that can share a base directory."""
 
 LOCK_BYTES = 8_192
-"""Size of LMDB's lock file, for 126 readers."""
+"""The size of LMDB's lock file, which allows 126 readers."""
 
 LARGE_BYTES = 64 << 20
-"""A larger batch is written to a new file, if it is also more than a quarter of the present one. Else it would take
-longer to copy the file than to write the batch."""
+"""A batch is written to a new file if it exceeds both this size and a quarter of the current file. Otherwise, copying
+the file would take longer than writing the batch.
+"""
 
 TOGETHER_BYTES = 16 << 20
-"""Size of one transaction within a large batch."""
+"""The size of each transaction within a large batch."""
 
 PRIMARY = "primary"
-"""An empty file in a place. Its modification time is when the replica there last acted as the store's primary."""
+"""An empty marker file. Its modification time is when the replica in that directory was last the primary."""
 
 DATA = "data.mdb"
 """LMDB's name for the data file."""
@@ -57,10 +60,12 @@ _Work = tuple[Changes, Callable[[str], None]]
 
 
 class LmdbStorage:
-    """Belongs to the thread of the running event loop. `done` is called there."""
+    """Implements `palm.ports.storage.Storage`. Use it on the thread of the running event loop, where `done` is
+    called.
+    """
 
     def __init__(self, base: str, server: str, *, map_bytes: int = MAP_BYTES) -> None:
-        """Takes a free place below `base`. Raises StorageError."""
+        """Claim a free subdirectory of `base` and open it. Raises StorageError."""
         self._map_bytes = map_bytes
         self._loop = asyncio.get_running_loop()
         self._queue: SimpleQueue[_Work | None] = SimpleQueue()
@@ -71,7 +76,7 @@ class LmdbStorage:
         except OSError as error:
             raise StorageError(f"the store of {server!r} cannot use {base}: {_why(error)} ({_WAY_OUT})") from error
         self._beside = self.path / "next"
-        """The folder for a large batch. What a killed process has left there does not count."""
+        """The staging directory for a large batch. Anything that a killed process left there is discarded."""
         try:
             shutil.rmtree(self._beside, ignore_errors=True)
             self._env = self._open()
@@ -81,7 +86,7 @@ class LmdbStorage:
             raise StorageError(f"{where}: {_why(error)} ({_WAY_OUT})") from error
 
     def mark_as_primary(self) -> None:
-        """Note that the registry lists this replica as complete, so that the next process prefers it."""
+        """Record that the registry lists this replica as complete, so that the next process prefers it."""
         with suppress(OSError):  # a full disk is reported by the next write
             (self.path / PRIMARY).touch()
 
@@ -96,13 +101,13 @@ class LmdbStorage:
             yield piece
 
     def _behind(self, last: bytes) -> list[tuple[bytes, bytes]]:
-        """The next piece of records."""
+        """Read the next chunk of records after the key `last`."""
         try:
-            self._env.close()  # what was read stays mapped until then, and would be held twice
+            self._env.close()  # unmap the pages already read, which would otherwise be in memory twice
             self._env = self._open()
             with self._env.begin() as reading:
                 cursor = reading.cursor()
-                # No key stands between these two.
+                # This is the smallest key after `last`.
                 return next_piece(iter(cursor)) if cursor.set_range(last + b"\0") else []
         except (lmdb.Error, OSError) as error:
             raise StorageError(f"{self.path} cannot be read: {_why(error)} ({_WAY_OUT})") from error
@@ -132,14 +137,14 @@ class LmdbStorage:
             try:
                 self._loop.call_soon_threadsafe(self._tell, done, error)
             except RuntimeError:
-                return  # the loop is closed: the process ends, nobody waits
+                return  # the loop is closed, so the process is exiting
 
     def _tell(self, done: Callable[[str], None], error: str) -> None:
         if not self._closed:
             done(error)
 
     def _write(self, changes: Changes) -> str:
-        """Return the reason if it was not written, else ""."""
+        """Write one batch. Return "" on success, or the reason for the failure."""
         try:
             large_bytes = max(LARGE_BYTES, (self.path / DATA).stat().st_size // 4)
             first, others, size = deque[tuple[bytes, bytes | None]](), iter(changes), 0
@@ -155,14 +160,14 @@ class LmdbStorage:
             return f"{self.path} is full: it may grow to {self._map_bytes} bytes (delete keys or drop sessions)"
         except (lmdb.Error, OSError) as error:
             self._reopen()
-            return f"{self.path}: {_why(error)} (make room on that disk, or move --db to another one)"
+            return f"{self.path}: {_why(error)} (free space on that disk, or move --db to another one)"
 
     def _write_beside(self, changes: Iterator[tuple[bytes, bytes | None]]) -> None:
-        """Write all changes or none to a new file, in little memory."""
+        """Write a large batch atomically, with bounded memory, by replacing the data file."""
         self._beside.mkdir(exist_ok=True)
         try:
             shutil.copy(self.path / DATA, self._beside)
-            # Nobody else opens it, and nothing of it counts before the end.
+            # No locking or syncing is needed: the copy is private, and is not used until it is complete.
             with lmdb.open(str(self._beside), map_size=self._map_bytes, readahead=False, lock=False, sync=False) as env:
                 while _put(env, changes, TOGETHER_BYTES):
                     pass
@@ -175,20 +180,19 @@ class LmdbStorage:
         self._reopen()
 
     def _reopen(self) -> None:
-        """Open the environment again. After an error of the disk the present one may refuse everything, or another file
-        may be in its place."""
+        """Reopen the environment. After a disk error it may reject everything, and its file may have been replaced."""
         try:
             self._env.close()
             self._env = self._open()
         except (lmdb.Error, OSError):
-            pass  # the next write says so
+            pass  # the next write reports it
 
 
-_WAY_OUT = "give --db a directory on this machine's disk that has room and is yours to write"
+_WAY_OUT = "give --db a writable directory on a local disk with free space"
 
 
 def _put(env: lmdb.Environment, changes: Iterator[tuple[bytes, bytes | None]], most_bytes: int) -> bool:
-    """Write about this many bytes in one transaction. False: there is nothing left."""
+    """Write about `most_bytes` of changes in one transaction. Return False if there are none left."""
     size = 0
     with env.begin(write=True) as writing:
         for key, value in changes:
@@ -203,18 +207,18 @@ def _put(env: lmdb.Environment, changes: Iterator[tuple[bytes, bytes | None]], m
 
 
 def _bytes_of(change: tuple[bytes, bytes | None]) -> int:
-    """About how much memory it takes."""
+    """Estimate the memory that a change uses."""
     return 200 + len(change[0]) + len(change[1] or b"")
 
 
 def _emptied(items: deque[_T]) -> Iterator[_T]:
-    """Iterate, and release each item once it was read."""
+    """Iterate over the items, removing each one so that it can be freed."""
     while items:
         yield items.popleft()
 
 
 def _sync(folder: Path) -> None:
-    """Make a new file name survive a power cut. Some file systems refuse this for folders, and do not need it."""
+    """Sync a directory so that a rename survives a power failure. File systems that reject this do not need it."""
     descriptor = os.open(folder, os.O_RDONLY)
     try:
         os.fsync(descriptor)
@@ -229,8 +233,9 @@ def _why(error: BaseException) -> str:
 
 
 def _reserve(lock: Path) -> None:
-    """Write LMDB's whole lock file before it is mapped. Else, on a full disk, the first use of a page would end the
-    process with SIGBUS."""
+    """Allocate LMDB's whole lock file before it is mapped. On a full disk, touching a sparse page would raise
+    SIGBUS.
+    """
     with open(lock, "ab") as file:
         file.write(bytes(max(0, LOCK_BYTES - file.tell())))
 
@@ -243,7 +248,7 @@ def _last_primary_ns(place: Path) -> int:
 
 
 def _claim(base: Path, server: str) -> tuple[Path, int]:
-    """Take a place that no living process has. Its lock ends with the process."""
+    """Lock a subdirectory that no running process uses. The lock is released when the process exits."""
     for path in sorted((base / server / str(number) for number in range(PLACES)), key=_last_primary_ns, reverse=True):
         path.mkdir(parents=True, exist_ok=True)
         claim = os.open(path / "claim", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
@@ -253,4 +258,4 @@ def _claim(base: Path, server: str) -> tuple[Path, int]:
             os.close(claim)
             continue
         return path, claim
-    raise StorageError(f"{base} serves {PLACES} processes of {server!r} already (give others another --db)")
+    raise StorageError(f"{base} is already used by {PLACES} processes of {server!r} (give this one another --db)")

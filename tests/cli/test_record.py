@@ -44,7 +44,7 @@ def test_a_recording_that_cannot_be_written_is_refused_at_the_start(tmp_path: Pa
     assert (
         refused.stderr.decode()
         .strip()
-        .endswith(f"cannot record to {nowhere}: No such file or directory (name a file that can be written)")
+        .endswith(f"cannot record to {nowhere}: No such file or directory (choose a writable file)")
     )
 
 
@@ -54,4 +54,4 @@ def test_a_recording_is_added_to_nothing_else(tmp_path: Path) -> None:
     notes.write_bytes(b"one\n")
     refused = palm("job", "letters.echo", "--in", str(notes), "--record", str(notes), "--etcd", "127.0.0.1:1")
     assert (refused.returncode, notes.read_bytes()) == (1, b"one\n")
-    assert f"cannot record to {notes}: it holds something else" in refused.stderr.decode()
+    assert f"cannot record to {notes}: the file exists and is not a recording" in refused.stderr.decode()

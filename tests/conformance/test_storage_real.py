@@ -91,10 +91,10 @@ def test_a_directory_that_cannot_be_used_is_named_with_a_way_out(tmp_path: Path)
     async def run(base: Path) -> None:
         LmdbStorage(str(base), "kv")
 
-    with pytest.raises(StorageError, match="file.*--db a directory"):
+    with pytest.raises(StorageError, match="file.*--db a writable directory"):
         asyncio.run(run(tmp_path / "file"))
     place = tmp_path / "kv" / "0"
     place.mkdir(parents=True)
     (place / "data.mdb").write_bytes(b"x" * 8192)
-    with pytest.raises(StorageError, match=r"data.mdb|0: .*--db a directory"):
+    with pytest.raises(StorageError, match=r"data.mdb|0: .*--db a writable directory"):
         asyncio.run(run(tmp_path))

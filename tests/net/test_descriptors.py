@@ -156,7 +156,7 @@ def test_who_uses_up_all_descriptors_does_not_use_up_the_processor() -> None:
                 assert server.stdout.readline() == "all are in use\n"
         said, rests = (server.stdout.readline() for _ in range(2))
         assert code_of(server, other) == 0, server.stdout.read()
-        assert "no descriptor is left" in said and rests == "it rests\n"
+        assert "out of file descriptors" in said and rests == "it rests\n"
 
 
 def test_a_listener_without_descriptors_says_so_and_takes_who_comes_later() -> None:
@@ -195,7 +195,7 @@ def test_a_listener_without_descriptors_says_so_and_takes_who_comes_later() -> N
         first.close()
         assert not was_lost and server.stdout.read() == "101\n", "the first peer's connection, and its messages"
         assert "of 64 descriptors are in use" in lines[0]
-        assert "no descriptor is left" in lines[1]
+        assert "out of file descriptors" in lines[1]
         assert lines[2] == "it rests\n"
 
 

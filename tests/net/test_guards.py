@@ -75,7 +75,7 @@ def test_a_secret_key_is_neither_shown_nor_copied_nor_pickled() -> None:
     keys = KeyPair()
     assert repr(keys) == str(keys) == f"KeyPair({peer_of(keys.key)})"
     for leave in (pickle.dumps, copy.copy, copy.deepcopy):
-        with pytest.raises(TypeError, match="does not leave"):
+        with pytest.raises(TypeError, match="cannot be pickled"):
             leave(keys)
 
 

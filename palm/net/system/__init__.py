@@ -1,1 +1,1 @@
-"""Operating system details: forks, descriptor limits, the allocator and temporary folders."""
+"""Operating system details: forks, file descriptor limits, the memory allocator and temporary directories."""

@@ -1,7 +1,7 @@
-"""Tells the C library to keep large blocks for the next large payload.
+"""Tunes the C allocator to reuse large blocks.
 
-glibc gives blocks of more than 128 KiB back to the system at once, so that each payload of 1 MiB pays for 256 page
-faults, once at every hop. This costs PALM a third of its rate for such payloads (`python -m bench large`).
+By default, glibc returns blocks over 128 KiB to the system as soon as they are freed, so each 1 MiB payload causes 256
+page faults at every hop. That costs a third of the throughput for such payloads (`python -m bench large`).
 """
 
 from __future__ import annotations
@@ -9,16 +9,16 @@ from __future__ import annotations
 import ctypes
 
 MMAP_THRESHOLD_BYTES = 32 * 1024 * 1024
-"""Blocks up to this size come from the heap: the largest that glibc takes."""
+"""Blocks up to this size are allocated from the heap. It is the largest value that glibc accepts."""
 
 TRIM_THRESHOLD_BYTES = 128 * 1024 * 1024
-"""Free memory at the end of the heap that is kept: two windows of 64 MiB."""
+"""The free memory retained at the top of the heap: two 64 MiB windows."""
 
 _M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD = -1, -3
 
 
 def keep_large_blocks() -> None:
-    """Applies to the whole process. May be repeated. Does nothing on a C library without `mallopt`."""
+    """Apply the tuning to the whole process. Idempotent, and a no-op if the C library has no `mallopt`."""
     try:
         mallopt = ctypes.CDLL(None).mallopt
     except (OSError, AttributeError):

@@ -1,4 +1,6 @@
-"""Raises the limit for open descriptors: each link of ZeroMQ takes four, and many systems begin with 1,024."""
+"""Raises and monitors the limit on open file descriptors. Each ZeroMQ link uses four, and the default is often
+1,024.
+"""
 
 from __future__ import annotations
 
@@ -7,15 +9,15 @@ from typing import Final
 
 try:
     import resource
-except ImportError:  # Windows knows no such limit
-    resource = None  # type: ignore[assignment]  # elsewhere it is a module
+except ImportError:  # Windows has no such limit
+    resource = None  # type: ignore[assignment]  # a module on other systems
 
 ENOUGH: Final = 65_536
-"""The limit is not raised above this, as some programs close every descriptor that they might have."""
+"""The limit is not raised further, because some programs loop over every possible descriptor to close it."""
 
 
 def raise_limit() -> int:
-    """Raise the limit of this process as far as the system allows, up to ENOUGH. Returns the limit."""
+    """Raise this process's limit as far as the system allows, up to `ENOUGH`, and return it."""
     if resource is None:
         return ENOUGH
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
@@ -24,25 +26,29 @@ def raise_limit() -> int:
         return ENOUGH if soft == resource.RLIM_INFINITY else soft
     try:
         resource.setrlimit(resource.RLIMIT_NOFILE, (allowed, hard))
-    except (OSError, ValueError):  # macOS has a lower limit of its own
+    except (OSError, ValueError):  # macOS has a lower internal limit
         return soft
     return allowed
 
 
 class Watcher:
-    """Warns once when descriptors run out. The system always gives the lowest free number, so a new descriptor shows
-    how many there are."""
+    """Warns once when file descriptors run low.
+
+    The system always assigns the lowest free number, so a new descriptor's number shows how many are in use.
+    """
 
     def __init__(self, limit: int) -> None:
         self._limit = limit
         self._has_said = False
 
     def record(self, descriptor: int) -> bool:
-        """False if the descriptor is one of the last tenth, which is kept for files, links and child processes."""
+        """Note a new descriptor. Return False if it is in the last tenth, which is reserved for files, links and
+        children.
+        """
         if descriptor > self._limit * 4 // 5 and not self._has_said:
             self._has_said = True
             logging.getLogger("palm").warning(
-                "%d of %d descriptors are in use: soon no peer can be reached any more (raise `ulimit -n`)",
+                "%d of %d file descriptors are in use: new connections will soon fail (raise `ulimit -n`)",
                 descriptor,
                 self._limit,
             )

@@ -1,8 +1,8 @@
-"""Makes sure that a forked child of a server's process does not act for the server.
+"""Prevents a forked child of a server process from acting as the server.
 
-User code forks by `os.fork` or `multiprocessing`. The child has copies of the signal handlers, descriptors and sockets,
-and one thread, which runs a user's function. It must not handle the server's signals, hold its ports open, or go on
-after that function.
+User code can fork with `os.fork` or `multiprocessing`. The child inherits the signal handlers, descriptors and sockets,
+and has a single thread, which is inside a user's function. It must not handle the server's signals, keep its ports
+open, or continue after that function returns.
 """
 
 from __future__ import annotations
@@ -24,16 +24,18 @@ from palm.runtime.user_code.runner import Raised
 _GRPC = "GRPC_ENABLE_FORK_SUPPORT"
 
 is_child = False
-"""This process is a forked child of one that has called `guard`."""
+"""Whether this process was forked from one that called `guard`."""
 
 _addresses: set[int | str] = set()
 _fds: set[int] = set()
 
 
 def guard(let_go: Callable[[], None], numbers: Iterable[int] = ()) -> None:
-    """Separate forked children from this process from now on. A child first calls `let_go`, and gets none of those
-    signals before that."""
-    before = threading.local()  # two threads may fork at one time
+    """Install fork hooks that detach future children from this server.
+
+    Each child calls `let_go` first. The signals in `numbers` are blocked until then.
+    """
+    before = threading.local()  # two threads may fork at the same time
 
     def hold() -> None:
         before.mask = signal.pthread_sigmask(signal.SIG_BLOCK, numbers)
@@ -46,19 +48,21 @@ def guard(let_go: Callable[[], None], numbers: Iterable[int] = ()) -> None:
         is_child = True
         let_go()
         _close()
-        logging.getLogger("palm.server").disabled = True  # it speaks for the instance
+        logging.getLogger("palm.server").disabled = True  # that logger belongs to the instance
         go_on()
 
     os.register_at_fork(before=hold, after_in_parent=go_on, after_in_child=part)
 
 
 def part_with(*addresses: int | str) -> None:
-    """Ports and paths where this process listens. Else a child would keep them taken after this process has ended."""
+    """Register listening ports and socket paths for children to close, so that they are freed when this process
+    exits.
+    """
     _addresses.update(addresses)
 
 
 def keep_fd(fd: int) -> None:
-    """Keep this descriptor from children until `close`, as its other end waits for this process to end."""
+    """Close this descriptor in future children, because its other end uses it to detect this process's exit."""
     _fds.add(fd)
 
 
@@ -68,8 +72,8 @@ def close(fd: int) -> None:
 
 
 def end(outcome: Any) -> None:
-    """End this child after its function, as all that follows belongs to its parent."""
-    if isinstance(outcome, list):  # of one call, for several messages
+    """Exit a forked child once its function has returned. Everything after that is the parent's job."""
+    if isinstance(outcome, list):  # the outcomes of a batch call
         [outcome, *_] = outcome
     if isinstance(outcome, Raised):
         outcome = outcome.failure
@@ -82,7 +86,7 @@ def leave(code: int) -> NoReturn:
 
 
 def _exit_code(failure: Failure) -> int:
-    """The exit code of a program that ends with this exception. Prints what such a program would print."""
+    """Return the exit code of a program that ends with this exception, and print what such a program would print."""
     if failure.kind != "SystemExit":
         sys.stderr.write(failure.remote_traceback)
         return 1
@@ -96,9 +100,11 @@ def _exit_code(failure: Failure) -> int:
 
 @contextmanager
 def no_grpc_in_children() -> Iterator[None]:
-    """Use this around the first use of gRPC, so that it does nothing at a fork. Else it starts its threads again in
-    each child, on the parent's connections, and they abort the child."""
-    if _GRPC in os.environ:  # the user's own decision
+    """Disable gRPC's fork handlers. Wrap the first use of gRPC in this.
+
+    Otherwise gRPC restarts its threads in each child, on the parent's connections, and they abort the child.
+    """
+    if _GRPC in os.environ:  # respect the user's setting
         yield
         return
     os.environ[_GRPC] = "0"
@@ -115,7 +121,7 @@ def _close() -> None:
         try:
             one = socket.socket(fileno=int(name))
         except OSError:
-            continue  # no socket
+            continue  # not a socket
         address = one.getsockname()
         if (address[1] if isinstance(address, tuple) else address) in _addresses:
             one.close()

@@ -1,8 +1,8 @@
-"""Makes the registry usable in a forked process.
+"""Makes the registry client usable in a forked process.
 
-gRPC's library has threads and locks that do not survive a fork, and it cannot be started again: a call in the child
-hangs, or the process crashes. So if the parent had loaded gRPC, a child loads a copy of the library from another file.
-The user's own `grpc` in the child stays as it is.
+gRPC's native library has threads and locks that do not survive a fork, and it cannot be reinitialized: a call in the
+child hangs or crashes. So if the parent had loaded gRPC, the child loads a second copy of the library from another
+file. The user's own `grpc` module in the child is left unchanged.
 """
 
 from __future__ import annotations
@@ -26,18 +26,18 @@ if TYPE_CHECKING:
 LIBRARY = "grpc._cython.cygrpc"
 
 
-class _OfThisProcess:
+class _ProcessState:
     lock = threading.Lock()
     adapter: type[EtcdRegistry] | None = None
     needs_copy = False
 
 
 def registry_adapter() -> type[EtcdRegistry]:
-    """The `palm.net.etcd.registry.EtcdRegistry` that works in this process. It is loaded at the first use."""
-    with _OfThisProcess.lock:
-        if _OfThisProcess.adapter is None:
-            _OfThisProcess.adapter = _copied() if _OfThisProcess.needs_copy else _loaded()
-        return _OfThisProcess.adapter
+    """Return an `EtcdRegistry` class that works in this process, importing it on first use."""
+    with _ProcessState.lock:
+        if _ProcessState.adapter is None:
+            _ProcessState.adapter = _copied() if _ProcessState.needs_copy else _loaded()
+        return _ProcessState.adapter
 
 
 def _loaded() -> type[EtcdRegistry]:
@@ -58,7 +58,7 @@ def _copied() -> type[EtcdRegistry]:
         except (ImportError, OSError) as error:
             raise RegistryRefused(
                 f"grpc does not survive a fork, and a copy of it cannot be loaded from {tempfile.gettempdir()}: "
-                f"{error}; start this process with the `spawn` method, or name another TMPDIR"
+                f"{error}; start this process with the `spawn` method, or set TMPDIR to another directory"
             ) from error
         finally:
             sys.meta_path.remove(finder)
@@ -70,7 +70,9 @@ def _knows_grpc(name: str) -> bool:
 
 
 class _CopyFinder:
-    """Finds the library in a copied file, as Python takes the same file for the same library."""
+    """An import finder that loads the library from a copy of its file, since the same file would not be loaded
+    twice.
+    """
 
     def __init__(self, library: ModuleType, folder: Path) -> None:
         self._file = Path(str(library.__file__))
@@ -82,10 +84,10 @@ class _CopyFinder:
         return spec_from_file_location(name, shutil.copy(self._file, self._folder))
 
 
-def _begin_anew() -> None:
-    _OfThisProcess.lock = threading.Lock()
-    _OfThisProcess.adapter = None
-    _OfThisProcess.needs_copy = LIBRARY in sys.modules
+def _reset_after_fork() -> None:
+    _ProcessState.lock = threading.Lock()
+    _ProcessState.adapter = None
+    _ProcessState.needs_copy = LIBRARY in sys.modules
 
 
-os.register_at_fork(after_in_child=_begin_anew)
+os.register_at_fork(after_in_child=_reset_after_fork)

@@ -1,7 +1,7 @@
-"""Ends a process when the process that has started it ends, in whatever way.
+"""Terminates a process when its parent exits, for whatever reason.
 
-On Linux the kernel does this, even if the process is stopped or user code holds the GIL. Elsewhere a thread checks the
-parent's pid, which changes when the parent has ended.
+On Linux the kernel does this, even if the process is stopped or user code holds the GIL. Elsewhere a thread polls the
+parent's PID, which changes when the parent exits.
 """
 
 from __future__ import annotations
@@ -18,8 +18,7 @@ _PR_SET_PDEATHSIG = 1
 
 
 def end_with(parent: int, how: signal.Signals) -> None:
-    """Send this process the signal `how` once its parent, the process `parent`, has ended. Ends here if that has
-    already happened."""
+    """Arrange for this process to get the signal `how` when `parent` exits. Exit immediately if it already has."""
     if kernel_can():
         ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, how)
     else:
@@ -29,8 +28,7 @@ def end_with(parent: int, how: signal.Signals) -> None:
 
 
 def kernel_can() -> bool:
-    """Whether the kernel can end a process with its parent. Linux can, even after the process has become another
-    program."""
+    """Whether the kernel can signal a process when its parent exits. Linux can, even after an exec."""
     return hasattr(ctypes.CDLL(None), "prctl")
 
 

@@ -1,1 +1,1 @@
-"""The transport port on ZeroMQ: sockets, reconnection, authentication and backpressure."""
+"""The ZeroMQ transport: sockets, reconnection, authentication and backpressure."""

@@ -1,7 +1,7 @@
-"""Slows down peers that send faster than this process reads, so that little waits here.
+"""Throttles peers that send faster than this process reads, to bound the memory used by unread messages.
 
-ZeroMQ reads and keeps everything that comes, and none of its options limits the bytes. So TCP has to slow the sender:
-the connections that bring most get the smallest receive buffer, until this process has caught up.
+ZeroMQ reads and buffers everything that arrives, and has no option to limit that in bytes. So TCP has to slow the
+sender: the busiest connections get the smallest possible receive buffer until this process has caught up.
 """
 
 from __future__ import annotations
@@ -13,21 +13,23 @@ from palm.net.zmq import tcp
 from palm.ports.transport import TransportCounters
 
 WAITING_BYTES: Final = 12 * 1024 * 1024
-"""Slow down connections when this much waits. It is a fifth of what a peer may cost: some more comes meanwhile, and
-twice as much may wait to be sent to the peer."""
+"""Throttle connections when this much is unread. It is a fifth of the memory budget per peer, because more arrives
+before throttling takes effect, and twice as much may be queued for sending to that peer.
+"""
 CAUGHT_UP_BYTES: Final = 9 * 1024 * 1024
-"""When less than this waits, all connections go on. It is not much below, as ZeroMQ ends a connection on which no whole
-frame comes for 1.5 s."""
+"""Stop throttling when less than this is unread. It is only slightly lower, because ZeroMQ closes a connection on which
+no complete frame arrives for 1.5 s.
+"""
 MOST_PER_S: Final = 1536 * 1024 * 1024
-"""What fast connections bring. The next look comes before the rest of `WAITING_BYTES` can."""
+"""The highest expected inbound rate. The next check is scheduled before that rate could fill `WAITING_BYTES`."""
 COUNT_S: Final = 1.0
-"""How long a count is good for: it misses what ZeroMQ adds to each message."""
+"""How long a byte count stays valid. It drifts because it does not account for ZeroMQ's framing overhead."""
 LOOK_SHARE: Final = 50
-"""With thousands of connections a look takes longer, and there are fewer of them, so that they need 2 % of a core."""
+"""Minimum ratio of the check interval to the cost of a check. It caps checks at 2 % of a core with many connections."""
 
 
 class Backpressure:
-    """For the listener at `port`. `connections` are the descriptors of its connections, which ZeroMQ owns."""
+    """Applies backpressure to the listener at `port`. `connections` are its file descriptors, which ZeroMQ owns."""
 
     def __init__(self, port: int, connections: Collection[int], counters: TransportCounters) -> None:
         self._port = port
@@ -35,19 +37,19 @@ class Backpressure:
         self._counters = counters
         self._look_at = 0.0
         self._is_behind = False
-        """Something was left to read at the last look, and ever since."""
+        """Whether there has been unread data continuously since the last check."""
         self._count_until = 0.0
         self._came: dict[int, int] = {}
-        """By connection: the bytes that had come when the count began."""
+        """The bytes that each connection had received when the current count began."""
         self._read = 0
-        """The bytes that had been read then."""
+        """The bytes that had been read when the count began."""
         self._dropped = 0
-        """The messages that had been dropped then. Nobody knows how large such a one was."""
+        """The number of messages that had been dropped when the count began. Their sizes are unknown."""
         self._slowed: dict[int, int] = {}
-        """Connections with a small buffer, and the former size of each."""
+        """The throttled connections and their previous buffer sizes."""
 
     def after_read(self, was_dry: bool) -> None:
-        """`was_dry`: the read has left nothing."""
+        """Update the throttling after a read. `was_dry` is true if the read emptied the socket."""
         if was_dry:
             if self._is_behind:
                 self._is_behind = False
@@ -59,7 +61,7 @@ class Backpressure:
             self._look_at = now + max(room / MOST_PER_S, LOOK_SHARE * (thread_time() - begun))
 
     def _look(self, now: float) -> int:
-        """How much waits. Slows connections down, or lets them go on."""
+        """Estimate the unread bytes, throttle or release connections accordingly, and return the estimate."""
         came = self._all_that_came()
         if not self._is_behind and (now > self._count_until or self._counters.bad_frames > self._dropped):
             self._begin(came)
@@ -67,7 +69,7 @@ class Backpressure:
         new = {one: max(0, size - self._came.get(one, 0)) for one, size in came.items()}
         total = sum(new.values())
         waiting = total - (self._counters.bytes_received - self._read)
-        if waiting < 0:  # what is read now is of connections that have ended
+        if waiting < 0:  # the data being read came from connections that have closed
             self._begin(came)
         if waiting < CAUGHT_UP_BYTES:
             self._let_go()
@@ -82,7 +84,7 @@ class Backpressure:
         return {one: tcp.received(one, self._port) for one in self._connections}
 
     def _begin(self, came: dict[int, int]) -> None:
-        """Count from here on, as if nothing waited."""
+        """Restart the count, assuming that nothing is unread."""
         self._came, self._count_until = came, monotonic() + COUNT_S
         self._read, self._dropped = self._counters.bytes_received, self._counters.bad_frames
 

@@ -1,8 +1,8 @@
-"""One ZeroMQ socket on an asyncio loop: arrivals straight to the sink, frames straight to the socket.
+"""Drives one ZeroMQ socket from an asyncio loop, without intermediate queues.
 
-The file descriptor of a ZeroMQ socket is edge-triggered: it tells once that something has changed, and any call on the
-socket, a send too, may take that signal away. So after each read and after each send EVENTS is looked at again, at the
-latest when the loop turns. Knows nothing of peers that are not there: what cannot be sent now is the caller's.
+A ZeroMQ socket's file descriptor is edge-triggered, and any call on the socket, even a send, can consume the edge. So
+EVENTS is checked again after every read and every send, at the latest in the next loop iteration. Frames that cannot be
+sent immediately are left to the caller.
 """
 
 from __future__ import annotations
@@ -19,8 +19,9 @@ from palm.ports.transport import Frame, Sink
 from palm.wire.fragments import PART_BYTES, Fragmenter
 
 COPY_UP_TO: Final = 128 * 1024
-"""Below it, sharing a part with the I/O thread costs more than copying it (40 % at 100 B; it wins 55 % at 1 MB). Frames
-of small messages are below it."""
+"""Parts up to this size are copied. Zero-copy sending is 40 % slower at 100 B and 55 % faster at 1 MB. Batches of small
+messages are below this size.
+"""
 _NOBLOCK: Final = int(zmq.NOBLOCK)
 _MORE: Final = int(zmq.NOBLOCK | zmq.SNDMORE)
 _EVENTS: Final = int(zmq.EVENTS)
@@ -29,7 +30,9 @@ _POLLOUT: Final = int(zmq.POLLOUT)
 
 
 class ZmqChannel:
-    """Owns `socket`, which its maker binds or connects. `on_writable`, when set, is called once it may take frames."""
+    """Owns `socket`, which the creator binds or connects. If `on_writable` is set, it is called when sending can
+    resume.
+    """
 
     __slots__ = (
         "_after_read",
@@ -55,7 +58,7 @@ class ZmqChannel:
         sink: Sink,
         after_read: Callable[[bool], None] | None = None,
     ) -> None:
-        """`after_read` hears after each read whether nothing was left."""
+        """`after_read` is called after each read, with True if the socket was emptied."""
         self.socket = socket
         self.closed = False
         self.on_writable: Callable[[], None] | None = None
@@ -73,8 +76,10 @@ class ZmqChannel:
         self.look_later()
 
     def try_send(self, frame: Frame, unsent: Unsent, fragmenter: Fragmenter | None = None) -> bool:
-        """Hand `frame` over, its payload in the parts that `fragmenter` makes of it. False when the socket takes none
-        now: then nothing of it has gone. `unsent` counts what is taken."""
+        """Send `frame` without blocking, splitting its payload with `fragmenter` and counting it in `unsent`.
+
+        Returns False if the socket cannot accept it now. In that case no part of it has been sent.
+        """
         head, size = frame[0], sum(map(len, frame))
         marked = unsent.wants_mark(size)
         try:
@@ -82,7 +87,7 @@ class ZmqChannel:
                 mark = self._send_last(head, marked)
             else:
                 self.socket.send(head, _MORE, len(head) <= COPY_UP_TO)
-                # Again here: the link broke between the parts, and ZeroMQ has taken the first one back.
+                # zmq.Again from here on means that the link broke between parts and ZeroMQ discarded the first.
                 payload = frame[1]
                 if fragmenter is None or len(payload) <= PART_BYTES:
                     mark = self._send_last(payload, marked)
@@ -94,7 +99,7 @@ class ZmqChannel:
         unsent.took(size, mark)
         self._sent = True
         if not self._look_soon:
-            # At once: a turn of the loop for it would cost a lone message more than its sending.
+            # Check now: an extra loop iteration would cost a single message more than sending it does.
             if self.on_writable is not None:
                 self.look_later()
             elif self._get(_EVENTS) & _POLLIN and not self._read_soon:
@@ -106,17 +111,17 @@ class ZmqChannel:
         if not marked:
             self.socket.send(part, _NOBLOCK, len(part) <= COPY_UP_TO)
             return None
-        # Shared, however small it is: of a copy nobody hears when it has left.
+        # Use zero-copy however small the part is, because a copied message cannot be tracked.
         return self.socket.send(zmq.Frame(part, track=True, copy=False), _NOBLOCK, copy=False, track=True)
 
     def _send_in_parts(self, payload: bytes, fragmenter: Fragmenter, marked: bool) -> zmq.MessageTracker | None:
         send = self.socket.send
         *others, last = fragmenter.cut(payload, monotonic_ns())
-        track = fragmenter.needs_probe  # 70 us each, so not all of them
+        track = fragmenter.needs_probe  # tracking costs 70 us, so do it only when needed
         try:
             trackers = [send(part, _MORE, copy=False, track=track) for part in others]
         except zmq.Again:
-            # ZeroMQ swallows what follows up to the end of the message: this is the end.
+            # ZeroMQ discards parts until the message ends, so end it.
             send(b"", _NOBLOCK)
             raise
         trackers.append(send(last, _NOBLOCK, copy=False, track=track or marked))
@@ -125,7 +130,7 @@ class ZmqChannel:
         return trackers[-1] if marked else None
 
     def look_later(self) -> None:
-        """See to what a call on the socket may have left unsignalled, once the present callback is over."""
+        """Check EVENTS after the current callback, in case a call on the socket has consumed an edge."""
         if not self._look_soon:
             self._look_soon = True
             self._loop.call_soon(self._look)
@@ -138,14 +143,14 @@ class ZmqChannel:
         self.socket.close(linger_ms)
 
     def _signalled(self) -> None:
-        if not self._read_soon:  # else each signal would start one more chain of reads, and timers would starve
+        if not self._read_soon:  # otherwise each edge would start another chain of reads and starve the timers
             self._read()
 
     def _read(self) -> None:
         self._read_soon = False
         if self.closed:
             return
-        self._look_soon = True  # sends from inside the sink are looked after below
+        self._look_soon = True  # sends made by the sink are checked below
         self._sent = False
         try:
             arrivals = self._reader.read(self._drain)
@@ -162,7 +167,7 @@ class ZmqChannel:
     def _look(self) -> None:
         if self.closed:
             return
-        self._look_soon = True  # sends from here on are looked after by the loop below
+        self._look_soon = True  # sends from here on are checked by the loop below
         events = self._get(_EVENTS)
         while self.on_writable is not None and events & _POLLOUT:
             self.on_writable()

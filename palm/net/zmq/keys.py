@@ -1,7 +1,7 @@
-"""The CURVE keys of a process, and the peer id that is derived from them.
+"""A process's CURVE key pair, and the peer ID derived from it.
 
-The id is a digest of the public key. So whoever proves that he has the key has the id, and nobody else can use it. The
-secret key stays in this process's memory, and is never printed, copied or pickled.
+The ID is a digest of the public key, so only the holder of the secret key can use that ID. The secret key stays in this
+process's memory and is never printed, copied or pickled.
 """
 
 from __future__ import annotations
@@ -20,31 +20,31 @@ _ID_DIGITS: Final = 20
 
 
 class KeyPair:
-    """A new pair each time."""
+    """A newly generated CURVE key pair."""
 
     __slots__ = ("_public", "_secret", "key", "peer")
 
     def __init__(self) -> None:
         self._public, self._secret = zmq.curve_keypair()
         self.key = z85.decode(self._public).hex()
-        """The public key, as in addresses and records."""
+        """The public key in hex, as it appears in addresses and records."""
         self.peer = peer_of(self.key)
 
     def __repr__(self) -> str:
         return f"KeyPair({self.peer})"
 
     def __reduce__(self) -> NoReturn:
-        raise TypeError("a secret key does not leave its process")
+        raise TypeError("a secret key cannot be pickled or copied")
 
     def guard_listener(self, router: zmq.Socket[bytes]) -> None:
-        """Only let in peers that prove a key which the context's ZAP handler accepts."""
+        """Make the socket accept only peers whose key the context's ZAP handler approves."""
         self._prove(router)
         router.set(zmq.CURVE_SERVER, 1)
         router.set(zmq.ZAP_DOMAIN, DOMAIN)
-        router.set(zmq.ZAP_ENFORCE_DOMAIN, 1)  # without it and without a handler, any key is let in
+        router.set(zmq.ZAP_ENFORCE_DOMAIN, 1)  # otherwise any key is accepted if there is no handler
 
     def guard_dialer(self, dealer: zmq.Socket[bytes], key: str) -> None:
-        """Only connect to a peer that proves this public key."""
+        """Make the socket connect only to the peer that owns this public key."""
         self._prove(dealer)
         dealer.set(zmq.CURVE_SERVERKEY, z85.encode(bytes.fromhex(key)))
 
@@ -54,5 +54,5 @@ class KeyPair:
 
 
 def peer_of(key: str) -> Peer:
-    """The peer id for a public key."""
+    """Return the peer ID for a public key."""
     return joining(sha256(bytes.fromhex(key)).hexdigest()[:_ID_DIGITS])

@@ -1,7 +1,8 @@
-"""One dialed peer: a DEALER socket that reconnects by itself, and the frames that wait until it is up.
+"""The link to one dialed peer: a DEALER socket that reconnects automatically, and a queue of frames waiting for it.
 
-A link holds frames in order while ZeroMQ takes none, each for at most the connect timeout; the socket's monitor tells
-whether nobody is there or the peer does not read. It never loses what it holds: the owner gets it back.
+While ZeroMQ does not accept frames, the link queues them in order, each for at most the connect timeout. The socket's
+monitor distinguishes an unreachable peer from one that is not reading. Queued frames are never dropped silently; they
+are returned to the owner.
 """
 
 from __future__ import annotations
@@ -25,11 +26,12 @@ from palm.ports.transport import Address, Frame, Peer, Sink, TransportCounters
 from palm.wire.fragments import Fragmenter, joins
 
 GIVE_BACK_TOGETHER_S: Final = 0.02
-"""Frames whose time ends within this period are given back together. So they come late by up to this much, and never
-early."""
+"""Frames that time out within this period are returned together. So a timeout can be this much late, but never
+early.
+"""
 
 _monitors = count()
-"""Each monitor needs a new name in the process, as ZeroMQ keeps the name of a closed one for a while."""
+"""Makes monitor names unique in the process, because ZeroMQ keeps a closed monitor's name reserved for a while."""
 
 _BROKEN: Final = zmq.EVENT_DISCONNECTED | zmq.EVENT_CONNECT_RETRIED
 
@@ -37,8 +39,11 @@ GiveBack = Callable[[Peer, list[Frame], Literal["unreachable", "full"]], None]
 
 
 class ZmqLink:
-    """Dials `address` at once. `give_back` gets frames that could not be sent. `on_empty` is called when no frame waits
-    any more. `on_gone` is called when nobody listens there, with whether the link was up until then."""
+    """A connection to one peer, dialed immediately.
+
+    `give_back` receives frames that could not be sent. `on_empty` is called when the queue becomes empty. `on_gone` is
+    called when the peer's host refuses connections, with whether the link was up before.
+    """
 
     def __init__(
         self,
@@ -58,7 +63,7 @@ class ZmqLink:
         self.peer = peer
         self.address = address
         self.held: deque[tuple[float, Frame]] = deque()
-        """Frames that wait, the oldest first, each with the loop time at which it is given back."""
+        """Queued frames, oldest first, each with the loop time at which it times out."""
         self._held_bytes = 0
         self._unsent = Unsent(settings.high_water_bytes)
         self._fragmenter = Fragmenter() if joins(peer) else None
@@ -72,17 +77,17 @@ class ZmqLink:
         self._on_gone = on_gone
         self._was_up = False
         self._is_gone = False
-        """`on_gone` was called, and there was no link since."""
+        """Whether `on_gone` has been called since the link was last up."""
         self._knocking: asyncio.Task[None] | None = None
         self.on_up: Callable[[], None] = lambda: None
-        """Called when a connection has been made."""
+        """Called when a connection is established."""
         socket = context.socket(zmq.DEALER)
         set_common(socket, settings)
         set_dialing(socket)
         endpoint, key = without_key(address)
         if key:
             set_guarded(socket, settings)
-            keys.guard_dialer(socket, key)  # which says who we are, too
+            keys.guard_dialer(socket, key)  # the key also identifies us
         else:
             socket.set(zmq.ROUTING_ID, me.encode("ascii"))
         try:
@@ -90,7 +95,7 @@ class ZmqLink:
                 zmq.EVENT_HANDSHAKE_SUCCEEDED | _BROKEN, f"inproc://monitor-{next(_monitors)}"
             )
         except zmq.ZMQError:
-            socket.close(0)  # else the context, and with it the process, never ends
+            socket.close(0)  # otherwise the context, and so the process, could never terminate
             raise
         self._monitor_fd = self._monitor.fileno()
         self._loop.add_reader(self._monitor_fd, self._hear)
@@ -102,22 +107,22 @@ class ZmqLink:
         if endpoint.startswith("tcp://"):
             try:
                 socket.connect(endpoint)
-            except zmq.ZMQError:  # no address at all: nobody is there, and frames learn that in their time
+            except zmq.ZMQError:  # invalid address: treat it as unreachable, and let frames time out
                 pass
         self._hear()
 
     @property
     def descriptor(self) -> int:
-        """The descriptor of its latest connection."""
+        """The link's most recently opened file descriptor."""
         return self._monitor_fd
 
     @property
     def is_up(self) -> bool:
-        """There was a handshake, and the connection was not lost since."""
+        """Whether the handshake has completed and the connection has not been lost since."""
         return self._up
 
     def send(self, frame: Frame, frame_bytes: int) -> None:
-        """Send the frame now, or keep it, or give it back."""
+        """Send the frame, queue it, or return it through `give_back`."""
         if not self._unsent.has_room(frame_bytes, self._held_bytes):
             self._give_back(self.peer, [frame], "full")
         elif not self.held and self._channel.try_send(frame, self._unsent, self._fragmenter):
@@ -131,7 +136,7 @@ class ZmqLink:
             self._give_back(self.peer, [frame], "full")
 
     def hold(self, frames: deque[tuple[float, Frame]]) -> None:
-        """Keep `frames` behind those that wait, each until its own time. Also takes them over from another link."""
+        """Append frames, each with its own timeout, to the queue. They may come from a link that this one replaces."""
         self.held.extend(frames)
         self._held_bytes += sum(_size(frame) for _, frame in frames)
         if self.held and self._timer is None:
@@ -140,7 +145,7 @@ class ZmqLink:
             self._channel.look_later()
 
     def let_go(self) -> deque[tuple[float, Frame]]:
-        """The frames that wait, for another link. `on_gone` is not called any more."""
+        """Remove and return the queued frames for a replacement link, and stop calling `on_gone`."""
         self._on_gone = lambda peer, was_up: None
         held, self.held = self.held, deque()
         if held:
@@ -148,8 +153,7 @@ class ZmqLink:
         return held
 
     def close(self, linger_ms: int = 0) -> deque[tuple[float, Frame]]:
-        """End the link, and return the frames that wait. `linger_ms`: how long ZeroMQ may still write what it has
-        taken."""
+        """Close the link and return the queued frames. ZeroMQ has `linger_ms` to send those that it has accepted."""
         if self._timer is not None:
             self._timer.cancel()
         if self._knocking is not None:
@@ -199,7 +203,7 @@ class ZmqLink:
             self._idle()
 
     def _hear(self) -> None:
-        """Read the monitor until nothing is left, as its descriptor is edge-triggered, too."""
+        """Read all pending monitor events. The monitor's descriptor is edge-triggered too."""
         while int(self._monitor.get(zmq.EVENTS)) & zmq.POLLIN:
             event = parse_monitor_message(self._monitor.recv_multipart(zmq.NOBLOCK))["event"]
             self._up = event == zmq.EVENT_HANDSHAKE_SUCCEEDED

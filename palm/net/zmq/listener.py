@@ -1,10 +1,9 @@
-"""Who gets in at a ROUTER that listens, while the process runs out of descriptors.
+"""Monitors the connections of a listening ROUTER, and rejects new ones when file descriptors run low.
 
-ZeroMQ cannot accept a connection without one, and tries again without a pause: one core is busy with it for as long as
-that lasts. To unbind ends the connections that are up, too. So the port stays open, and who comes when nearly all
-descriptors are in use is hung up on at once, which makes room for the next one. Dialers try again by themselves.
-
-Where the process itself uses up the rest, one that was kept back takes their place.
+If accept() fails for lack of descriptors, ZeroMQ retries in a busy loop that occupies a core. Unbinding is no remedy,
+as it also closes established connections. So the port stays open, and when nearly all descriptors are in use, new
+connections are closed immediately, which frees a descriptor for the next. Dialers retry automatically. One spare
+descriptor is reserved in case the process itself uses up the rest.
 """
 
 from __future__ import annotations
@@ -27,14 +26,14 @@ _HANDSHAKE_FAILED: Final = (
 )
 
 SILENT_S: Final = 60.0
-"""From one error in the log to the next."""
+"""Minimum interval between log messages about rejected connections."""
 
 LOOK_S: Final = 1.0
-"""How often it is looked what the process has left."""
+"""How often to check whether the process has free descriptors."""
 
 
 class Listener:
-    """Watches who connects to `socket`, which its maker has bound and closes after this."""
+    """Tracks the connections to `socket`. The creator binds the socket, and must close it after closing this object."""
 
     def __init__(
         self, socket: zmq.Socket[bytes], descriptors: Watcher, counters: TransportCounters, newcomers: ReceiveThrottle
@@ -46,14 +45,14 @@ class Listener:
         self._loop = asyncio.get_running_loop()
         self._silent_until = 0.0
         self._has_failed = False
-        """The last event was a failed handshake: the end of that connection comes next."""
+        """Whether the last event was a failed handshake, in which case the next one is that connection's disconnect."""
         self.connections: set[int] = set()
-        """Descriptors of those that are up, or on the way to it."""
-        # Not ACCEPT_FAILED: it comes without end, and ZeroMQ's I/O thread waits until each is read.
+        """The descriptors of connections that are established or in the handshake."""
+        # ACCEPT_FAILED is not monitored: it repeats endlessly, and ZeroMQ's I/O thread blocks until each event is read.
         self._monitor = socket.get_monitor_socket(zmq.EVENT_ACCEPTED | zmq.EVENT_DISCONNECTED | _HANDSHAKE_FAILED)
         self._monitor_fd = self._monitor.fileno()
         self._spare_fd = -1
-        """Kept back; -1 where it is in use."""
+        """The reserved descriptor, or -1 while it is released."""
         self._loop.add_reader(self._monitor_fd, self._hear)
         self._look()
         self._hear()
@@ -66,7 +65,7 @@ class Listener:
         self._monitor.close(0)
 
     def _hear(self) -> None:
-        """Read to the end each time: the monitor's descriptor is edge-triggered."""
+        """Read all pending monitor events. The monitor's descriptor is edge-triggered."""
         while int(self._monitor.get(zmq.EVENTS)) & zmq.POLLIN:
             event = parse_monitor_message(self._monitor.recv_multipart(zmq.NOBLOCK))
             if event["event"] == zmq.EVENT_DISCONNECTED:
@@ -87,7 +86,7 @@ class Listener:
                 tcp.hang_up(event["value"], int(event["endpoint"].rpartition(b":")[2]))
 
     def _look(self) -> None:
-        """Whether the process has descriptors left: what it opens itself is not heard of here."""
+        """Poll for free descriptors, since those that the process opens elsewhere cause no monitor event."""
         self._timer = self._loop.call_later(LOOK_S, self._look)
         try:
             free = os.dup(self._monitor_fd)
@@ -108,6 +107,5 @@ class Listener:
         if self._loop.time() >= self._silent_until:
             self._silent_until = self._loop.time() + SILENT_S
             logging.getLogger("palm").error(
-                "no descriptor is left for who wants to connect: nobody new comes in until some are free "
-                "(raise `ulimit -n`)"
+                "out of file descriptors: rejecting new connections until some are free (raise `ulimit -n`)"
             )

@@ -1,7 +1,4 @@
-"""The socket options of the real transport, each with the observation that asks for it, and the settings behind them.
-
-Knows ZeroMQ's option names and nothing of frames or links.
-"""
+"""The transport's settings and its ZeroMQ socket options, each with the reason why it is needed."""
 
 from __future__ import annotations
 
@@ -17,37 +14,41 @@ from palm.errors import BadRequest
 WILDCARDS: Final = ("*", "0.0.0.0", "::")
 
 CURVE_BYTES: Final = 64
-"""Room for what encryption adds to a part."""
+"""Allowance for the encryption overhead of each part."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TransportSettings:
-    """Where a `ZmqTransport` listens, and its limits. The defaults are for a cluster on a local network."""
+    """The listening address and limits of a `ZmqTransport`. The defaults suit a cluster on a local network."""
 
     bind_host: str = "127.0.0.1"
-    """An address of this machine: of one interface, or 0.0.0.0 for all. The default is loopback, so that nothing is
-    reachable by accident."""
+    """The local address to listen on, or 0.0.0.0 for all. The default is loopback, so that nothing is exposed by
+    accident.
+    """
     bind_port: int = 0
-    """0: the system chooses a free port, which is the usual case."""
+    """The port to listen on. Usually 0, which lets the system choose a free one."""
     advertise_host: str | None = None
-    """The host that others dial. None: `bind_host`. An IP address is better than a name, as ZeroMQ resolves names on
-    the thread that also answers all heartbeats."""
+    """The host that peers dial, or None for `bind_host`. Prefer an IP address to a name, because ZeroMQ resolves names
+    on the thread that also answers heartbeats.
+    """
     connect_timeout_s: float = 2.0
-    """How long a frame waits for its link. Longer than the heartbeat needs to find a frozen peer (1.5 s)."""
+    """How long a frame waits for its link. It exceeds the 1.5 s that heartbeats need to detect a frozen peer."""
     hold_when_refused: bool = False
-    """Whether a frame also waits if nobody listens there. Servers listen before they are known, so there is nothing to
-    wait for."""
+    """Whether frames also wait if the connection is refused. Servers listen before they register, so waiting is
+    normally pointless.
+    """
     hold_frames: int = 1024
-    """Limit for frames that wait on one link. It is more than a client sends while its first link comes up."""
+    """Maximum number of frames queued on one link. It exceeds what a client sends while its first link comes up."""
     drain: int = 64
-    """Limit for frames that are handled together. 64 frames of 128 messages take some milliseconds, and then timers get
-    their turn."""
+    """Maximum number of frames handled at once. 64 frames of 128 messages take a few milliseconds, after which timers
+    run.
+    """
     max_frame_bytes: int = MAX_FRAME_BYTES
-    """Limit for all parts of a frame together."""
+    """Maximum total size of a frame's parts."""
     high_water_frames: int = 4096
-    """Limit for frames to each peer within ZeroMQ. Normally windows end earlier."""
+    """Maximum number of frames queued inside ZeroMQ for each peer. Flow control normally stops senders earlier."""
     high_water_bytes: int = QUEUED_BYTES
-    """The same limit in bytes, with the frames that wait on the link."""
+    """Maximum number of bytes queued for each peer, inside ZeroMQ and on the link together."""
 
     def __post_init__(self) -> None:
         if self.bind_host in WILDCARDS and self.advertise_host is None:
@@ -55,56 +56,57 @@ class TransportSettings:
 
 
 class Context(zmq.Context[zmq.Socket[bytes]]):
-    """A context that only ends by `term`."""
+    """A context that is terminated only by an explicit `term`, never by garbage collection."""
 
     def __del__(self) -> None:
-        # pyzmq would end a forgotten context here, when its sockets have left its books already: term() then waits for
-        # ever, inside whatever made the garbage collector run. A leaked I/O thread is the smaller harm.
+        # pyzmq would terminate a leaked context here, after it has lost track of its sockets. term() would then block
+        # forever inside whatever triggered the garbage collection. Leaking an I/O thread is less harmful.
         if not self.closed:
             warnings.warn(f"{self!r} was dropped without aclose of its transport", ResourceWarning, stacklevel=1)
 
 
 def new_context() -> Context:
-    """Each transport has a context, and with it an I/O thread, of its own, so that it ends independently of others."""
+    """Create a context. Each transport has its own, with its own I/O thread, so that it can be closed independently."""
     context = Context(io_threads=1)
-    # The default of 1,023 is used up by 341 links: a DEALER and the two ends of its monitor each.
+    # The default of 1,023 allows only 341 links: each needs a DEALER and both ends of its monitor.
     context.set(zmq.MAX_SOCKETS, 8192)
     return context
 
 
 def set_common(socket: zmq.Socket[bytes], settings: TransportSettings) -> None:
-    """Set what every socket needs before it binds or connects."""
-    socket.set(zmq.LINGER, 0)  # else the context's end waits for ever for a peer that is gone
-    socket.set(zmq.HANDSHAKE_IVL, 2000)  # a silent TCP connection would be kept for 30 s
-    # A frozen or cut-off peer is never noticed without ZMTP's heartbeats; with these it takes 2 s.
+    """Set the options that every socket needs before it binds or connects."""
+    socket.set(zmq.LINGER, 0)  # otherwise terminating the context waits forever for a dead peer
+    socket.set(zmq.HANDSHAKE_IVL, 2000)  # by default a silent TCP connection is kept for 30 s
+    # Without ZMTP heartbeats a frozen or partitioned peer is never detected. With these settings it takes 2 s.
     socket.set(zmq.HEARTBEAT_IVL, 500)
     socket.set(zmq.HEARTBEAT_TIMEOUT, 1500)
     socket.set(zmq.HEARTBEAT_TTL, 2000)
-    socket.set(zmq.TCP_KEEPALIVE, 1)  # backstop behind the heartbeats; the system's own times (2 h) are as good as any
-    socket.set(zmq.MAXMSGSIZE, settings.max_frame_bytes)  # unlimited by default; counts each part by itself
-    # 1,000 by default, which a window of 1,000 messages sent one by one would touch.
+    socket.set(zmq.TCP_KEEPALIVE, 1)  # a fallback for the heartbeats; the system's default of 2 h is fine
+    socket.set(zmq.MAXMSGSIZE, settings.max_frame_bytes)  # unlimited by default; applies to each part
+    # The default of 1,000 could be reached by a window of 1,000 messages sent one at a time.
     socket.set(zmq.SNDHWM, settings.high_water_frames)
-    # No mark for what comes in. At one libzmq stops reading, so it sees no answers to its heartbeats and ends the
-    # connection; and the next heartbeat on a connection that ended so aborts the process (`!_io_error`).
+    # No receive high-water mark. On reaching one, libzmq stops reading, misses the heartbeat replies and closes the
+    # connection. The next heartbeat on that connection then aborts the process (`!_io_error`).
     socket.set(zmq.RCVHWM, 0)
 
 
 def set_listening(router: zmq.Socket[bytes]) -> None:
-    router.set(zmq.ROUTER_MANDATORY, 1)  # else frames for a peer that is not there vanish without a word
-    # A frozen listener that goes on meets its dialers' new connections before the end of their old ones. Without this
-    # it swallows all that comes over the new ones, for good, while they look up: 8 of 15 freezes, with it none.
-    # The price: who knows a living peer's id can take its answers. Guarded listeners take no ids from peers.
+    router.set(zmq.ROUTER_MANDATORY, 1)  # otherwise frames for an unknown peer are dropped silently
+    # A listener that resumes after a freeze sees its dialers' new connections before the old ones close. Without this
+    # option it permanently discards everything on the new ones, although they appear to be up (8 of 15 freezes; none
+    # with it). The drawback: anyone who knows a live peer's ID can take over its replies. Guarded listeners do not let
+    # peers choose their IDs.
     router.set(zmq.ROUTER_HANDOVER, 1)
-    router.set(zmq.BACKLOG, 1024)  # 100 by default; two hundred servers return at once after an outage
+    router.set(zmq.BACKLOG, 1024)  # default 100; hundreds of servers may reconnect at once after an outage
 
 
 def set_guarded(socket: zmq.Socket[bytes], settings: TransportSettings) -> None:
-    """Call after `set_common`, for encrypted links."""
+    """Set the options for encrypted links. Call this after `set_common`."""
     socket.set(zmq.MAXMSGSIZE, settings.max_frame_bytes + CURVE_BYTES)
 
 
 def set_dialing(dealer: zmq.Socket[bytes]) -> None:
-    dealer.set(zmq.IMMEDIATE, 1)  # else frames queue for an address where nobody is, and nobody ever learns of it
+    dealer.set(zmq.IMMEDIATE, 1)  # otherwise frames for an unreachable address queue up unnoticed
     dealer.set(zmq.RECONNECT_IVL, 100)
-    dealer.set(zmq.RECONNECT_IVL_MAX, 5000)  # doubling: hundreds of dialers of one dead address stay quiet
-    dealer.set(zmq.CONNECT_TIMEOUT, 2000)  # a SYN lost in a partition would keep the kernel busy for two minutes
+    dealer.set(zmq.RECONNECT_IVL_MAX, 5000)  # exponential backoff, since hundreds may dial one dead address
+    dealer.set(zmq.CONNECT_TIMEOUT, 2000)  # otherwise a SYN lost in a partition blocks for two minutes

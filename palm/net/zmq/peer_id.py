@@ -1,4 +1,4 @@
-"""Peer ids for the real world: random, and new for each process."""
+"""Generates random peer IDs for real processes."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""Finds out whether a peer has ended after its link was lost: then nobody listens on its port, and its host says so.
+"""Detects whether a peer has exited after its link was lost, by checking whether its port refuses connections.
 
-ZeroMQ's monitor reports that a connection has failed, but not why. So a plain TCP connection is tried once more. If it
-is refused, the peer has ended. If there is no answer, nothing is known.
+ZeroMQ's monitor reports that a connection failed, but not why. So a plain TCP connection is attempted. A refusal means
+that the peer has exited. A timeout proves nothing.
 """
 
 from __future__ import annotations
@@ -13,13 +13,12 @@ from typing import Final
 from palm.ports.transport import Address
 
 PAUSES_S: Final = (0.0, 0.02, 0.05, 0.1, 0.15)
-"""The pause before each try. A process that ends closes its connections shortly before or after its listener."""
+"""The delay before each attempt. An exiting process may close its connections slightly before its listener."""
 WAIT_S: Final = 2.0
 
 
 async def nobody_listens(address: Address) -> bool:
-    """True if the host at `address` (tcp://HOST:PORT) refuses a connection. False if it has not done so within 0.3
-    s."""
+    """Return True if the host at `address` (tcp://HOST:PORT) refuses a connection within about 0.3 s."""
     host, _, port = address.removeprefix("tcp://").rpartition(":")
     for pause_s in PAUSES_S:
         await asyncio.sleep(pause_s)
@@ -27,7 +26,7 @@ async def nobody_listens(address: Address) -> bool:
             await _connect(host.strip("[]"), int(port))
         except ConnectionRefusedError:
             return True
-        except (OSError, ValueError):  # no way there, no answer, no address at all
+        except (OSError, ValueError):  # no route, a timeout or an invalid address
             return False
     return False
 

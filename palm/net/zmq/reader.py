@@ -1,7 +1,8 @@
-"""Whole frames off one socket, whatever a peer puts into a message: the receiving half of the real transport.
+"""Reads whole frames from a socket, whatever a peer puts in its messages.
 
-ZeroMQ hands over parts one by one, and a message may have any number of them. The reader always knows whether the next
-part begins a message, so no peer can make it take another's routing id for an envelope. Knows no loops and no links.
+ZeroMQ delivers a message one part at a time, and a message can have any number of parts. The reader always tracks
+whether the next part starts a new message, so that no peer can make it mistake another peer's routing ID for an
+envelope.
 """
 
 from __future__ import annotations
@@ -20,11 +21,13 @@ from palm.wire.fragments import LEAST_PART_BYTES
 from palm.wire.frame import MOST_ENVELOPE_BYTES
 
 SKIP_AT_ONCE: Final = 2048
-"""Parts of overlong messages dropped by one `read`: about 2 ms, so that the next timer is not late."""
+"""Maximum number of parts of invalid messages that one `read` discards. That takes about 2 ms, so timers stay on
+time.
+"""
 READ_BYTES: Final = 64 * 1024
-"""After so many, one `read` ends: two thousand messages or parts, which take a node some hundredths of a second."""
+"""One `read` stops after this many bytes: up to 2,000 messages, which a node handles in tens of milliseconds."""
 KNOWN_IDS: Final = 4096
-"""Routing ids remembered as valid. Forgotten all at once when full: strangers may try millions."""
+"""Size of the cache of valid routing IDs. It is cleared when full, since an attacker could try millions."""
 _PEER: Final = re.compile(rb"[A-Za-z0-9_-]{16,64}")
 _NOBLOCK: Final = int(zmq.NOBLOCK)
 _RCVMORE: Final = int(zmq.RCVMORE)
@@ -33,7 +36,7 @@ _POLLIN: Final = int(zmq.POLLIN)
 
 
 class FrameReader:
-    """Takes frames off `socket`: a DEALER whose far end is `dialed`, or (None) a ROUTER, which names each sender."""
+    """Reads frames from `socket`: a DEALER connected to the peer `dialed`, or a ROUTER if `dialed` is None."""
 
     __slots__ = (
         "_counters",
@@ -59,13 +62,16 @@ class FrameReader:
         sender: Callable[[zmq.Frame], Peer | None] | None = None,
         newcomers: ReceiveThrottle | None = None,
     ) -> None:
-        """`max_bytes`: of a whole frame; libzmq sees to single parts only. `sender` tells whose a message is by its
-        routing id and what ZeroMQ knows of the connection; None: the id is the peer's. `newcomers` hears of the first
-        words of each, and of connections that bring larger parts than any release of PALM."""
+        """`max_bytes` limits a whole frame, since libzmq only limits single parts.
+
+        `sender` identifies the peer from a message's routing ID and connection metadata; by default the routing ID is
+        the peer ID. `newcomers` is told about each connection's first message, and about parts larger than any release
+        of PALM sends.
+        """
         self._recv: Callable[..., bytes] = socket.recv
         self._recv_id: Callable[..., Any] = socket.recv if sender is None else partial(socket.recv, copy=False)
         self._sender: Callable[[Any], Peer | None] = sender or self._named
-        self._get: Callable[[int], int] = socket.get  # type: ignore[assignment]  # only asked for options that are int
+        self._get: Callable[[int], int] = socket.get  # type: ignore[assignment]  # only used for int options
         self._counters = counters
         self._dialed = dialed
         self._max_bytes = max_bytes
@@ -74,13 +80,13 @@ class FrameReader:
         self._skipping = False
         self._skip_left = 0
         self.was_dry = False
-        """Whether the last `read` saw that nothing was left: then the descriptor tells of what comes next."""
+        """Whether the last `read` emptied the socket. If so, the descriptor will signal the next message."""
 
     def read(self, limit: int) -> list[Arrival]:
-        """Up to `limit` messages that are there, and none after `READ_BYTES`, grouped by peer, each peer's in order.
-        Bad ones are dropped, counted.
+        """Read up to `limit` available messages, stopping after `READ_BYTES`, and group them by peer in order.
 
-        How many come back says nothing about what is left: where it was not `was_dry`, ask the socket's EVENTS.
+        Invalid messages are dropped and counted. A short result does not mean that the socket is empty: unless
+        `was_dry` is set, check the socket's EVENTS.
         """
         frames_of: dict[Peer, list[Frame]] = {}
         self._skip_left = SKIP_AT_ONCE
@@ -101,10 +107,10 @@ class FrameReader:
                 else:
                     first = not frames_of
                     frames_of[peer] = [frame]
-                    if first and not self._get(_EVENTS) & _POLLIN:  # a lone message: to ask is cheaper than zmq.Again
+                    if first and not self._get(_EVENTS) & _POLLIN:  # for a single message, cheaper than zmq.Again
                         self.was_dry = True
                         break
-        except zmq.Again:  # nothing left; never in the middle of a message, which ZeroMQ hands over whole
+        except zmq.Again:  # empty; never in mid-message, since ZeroMQ delivers messages atomically
             self.was_dry = True
         return [Arrived(peer, frames) for peer, frames in frames_of.items()]
 
@@ -117,13 +123,13 @@ class FrameReader:
         return known
 
     def _frame(self) -> Frame | None:
-        """The message at hand, its payload joined; None when it is none of ours."""
+        """Read the current message and reassemble its payload. Return None if it is not a valid frame."""
         part = self._recv(_NOBLOCK, copy=False)
-        if len(part) > MOST_ENVELOPE_BYTES:  # to copy it would keep everybody waiting, and so would to free it
+        if len(part) > MOST_ENVELOPE_BYTES:  # copying or even freeing it here would stall the event loop
             self._newcomers.beware_of(int(part.get(zmq.SRCFD)))  # type: ignore[attr-defined]  # a zmq.Frame
             held = [part]
             del part
-            with suppress(RuntimeError):  # where the system has no thread left, it is freed here
+            with suppress(RuntimeError):  # if no thread can be started, it is freed here
                 Thread(target=held.clear, name="palm-free", daemon=True).start()
             return None
         envelope = part.bytes  # type: ignore[attr-defined]  # a zmq.Frame
@@ -145,13 +151,13 @@ class FrameReader:
         return (envelope, payload)
 
     def _joined(self, first: bytes, max_bytes: int) -> bytes | None:
-        """A payload that came in parts. ZeroMQ has all of them: a message is handed over whole."""
+        """Reassemble a fragmented payload. All fragments are available, since ZeroMQ delivers messages atomically."""
         parts: list[bytes | memoryview] = [first]
         size = len(first)
         while self._get(_RCVMORE):
             if len(parts[-1]) < LEAST_PART_BYTES or size > max_bytes:
                 return None
-            part = self._recv(_NOBLOCK, copy=False).buffer  # type: ignore[attr-defined]  # a zmq.Frame, then
+            part = self._recv(_NOBLOCK, copy=False).buffer  # type: ignore[attr-defined]  # a zmq.Frame
             parts.append(part)
             size += len(part)
         return b"".join(parts) if size <= max_bytes else None
@@ -161,7 +167,7 @@ class FrameReader:
         self._skipping = True
 
     def _skip(self) -> bool:
-        """Drop parts up to the message's end; False when this `read` has dropped enough."""
+        """Discard parts up to the end of the message. Return False if this `read` reaches its limit first."""
         while self._get(_RCVMORE):
             if not self._skip_left:
                 return False

@@ -1,7 +1,8 @@
-"""After a stranger has sent a part of tens of MiB, newcomers have a small receive buffer until they speak as PALM does.
+"""Defends against oversized messages from unknown peers by throttling new connections.
 
-Each such part keeps ZeroMQ's only thread busy for some 40 ms, and takes as much memory. Its sender is cut off after the
-first one and comes again: the next one does not get through, and ZeroMQ ends that connection after 1.5 s.
+A part of tens of MiB occupies ZeroMQ's only I/O thread for about 40 ms, and uses that much memory. After one arrives,
+its connection is throttled, and new connections get a small receive buffer until they send a valid PALM frame. If the
+sender reconnects, its next oversized part cannot get through, and ZeroMQ closes the connection after 1.5 s.
 """
 
 from __future__ import annotations
@@ -14,22 +15,26 @@ from palm.net.zmq import tcp
 from palm.wire.frame import unpack
 
 WARY_S: Final = 60.0
-"""After the last such part. What comes right behind a newcomer's first words may be some 0.4 s late in that time."""
+"""How long new connections are throttled after the last oversized part. In that time, data that directly follows a
+connection's first frame may be delayed by about 0.4 s.
+"""
 LEAST_BYTES: Final = 4096
-"""Larger than a greeting. In 1.5 s a few MiB pass at most."""
+"""The receive buffer of a throttled connection. It fits a Hello, but lets only a few MiB through in 1.5 s."""
 
 
 class ReceiveThrottle:
-    """Of the listener at `port`. Connections are told apart by their descriptors, which ZeroMQ owns."""
+    """Throttles new connections to the listener at `port`. They are identified by their descriptors, which ZeroMQ
+    owns.
+    """
 
     def __init__(self, port: int) -> None:
         self.unheard: dict[int, int] = {}
-        """Those with a small buffer, and the former size of each."""
+        """The throttled connections and their previous buffer sizes."""
         self._port = port
         self._wary_until = 0.0
 
     def beware_of(self, connection: int) -> None:
-        """It has brought such a part."""
+        """Throttle a connection that has sent an oversized part, and start throttling new ones."""
         self._wary_until = monotonic() + WARY_S
         tcp.narrow(connection, self._port, 1)
 

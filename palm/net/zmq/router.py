@@ -1,8 +1,9 @@
-"""Where peers dial us: one ROUTER that listens. Open, a peer is who it says. Guarded, it is who its key says.
+"""The ROUTER socket on which a node accepts connections.
 
-A guarded one takes no name from a message. It comes from the key that the connection proved, and whether it may join is
-asked again with each message: who is revoked is not heard, and not answered, on connections that are up.
-ZeroMQ numbers the connections there; a peer is answered by the one on which it was heard last.
+An open listener trusts the routing ID that a peer sends. A guarded listener derives the peer ID from the key that the
+connection authenticated with, and checks membership for every message, so a revoked peer is cut off even on an
+established connection. Its routing IDs are assigned by ZeroMQ, and replies use the connection on which the peer last
+sent.
 """
 
 from __future__ import annotations
@@ -27,12 +28,15 @@ from palm.wire.fragments import Fragmenter, joins
 
 _ID_PART: Final = int(zmq.NOBLOCK | zmq.SNDMORE)
 MOST_ROUTES: Final = 4096
-"""So many peers are remembered before those are forgotten who have left."""
+"""The number of remembered peers at which stale entries are purged."""
 
 
 class RouterSocket:
-    """Listens at once, at `port` (0: one that is free). `guard`: our keys and who may join; None: everybody. Raises
-    OSError where the address cannot be had."""
+    """A socket that listens at `port`, or at a free port if that is 0.
+
+    `guard` is our key pair and the membership check, or None to accept anyone. Raises OSError if the address cannot be
+    bound.
+    """
 
     def __init__(
         self,
@@ -51,16 +55,16 @@ class RouterSocket:
         self._routes: dict[Peer, bytes] = {}
         self._sweep_at = MOST_ROUTES
         self._ways: dict[Peer, tuple[Unsent, Fragmenter | None]] = {}
-        """What is known of sending to each. Who takes payloads whole has no fragmenter."""
+        """The send state of each peer. Peers that accept only whole payloads have no fragmenter."""
         self._socket = context.socket(zmq.ROUTER)
         set_common(self._socket, settings)
         set_listening(self._socket)
         if keys is not None:
             set_guarded(self._socket, settings)
-            self._socket.set(zmq.ROUTER_HANDOVER, 0)  # a connection has a number here, which no other may take
+            self._socket.set(zmq.ROUTER_HANDOVER, 0)  # no connection may take over another's routing ID
             keys.guard_listener(self._socket)
         if ":" in settings.bind_host:
-            self._socket.set(zmq.IPV6, 1)  # of "::", too, which then takes IPv4
+            self._socket.set(zmq.IPV6, 1)  # with "::", this accepts IPv4 too
         try:
             self.address = self._bind(port)
         except OSError:
@@ -74,7 +78,7 @@ class RouterSocket:
         self.channel = ZmqChannel(self._socket, reader, settings.drain, sink, pressure.after_read)
 
     def send(self, peer: Peer, frame: Frame, frame_bytes: int) -> Literal["unknown", "full"] | None:
-        """None: it was taken. Else why not."""
+        """Send a frame. Return None on success, or the reason why it was not accepted."""
         way = self._ways.get(peer)
         if way is not None and not way[0].has_room(frame_bytes):
             return "full"
@@ -85,13 +89,13 @@ class RouterSocket:
             if len(self._ways) >= MOST_ROUTES:
                 self._ways.clear()
             way = self._ways[peer] = Unsent(self._settings.high_water_bytes), Fragmenter() if joins(peer) else None
-        # Once the id was taken so are the parts; should the pipe end in between, the frame is lost with the link.
+        # Once the routing ID is accepted, so are the other parts. If the link breaks in between, the frame is lost.
         taken = self.channel.try_send(frame, *way)
         assert taken, "a ROUTER that took the routing id refused the message"
         return None
 
     def _address_to(self, peer: Peer) -> Literal["unknown", "full"] | None:
-        """Begin a message to `peer`; None: its parts come next. Else why there can be none."""
+        """Start a message to `peer`. Return None if its parts can now be sent, or the reason why not."""
         route = peer.encode("ascii") if self._may_join is None else self._routes.get(peer)
         if route is None or (self._may_join is not None and not self._may_join(peer)):
             return "unknown"
@@ -124,7 +128,9 @@ class RouterSocket:
         return with_key(_dialed_at(self._settings.advertise_host or self._settings.bind_host, taken), self._key)
 
     def _sender(self, routing_id: zmq.Frame) -> Peer | None:
-        """Whose the message is that begins with `routing_id`; None where it may not talk to us."""
+        """Return the authenticated sender of the message that starts with `routing_id`, or None if it is not a
+        member.
+        """
         peer = Peer(str(routing_id.get("User-Id")))
         if self._may_join is None or not self._may_join(peer):
             return None
@@ -136,7 +142,7 @@ class RouterSocket:
 
 
 def _dialed_at(host: str, port: str) -> Address:
-    """`host` may name a port of its own, for one that is mapped to ours."""
+    """Return the address that peers dial. `host` may include its own port, if that is forwarded to ours."""
     if host.startswith("[") or host.count(":") == 1:
         named, colon, other = host.rpartition(":")
         host, port = (named, other) if colon and other.isdecimal() else (host, port)

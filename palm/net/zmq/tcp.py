@@ -1,7 +1,7 @@
-"""Reads and changes the TCP connections that ZeroMQ owns, by their descriptors.
+"""Inspects and adjusts TCP connections that ZeroMQ owns, through their file descriptors.
 
-ZeroMQ may have closed a connection meanwhile, and its number may belong to another one. So only connections to `port`,
-where this process listens, are changed.
+ZeroMQ may already have closed a descriptor, and its number may have been reused. So these functions only touch
+connections to `port`, on which this process listens.
 """
 
 from __future__ import annotations
@@ -16,19 +16,18 @@ TELLS_RECEIVED: Final = sys.platform == "linux"
 _RECEIVED: Final = struct.Struct("@128xQ")
 """`tcpi_bytes_received` in `struct tcp_info`."""
 _SO_BUF_LOCK: Final = 72
-"""Python has no name for this option. Linux before 5.15 does not have it: there a buffer keeps the size that it was
-given."""
+"""SO_BUF_LOCK, which Python does not define. Linux before 5.15 lacks it, so there a buffer keeps its explicit size."""
 
 _T = TypeVar("_T")
 
 
 def hang_up(descriptor: int, port: int) -> None:
-    """End the connection. ZeroMQ notices this and closes the descriptor."""
+    """Shut down the connection. ZeroMQ notices and closes the descriptor."""
     _with(descriptor, port, lambda connection: connection.shutdown(sockets.SHUT_RDWR))
 
 
 def received(descriptor: int, port: int) -> int:
-    """Number of bytes that have come. 0 if the connection has ended, and on systems other than Linux."""
+    """Return the number of bytes received, or 0 if the connection is closed or the system is not Linux."""
 
     def ask(connection: sockets.socket) -> int:
         if sys.platform != "linux":
@@ -39,10 +38,10 @@ def received(descriptor: int, port: int) -> int:
 
 
 def narrow(descriptor: int, port: int, size: int) -> int:
-    """Make the receive buffer `size` bytes large, or as small as the system allows. Returns the former size."""
+    """Shrink the receive buffer to `size` bytes, or to the system's minimum. Return the previous size."""
 
     def change(connection: sockets.socket) -> int:
-        former = connection.getsockopt(sockets.SOL_SOCKET, sockets.SO_RCVBUF) // 2  # Linux tells twice the size
+        former = connection.getsockopt(sockets.SOL_SOCKET, sockets.SO_RCVBUF) // 2  # Linux reports twice the size
         connection.setsockopt(sockets.SOL_SOCKET, sockets.SO_RCVBUF, size)
         return former
 
@@ -50,7 +49,7 @@ def narrow(descriptor: int, port: int, size: int) -> int:
 
 
 def widen(descriptor: int, port: int, size: int) -> None:
-    """Undo `narrow`: `size` bytes, and more if the system wants."""
+    """Undo `narrow`: restore the buffer to `size` bytes and re-enable automatic tuning."""
 
     def change(connection: sockets.socket) -> None:
         connection.setsockopt(sockets.SOL_SOCKET, sockets.SO_RCVBUF, size)
@@ -60,10 +59,10 @@ def widen(descriptor: int, port: int, size: int) -> None:
 
 
 def _with(descriptor: int, port: int, do: Callable[[sockets.socket], _T]) -> _T | None:
-    """The result of `do`, or None if the connection has ended meanwhile."""
+    """Call `do` with the connection and return its result, or None if the connection is already closed."""
     try:
         connection = sockets.socket(fileno=descriptor)
-    except OSError:  # closed, or no socket
+    except OSError:  # closed, or not a socket
         return None
     try:
         is_ours = connection.family in (sockets.AF_INET, sockets.AF_INET6) and connection.getsockname()[1] == port

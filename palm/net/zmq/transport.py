@@ -1,8 +1,9 @@
-"""The transport port on ZeroMQ: one ROUTER that listens, one DEALER for each peer that was dialed.
+"""The ZeroMQ transport: one listening ROUTER, and one DEALER for each dialed peer.
 
-Runs inside an asyncio loop, but moves no frame through a task, a future or a queue: a readable socket calls the sink,
-and `send` hands to the socket. What ZeroMQ would drop in silence is noticed (ROUTER_MANDATORY, IMMEDIATE, non-blocking
-sends) and given back as `Undeliverable`. Options and their reasons are in `zmq_options`, waiting frames in `zmq_link`.
+It runs in an asyncio loop, but no frame passes through a task, future or queue: a readable socket calls the sink
+directly, and `send` writes directly to the socket. Frames that ZeroMQ would drop silently are detected (with
+ROUTER_MANDATORY, IMMEDIATE and non-blocking sends) and returned as `Undeliverable`. Socket options are in
+`palm.net.zmq.options`, and queueing is in `palm.net.zmq.link`.
 """
 
 from __future__ import annotations
@@ -39,19 +40,19 @@ __all__ = ["TransportSettings", "ZmqTransport"]
 
 TRIES: Final = 200
 PAUSE_S: Final = 0.01
-"""ZeroMQ closes a listener a moment after its socket."""
+"""The delay between attempts to rebind a port. ZeroMQ releases a port shortly after its socket is closed."""
 
 _Reason = Literal["unknown", "unreachable", "full", "closed"]
 
 
 class ZmqTransport:
-    """`palm.ports.transport.Transport` for the peer id `peer`, which no other life may have had.
+    """Implements `palm.ports.transport.GuardedTransport`. `peer` must be an ID that no other process has used.
 
-    Nothing is opened before `start`. `bind` and `connect` raise OSError when the process is out of descriptors.
+    No socket is opened before `start`. `bind` and `connect` raise OSError if the process is out of file descriptors.
     """
 
     def __init__(self, peer: Peer, settings: TransportSettings | None = None, keys: KeyPair | None = None) -> None:
-        """`keys`: those that `peer` follows from. Under another id nobody gets in at guarded listeners."""
+        """`keys` is the key pair that `peer` is derived from. Guarded listeners reject any other ID."""
         self.peer = peer
         self._keys = keys or KeyPair()
         self._may_join: MayJoin | None = None
@@ -106,7 +107,7 @@ class ZmqTransport:
             if self._router is None or port in (0, self._router.port):
                 break
             try:
-                # Another socket: one that hears a peer by two links forgets what is on its way by the first.
+                # Use a new socket. One that is connected to a peer twice drops what is in transit on the first link.
                 self._former, self._router = self._router, self._listen(port)
             except OSError:
                 await asyncio.sleep(PAUSE_S)
@@ -152,7 +153,7 @@ class ZmqTransport:
         for peer in [peer for peer, link in self._watched.items() if peers.get(peer) != link.address]:
             self._watched.pop(peer).close()
         for peer in peers.keys() - self._watched.keys():
-            # Under an id of its own: the listener sends what is for us over the link that carries frames.
+            # Use a separate ID, so that the peer keeps sending our frames over the real link.
             self._watched[peer] = self._dial(peer, peers[peer], me=Peer(f"{self.peer[:58]}-watch"))
 
     def send(self, peer: Peer, frame: Frame) -> None:
@@ -193,7 +194,7 @@ class ZmqTransport:
     # -- sending ------------------------------------------------------------------------------------------------------
 
     def _answer(self, router: RouterSocket, peer: Peer, frame: Frame, frame_bytes: int) -> None:
-        """Send over the link by which `peer` dialed us."""
+        """Send over the link on which `peer` dialed us."""
         refusal = router.send(peer, frame, frame_bytes)
         if refusal == "unknown" and self._former is not None:
             refusal = self._former.send(peer, frame, frame_bytes)
@@ -204,7 +205,7 @@ class ZmqTransport:
         self.counters.bytes_sent += frame_bytes
 
     def _refuse(self, peer: Peer, frames: Sequence[Frame], reason: _Reason) -> None:
-        """Give back through the sink, soon: never from inside `send`."""
+        """Return frames through the sink. This is deferred, because the sink must not be called from inside `send`."""
         if not self._refused:
             self._loop.call_soon(self._give_back)
         self._refused.setdefault((peer, reason), []).extend(frames)
@@ -217,7 +218,7 @@ class ZmqTransport:
             self._sink([Undeliverable(peer, frames, reason) for (peer, reason), frames in refused.items()])
 
     def _say_gone(self, peer: Peer, was_up: bool) -> None:
-        if self._ended is None and peer not in self._moving:  # else it listens elsewhere now
+        if self._ended is None and peer not in self._moving:  # a moving peer listens at another address
             gone: list[Arrival] = [Gone(peer, was_up)]
             self._loop.call_soon(self._sink, gone)
 
@@ -280,7 +281,7 @@ class ZmqTransport:
 
 
 async def _terminated(context: Context) -> None:
-    """End the context; it waits for lingering sockets, on a thread of its own, so that the loop does not."""
+    """Terminate the context on a separate thread, because it blocks until lingering sockets have flushed."""
     loop = asyncio.get_running_loop()
     done: asyncio.Future[None] = loop.create_future()
 
@@ -293,4 +294,4 @@ async def _terminated(context: Context) -> None:
     try:
         await asyncio.shield(done)
     finally:
-        thread.join()  # when cancelled, too: at most the linger time
+        thread.join()  # also when cancelled; bounded by the linger time

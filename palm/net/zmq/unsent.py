@@ -1,8 +1,8 @@
-"""Estimates how many bytes for one peer ZeroMQ has not sent yet.
+"""Estimates how many bytes ZeroMQ has queued for one peer.
 
-ZeroMQ's own limit counts messages, which may have 100 bytes or 64 MiB. ZeroMQ only tells whether it has finished with a
-given part, and to ask costs about 70 us. So the last part of one frame in many is a mark: when it has left, everything
-before it has, too.
+ZeroMQ's high-water mark counts messages, which range from 100 bytes to 64 MiB. It can only report whether it has
+finished with a particular part, and tracking a part costs about 70 us. So only the last part of an occasional frame is
+tracked, as a *mark*. Once a mark has been sent, so has everything before it.
 """
 
 from __future__ import annotations
@@ -16,36 +16,42 @@ import zmq
 from palm.core.limits import STANDING_BYTES, STANDING_NS
 
 MARKS: Final = 128
-"""In a full queue: its size is known to a 128th, and a frame. A 128th is less than `STANDING_BYTES`: what is behind the
-last mark never seems to leave."""
+"""The number of marks in a full queue, so its size is known to within 1/128 plus one frame. That fraction must be less
+than `STANDING_BYTES`, because data after the last mark never appears to leave.
+"""
 
 
 LESS_PATIENT: Final = 20
-"""Where more than twice `STANDING_BYTES` wait, a peer has so many times less time: a quick function makes 60 MiB of
-results in `STANDING_NS`. On a link that needs longer for a mark, what waits lasts until the peer is heard again."""
+"""The stall timeout is divided by this when more than twice `STANDING_BYTES` are queued, because a fast function can
+produce 60 MiB of results in `STANDING_NS`. If a link needs longer than that for one mark, the queued data keeps it busy
+until the peer responds again.
+"""
 
 
 class Unsent:
-    """At most `most_bytes`, which is several times the largest frame. Little more than `STANDING_BYTES` if nothing
-    leaves."""
+    """Bounds the send queue of one peer.
+
+    The limit is `most_bytes`, which is several times the largest frame. If the queue is stalled, the limit is little
+    more than `STANDING_BYTES`.
+    """
 
     __slots__ = ("_left", "_marked", "_marks", "_most", "_stands_since", "_taken")
 
     def __init__(self, most_bytes: int) -> None:
         self._most = most_bytes
         self._taken = 0
-        """Bytes given to ZeroMQ so far."""
+        """Total bytes passed to ZeroMQ."""
         self._left = 0
-        """Those of them that are known to have left: 0 <= _left <= _taken."""
+        """The part of `_taken` that is known to have been sent."""
         self._marked = 0
-        """`_taken` at the last mark."""
+        """The value of `_taken` at the last mark."""
         self._marks: deque[tuple[int, zmq.MessageTracker]] = deque()
-        """Marks not known to have left, each with `_taken` at its end."""
+        """Marks that are not yet known to have been sent, each with the value of `_taken` at its end."""
         self._stands_since: int | None = None
-        """Since when more than `STANDING_BYTES` wait and nothing has left (ns). None: less waits."""
+        """Since when (ns) more than `STANDING_BYTES` have been queued without progress, or None if less is queued."""
 
     def has_room(self, frame_bytes: int, held_bytes: int = 0) -> bool:
-        """Whether there is room for a frame, beside those that wait on the link."""
+        """Whether a frame fits, in addition to the `held_bytes` that are queued on the link."""
         more_bytes = frame_bytes + held_bytes
         if self._taken - self._left <= STANDING_BYTES and self._taken - self._left + more_bytes <= self._most:
             self._stands_since = None
@@ -63,7 +69,7 @@ class Unsent:
         return unsent + more_bytes <= self._most
 
     def wants_mark(self, frame_bytes: int) -> bool:
-        """Whether the last part of the next frame should be a mark."""
+        """Whether the last part of the next frame should be tracked as a mark."""
         return self._taken + frame_bytes - self._marked >= self._most // MARKS
 
     def took(self, frame_bytes: int, mark: zmq.MessageTracker | None) -> None:

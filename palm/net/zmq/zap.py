@@ -1,8 +1,8 @@
-"""Who may connect: ZeroMQ asks here, by its authentication protocol (RFC 27), at each handshake of a guarded listener.
+"""The ZAP handler (ZeroMQ RFC 27), which approves each handshake on a guarded listener.
 
-Runs in the transport's loop and looks only into memory. A stranger gets no answer: its connection ends with the
-handshake's time, and ZeroMQ dials again. (One that is refused with a code never tries again, even after it was let
-in.) So who has registered a moment before the listener heard of it gets in as soon as that is known.
+It runs in the transport's loop and consults only in-memory state. An unknown peer gets no reply, so its handshake times
+out and ZeroMQ dials again; after an explicit rejection ZeroMQ would never retry. So a peer that has just registered is
+admitted as soon as the listener learns of it.
 """
 
 from __future__ import annotations
@@ -20,21 +20,24 @@ from palm.ports.transport import MayJoin
 
 ENDPOINT: Final = "inproc://zeromq.zap.01"
 LOOK_S: Final = 0.005
-"""How often to check whether a waiting peer is known by now."""
+"""How often to check whether a waiting peer has become a member."""
 WAIT_S: Final = 2.0
-"""How long ZeroMQ waits for a handshake."""
+"""ZeroMQ's handshake timeout."""
 MOST_WAITING: Final = 1024
-"""Limit for strangers that wait. Further ones are ignored."""
+"""Maximum number of unknown peers that are kept waiting. Further requests are ignored."""
 
 
 class ZapHandler:
-    """Make it before the sockets that it serves, and close it after them. `may_join` must not raise."""
+    """Answers ZAP requests. Create it before the sockets that it serves, and close it after them.
+
+    `may_join` must not raise.
+    """
 
     def __init__(self, context: Context, may_join: MayJoin) -> None:
         self._may_join = may_join
         self._loop = asyncio.get_running_loop()
         self._waiting: dict[tuple[bytes, ...], tuple[Peer, float]] = {}
-        """By the first frames of the answer: the peer, and until when an answer is of use."""
+        """Pending requests, keyed by the leading frames of their reply: the peer, and when its handshake times out."""
         self._timer: asyncio.TimerHandle | None = None
         self._socket = context.socket(zmq.ROUTER)
         self._socket.set(zmq.LINGER, 0)
@@ -50,7 +53,7 @@ class ZapHandler:
         self._socket.close(0)
 
     def _hear(self) -> None:
-        """Reads until nothing is left, as the descriptor is edge-triggered."""
+        """Read all pending requests. The descriptor is edge-triggered."""
         while int(self._socket.get(zmq.EVENTS)) & zmq.POLLIN:
             self._asked(self._socket.recv_multipart(zmq.NOBLOCK))
 
@@ -66,7 +69,7 @@ class ZapHandler:
             self._look_later()
 
     def _let_in(self, head: tuple[bytes, ...], peer: Peer) -> None:
-        # What it is called here comes with each of its messages, as their "User-Id".
+        # ZeroMQ attaches this ID to each of the connection's messages as "User-Id".
         self._socket.send_multipart([*head, b"200", b"OK", peer.encode("ascii"), b""], zmq.NOBLOCK)
 
     def _look_later(self) -> None:
@@ -87,13 +90,13 @@ class ZapHandler:
 
 
 def sure(may_join: MayJoin) -> MayJoin:
-    """The function without exceptions: after an error a peer is not let in, and others are not affected."""
+    """Wrap `may_join` so that an exception is logged and rejects only that peer."""
 
     def answer(peer: Peer) -> bool:
         try:
             return may_join(peer)
-        except Exception:  # an error here must not end the handler, nor the reading of messages
-            logging.getLogger("palm").exception("nobody can say whether %s may join: it is refused", peer)
+        except Exception:  # an error here must not stop the handler or the reader
+            logging.getLogger("palm").exception("the membership check for %s failed: rejecting it", peer)
             return False
 
     return answer
