@@ -23,8 +23,8 @@ from palm.ports.host import Executor
 from palm.ports.transport import Address, Arrival, Arrived, LinkState, Peer, Sink, Transport, TransportCounters
 from palm.runtime.driver import Instrument
 
-WRITE_S = 0.05
-USED_EVERY = 4
+FLUSH_INTERVAL_S = 0.05
+FLUSHES_PER_CPU_SAMPLE = 4
 """CPU time is recorded once per this many flushes."""
 
 _CONTROL = 1
@@ -93,7 +93,7 @@ class Tape:
 
     def start(self) -> None:
         """Start flushing periodically on the running event loop."""
-        self._timer = asyncio.get_running_loop().call_later(WRITE_S, self._turn)
+        self._timer = asyncio.get_running_loop().call_later(FLUSH_INTERVAL_S, self._turn)
 
     def close(self) -> None:
         """Flush the remaining records and close the file. Idempotent."""
@@ -109,7 +109,7 @@ class Tape:
 
     def _turn(self) -> None:
         self._writes += 1
-        if self._writes % USED_EVERY == 0:
+        if self._writes % FLUSHES_PER_CPU_SAMPLE == 0:
             self._note_use()
         self._flush()
         if self._fd >= 0:

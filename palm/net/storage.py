@@ -35,18 +35,18 @@ MAP_BYTES = 4 << 30
 pages.
 """
 
-PLACES = 64
+MAX_PROCESSES = 64
 """Maximum number of processes of one server that can share a base directory."""
 
 LOCK_BYTES = 8_192
 """The size of LMDB's lock file, which allows 126 readers."""
 
-LARGE_BYTES = 64 << 20
+LARGE_BATCH_BYTES = 64 << 20
 """A batch is written to a new file if it exceeds both this size and a quarter of the current file. Otherwise, copying
 the file would take longer than writing the batch.
 """
 
-TOGETHER_BYTES = 16 << 20
+TRANSACTION_BYTES = 16 << 20
 """The size of each transaction within a large batch."""
 
 PRIMARY = "primary"
@@ -74,16 +74,16 @@ class LmdbStorage:
         try:
             self.path, self._claim = _claim(Path(base), server)
         except OSError as error:
-            raise StorageError(f"the store of {server!r} cannot use {base}: {_why(error)} ({_WAY_OUT})") from error
-        self._beside = self.path / "next"
+            raise StorageError(f"the store of {server!r} cannot use {base}: {_why(error)} ({_REMEDY})") from error
+        self._staging = self.path / "next"
         """The staging directory for a large batch. Anything that a killed process left there is discarded."""
         try:
-            shutil.rmtree(self._beside, ignore_errors=True)
+            shutil.rmtree(self._staging, ignore_errors=True)
             self._env = self._open()
         except (lmdb.Error, OSError) as error:
             os.close(self._claim)
             where = f"the store of {server!r} cannot open {self.path}"
-            raise StorageError(f"{where}: {_why(error)} ({_WAY_OUT})") from error
+            raise StorageError(f"{where}: {_why(error)} ({_REMEDY})") from error
 
     def mark_as_primary(self) -> None:
         """Record that the registry lists this replica as complete, so that the next process prefers it."""
@@ -96,11 +96,11 @@ class LmdbStorage:
 
     async def load(self) -> AsyncIterator[list[tuple[bytes, bytes]]]:
         last = b""
-        while piece := await self._loop.run_in_executor(None, self._behind, last):
+        while piece := await self._loop.run_in_executor(None, self._read_after, last):
             last = piece[-1][0]
             yield piece
 
-    def _behind(self, last: bytes) -> list[tuple[bytes, bytes]]:
+    def _read_after(self, last: bytes) -> list[tuple[bytes, bytes]]:
         """Read the next chunk of records after the key `last`."""
         try:
             self._env.close()  # unmap the pages already read, which would otherwise be in memory twice
@@ -110,7 +110,7 @@ class LmdbStorage:
                 # This is the smallest key after `last`.
                 return next_piece(iter(cursor)) if cursor.set_range(last + b"\0") else []
         except (lmdb.Error, OSError) as error:
-            raise StorageError(f"{self.path} cannot be read: {_why(error)} ({_WAY_OUT})") from error
+            raise StorageError(f"{self.path} cannot be read: {_why(error)} ({_REMEDY})") from error
 
     def commit(self, changes: Changes, done: Callable[[str], None]) -> None:
         if self._thread is None:
@@ -135,24 +135,24 @@ class LmdbStorage:
             changes, done = work
             error = self._write(changes)
             try:
-                self._loop.call_soon_threadsafe(self._tell, done, error)
+                self._loop.call_soon_threadsafe(self._notify, done, error)
             except RuntimeError:
                 return  # the loop is closed, so the process is exiting
 
-    def _tell(self, done: Callable[[str], None], error: str) -> None:
+    def _notify(self, done: Callable[[str], None], error: str) -> None:
         if not self._closed:
             done(error)
 
     def _write(self, changes: Changes) -> str:
         """Write one batch. Return "" on success, or the reason for the failure."""
         try:
-            large_bytes = max(LARGE_BYTES, (self.path / DATA).stat().st_size // 4)
+            large_bytes = max(LARGE_BATCH_BYTES, (self.path / DATA).stat().st_size // 4)
             first, others, size = deque[tuple[bytes, bytes | None]](), iter(changes), 0
             for change in others:
                 first.append(change)
                 size += _bytes_of(change)
                 if size > large_bytes:
-                    self._write_beside(chain(_emptied(first), others))
+                    self._write_via_copy(chain(_emptied(first), others))
                     return ""
             _put(self._env, _emptied(first), sys.maxsize)
             return ""
@@ -162,21 +162,23 @@ class LmdbStorage:
             self._reopen()
             return f"{self.path}: {_why(error)} (free space on that disk, or move --db to another one)"
 
-    def _write_beside(self, changes: Iterator[tuple[bytes, bytes | None]]) -> None:
+    def _write_via_copy(self, changes: Iterator[tuple[bytes, bytes | None]]) -> None:
         """Write a large batch atomically, with bounded memory, by replacing the data file."""
-        self._beside.mkdir(exist_ok=True)
+        self._staging.mkdir(exist_ok=True)
         try:
-            shutil.copy(self.path / DATA, self._beside)
+            shutil.copy(self.path / DATA, self._staging)
             # No locking or syncing is needed: the copy is private, and is not used until it is complete.
-            with lmdb.open(str(self._beside), map_size=self._map_bytes, readahead=False, lock=False, sync=False) as env:
-                while _put(env, changes, TOGETHER_BYTES):
+            with lmdb.open(
+                str(self._staging), map_size=self._map_bytes, readahead=False, lock=False, sync=False
+            ) as env:
+                while _put(env, changes, TRANSACTION_BYTES):
                     pass
                 env.sync(True)
             self._env.close()
-            os.replace(self._beside / DATA, self.path / DATA)
+            os.replace(self._staging / DATA, self.path / DATA)
             _sync(self.path)
         finally:
-            shutil.rmtree(self._beside, ignore_errors=True)
+            shutil.rmtree(self._staging, ignore_errors=True)
         self._reopen()
 
     def _reopen(self) -> None:
@@ -188,11 +190,11 @@ class LmdbStorage:
             pass  # the next write reports it
 
 
-_WAY_OUT = "give --db a writable directory on a local disk with free space"
+_REMEDY = "give --db a writable directory on a local disk with free space"
 
 
-def _put(env: lmdb.Environment, changes: Iterator[tuple[bytes, bytes | None]], most_bytes: int) -> bool:
-    """Write about `most_bytes` of changes in one transaction. Return False if there are none left."""
+def _put(env: lmdb.Environment, changes: Iterator[tuple[bytes, bytes | None]], max_bytes: int) -> bool:
+    """Write about `max_bytes` of changes in one transaction. Return False if there are none left."""
     size = 0
     with env.begin(write=True) as writing:
         for key, value in changes:
@@ -201,7 +203,7 @@ def _put(env: lmdb.Environment, changes: Iterator[tuple[bytes, bytes | None]], m
             else:
                 writing.put(key, value)
             size += _bytes_of((key, value))
-            if size >= most_bytes:
+            if size >= max_bytes:
                 return True
     return False
 
@@ -249,7 +251,9 @@ def _last_primary_ns(place: Path) -> int:
 
 def _claim(base: Path, server: str) -> tuple[Path, int]:
     """Lock a subdirectory that no running process uses. The lock is released when the process exits."""
-    for path in sorted((base / server / str(number) for number in range(PLACES)), key=_last_primary_ns, reverse=True):
+    for path in sorted(
+        (base / server / str(number) for number in range(MAX_PROCESSES)), key=_last_primary_ns, reverse=True
+    ):
         path.mkdir(parents=True, exist_ok=True)
         claim = os.open(path / "claim", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:
@@ -258,4 +262,6 @@ def _claim(base: Path, server: str) -> tuple[Path, int]:
             os.close(claim)
             continue
         return path, claim
-    raise StorageError(f"{base} is already used by {PLACES} processes of {server!r} (give this one another --db)")
+    raise StorageError(
+        f"{base} is already used by {MAX_PROCESSES} processes of {server!r} (give this one another --db)"
+    )

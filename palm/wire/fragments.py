@@ -14,7 +14,7 @@ PART_BYTES: Final = 128 * 1024
 """The initial fragment size. A link must be able to carry this much in 1.5 s."""
 LARGE_PART_BYTES: Final = 1024 * 1024
 """The fragment size on a fast link."""
-LEAST_PART_BYTES: Final = 64 * 1024
+MIN_PART_BYTES: Final = 64 * 1024
 """Minimum size of every fragment but the last. No PALM peer sends smaller ones."""
 
 FAST_BYTES: Final = 16 << 20

@@ -61,7 +61,7 @@ def side_by_side() -> Iterator[None]:
     """Allow code imported inside the block to define a different version of an already loaded schema."""
     before = descriptor_pool.Default
     pool = _Pool(before(), descriptor_pool.DescriptorPool())
-    descriptor_pool.Default = lambda: pool  # type: ignore[assignment,  # duck-typed pool
+    descriptor_pool.Default = lambda: pool  # type: ignore[assignment, return-value]  # duck-typed pool
     try:
         yield
     finally:

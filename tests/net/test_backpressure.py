@@ -12,11 +12,11 @@ import zmq
 from zmq.utils.monitor import parse_monitor_message
 
 from palm.net.zmq import backpressure, tcp
-from palm.net.zmq.backpressure import WAITING_BYTES, Backpressure
+from palm.net.zmq.backpressure import THROTTLE_ABOVE_BYTES, Backpressure
 from palm.net.zmq.reader import FrameReader
 from palm.net.zmq.receive_throttle import ReceiveThrottle
 from palm.ports.transport import Arrival, Arrived, TransportCounters
-from palm.wire.frame import MOST_ENVELOPE_BYTES, Body, pack
+from palm.wire.frame import MAX_ENVELOPE_BYTES, Body, pack
 
 CHUNK = bytes(1 << 20)
 
@@ -54,14 +54,14 @@ def test_only_who_sends_faster_than_we_read_is_slowed_until_we_have_caught_up() 
             pressure = Backpressure(port, {near.fileno(), beside.fileno()}, counters)
             pressure.after_read(was_dry=False)
             calm.send(b"hello")
-            while tcp.received(near.fileno(), port) <= WAITING_BYTES:
+            while tcp.received(near.fileno(), port) <= THROTTLE_ABOVE_BYTES:
                 assert room(near) >= usual
                 pass_on(hasty, near)
             while room(near) >= usual:  # it looks now and then
                 pressure.after_read(was_dry=False)
             assert room(beside) == usual and counters.slowed_connections == 1
 
-            counters.bytes_received += WAITING_BYTES
+            counters.bytes_received += THROTTLE_ABOVE_BYTES
             while room(near) < usual:
                 pressure.after_read(was_dry=False)
             came = tcp.received(near.fileno(), port)
@@ -89,16 +89,16 @@ def test_what_comes_at_once_after_a_pause_counts_from_its_first_byte(
     monkeypatch: pytest.MonkeyPatch, dropped: int
 ) -> None:
     """Unless something was dropped meanwhile: it may have been that."""
-    monkeypatch.setattr(backpressure, "COUNT_S", 3600)
+    monkeypatch.setattr(backpressure, "COUNT_VALID_S", 3600)
     with socket.create_server(("127.0.0.1", 0)) as listener, connected(listener) as (hasty, near):
         port, usual, counters = listener.getsockname()[1], room(near), TransportCounters()
         pressure = Backpressure(port, {near.fileno()}, counters)
         pressure.after_read(was_dry=False)
         pressure.after_read(was_dry=True)
-        while tcp.received(near.fileno(), port) <= WAITING_BYTES:
+        while tcp.received(near.fileno(), port) <= THROTTLE_ABOVE_BYTES:
             pass_on(hasty, near)
         counters.bad_frames += dropped
-        pressure._look(0.0)
+        pressure._check(0.0)
         assert (room(near) < usual) == (not dropped)
 
 
@@ -117,18 +117,18 @@ def test_a_connection_is_touched_only_where_it_is_ours() -> None:
 
 def test_after_a_huge_part_newcomers_have_a_small_buffer_until_they_speak_as_palm_does() -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener, connected(listener) as (_, near):
-        newcomers, usual, one = ReceiveThrottle(listener.getsockname()[1]), room(near), near.fileno()
-        newcomers.came(one)
+        throttle, usual, one = ReceiveThrottle(listener.getsockname()[1]), room(near), near.fileno()
+        throttle.on_connected(one)
         assert room(near) == usual
-        newcomers.beware_of(one)
-        newcomers.left(one)
+        throttle.on_oversized_part(one)
+        throttle.on_disconnected(one)
         with connected(listener) as (_, near):
             one = near.fileno()
-            newcomers.came(one)
-            newcomers.spoke(one, b"hello")
+            throttle.on_connected(one)
+            throttle.on_first_frame(one, b"hello")
             assert room(near) < usual
-            newcomers.spoke(one, pack(Body.CONTROL, b"hello"))
-            assert room(near) >= usual and not newcomers.unheard
+            throttle.on_first_frame(one, pack(Body.CONTROL, b"hello"))
+            assert room(near) >= usual and not throttle.throttled
 
 
 def test_who_sends_what_no_release_does_is_slowed_until_it_speaks_as_palm_does() -> None:
@@ -136,23 +136,23 @@ def test_who_sends_what_no_release_does_is_slowed_until_it_speaks_as_palm_does()
     greeting, arrivals, wide = pack(Body.CONTROL, b"hello"), list[Arrival](), 1 << 16
     with zmq.Context() as context, context.socket(zmq.ROUTER) as router, context.socket(zmq.DEALER) as dealer:
         port = router.bind_to_random_port("tcp://127.0.0.1")
-        counters, newcomers = TransportCounters(), ReceiveThrottle(port)
-        reader = FrameReader(router, counters, 1 << 26, newcomers=newcomers)
+        counters, throttle = TransportCounters(), ReceiveThrottle(port)
+        reader = FrameReader(router, counters, 1 << 26, throttle=throttle)
         dealer.routing_id = b"a-peer-with-an-id"
         with router.get_monitor_socket(zmq.EVENT_ACCEPTED) as monitor:
             dealer.connect(f"tcp://127.0.0.1:{port}")
             connection = parse_monitor_message(monitor.recv_multipart())["value"]
             router.disable_monitor()
-        dealer.send(bytes(MOST_ENVELOPE_BYTES + 1), copy=False)
+        dealer.send(bytes(MAX_ENVELOPE_BYTES + 1), copy=False)
         while not counters.bad_frames:
             assert router.poll(10_000)
             assert reader.read(1) == []
-        assert tcp.narrow(connection, port, wide) < wide
-        newcomers.came(connection)
-        assert list(newcomers.unheard) == [connection]
+        assert tcp.shrink_buffer(connection, port, wide) < wide
+        throttle.on_connected(connection)
+        assert list(throttle.throttled) == [connection]
         dealer.send(greeting)
         while not arrivals:
             assert router.poll(10_000)
             arrivals = reader.read(8)
         assert [arrival.frames for arrival in arrivals if isinstance(arrival, Arrived)] == [[(greeting,)]]
-        assert not newcomers.unheard and tcp.narrow(connection, port, 1) >= wide
+        assert not throttle.throttled and tcp.shrink_buffer(connection, port, 1) >= wide

@@ -194,7 +194,7 @@ def test_a_listener_without_descriptors_says_so_and_takes_who_comes_later() -> N
             assert code_of(server, last) == 0
         first.close()
         assert not was_lost and server.stdout.read() == "101\n", "the first peer's connection, and its messages"
-        assert "of 64 descriptors are in use" in lines[0]
+        assert "of 64 file descriptors are in use" in lines[0]
         assert "out of file descriptors" in lines[1]
         assert lines[2] == "it rests\n"
 
@@ -205,7 +205,7 @@ def test_links_without_descriptors_are_refused_and_announced() -> None:
     assert run.returncode == 0, run.stderr
     limit, warning, refused = run.stdout.splitlines()
     assert (limit, refused) == ("soft limit 128", "refused True")
-    assert "of 128 descriptors are in use" in warning
+    assert "of 128 file descriptors are in use" in warning
 
 
 def test_a_client_has_links_to_a_thousand_instances() -> None:

@@ -186,7 +186,7 @@ def test_a_first_part_that_no_peer_would_send_is_dropped_unread(
 ) -> None:
     """To copy 64 MiB would keep everybody waiting."""
     siege.heard()
-    monkeypatch.setattr(zmq_reader, "MOST_ENVELOPE_BYTES", 10)
+    monkeypatch.setattr(zmq_reader, "MAX_ENVELOPE_BYTES", 10)
     peer, bad_before = new_peer("fat"), siege.bad_frames
     with stranger(context, siege, peer.encode()) as socket:
         for frame in ([b"x" * 11], [b"x" * 11, b"payload"], [b"x" * 10, b"payload" * 10]):

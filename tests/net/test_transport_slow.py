@@ -10,7 +10,7 @@ import zmq
 from palm.lab.planted import planted
 from palm.ports.transport import Peer
 from palm.real.proxy import Proxy
-from palm.wire.fragments import FAST_BYTES, FAST_NS, LEAST_PART_BYTES, PART_BYTES, joins
+from palm.wire.fragments import FAST_BYTES, FAST_NS, MIN_PART_BYTES, PART_BYTES, joins
 from tests.conformance.ports.transport_world import PATIENCE_S, arrived
 from tests.support.zmq_world import ZmqWorld, new_peer
 
@@ -74,12 +74,12 @@ def test_a_payload_in_parts_is_bounded() -> None:
 
     async def run() -> None:
         async with ZmqWorld() as world:
-            server, peer, part = await world.member("server"), new_peer("stranger"), b"x" * LEAST_PART_BYTES
+            server, peer, part = await world.member("server"), new_peer("stranger"), b"x" * MIN_PART_BYTES
             with zmq.Context() as context, context.socket(zmq.DEALER) as socket:
                 socket.linger = 0
                 socket.routing_id = peer.encode()
                 socket.connect(server.transport.bind())
-                most = world.max_frame_bytes // LEAST_PART_BYTES
+                most = world.max_frame_bytes // MIN_PART_BYTES
                 for parts in ([part] * (most + 1), [part, part[1:], part], [part] * most, [part, b"", b""]):
                     socket.send_multipart([b"", *parts])
                 socket.send(b"end")

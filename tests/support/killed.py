@@ -52,7 +52,7 @@ def main() -> None:
     folder, times, seed = sys.argv[1], int(sys.argv[2]), int(sys.argv[3])
     draw = random.Random(seed)
     if "large" in sys.argv:
-        files.LARGE_BYTES, files.TOGETHER_BYTES = 0, 1
+        files.LARGE_BATCH_BYTES, files.TRANSACTION_BYTES = 0, 1
     confirmed = total = 0
     for life in range(times):
         inn, out = os.pipe()

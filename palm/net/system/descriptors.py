@@ -12,18 +12,18 @@ try:
 except ImportError:  # Windows has no such limit
     resource = None  # type: ignore[assignment]  # a module on other systems
 
-ENOUGH: Final = 65_536
+MAX_LIMIT: Final = 65_536
 """The limit is not raised further, because some programs loop over every possible descriptor to close it."""
 
 
 def raise_limit() -> int:
-    """Raise this process's limit as far as the system allows, up to `ENOUGH`, and return it."""
+    """Raise this process's limit as far as the system allows, up to `MAX_LIMIT`, and return it."""
     if resource is None:
-        return ENOUGH
+        return MAX_LIMIT
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    allowed = ENOUGH if hard == resource.RLIM_INFINITY else min(hard, ENOUGH)
+    allowed = MAX_LIMIT if hard == resource.RLIM_INFINITY else min(hard, MAX_LIMIT)
     if soft == resource.RLIM_INFINITY or soft >= allowed:
-        return ENOUGH if soft == resource.RLIM_INFINITY else soft
+        return MAX_LIMIT if soft == resource.RLIM_INFINITY else soft
     try:
         resource.setrlimit(resource.RLIMIT_NOFILE, (allowed, hard))
     except (OSError, ValueError):  # macOS has a lower internal limit
@@ -39,14 +39,14 @@ class Watcher:
 
     def __init__(self, limit: int) -> None:
         self._limit = limit
-        self._has_said = False
+        self._has_warned = False
 
     def record(self, descriptor: int) -> bool:
         """Note a new descriptor. Return False if it is in the last tenth, which is reserved for files, links and
         children.
         """
-        if descriptor > self._limit * 4 // 5 and not self._has_said:
-            self._has_said = True
+        if descriptor > self._limit * 4 // 5 and not self._has_warned:
+            self._has_warned = True
             logging.getLogger("palm").warning(
                 "%d of %d file descriptors are in use: new connections will soon fail (raise `ulimit -n`)",
                 descriptor,

@@ -37,21 +37,21 @@ def guard(let_go: Callable[[], None], numbers: Iterable[int] = ()) -> None:
     """
     before = threading.local()  # two threads may fork at the same time
 
-    def hold() -> None:
+    def block_signals() -> None:
         before.mask = signal.pthread_sigmask(signal.SIG_BLOCK, numbers)
 
-    def go_on() -> None:
+    def restore_signals() -> None:
         signal.pthread_sigmask(signal.SIG_SETMASK, before.mask)
 
-    def part() -> None:
+    def detach_child() -> None:
         global is_child
         is_child = True
         let_go()
         _close()
         logging.getLogger("palm.server").disabled = True  # that logger belongs to the instance
-        go_on()
+        restore_signals()
 
-    os.register_at_fork(before=hold, after_in_parent=go_on, after_in_child=part)
+    os.register_at_fork(before=block_signals, after_in_parent=restore_signals, after_in_child=detach_child)
 
 
 def part_with(*addresses: int | str) -> None:

@@ -12,7 +12,7 @@ import signal
 import threading
 import time
 
-LOOK_S = 0.2
+POLL_INTERVAL_S = 0.2
 
 _PR_SET_PDEATHSIG = 1
 
@@ -34,5 +34,5 @@ def kernel_can() -> bool:
 
 def _watch(parent: int, how: signal.Signals) -> None:
     while os.getppid() == parent:
-        time.sleep(LOOK_S)
+        time.sleep(POLL_INTERVAL_S)
     os.kill(os.getpid(), how)

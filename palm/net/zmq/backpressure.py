@@ -12,19 +12,19 @@ from typing import Collection, Final
 from palm.net.zmq import tcp
 from palm.ports.transport import TransportCounters
 
-WAITING_BYTES: Final = 12 * 1024 * 1024
+THROTTLE_ABOVE_BYTES: Final = 12 * 1024 * 1024
 """Throttle connections when this much is unread. It is a fifth of the memory budget per peer, because more arrives
 before throttling takes effect, and twice as much may be queued for sending to that peer.
 """
-CAUGHT_UP_BYTES: Final = 9 * 1024 * 1024
+RELEASE_BELOW_BYTES: Final = 9 * 1024 * 1024
 """Stop throttling when less than this is unread. It is only slightly lower, because ZeroMQ closes a connection on which
 no complete frame arrives for 1.5 s.
 """
-MOST_PER_S: Final = 1536 * 1024 * 1024
-"""The highest expected inbound rate. The next check is scheduled before that rate could fill `WAITING_BYTES`."""
-COUNT_S: Final = 1.0
+MAX_INBOUND_BYTES_PER_S: Final = 1536 * 1024 * 1024
+"""The highest expected inbound rate. The next check is scheduled before that rate could fill `THROTTLE_ABOVE_BYTES`."""
+COUNT_VALID_S: Final = 1.0
 """How long a byte count stays valid. It drifts because it does not account for ZeroMQ's framing overhead."""
-LOOK_SHARE: Final = 50
+CHECK_INTERVAL_FACTOR: Final = 50
 """Minimum ratio of the check interval to the cost of a check. It caps checks at 2 % of a core with many connections."""
 
 
@@ -35,17 +35,17 @@ class Backpressure:
         self._port = port
         self._connections = connections
         self._counters = counters
-        self._look_at = 0.0
+        self._next_check = 0.0
         self._is_behind = False
         """Whether there has been unread data continuously since the last check."""
         self._count_until = 0.0
-        self._came: dict[int, int] = {}
+        self._received_at_start: dict[int, int] = {}
         """The bytes that each connection had received when the current count began."""
         self._read = 0
         """The bytes that had been read when the count began."""
         self._dropped = 0
         """The number of messages that had been dropped when the count began. Their sizes are unknown."""
-        self._slowed: dict[int, int] = {}
+        self._throttled: dict[int, int] = {}
         """The throttled connections and their previous buffer sizes."""
 
     def after_read(self, was_dry: bool) -> None:
@@ -53,42 +53,44 @@ class Backpressure:
         if was_dry:
             if self._is_behind:
                 self._is_behind = False
-                self._begin(self._all_that_came())
-                self._let_go()
-        elif tcp.TELLS_RECEIVED and (now := monotonic()) >= self._look_at:
+                self._restart_count(self._received_by_connection())
+                self._release()
+        elif tcp.HAS_RECEIVED_COUNTER and (now := monotonic()) >= self._next_check:
             begun = thread_time()
-            room = max(0, WAITING_BYTES - self._look(now))
-            self._look_at = now + max(room / MOST_PER_S, LOOK_SHARE * (thread_time() - begun))
+            room = max(0, THROTTLE_ABOVE_BYTES - self._check(now))
+            self._next_check = now + max(
+                room / MAX_INBOUND_BYTES_PER_S, CHECK_INTERVAL_FACTOR * (thread_time() - begun)
+            )
 
-    def _look(self, now: float) -> int:
+    def _check(self, now: float) -> int:
         """Estimate the unread bytes, throttle or release connections accordingly, and return the estimate."""
-        came = self._all_that_came()
+        received = self._received_by_connection()
         if not self._is_behind and (now > self._count_until or self._counters.bad_frames > self._dropped):
-            self._begin(came)
+            self._restart_count(received)
         self._is_behind = True
-        new = {one: max(0, size - self._came.get(one, 0)) for one, size in came.items()}
+        new = {one: max(0, size - self._received_at_start.get(one, 0)) for one, size in received.items()}
         total = sum(new.values())
         waiting = total - (self._counters.bytes_received - self._read)
         if waiting < 0:  # the data being read came from connections that have closed
-            self._begin(came)
-        if waiting < CAUGHT_UP_BYTES:
-            self._let_go()
-        elif waiting > WAITING_BYTES:
+            self._restart_count(received)
+        if waiting < RELEASE_BELOW_BYTES:
+            self._release()
+        elif waiting > THROTTLE_ABOVE_BYTES:
             for one, size in new.items():
-                if size * len(new) >= total and one not in self._slowed:
-                    self._slowed[one] = tcp.narrow(one, self._port, 1)
+                if size * len(new) >= total and one not in self._throttled:
+                    self._throttled[one] = tcp.shrink_buffer(one, self._port, 1)
                     self._counters.slowed_connections += 1
         return waiting
 
-    def _all_that_came(self) -> dict[int, int]:
+    def _received_by_connection(self) -> dict[int, int]:
         return {one: tcp.received(one, self._port) for one in self._connections}
 
-    def _begin(self, came: dict[int, int]) -> None:
+    def _restart_count(self, received: dict[int, int]) -> None:
         """Restart the count, assuming that nothing is unread."""
-        self._came, self._count_until = came, monotonic() + COUNT_S
+        self._received_at_start, self._count_until = received, monotonic() + COUNT_VALID_S
         self._read, self._dropped = self._counters.bytes_received, self._counters.bad_frames
 
-    def _let_go(self) -> None:
-        for one, size in self._slowed.items():
-            tcp.widen(one, self._port, size)
-        self._slowed.clear()
+    def _release(self) -> None:
+        for one, size in self._throttled.items():
+            tcp.restore_buffer(one, self._port, size)
+        self._throttled.clear()

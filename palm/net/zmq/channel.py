@@ -18,7 +18,7 @@ from palm.net.zmq.unsent import Unsent
 from palm.ports.transport import Frame, Sink
 from palm.wire.fragments import PART_BYTES, Fragmenter
 
-COPY_UP_TO: Final = 128 * 1024
+MAX_COPY_BYTES: Final = 128 * 1024
 """Parts up to this size are copied. Zero-copy sending is 40 % slower at 100 B and 55 % faster at 1 MB. Batches of small
 messages are below this size.
 """
@@ -39,7 +39,7 @@ class ZmqChannel:
         "_drain",
         "_fd",
         "_get",
-        "_look_soon",
+        "_check_scheduled",
         "_loop",
         "_read_soon",
         "_reader",
@@ -67,13 +67,13 @@ class ZmqChannel:
         self._sink = sink
         self._after_read = after_read
         self._loop = asyncio.get_running_loop()
-        self._look_soon = False
+        self._check_scheduled = False
         self._read_soon = False
         self._sent = False
         self._get: Callable[[int], int] = socket.get  # type: ignore[assignment]  # EVENTS is an int
         self._fd = socket.fileno()
-        self._loop.add_reader(self._fd, self._signalled)
-        self.look_later()
+        self._loop.add_reader(self._fd, self._on_readable)
+        self.check_events_later()
 
     def try_send(self, frame: Frame, unsent: Unsent, fragmenter: Fragmenter | None = None) -> bool:
         """Send `frame` without blocking, splitting its payload with `fragmenter` and counting it in `unsent`.
@@ -86,7 +86,7 @@ class ZmqChannel:
             if len(frame) == 1:
                 mark = self._send_last(head, marked)
             else:
-                self.socket.send(head, _MORE, len(head) <= COPY_UP_TO)
+                self.socket.send(head, _MORE, len(head) <= MAX_COPY_BYTES)
                 # zmq.Again from here on means that the link broke between parts and ZeroMQ discarded the first.
                 payload = frame[1]
                 if fragmenter is None or len(payload) <= PART_BYTES:
@@ -94,14 +94,14 @@ class ZmqChannel:
                 else:
                     mark = self._send_in_parts(payload, fragmenter, marked)
         except zmq.Again:
-            self.look_later()
+            self.check_events_later()
             return False
         unsent.took(size, mark)
         self._sent = True
-        if not self._look_soon:
+        if not self._check_scheduled:
             # Check now: an extra loop iteration would cost a single message more than sending it does.
             if self.on_writable is not None:
-                self.look_later()
+                self.check_events_later()
             elif self._get(_EVENTS) & _POLLIN and not self._read_soon:
                 self._read_soon = True
                 self._loop.call_soon(self._read)
@@ -109,7 +109,7 @@ class ZmqChannel:
 
     def _send_last(self, part: bytes, marked: bool) -> zmq.MessageTracker | None:
         if not marked:
-            self.socket.send(part, _NOBLOCK, len(part) <= COPY_UP_TO)
+            self.socket.send(part, _NOBLOCK, len(part) <= MAX_COPY_BYTES)
             return None
         # Use zero-copy however small the part is, because a copied message cannot be tracked.
         return self.socket.send(zmq.Frame(part, track=True, copy=False), _NOBLOCK, copy=False, track=True)
@@ -129,11 +129,11 @@ class ZmqChannel:
         fragmenter.sent(len(payload), lambda: first.done)
         return trackers[-1] if marked else None
 
-    def look_later(self) -> None:
+    def check_events_later(self) -> None:
         """Check EVENTS after the current callback, in case a call on the socket has consumed an edge."""
-        if not self._look_soon:
-            self._look_soon = True
-            self._loop.call_soon(self._look)
+        if not self._check_scheduled:
+            self._check_scheduled = True
+            self._loop.call_soon(self._check_events)
 
     def close(self, linger_ms: int = 0) -> None:
         if self.closed:
@@ -142,7 +142,7 @@ class ZmqChannel:
         self._loop.remove_reader(self._fd)
         self.socket.close(linger_ms)
 
-    def _signalled(self) -> None:
+    def _on_readable(self) -> None:
         if not self._read_soon:  # otherwise each edge would start another chain of reads and starve the timers
             self._read()
 
@@ -150,7 +150,7 @@ class ZmqChannel:
         self._read_soon = False
         if self.closed:
             return
-        self._look_soon = True  # sends made by the sink are checked below
+        self._check_scheduled = True  # sends made by the sink are checked below
         self._sent = False
         try:
             arrivals = self._reader.read(self._drain)
@@ -160,19 +160,19 @@ class ZmqChannel:
                 self._sink(arrivals)
         finally:
             if self._sent or not self._reader.was_dry or self.on_writable is not None:
-                self._look()
+                self._check_events()
             else:
-                self._look_soon = False
+                self._check_scheduled = False
 
-    def _look(self) -> None:
+    def _check_events(self) -> None:
         if self.closed:
             return
-        self._look_soon = True  # sends from here on are checked by the loop below
+        self._check_scheduled = True  # sends from here on are checked by the loop below
         events = self._get(_EVENTS)
         while self.on_writable is not None and events & _POLLOUT:
             self.on_writable()
             events = self._get(_EVENTS)
-        self._look_soon = False
+        self._check_scheduled = False
         if events & _POLLIN and not self._read_soon:
             self._read_soon = True
             self._loop.call_soon(self._read)

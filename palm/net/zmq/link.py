@@ -19,7 +19,7 @@ from palm.core.peers.address import without_key
 from palm.net.zmq.channel import ZmqChannel
 from palm.net.zmq.keys import KeyPair
 from palm.net.zmq.options import Context, TransportSettings, set_common, set_dialing, set_guarded
-from palm.net.zmq.port_probe import nobody_listens
+from palm.net.zmq.port_probe import is_refused
 from palm.net.zmq.reader import FrameReader
 from palm.net.zmq.unsent import Unsent
 from palm.ports.transport import Address, Frame, Peer, Sink, TransportCounters
@@ -78,7 +78,7 @@ class ZmqLink:
         self._was_up = False
         self._is_gone = False
         """Whether `on_gone` has been called since the link was last up."""
-        self._knocking: asyncio.Task[None] | None = None
+        self._probe_task: asyncio.Task[None] | None = None
         self.on_up: Callable[[], None] = lambda: None
         """Called when a connection is established."""
         socket = context.socket(zmq.DEALER)
@@ -98,7 +98,7 @@ class ZmqLink:
             socket.close(0)  # otherwise the context, and so the process, could never terminate
             raise
         self._monitor_fd = self._monitor.fileno()
-        self._loop.add_reader(self._monitor_fd, self._hear)
+        self._loop.add_reader(self._monitor_fd, self._read_monitor)
         self._channel = ZmqChannel(
             socket, FrameReader(socket, counters, settings.max_frame_bytes, dialed=peer), settings.drain, sink
         )
@@ -109,7 +109,7 @@ class ZmqLink:
                 socket.connect(endpoint)
             except zmq.ZMQError:  # invalid address: treat it as unreachable, and let frames time out
                 pass
-        self._hear()
+        self._read_monitor()
 
     @property
     def descriptor(self) -> int:
@@ -142,9 +142,9 @@ class ZmqLink:
         if self.held and self._timer is None:
             self._arm()
             self._channel.on_writable = self._flush
-            self._channel.look_later()
+            self._channel.check_events_later()
 
-    def let_go(self) -> deque[tuple[float, Frame]]:
+    def take_queue(self) -> deque[tuple[float, Frame]]:
         """Remove and return the queued frames for a replacement link, and stop calling `on_gone`."""
         self._on_gone = lambda peer, was_up: None
         held, self.held = self.held, deque()
@@ -156,8 +156,8 @@ class ZmqLink:
         """Close the link and return the queued frames. ZeroMQ has `linger_ms` to send those that it has accepted."""
         if self._timer is not None:
             self._timer.cancel()
-        if self._knocking is not None:
-            self._knocking.cancel()
+        if self._probe_task is not None:
+            self._probe_task.cancel()
         self._loop.remove_reader(self._monitor_fd)
         if not self._channel.closed:
             self._channel.socket.disable_monitor()
@@ -202,7 +202,7 @@ class ZmqLink:
         else:
             self._idle()
 
-    def _hear(self) -> None:
+    def _read_monitor(self) -> None:
         """Read all pending monitor events. The monitor's descriptor is edge-triggered too."""
         while int(self._monitor.get(zmq.EVENTS)) & zmq.POLLIN:
             event = parse_monitor_message(self._monitor.recv_multipart(zmq.NOBLOCK))["event"]
@@ -210,12 +210,12 @@ class ZmqLink:
             if self._up:
                 self._was_up, self._is_gone = True, False
                 self.on_up()
-            elif self._knocking is None and not self._is_gone:
-                self._knocking = self._loop.create_task(self._knock())
+            elif self._probe_task is None and not self._is_gone:
+                self._probe_task = self._loop.create_task(self._probe_port())
 
-    async def _knock(self) -> None:
-        is_gone = await nobody_listens(without_key(self.address)[0])
-        self._knocking = None
+    async def _probe_port(self) -> None:
+        is_gone = await is_refused(without_key(self.address)[0])
+        self._probe_task = None
         if is_gone and not self._up:
             self._is_gone = True
             if self.held and not self._settings.hold_when_refused:

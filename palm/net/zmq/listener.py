@@ -25,10 +25,10 @@ _HANDSHAKE_FAILED: Final = (
     zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL | zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL | zmq.EVENT_HANDSHAKE_FAILED_AUTH
 )
 
-SILENT_S: Final = 60.0
+LOG_INTERVAL_S: Final = 60.0
 """Minimum interval between log messages about rejected connections."""
 
-LOOK_S: Final = 1.0
+POLL_INTERVAL_S: Final = 1.0
 """How often to check whether the process has free descriptors."""
 
 
@@ -36,10 +36,10 @@ class Listener:
     """Tracks the connections to `socket`. The creator binds the socket, and must close it after closing this object."""
 
     def __init__(
-        self, socket: zmq.Socket[bytes], descriptors: Watcher, counters: TransportCounters, newcomers: ReceiveThrottle
+        self, socket: zmq.Socket[bytes], descriptors: Watcher, counters: TransportCounters, throttle: ReceiveThrottle
     ) -> None:
         self._socket = socket
-        self._newcomers = newcomers
+        self._throttle = throttle
         self._descriptors = descriptors
         self._counters = counters
         self._loop = asyncio.get_running_loop()
@@ -53,24 +53,24 @@ class Listener:
         self._monitor_fd = self._monitor.fileno()
         self._spare_fd = -1
         """The reserved descriptor, or -1 while it is released."""
-        self._loop.add_reader(self._monitor_fd, self._hear)
-        self._look()
-        self._hear()
+        self._loop.add_reader(self._monitor_fd, self._read_monitor)
+        self._poll_descriptors()
+        self._read_monitor()
 
     def close(self) -> None:
         self._timer.cancel()
-        self._give_spare()
+        self._release_spare()
         self._loop.remove_reader(self._monitor_fd)
         self._socket.disable_monitor()
         self._monitor.close(0)
 
-    def _hear(self) -> None:
+    def _read_monitor(self) -> None:
         """Read all pending monitor events. The monitor's descriptor is edge-triggered."""
         while int(self._monitor.get(zmq.EVENTS)) & zmq.POLLIN:
             event = parse_monitor_message(self._monitor.recv_multipart(zmq.NOBLOCK))
             if event["event"] == zmq.EVENT_DISCONNECTED:
                 self.connections.discard(event["value"])
-                self._newcomers.left(event["value"])
+                self._throttle.on_disconnected(event["value"])
                 self._counters.ended_connections += not self._has_failed
                 self._has_failed = False
                 continue
@@ -79,33 +79,33 @@ class Listener:
                 self._has_failed = True
                 continue
             self.connections.add(event["value"])
-            self._newcomers.came(event["value"])
+            self._throttle.on_connected(event["value"])
             if not self._descriptors.record(event["value"]) or self._spare_fd < 0:
                 self._counters.refused_connections += 1
-                self._say()
+                self._log_rejection()
                 tcp.hang_up(event["value"], int(event["endpoint"].rpartition(b":")[2]))
 
-    def _look(self) -> None:
+    def _poll_descriptors(self) -> None:
         """Poll for free descriptors, since those that the process opens elsewhere cause no monitor event."""
-        self._timer = self._loop.call_later(LOOK_S, self._look)
+        self._timer = self._loop.call_later(POLL_INTERVAL_S, self._poll_descriptors)
         try:
             free = os.dup(self._monitor_fd)
         except OSError:
-            self._give_spare()
+            self._release_spare()
             return
         if self._descriptors.record(free) and self._spare_fd < 0:
             self._spare_fd = free
         else:
             os.close(free)
 
-    def _give_spare(self) -> None:
+    def _release_spare(self) -> None:
         if self._spare_fd >= 0:
             os.close(self._spare_fd)
             self._spare_fd = -1
 
-    def _say(self) -> None:
+    def _log_rejection(self) -> None:
         if self._loop.time() >= self._silent_until:
-            self._silent_until = self._loop.time() + SILENT_S
+            self._silent_until = self._loop.time() + LOG_INTERVAL_S
             logging.getLogger("palm").error(
                 "out of file descriptors: rejecting new connections until some are free (raise `ulimit -n`)"
             )

@@ -12,15 +12,15 @@ from typing import Final
 
 from palm.ports.transport import Address
 
-PAUSES_S: Final = (0.0, 0.02, 0.05, 0.1, 0.15)
+RETRY_DELAYS_S: Final = (0.0, 0.02, 0.05, 0.1, 0.15)
 """The delay before each attempt. An exiting process may close its connections slightly before its listener."""
-WAIT_S: Final = 2.0
+CONNECT_TIMEOUT_S: Final = 2.0
 
 
-async def nobody_listens(address: Address) -> bool:
+async def is_refused(address: Address) -> bool:
     """Return True if the host at `address` (tcp://HOST:PORT) refuses a connection within about 0.3 s."""
     host, _, port = address.removeprefix("tcp://").rpartition(":")
-    for pause_s in PAUSES_S:
+    for pause_s in RETRY_DELAYS_S:
         await asyncio.sleep(pause_s)
         try:
             await _connect(host.strip("[]"), int(port))
@@ -33,6 +33,6 @@ async def nobody_listens(address: Address) -> bool:
 
 async def _connect(host: str, port: int) -> None:
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
-    with socket.socket(family, socket.SOCK_STREAM) as knock:
-        knock.setblocking(False)
-        await asyncio.wait_for(asyncio.get_running_loop().sock_connect(knock, (host, port)), WAIT_S)
+    with socket.socket(family, socket.SOCK_STREAM) as probe:
+        probe.setblocking(False)
+        await asyncio.wait_for(asyncio.get_running_loop().sock_connect(probe, (host, port)), CONNECT_TIMEOUT_S)

@@ -17,16 +17,16 @@ import zmq
 
 from palm.net.zmq.receive_throttle import ReceiveThrottle
 from palm.ports.transport import Arrival, Arrived, Frame, Peer, TransportCounters
-from palm.wire.fragments import LEAST_PART_BYTES
-from palm.wire.frame import MOST_ENVELOPE_BYTES
+from palm.wire.fragments import MIN_PART_BYTES
+from palm.wire.frame import MAX_ENVELOPE_BYTES
 
-SKIP_AT_ONCE: Final = 2048
+MAX_SKIPPED_PARTS: Final = 2048
 """Maximum number of parts of invalid messages that one `read` discards. That takes about 2 ms, so timers stay on
 time.
 """
 READ_BYTES: Final = 64 * 1024
 """One `read` stops after this many bytes: up to 2,000 messages, which a node handles in tens of milliseconds."""
-KNOWN_IDS: Final = 4096
+MAX_CACHED_IDS: Final = 4096
 """Size of the cache of valid routing IDs. It is cleared when full, since an attacker could try millions."""
 _PEER: Final = re.compile(rb"[A-Za-z0-9_-]{16,64}")
 _NOBLOCK: Final = int(zmq.NOBLOCK)
@@ -44,7 +44,7 @@ class FrameReader:
         "_get",
         "_known",
         "_max_bytes",
-        "_newcomers",
+        "_throttle",
         "_recv",
         "_recv_id",
         "_sender",
@@ -60,23 +60,23 @@ class FrameReader:
         max_bytes: int,
         dialed: Peer | None = None,
         sender: Callable[[zmq.Frame], Peer | None] | None = None,
-        newcomers: ReceiveThrottle | None = None,
+        throttle: ReceiveThrottle | None = None,
     ) -> None:
         """`max_bytes` limits a whole frame, since libzmq only limits single parts.
 
         `sender` identifies the peer from a message's routing ID and connection metadata; by default the routing ID is
-        the peer ID. `newcomers` is told about each connection's first message, and about parts larger than any release
+        the peer ID. `throttle` is told about each connection's first message, and about parts larger than any release
         of PALM sends.
         """
         self._recv: Callable[..., bytes] = socket.recv
         self._recv_id: Callable[..., Any] = socket.recv if sender is None else partial(socket.recv, copy=False)
-        self._sender: Callable[[Any], Peer | None] = sender or self._named
+        self._sender: Callable[[Any], Peer | None] = sender or self._peer_for_id
         self._get: Callable[[int], int] = socket.get  # type: ignore[assignment]  # only used for int options
         self._counters = counters
         self._dialed = dialed
         self._max_bytes = max_bytes
         self._known: dict[bytes, Peer] = {}
-        self._newcomers = newcomers or ReceiveThrottle(0)
+        self._throttle = throttle or ReceiveThrottle(0)
         self._skipping = False
         self._skip_left = 0
         self.was_dry = False
@@ -89,7 +89,7 @@ class FrameReader:
         `was_dry` is set, check the socket's EVENTS.
         """
         frames_of: dict[Peer, list[Frame]] = {}
-        self._skip_left = SKIP_AT_ONCE
+        self._skip_left = MAX_SKIPPED_PARTS
         self.was_dry = False
         enough = self._counters.bytes_received + READ_BYTES
         try:
@@ -114,10 +114,10 @@ class FrameReader:
             self.was_dry = True
         return [Arrived(peer, frames) for peer, frames in frames_of.items()]
 
-    def _named(self, routing_id: bytes) -> Peer | None:
+    def _peer_for_id(self, routing_id: bytes) -> Peer | None:
         known = self._known.get(routing_id)
         if known is None and _PEER.fullmatch(routing_id):
-            if len(self._known) >= KNOWN_IDS:
+            if len(self._known) >= MAX_CACHED_IDS:
                 self._known.clear()
             known = self._known[routing_id] = Peer(routing_id.decode("ascii"))
         return known
@@ -125,16 +125,16 @@ class FrameReader:
     def _frame(self) -> Frame | None:
         """Read the current message and reassemble its payload. Return None if it is not a valid frame."""
         part = self._recv(_NOBLOCK, copy=False)
-        if len(part) > MOST_ENVELOPE_BYTES:  # copying or even freeing it here would stall the event loop
-            self._newcomers.beware_of(int(part.get(zmq.SRCFD)))  # type: ignore[attr-defined]  # a zmq.Frame
+        if len(part) > MAX_ENVELOPE_BYTES:  # copying or even freeing it here would stall the event loop
+            self._throttle.on_oversized_part(int(part.get(zmq.SRCFD)))  # type: ignore[attr-defined]  # a zmq.Frame
             held = [part]
             del part
             with suppress(RuntimeError):  # if no thread can be started, it is freed here
                 Thread(target=held.clear, name="palm-free", daemon=True).start()
             return None
         envelope = part.bytes  # type: ignore[attr-defined]  # a zmq.Frame
-        if self._newcomers.unheard:
-            self._newcomers.spoke(int(part.get(zmq.SRCFD)), envelope)  # type: ignore[attr-defined]  # a zmq.Frame
+        if self._throttle.throttled:
+            self._throttle.on_first_frame(int(part.get(zmq.SRCFD)), envelope)  # type: ignore[attr-defined]  # a zmq.Frame
         counters = self._counters
         if not self._get(_RCVMORE):
             counters.bytes_received += len(envelope)
@@ -155,7 +155,7 @@ class FrameReader:
         parts: list[bytes | memoryview] = [first]
         size = len(first)
         while self._get(_RCVMORE):
-            if len(parts[-1]) < LEAST_PART_BYTES or size > max_bytes:
+            if len(parts[-1]) < MIN_PART_BYTES or size > max_bytes:
                 return None
             part = self._recv(_NOBLOCK, copy=False).buffer  # type: ignore[attr-defined]  # a zmq.Frame
             parts.append(part)

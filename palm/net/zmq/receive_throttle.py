@@ -14,11 +14,11 @@ from palm.errors import BadFrame
 from palm.net.zmq import tcp
 from palm.wire.frame import unpack
 
-WARY_S: Final = 60.0
+THROTTLE_PERIOD_S: Final = 60.0
 """How long new connections are throttled after the last oversized part. In that time, data that directly follows a
 connection's first frame may be delayed by about 0.4 s.
 """
-LEAST_BYTES: Final = 4096
+THROTTLED_BUFFER_BYTES: Final = 4096
 """The receive buffer of a throttled connection. It fits a Hello, but lets only a few MiB through in 1.5 s."""
 
 
@@ -28,27 +28,27 @@ class ReceiveThrottle:
     """
 
     def __init__(self, port: int) -> None:
-        self.unheard: dict[int, int] = {}
+        self.throttled: dict[int, int] = {}
         """The throttled connections and their previous buffer sizes."""
         self._port = port
-        self._wary_until = 0.0
+        self._throttle_until = 0.0
 
-    def beware_of(self, connection: int) -> None:
+    def on_oversized_part(self, connection: int) -> None:
         """Throttle a connection that has sent an oversized part, and start throttling new ones."""
-        self._wary_until = monotonic() + WARY_S
-        tcp.narrow(connection, self._port, 1)
+        self._throttle_until = monotonic() + THROTTLE_PERIOD_S
+        tcp.shrink_buffer(connection, self._port, 1)
 
-    def came(self, connection: int) -> None:
-        if monotonic() < self._wary_until:
-            self.unheard[connection] = tcp.narrow(connection, self._port, LEAST_BYTES)
+    def on_connected(self, connection: int) -> None:
+        if monotonic() < self._throttle_until:
+            self.throttled[connection] = tcp.shrink_buffer(connection, self._port, THROTTLED_BUFFER_BYTES)
 
-    def left(self, connection: int) -> None:
-        self.unheard.pop(connection, None)
+    def on_disconnected(self, connection: int) -> None:
+        self.throttled.pop(connection, None)
 
-    def spoke(self, connection: int, envelope: bytes) -> None:
-        if connection in self.unheard:
+    def on_first_frame(self, connection: int, envelope: bytes) -> None:
+        if connection in self.throttled:
             try:
                 unpack(envelope)
             except BadFrame:
                 return
-            tcp.widen(connection, self._port, self.unheard.pop(connection))
+            tcp.restore_buffer(connection, self._port, self.throttled.pop(connection))

@@ -27,7 +27,7 @@ from palm.ports.transport import Address, Frame, MayJoin, Peer, Sink, TransportC
 from palm.wire.fragments import Fragmenter, joins
 
 _ID_PART: Final = int(zmq.NOBLOCK | zmq.SNDMORE)
-MOST_ROUTES: Final = 4096
+MAX_ROUTES: Final = 4096
 """The number of remembered peers at which stale entries are purged."""
 
 
@@ -53,8 +53,8 @@ class RouterSocket:
         self._settings = settings
         self._key = "" if keys is None else keys.key
         self._routes: dict[Peer, bytes] = {}
-        self._sweep_at = MOST_ROUTES
-        self._ways: dict[Peer, tuple[Unsent, Fragmenter | None]] = {}
+        self._sweep_at = MAX_ROUTES
+        self._send_state: dict[Peer, tuple[Unsent, Fragmenter | None]] = {}
         """The send state of each peer. Peers that accept only whole payloads have no fragmenter."""
         self._socket = context.socket(zmq.ROUTER)
         set_common(self._socket, settings)
@@ -70,27 +70,30 @@ class RouterSocket:
         except OSError:
             self._socket.close(0)
             raise
-        newcomers = ReceiveThrottle(self.port)
-        self._listener = Listener(self._socket, descriptors, counters, newcomers)
+        throttle = ReceiveThrottle(self.port)
+        self._listener = Listener(self._socket, descriptors, counters, throttle)
         sender: Callable[[zmq.Frame], Peer | None] | None = None if guard is None else self._sender
-        reader = FrameReader(self._socket, counters, settings.max_frame_bytes, sender=sender, newcomers=newcomers)
+        reader = FrameReader(self._socket, counters, settings.max_frame_bytes, sender=sender, throttle=throttle)
         pressure = Backpressure(self.port, self._listener.connections, counters)
         self.channel = ZmqChannel(self._socket, reader, settings.drain, sink, pressure.after_read)
 
     def send(self, peer: Peer, frame: Frame, frame_bytes: int) -> Literal["unknown", "full"] | None:
         """Send a frame. Return None on success, or the reason why it was not accepted."""
-        way = self._ways.get(peer)
-        if way is not None and not way[0].has_room(frame_bytes):
+        state = self._send_state.get(peer)
+        if state is not None and not state[0].has_room(frame_bytes):
             return "full"
         refusal = self._address_to(peer)
         if refusal is not None:
             return refusal
-        if way is None:
-            if len(self._ways) >= MOST_ROUTES:
-                self._ways.clear()
-            way = self._ways[peer] = Unsent(self._settings.high_water_bytes), Fragmenter() if joins(peer) else None
+        if state is None:
+            if len(self._send_state) >= MAX_ROUTES:
+                self._send_state.clear()
+            state = self._send_state[peer] = (
+                Unsent(self._settings.high_water_bytes),
+                Fragmenter() if joins(peer) else None,
+            )
         # Once the routing ID is accepted, so are the other parts. If the link breaks in between, the frame is lost.
-        taken = self.channel.try_send(frame, *way)
+        taken = self.channel.try_send(frame, *state)
         assert taken, "a ROUTER that took the routing id refused the message"
         return None
 
@@ -104,7 +107,7 @@ class RouterSocket:
         except zmq.ZMQError as refusal:
             if refusal.errno not in (zmq.EHOSTUNREACH, zmq.EAGAIN):
                 raise
-            self.channel.look_later()
+            self.channel.check_events_later()
             return "full" if refusal.errno == zmq.EAGAIN else "unknown"
         return None
 
@@ -136,7 +139,7 @@ class RouterSocket:
             return None
         if peer not in self._routes and len(self._routes) >= self._sweep_at:
             self._routes = {one: route for one, route in self._routes.items() if self._may_join(one)}
-            self._sweep_at = max(MOST_ROUTES, 2 * len(self._routes))
+            self._sweep_at = max(MAX_ROUTES, 2 * len(self._routes))
         self._routes[peer] = routing_id.bytes
         return peer
 

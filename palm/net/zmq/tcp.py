@@ -11,7 +11,7 @@ import struct
 import sys
 from typing import Callable, Final, TypeVar
 
-TELLS_RECEIVED: Final = sys.platform == "linux"
+HAS_RECEIVED_COUNTER: Final = sys.platform == "linux"
 
 _RECEIVED: Final = struct.Struct("@128xQ")
 """`tcpi_bytes_received` in `struct tcp_info`."""
@@ -37,7 +37,7 @@ def received(descriptor: int, port: int) -> int:
     return _with(descriptor, port, ask) or 0
 
 
-def narrow(descriptor: int, port: int, size: int) -> int:
+def shrink_buffer(descriptor: int, port: int, size: int) -> int:
     """Shrink the receive buffer to `size` bytes, or to the system's minimum. Return the previous size."""
 
     def change(connection: sockets.socket) -> int:
@@ -48,8 +48,8 @@ def narrow(descriptor: int, port: int, size: int) -> int:
     return _with(descriptor, port, change) or size
 
 
-def widen(descriptor: int, port: int, size: int) -> None:
-    """Undo `narrow`: restore the buffer to `size` bytes and re-enable automatic tuning."""
+def restore_buffer(descriptor: int, port: int, size: int) -> None:
+    """Undo `shrink_buffer`: restore the buffer to `size` bytes and re-enable automatic tuning."""
 
     def change(connection: sockets.socket) -> None:
         connection.setsockopt(sockets.SOL_SOCKET, sockets.SO_RCVBUF, size)

@@ -21,7 +21,7 @@ from palm.net.zmq.keys import KeyPair
 from palm.net.zmq.link import ZmqLink
 from palm.net.zmq.options import Context, TransportSettings, new_context
 from palm.net.zmq.router import RouterSocket
-from palm.net.zmq.zap import ZapHandler, sure
+from palm.net.zmq.zap import ZapHandler, rejecting_on_error
 from palm.ports.transport import (
     Address,
     Arrival,
@@ -38,8 +38,8 @@ from palm.runtime.link_handover import FAREWELL_S, LinkHandover
 
 __all__ = ["TransportSettings", "ZmqTransport"]
 
-TRIES: Final = 200
-PAUSE_S: Final = 0.01
+REBIND_ATTEMPTS: Final = 200
+REBIND_DELAY_S: Final = 0.01
 """The delay between attempts to rebind a port. ZeroMQ releases a port shortly after its socket is closed."""
 
 _Reason = Literal["unknown", "unreachable", "full", "closed"]
@@ -84,7 +84,7 @@ class ZmqTransport:
 
     def guard(self, may_join: MayJoin | None) -> Address:
         assert self._context is not None, "guard after start"
-        self._may_join = None if may_join is None else sure(may_join)
+        self._may_join = None if may_join is None else rejecting_on_error(may_join)
         if may_join is not None and self._zap is None:
             self._zap = ZapHandler(self._context, self._admits)
         if self._router is None:
@@ -103,14 +103,14 @@ class ZmqTransport:
     async def shut(self) -> Address:
         self._close_former()
         port = self._settings.bind_port
-        for _ in range(TRIES):
+        for _ in range(REBIND_ATTEMPTS):
             if self._router is None or port in (0, self._router.port):
                 break
             try:
                 # Use a new socket. One that is connected to a peer twice drops what is in transit on the first link.
                 self._former, self._router = self._router, self._listen(port)
             except OSError:
-                await asyncio.sleep(PAUSE_S)
+                await asyncio.sleep(REBIND_DELAY_S)
         return self.bind()
 
     def _close_former(self) -> None:
@@ -137,7 +137,7 @@ class ZmqTransport:
 
     def _move(self, peer: Peer, link: ZmqLink) -> ZmqLink:
         former, self._links[peer] = self._links[peer], link
-        link.hold(former.let_go())
+        link.hold(former.take_queue())
         return former
 
     def disconnect(self, peer: Peer) -> None:
@@ -188,7 +188,7 @@ class ZmqTransport:
             await self._flush_held(deadline)
         finally:
             linger_ms = max(0, round(1000 * (deadline - loop.time()))) if linger_s else 0
-            await self._let_go(linger_ms)
+            await self._close_sockets(linger_ms)
             self._ended.set_result(None)
 
     # -- sending ------------------------------------------------------------------------------------------------------
@@ -217,7 +217,7 @@ class ZmqTransport:
         if refused:
             self._sink([Undeliverable(peer, frames, reason) for (peer, reason), frames in refused.items()])
 
-    def _say_gone(self, peer: Peer, was_up: bool) -> None:
+    def _report_gone(self, peer: Peer, was_up: bool) -> None:
         if self._ended is None and peer not in self._moving:  # a moving peer listens at another address
             gone: list[Arrival] = [Gone(peer, was_up)]
             self._loop.call_soon(self._sink, gone)
@@ -243,7 +243,7 @@ class ZmqTransport:
                 sink=self._sink,
                 give_back=self._refuse,
                 on_empty=self._flushed.set,
-                on_gone=self._say_gone,
+                on_gone=self._report_gone,
             )
         except zmq.ZMQError as refusal:
             raise OSError(refusal.errno, f"cannot open a link to {peer}: {refusal.strerror}") from refusal
@@ -261,7 +261,7 @@ class ZmqTransport:
             except TimeoutError:
                 return
 
-    async def _let_go(self, linger_ms: int) -> None:
+    async def _close_sockets(self, linger_ms: int) -> None:
         for peer, link in self._links.items():
             held = [frame for _, frame in link.close(linger_ms)]
             if held:

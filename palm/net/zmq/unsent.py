@@ -21,7 +21,7 @@ than `STANDING_BYTES`, because data after the last mark never appears to leave.
 """
 
 
-LESS_PATIENT: Final = 20
+STALL_TIMEOUT_DIVISOR: Final = 20
 """The stall timeout is divided by this when more than twice `STANDING_BYTES` are queued, because a fast function can
 produce 60 MiB of results in `STANDING_NS`. If a link needs longer than that for one mark, the queued data keeps it busy
 until the peer responds again.
@@ -31,14 +31,14 @@ until the peer responds again.
 class Unsent:
     """Bounds the send queue of one peer.
 
-    The limit is `most_bytes`, which is several times the largest frame. If the queue is stalled, the limit is little
+    The limit is `max_bytes`, which is several times the largest frame. If the queue is stalled, the limit is little
     more than `STANDING_BYTES`.
     """
 
-    __slots__ = ("_left", "_marked", "_marks", "_most", "_stands_since", "_taken")
+    __slots__ = ("_left", "_marked", "_marks", "_max_bytes", "_stalled_since", "_taken")
 
-    def __init__(self, most_bytes: int) -> None:
-        self._most = most_bytes
+    def __init__(self, max_bytes: int) -> None:
+        self._max_bytes = max_bytes
         self._taken = 0
         """Total bytes passed to ZeroMQ."""
         self._left = 0
@@ -47,30 +47,32 @@ class Unsent:
         """The value of `_taken` at the last mark."""
         self._marks: deque[tuple[int, zmq.MessageTracker]] = deque()
         """Marks that are not yet known to have been sent, each with the value of `_taken` at its end."""
-        self._stands_since: int | None = None
+        self._stalled_since: int | None = None
         """Since when (ns) more than `STANDING_BYTES` have been queued without progress, or None if less is queued."""
 
     def has_room(self, frame_bytes: int, held_bytes: int = 0) -> bool:
         """Whether a frame fits, in addition to the `held_bytes` that are queued on the link."""
         more_bytes = frame_bytes + held_bytes
-        if self._taken - self._left <= STANDING_BYTES and self._taken - self._left + more_bytes <= self._most:
-            self._stands_since = None
+        if self._taken - self._left <= STANDING_BYTES and self._taken - self._left + more_bytes <= self._max_bytes:
+            self._stalled_since = None
             return True
         left_before = self._left
         while self._marks and self._marks[0][1].done:
             self._left, _ = self._marks.popleft()
         unsent = self._taken - self._left
         if unsent <= STANDING_BYTES:
-            self._stands_since = None
-        elif self._stands_since is None or self._left > left_before:
-            self._stands_since = monotonic_ns()
-        elif monotonic_ns() - self._stands_since >= STANDING_NS // (LESS_PATIENT if unsent > 2 * STANDING_BYTES else 1):
+            self._stalled_since = None
+        elif self._stalled_since is None or self._left > left_before:
+            self._stalled_since = monotonic_ns()
+        elif monotonic_ns() - self._stalled_since >= STANDING_NS // (
+            STALL_TIMEOUT_DIVISOR if unsent > 2 * STANDING_BYTES else 1
+        ):
             return False
-        return unsent + more_bytes <= self._most
+        return unsent + more_bytes <= self._max_bytes
 
     def wants_mark(self, frame_bytes: int) -> bool:
         """Whether the last part of the next frame should be tracked as a mark."""
-        return self._taken + frame_bytes - self._marked >= self._most // MARKS
+        return self._taken + frame_bytes - self._marked >= self._max_bytes // MARKS
 
     def took(self, frame_bytes: int, mark: zmq.MessageTracker | None) -> None:
         self._taken += frame_bytes

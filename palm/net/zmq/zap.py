@@ -19,11 +19,11 @@ from palm.net.zmq.options import Context
 from palm.ports.transport import MayJoin
 
 ENDPOINT: Final = "inproc://zeromq.zap.01"
-LOOK_S: Final = 0.005
+POLL_INTERVAL_S: Final = 0.005
 """How often to check whether a waiting peer has become a member."""
-WAIT_S: Final = 2.0
+HANDSHAKE_TIMEOUT_S: Final = 2.0
 """ZeroMQ's handshake timeout."""
-MOST_WAITING: Final = 1024
+MAX_WAITING: Final = 1024
 """Maximum number of unknown peers that are kept waiting. Further requests are ignored."""
 
 
@@ -43,8 +43,8 @@ class ZapHandler:
         self._socket.set(zmq.LINGER, 0)
         self._socket.bind(ENDPOINT)
         self._fd = self._socket.fileno()
-        self._loop.add_reader(self._fd, self._hear)
-        self._hear()
+        self._loop.add_reader(self._fd, self._read_requests)
+        self._read_requests()
 
     def close(self) -> None:
         if self._timer is not None:
@@ -52,44 +52,44 @@ class ZapHandler:
         self._loop.remove_reader(self._fd)
         self._socket.close(0)
 
-    def _hear(self) -> None:
+    def _read_requests(self) -> None:
         """Read all pending requests. The descriptor is edge-triggered."""
         while int(self._socket.get(zmq.EVENTS)) & zmq.POLLIN:
-            self._asked(self._socket.recv_multipart(zmq.NOBLOCK))
+            self._on_request(self._socket.recv_multipart(zmq.NOBLOCK))
 
-    def _asked(self, request: list[bytes]) -> None:
+    def _on_request(self, request: list[bytes]) -> None:
         *route, version, number, _domain, _address, _identity, mechanism, key = request
         if mechanism != b"CURVE":
             return
         head, peer = (*route, version, number), peer_of(key.hex())
         if self._may_join(peer):
-            self._let_in(head, peer)
-        elif len(self._waiting) < MOST_WAITING:
-            self._waiting[head] = peer, self._loop.time() + WAIT_S
-            self._look_later()
+            self._admit(head, peer)
+        elif len(self._waiting) < MAX_WAITING:
+            self._waiting[head] = peer, self._loop.time() + HANDSHAKE_TIMEOUT_S
+            self._poll_later()
 
-    def _let_in(self, head: tuple[bytes, ...], peer: Peer) -> None:
+    def _admit(self, head: tuple[bytes, ...], peer: Peer) -> None:
         # ZeroMQ attaches this ID to each of the connection's messages as "User-Id".
         self._socket.send_multipart([*head, b"200", b"OK", peer.encode("ascii"), b""], zmq.NOBLOCK)
 
-    def _look_later(self) -> None:
+    def _poll_later(self) -> None:
         if self._timer is None:
-            self._timer = self._loop.call_later(LOOK_S, self._look_again)
+            self._timer = self._loop.call_later(POLL_INTERVAL_S, self._poll_waiting)
 
-    def _look_again(self) -> None:
+    def _poll_waiting(self) -> None:
         self._timer = None
         now = self._loop.time()
         for head, (peer, until) in list(self._waiting.items()):
             if self._may_join(peer):
                 del self._waiting[head]
-                self._let_in(head, peer)
+                self._admit(head, peer)
             elif now >= until:
                 del self._waiting[head]
         if self._waiting:
-            self._look_later()
+            self._poll_later()
 
 
-def sure(may_join: MayJoin) -> MayJoin:
+def rejecting_on_error(may_join: MayJoin) -> MayJoin:
     """Wrap `may_join` so that an exception is logged and rejects only that peer."""
 
     def answer(peer: Peer) -> bool:
