@@ -47,6 +47,8 @@ class Auth:
         self._users: dict[str, _User] = {}
         self._tokens: dict[str, _Token] = {}
         self._given = 0
+        self.checks_renewals = False
+        """Whether renewing a lease needs a valid token, as it does since etcd 3.4.42, 3.5.28 and 3.6.9."""
 
     def add_user(self, name: str, password: str, prefix: str = "", writes: str | None = None) -> None:
         """A user who may read and write what begins with `prefix`; without one, everything. `writes`: and may write
@@ -74,9 +76,11 @@ class Auth:
 
     def check(self, token: str, method: str, arguments: tuple[object, ...], now: int) -> None:
         """Whether that request may be served. A token that is used lives longer."""
-        if method == "lease_keep_alive":
+        if method == "lease_keep_alive" and not self.checks_renewals:
             return
         user = self._user_of(token, now)
+        if method == "lease_keep_alive" and not token:
+            raise EtcdRefused(Refusal.NO_USER)
         if method == "watch" and user is None:
             raise EtcdRefused(Refusal.PERMISSION_DENIED if token else Refusal.NO_USER)
         if user is None and token:

@@ -1,6 +1,6 @@
 """The interface to the registry: the subset of etcd that PALM uses, in etcd's terms.
 
-`palm.net.etcd.registry` implements it for a real etcd, and `palm.sim.registry.client` for the simulated one. The suite
+`palm.runtime.etcd.client` implements it, for a real etcd and for the simulated one. The suite
 in `tests.conformance.ports.registry` checks both against this specification. The interface knows nothing about servers
 or jobs. Every call has a deadline (`timeout_s` in the adapter's settings) and raises only subclasses of
 `palm.errors.RegistryError`.
@@ -16,20 +16,6 @@ Revision = NewType("Revision", int)
 LeaseId = NewType("LeaseId", int)
 
 NO_LEASE = LeaseId(0)
-
-# The retry policy shared by both adapters.
-TRY_S_MIN = 0.5
-"""Minimum time that each endpoint gets when a call's timeout is divided among several endpoints."""
-PAUSE_S, PAUSE_S_MAX = 0.1, 1.0
-"""Initial and maximum backoff after all endpoints, or a stream, have failed. It doubles with each failure."""
-PAUSES_MIN = 5
-"""A backoff is at most the call's timeout divided by this number, so that a lease renewal does not sleep through it."""
-TOKENS_MAX = 3
-"""Maximum number of times that one call re-authenticates. If it needs more, tokens do not work with this registry."""
-REFUSAL_KEPT_S = 30.0
-"""A rejected password is not retried for this long, because etcd spends 0.1 s of CPU time on each check."""
-LISTINGS_MAX = 3
-"""Maximum number of times that a listing restarts because its revision was compacted between two pages."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -60,6 +46,17 @@ class Lease:
 
     id: LeaseId
     ttl_s: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class StorageUsage:
+    """The size of one etcd member's database. etcd rejects all writes once `size_bytes` reaches the quota."""
+
+    size_bytes: int
+    in_use_bytes: int
+    """The part of `size_bytes` that holds data or history. The rest was freed by compaction and is reused."""
+    quota_bytes: int
+    """0 if there is no quota, or etcd does not report it."""
 
 
 def age_ms(lease: LeaseId, now_ms: int) -> int:
@@ -193,6 +190,10 @@ class Registry(Protocol):
 
     def watch(self, prefix: str, after: Revision) -> Watch:
         """Watch keys that start with `prefix` for changes at revisions greater than `after`."""
+        ...
+
+    async def usage(self) -> StorageUsage:
+        """Return the database size and the quota of the member that this client is connected to."""
         ...
 
     async def aclose(self) -> None:

@@ -3,14 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import socket
-import ssl
-from http.client import HTTPConnection, HTTPException, HTTPSConnection
 from ipaddress import ip_address
 
-from palm.errors import RegistryUnavailable
-from palm.net.etcd.settings import WAY_OUT, EtcdSettings
+from palm.errors import RegistryRefused, RegistryUnavailable
+from palm.net.etcd.settings import UNAVAILABLE_ADVICE, EtcdSettings
 
 DEFAULT_ENDPOINT = "127.0.0.1:2379"
 PROBE_S = 0.5
@@ -62,11 +59,10 @@ async def ip_for_others(settings: EtcdSettings) -> str:
         except OSError as error:
             if place == len(settings.targets):
                 why = f"no way to etcd at {', '.join(settings.targets)}: {error.strerror or error}"
-                raise RegistryUnavailable(f"{why}; {WAY_OUT}") from error
-    settings = settings.only(target)
+                raise RegistryUnavailable(f"{why}; {UNAVAILABLE_ADVICE}") from error
     if not ip_address(ip).is_loopback:
         return ip
-    for url in await asyncio.to_thread(_advertised, settings):
+    for url in await _advertised(settings):
         try:
             seen = await local_ip_towards(url)
         except (OSError, ValueError):
@@ -76,23 +72,17 @@ async def ip_for_others(settings: EtcdSettings) -> str:
     return ip
 
 
-def _advertised(settings: EtcdSettings) -> list[str]:
-    """The addresses that etcd's members give to clients, by its JSON gateway; empty if it has none."""
-    host, port = split(settings.endpoints[0])
-    connection = HTTPConnection(host, port, timeout=PROBE_S)
+async def _advertised(settings: EtcdSettings) -> list[str]:
+    """Return the URLs that etcd's members advertise to clients; empty if etcd will not list its members."""
+    from palm.net.etcd.registry import EtcdRegistry  # loads grpc
+
+    registry = EtcdRegistry(settings)
     try:
-        if settings.secure:
-            trust = ssl.create_default_context(cafile=settings.ca or None)
-            if settings.cert:
-                trust.load_cert_chain(settings.cert, settings.key)
-            connection = HTTPSConnection(host, port, timeout=PROBE_S, context=trust)
-        connection.request("POST", "/v3/cluster/member/list", "{}")
-        members = json.loads(connection.getresponse().read()).get("members", [])
-        return [url for member in members for url in member.get("clientURLs", [])]
-    except (OSError, HTTPException, ValueError, AttributeError):
+        return await registry.client_urls()
+    except RegistryRefused:
         return []
     finally:
-        connection.close()
+        await registry.aclose()
 
 
 async def local_ip_towards(endpoint: str) -> str:

@@ -18,7 +18,6 @@ from pathlib import Path
 from typing import Callable, Protocol, Sequence
 
 from palm.errors import HarnessError
-from palm.net.etcd.calls import Calls
 from palm.net.etcd.registry import EtcdRegistry
 from palm.net.etcd.settings import EtcdSettings
 from palm.wire import etcd as wire
@@ -179,12 +178,12 @@ class RealEtcd:
 
     async def compact(self) -> int:
         """Compact the whole history. Returns its number of revisions."""
-        calls = Calls(self.settings)
+        registry = EtcdRegistry(self.settings)
         try:
-            revision = (await calls.unary(wire.STATUS, wire.StatusRequest())).header.revision
-            await calls.unary(wire.COMPACT, wire.CompactionRequest(revision=revision, physical=True))
+            revision = (await registry.calls.send(wire.STATUS, wire.StatusRequest())).header.revision
+            await registry.calls.send(wire.COMPACT, wire.CompactionRequest(revision=revision, physical=True))
         finally:
-            await calls.links.aclose()
+            await registry.aclose()
         return revision - 1
 
     async def refuse_writes(self) -> None:
@@ -197,15 +196,15 @@ class RealEtcd:
         await self._alarm(wire.AlarmRequest.DEACTIVATE)
 
     async def _alarm(self, action: wire.AlarmRequest.Action) -> None:
-        calls = Calls(self.settings)
+        registry = EtcdRegistry(self.settings)
         try:
-            member = (await calls.unary(wire.STATUS, wire.StatusRequest())).header.member_id
+            member = (await registry.calls.send(wire.STATUS, wire.StatusRequest())).header.member_id
             if action == wire.AlarmRequest.ACTIVATE:
                 self._alarmed = member
             request = wire.AlarmRequest(action=action, member_id=self._alarmed, alarm=wire.AlarmRequest.NOSPACE)
-            await calls.unary(wire.ALARM, request)
+            await registry.calls.send(wire.ALARM, request)
         finally:
-            await calls.links.aclose()
+            await registry.aclose()
 
     @property
     def settings(self) -> EtcdSettings:

@@ -23,6 +23,7 @@ from palm.ports.registry import (
     Operation,
     Registry,
     Revision,
+    StorageUsage,
     Watch,
     WatchEvent,
 )
@@ -221,6 +222,9 @@ class ShimRegistry:
 
     async def get(self, prefix: str) -> Listing:
         return await self._ask("get", lambda: self._inner.get(prefix))
+
+    async def usage(self) -> StorageUsage:
+        return await self._ask("usage", self._inner.usage)
 
     async def put(self, key: str, value: bytes, lease: LeaseId = NO_LEASE) -> Revision:
         return await self._change("put", lambda: self._inner.put(key, value, lease))

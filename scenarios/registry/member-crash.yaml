@@ -4,7 +4,7 @@
 palm: scenario/1
 name: registry-member-crash
 about: The registry's leader dies three times, each time for as long as a lease; nobody loses one.
-runs: {worlds: [sim, real], seeds: {pinned: [3, 19], sweep: 200}}
+runs: {worlds: [sim, real], seeds: {pinned: [2, 19], sweep: 200}}
 clock: {limit: 60s, settle: 20s}
 world:
   registry: {members: 3, lease: {ttl: 5s, renew: 1500ms}}

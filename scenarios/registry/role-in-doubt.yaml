@@ -4,7 +4,7 @@
 palm: scenario/1
 name: registry-role-in-doubt
 about: A leader that was deposed and elected again shows its role, though the answers to its writes are lost.
-runs: {worlds: [sim], seeds: {pinned: [1, 5], sweep: 200}}
+runs: {worlds: [sim], seeds: {pinned: [11, 18], sweep: 200}}
 clock: {limit: 90s, settle: 60s}
 world:
   registry: {lease: {ttl: 5s, renew: 1500ms}}

@@ -143,7 +143,7 @@ async def test_a_client_that_stays_at_a_dead_member_is_found_out(three: Cluster)
     """Without the line that goes on to the next endpoint the first check does not hold."""
     world = RealMembers(three, "/palm/twin/")
     try:
-        with planted("stays-at-a-dead-endpoint"):
+        with planted("stays-at-a-dead-member"):
             async with asyncio.timeout(90):
                 with pytest.raises((AssertionError, RegistryError)):
                     await check_a_dead_member_is_left_and_taken_again(world)

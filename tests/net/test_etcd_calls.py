@@ -259,12 +259,12 @@ async def test_rule_09_a_renewal_ends_in_time_whatever_becomes_of_its_channel(on
     async def close_after(moment: int) -> None:
         async with opened(one.settings(endpoints=(proxy.endpoint,), timeout_s=1)) as registry:
             lease = await registry.grant(4)
-            links = registry._calls.links
+            links = registry.calls.endpoints
             link = links.current
             renewal = asyncio.ensure_future(registry.keep_alive(lease.id))
             for _ in range(moment):
                 await asyncio.sleep(0)
-            await links.throw_away(link)
+            await links.discard(link)
             done, _ = await asyncio.wait({renewal}, timeout=10)
             assert done, f"the renewal hangs, as its channel was closed {moment} turns after its begin"
             assert renewal.exception() is None or isinstance(renewal.exception(), RegistryError)

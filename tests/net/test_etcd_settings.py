@@ -6,9 +6,10 @@ import grpc
 import pytest
 
 from palm.errors import AuthRefused, BadRequest, Compacted, LeaseLost, RegistryRefused, RegistryUnavailable
-from palm.net.etcd.answers import Fate, judge
+from palm.net.etcd.grpc_errors import classify_status
 from palm.net.etcd.registry import EtcdRegistry
 from palm.net.etcd.settings import EtcdSettings
+from palm.runtime.etcd.failures import Fate
 
 
 @pytest.mark.parametrize(
@@ -88,7 +89,7 @@ def test_a_certificate_that_cannot_be_read_is_told_at_once() -> None:
 )
 def test_rule_08_answers_are_told_apart(code: grpc.StatusCode, text: str, fate: Fate, error: type[Exception]) -> None:
     """What another endpoint may still answer is not what etcd has refused; Go's own deadline error is the former."""
-    verdict = judge(code, text)
+    verdict = classify_status(code, text)
     assert (verdict.fate, verdict.error) == (fate, error)
 
 
@@ -109,10 +110,10 @@ def test_rule_08_answers_are_told_apart(code: grpc.StatusCode, text: str, fate: 
         ),
         (
             "Failed parsing HTTP/2 (Expected SETTINGS frame as the first frame, got frame type 79)",
-            "another program than etcd has that port",
+            "the program on that port is not etcd",
         ),
     ],
 )
 def test_what_keeps_us_from_an_endpoint_is_told_in_few_words(text: str, told: str) -> None:
     """The endpoint stands before it in every error."""
-    assert judge(grpc.StatusCode.UNAVAILABLE, text).text == told
+    assert classify_status(grpc.StatusCode.UNAVAILABLE, text).text == told

@@ -17,7 +17,7 @@ from palm.net.etcd.settings import EtcdSettings
 from palm.process import endpoints
 from tests.support.aio import in_loop
 from tests.support.cluster import LETTERS, Cluster, cluster
-from tests.support.etcd import etcd, free_ports
+from tests.support.etcd import NEWEST, etcd, etcd_with_auth, free_ports
 
 needs_ipv6 = pytest.mark.skipif(not os.path.exists("/proc/net/if_inet6"), reason="this kernel has no IPv6")
 
@@ -95,7 +95,7 @@ async def test_a_server_beside_etcd_is_dialed_as_etcd_is(monkeypatch: pytest.Mon
     with etcd() as members:
         settings = EtcdSettings(endpoints=members.endpoints)
         assert await endpoints.ip_for_others(settings) == "127.0.0.1"
-        assert [endpoints.split(url) for url in endpoints._advertised(settings)] == [
+        assert [endpoints.split(url) for url in await endpoints._advertised(settings)] == [
             endpoints.split(members.endpoints[0])
         ]
 
@@ -103,8 +103,9 @@ async def test_a_server_beside_etcd_is_dialed_as_etcd_is(monkeypatch: pytest.Mon
         return {"http://etcd-1:2379": "10.0.0.5"}.get(endpoint, "127.0.0.1")
 
     monkeypatch.setattr(endpoints, "local_ip_towards", towards)
-    monkeypatch.setattr(endpoints, "_advertised", lambda settings: ["http://localhost:2379", "http://etcd-1:2379"])
-    assert await endpoints.ip_for_others(settings) == "10.0.0.5"
+    # A current etcd lists its members only to authenticated users.
+    with etcd_with_auth(NEWEST, flags=["--advertise-client-urls=http://localhost:2379,http://etcd-1:2379"]) as members:
+        assert await endpoints.ip_for_others(members.settings(user="palm", password="secret")) == "10.0.0.5"
 
 
 @in_loop

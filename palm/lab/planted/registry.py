@@ -77,21 +77,21 @@ BUGS = (
     # -- the registry's client -----------------------------------------------------------------------------------------
     Planted(
         "watch-resumes-from-the-header",
-        "sim.registry.watches:Watches.told",
-        instead("heard", "{} or setattr(watch, 'handed_on', max(watch.handed_on, answer.value.revision))"),
+        "runtime.etcd.watch:EtcdWatch._follow",
+        instead("feed", "{} or setattr(self._batches, '_delivered', response.header.revision)"),
         "a watch that breaks goes on from the revision of the last answer, and not from what it handed on",
         {"registry/overtaken": "converged", "registry/change-leader": "converged"},
     ),
     Planted(
         "endpoint-blacklisted-for-300-s",
-        "sim.registry.line:Lines.pause",
-        first("return 300_000_000_000"),
+        "runtime.etcd.watch:EtcdWatch._run",
+        instead("delay_ns", "300_000_000_000"),
         "a registry that failed once is not asked again for five minutes",
         {"registry/member-apart": "converged"},
     ),
     Planted(
         "stays-at-a-dead-member",
-        "sim.registry.line:Lines.leave",
+        "runtime.etcd.endpoints:Endpoints._fail_over",
         first("return"),
         "whoever talked to a member of the registry that died goes on to try that one",
         {
@@ -101,26 +101,20 @@ BUGS = (
         },
     ),
     Planted(
-        "stays-at-a-dead-endpoint",
-        "net.etcd.channel:EndpointChannels.leave",
-        first("return"),
-        "the same, in the adapter for etcd",
-    ),
-    Planted(
         "watch-stays-at-a-member-apart",
-        "sim.registry.watches:Watches.told",
-        without("_again"),
+        "runtime.etcd.watch:EtcdWatch._watch_once",
+        instead("on_failure", "self._scheduler.sleep(10**15)"),
         "a watch that a member has ended is not begun again",
     ),
     Planted(
         "watch-stays-at-a-silent-member",
-        "sim.registry.watches:Watches._look",
-        first("line.heard_at = self._process.now()"),
+        "runtime.etcd.endpoints:Endpoints.monitor",
+        first("return"),
         "a watch waits for ever for a member that says nothing",
     ),
     Planted(
         "token-not-renewed",
-        "sim.registry.token:Token.get",
+        "runtime.etcd.token:TokenCache.get",
         first("stale = None"),
         "who has a password is refused for ever once its token has expired",
         {"registry/password": "registered"},

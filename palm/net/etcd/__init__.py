@@ -1,7 +1,7 @@
-"""The pieces of the etcd adapter; `palm.net.etcd.registry.EtcdRegistry` puts them together. The only importers of grpc
-as a client: this file runs before any of them."""
+"""Connects the etcd client of `palm.runtime.etcd` to a real etcd, with gRPC and asyncio."""
 
 import os
 
-# grpc prints C++ lines of its own on failed TLS handshakes; PALM says it once, in its errors. A user's choice stays.
+# This runs before grpc is imported. grpc would print its own lines about failed TLS handshakes, which PALM's errors
+# already report.
 os.environ.setdefault("GRPC_VERBOSITY", "NONE")

@@ -6,7 +6,9 @@ from dataclasses import dataclass, field, replace
 
 from palm.errors import BadRequest
 
-WAY_OUT = "start etcd and name it with --etcd or PALM_ETCD; in development `palm run` without them serves one itself"
+UNAVAILABLE_ADVICE = (
+    "start etcd and give its address in --etcd or PALM_ETCD; without either, `palm run` starts a development registry"
+)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

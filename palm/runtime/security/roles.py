@@ -1,5 +1,4 @@
-"""The etcd roles for users who call, serve or operate: which keys each may write. PALM has no other rights than
-these."""
+"""Defines the etcd roles for callers, servers and operators. All permissions in PALM follow from these roles."""
 
 from __future__ import annotations
 
@@ -10,7 +9,7 @@ from palm.wire.store import store_key
 
 
 class Role(NamedTuple):
-    """May write `prefixes` and `keys`, and read the whole namespace."""
+    """An etcd role that may write `prefixes` and `keys`, and read the whole namespace."""
 
     name: str
     prefixes: tuple[str, ...]
@@ -18,7 +17,7 @@ class Role(NamedTuple):
 
 
 def roles(cluster: str, server: str) -> list[Role]:
-    """The roles for users who only call, who serve `server`, and who operate."""
+    """Return the roles for callers, for instances of `server`, and for operators, in that order."""
     base = cluster_prefix(cluster)
     calls = f"{base}clients/"
     return [
@@ -33,7 +32,7 @@ def roles(cluster: str, server: str) -> list[Role]:
 
 
 def commands(cluster: str, role: Role) -> list[list[str]]:
-    """The arguments of the `etcdctl` calls that make the role."""
+    """Return the arguments of the `etcdctl` commands that create the role."""
     grant = ["role", "grant-permission", role.name]
     return [
         ["role", "add", role.name],
@@ -41,3 +40,24 @@ def commands(cluster: str, role: Role) -> list[list[str]]:
         *([*grant, "readwrite", "--prefix", prefix] for prefix in role.prefixes),
         *([*grant, "readwrite", key] for key in role.keys),
     ]
+
+
+def advice_for_write(key: str) -> str:
+    """Name the least privileged role that may write `key`, for the message of a permission error."""
+    match key.split("/"):
+        case ["", "palm", _, "secure"]:
+            return "only an etcd administrator may change a cluster's security: use --user root"
+        case ["", "palm", cluster, _, server, *_]:
+            for role in roles(cluster, server):
+                if key in role.keys or key.startswith(role.prefixes):
+                    return f"the etcd user needs the role {role.name}; see `palm secure roles`"
+    return f"the etcd user may not write {key!r}"
+
+
+def advice_for_read(key: str) -> str:
+    """Name the roles that may read `key`, for the message of a permission error."""
+    match key.split("/"):
+        case ["", "palm", cluster, _, *_]:
+            call, serve, operate = (role.name for role in roles(cluster, "SERVER"))
+            return f"the etcd user needs one of the roles {call}, {serve} or {operate}; see `palm secure roles`"
+    return f"the etcd user may not read {key!r}"

@@ -12,21 +12,36 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, Literal
 
+from palm.fake_etcd import convert
 from palm.fake_etcd import values as v
 from palm.fake_etcd.auth import Auth
+from palm.fake_etcd.calls import CALLS
 from palm.fake_etcd.member import Backup, Etcd
 from palm.ports.host import Timer
+from palm.runtime.etcd.failures import CONNECTION_REFUSED, Failure, classify
 from palm.sim.draws import DrawKey
 from palm.sim.kernel import Clock
 from palm.sim.network import Ends, Network, Rule
 from palm.sim.registry.members import PLACE as PLACE
 from palm.sim.registry.members import Members
-from palm.sim.registry.session import RegistryAnswer, RegistryRequest, RegistrySession
+from palm.sim.registry.session import RegistryRequest, RegistryResponse, RegistrySession
 from palm.sim.user_code.import_time import EPOCH_NS
+from palm.wire import etcd as wire
 
-PATIENCE_NS = 1_000_000_000
+LEASE_EXTENSION_NS = 1_000_000_000
 """What a new leader gives each lease beside its whole ttl: etcd's election timeout."""
-WRITES = frozenset({"put", "delete_range", "txn", "lease_grant", "lease_revoke"})
+_KEY_WRITES = frozenset({wire.PUT.name, wire.DELETE_RANGE.name, wire.TXN.name})
+WRITES = _KEY_WRITES | {wire.LEASE_GRANT.name, wire.LEASE_REVOKE.name}
+_NEED_SPACE = frozenset({wire.PUT.name, wire.TXN.name, wire.LEASE_GRANT.name})
+_WITH_KEYS: dict[str, Callable[[Any], object]] = {
+    wire.RANGE.name: convert.range_request,
+    wire.PUT.name: convert.put_request,
+    wire.DELETE_RANGE.name: convert.delete_request,
+    wire.TXN.name: convert.txn_request,
+    wire.WATCH.name: convert.watch_request,
+}
+_AUTH_NAMES = {wire.WATCH.name: "watch", wire.LEASE_KEEP_ALIVE.name: "lease_keep_alive"}
+NO_LEADER = classify("UNAVAILABLE", "etcdserver: no leader")
 Applied = Literal["all", "none", "some"]
 USER, PASSWORD = "palm", "secret"
 """Whom a registry knows that wants to know who asks."""
@@ -68,25 +83,25 @@ class RegistryServer:
         self._tick: Timer | None = None
         self._tick_at = 0
         self._sessions: dict[RegistrySession, Callable[[], None]] = {}
-        self._streams: dict[int, RegistrySession] = {}
+        self._streams: dict[int, tuple[RegistrySession, int]] = {}
         self._parked: list[tuple[RegistrySession, RegistryRequest]] = []
         self._saved: Backup | None = None
         self._crashed: set[int] = set()
         """Members that stay down until they are restarted, whatever other fault ends."""
         self.members = Members(
-            network, members, on_leader=self._led, on_touch=self._touched, on_streams=self._end_streams
+            network, members, on_leader=self._on_leader, on_touch=self._on_rejoin, on_streams=self._end_streams
         )
 
     def open(
         self,
         client: tuple[str, str],
         name: str,
-        heard: Callable[[list[RegistryAnswer]], None],
+        on_responses: Callable[[list[RegistryResponse]], None],
         lost: Callable[[], None],
         member: int = 0,
     ) -> RegistrySession:
         """Open a session for a client. `lost` is called when the client notices that the server has closed it."""
-        session = RegistrySession(self, member, self.members.places[member], client, name, heard)
+        session = RegistrySession(self, member, self.members.places[member], client, name, on_responses)
         self._sessions[session] = lost
         return session
 
@@ -193,26 +208,26 @@ class RegistryServer:
     def expire(self, lease: int) -> None:
         """End a lease now, as if it had not been renewed. Raises EtcdRefused if there is none."""
         self.etcd.lease_revoke(lease, self.kernel.now)
-        self._bit("expire")
-        self._settle()
+        self._count("expire")
+        self._flush()
 
     def compact(self, revision: int | None = None) -> None:
         """Forget the history below `revision`, or below the newest one."""
         self.etcd.compact(self.etcd.revision if revision is None else revision, self.kernel.now)
-        self._bit("compact")
-        self._settle()
+        self._count("compact")
+        self._flush()
 
     def lag_watch(self, by_ns: int) -> None:
         """Delay all events to watches from now on. 0 ends this, and late events come at once."""
         self._lag_ns = by_ns
         if not by_ns:
             late, self._late = self._late, []
-            for moment, timer, say in late:
+            for moment, timer, send in late:
                 if moment > self.kernel.now:
                     timer.cancel()
-                    self.kernel.call_soon(say)
+                    self.kernel.call_soon(send)
             self._watches_at = self.kernel.now
-        self._settle()
+        self._flush()
 
     def drop_watches(self) -> None:
         """Break every session that has a watch."""
@@ -224,7 +239,7 @@ class RegistryServer:
         for session, lost in list(self._sessions.items()):
             here, there = session.up.path.src, session.up.path.dst
             if self.network.meant(ends, here, there) or self.network.meant(ends, there, here):
-                session.forget()
+                session.close_at_server()
                 self.kernel.call_soon(lost)
                 broken += 1
         return broken
@@ -248,99 +263,86 @@ class RegistryServer:
         assert self.auth is not None, "a registry that wants no password has none to change"
         self.auth.set_password(USER, PASSWORD)
 
-    # -- serving -------------------------------------------------------------------------------------------------
+    # -- requests ------------------------------------------------------------------------------------------------------
 
-    def asked(self, session: RegistrySession, ask: RegistryRequest) -> None:
-        """A request has arrived."""
+    def on_request(self, session: RegistrySession, request: RegistryRequest) -> None:
         members, member = self.members, session.member
         if not members.up[member]:
-            self._bit(members.places[member] if self.is_up else "down")
-            session.say(ask.number, absent="connection refused")
-        elif ask.method == "hello" and members.count > 1:
-            self._later(partial(session.say, ask.number))  # whoever is up can say that much
+            self._count(members.places[member] if self.is_up else "down")
+            session.respond(request.number, CONNECTION_REFUSED)
+        elif isinstance(request.message, wire.WatchCancelRequest):
+            self._close_stream(session, request.message.watch_id)
+        elif not request.require_leader:
+            self._respond_soon(session, request.number, request.method.response())  # a ping
         elif not members.serves(member):
-            self._bit("lose-quorum")
+            self._count("lose-quorum")
             if members.is_unaware(member):
-                self._parked.append((session, ask))
+                self._parked.append((session, request))
             else:
-                self._later(partial(session.say, ask.number, absent="no leader"))
-        elif self._unsure and ask.method in WRITES:
-            self._doubt(session, ask)
-            self._settle()
+                self._respond_soon(session, request.number, NO_LEADER)
         else:
-            self._answer(session, ask)
-            self._settle()
+            self._serve(session, request)
+            self._flush()
 
-    def _answer(self, session: RegistrySession, ask: RegistryRequest) -> None:
+    def on_close(self, session: RegistrySession) -> None:
+        self._sessions.pop(session, None)
+        for number in list(session.streams):
+            self._close_stream(session, number)
+
+    def _serve(self, session: RegistrySession, request: RegistryRequest) -> None:
+        loses_response = self._unsure > 0 and request.method.name in WRITES
         try:
-            value = self._do(session, ask)
+            response = None if loses_response and not self._applies_unsure_write() else self._execute(session, request)
         except v.EtcdRefused as refusal:
             if refusal.refusal is v.Refusal.AUTH_FAILED:
-                self._bit("refuse")
-            self._later(partial(session.say, ask.number, refusal=refusal))
-        else:
-            self._later(partial(session.say, ask.number, value=value))
+                self._count("refuse")
+            self._respond_soon(session, request.number, classify(refusal.code, str(refusal)))
+            return
+        if loses_response:
+            self._unsure -= 1
+            self._count("unsure")
+        elif response is not None:
+            self._respond_soon(session, request.number, response)
 
-    def _doubt(self, session: RegistrySession, ask: RegistryRequest) -> None:
-        """Apply the write or not, without an answer. A refusal is answered."""
+    def _applies_unsure_write(self) -> bool:
         self._unsure_count += 1
-        by_chance = self._unsure_applied == "some" and self._unsure_key.unit(self._unsure_count) < 0.5
-        if self._unsure_applied == "all" or by_chance:
-            try:
-                self._do(session, ask)
-            except v.EtcdRefused as refusal:
-                self._later(partial(session.say, ask.number, refusal=refusal))
-                return
-        self._unsure -= 1
-        self._bit("unsure")
+        if self._unsure_applied == "some":
+            return self._unsure_key.unit(self._unsure_count) < 0.5
+        return self._unsure_applied == "all"
 
-    def forget(self, session: RegistrySession) -> None:
-        """The session has ended."""
-        self._sessions.pop(session, None)
-        for stream in session.streams:
-            self._streams.pop(stream, None)
-            self.etcd.watch_close(stream)
+    def _execute(self, session: RegistrySession, request: RegistryRequest) -> wire.Message | None:
+        """Apply a request and return its response. A watch has none, as it responds on its stream."""
+        now, name, message = self.kernel.now, request.method.name, request.message
+        if name == wire.AUTHENTICATE.name:
+            if self.auth is None:
+                raise v.EtcdRefused(v.Refusal.AUTH_DISABLED)
+            return wire.AuthenticateResponse(token=self.auth.authenticate(message.name, message.password, now))
+        self._authorize(session, request)
+        if name == wire.WATCH.name:
+            stream = session.streams[request.number] = self.etcd.watch_open(now)
+            self._streams[stream] = session, request.number
+            watch = replace(convert.watch_request(message), progress_notify=self.notifies_progress)
+            self.etcd.watch_create(stream, watch, now)
+            return None
+        if name == wire.STATUS.name:
+            size = self.etcd.size_bytes if self.has_space else self.etcd.quota_bytes
+            return wire.StatusResponse(db_size=size, db_size_in_use=size, db_size_quota=self.etcd.quota_bytes)
+        if not self.has_space and name in _NEED_SPACE:
+            self._count("no space")
+            raise v.EtcdRefused(v.Refusal.NO_SPACE)
+        response: wire.Message = CALLS[request.method.path](self.etcd, message, now)
+        if self.history is not None:
+            self._keep_history(self.history)
+        return response
 
-    def _do(self, session: RegistrySession, ask: RegistryRequest) -> Any:
-        now = self.kernel.now
-        if self.auth is not None and ask.method not in ("hello", "authenticate", "unwatch", "progress"):
-            self.auth.check(ask.token, ask.method, ask.arguments, now)
-        if session.client in self.readers and ask.method in ("put", "txn", "delete_range"):
+    def _authorize(self, session: RegistrySession, request: RegistryRequest) -> None:
+        name = request.method.name
+        if self.auth is not None:
+            arguments = (_WITH_KEYS[name](request.message),) if name in _WITH_KEYS else ()
+            self.auth.check(request.token, _AUTH_NAMES.get(name, name), arguments, self.kernel.now)
+        if name in _KEY_WRITES and session.client in self.readers:
             self.readers[session.client] += 1
             raise v.EtcdRefused(v.Refusal.PERMISSION_DENIED)
-        match ask.method:
-            case "hello":
-                return None
-            case "authenticate":
-                if self.auth is None:
-                    raise v.EtcdRefused(v.Refusal.AUTH_DISABLED)
-                user, password = ask.arguments
-                return self.auth.authenticate(user, password, now)
-            case "watch":
-                (request,) = ask.arguments
-                stream = self.etcd.watch_open(now)
-                self._streams[stream] = session
-                session.streams[stream] = None
-                self.etcd.watch_create(stream, replace(request, progress_notify=self.notifies_progress), now)
-                return stream
-            case "unwatch":
-                (stream,) = ask.arguments
-                if stream in session.streams:
-                    self._close_stream(session, stream)
-                return None
-            case "progress":
-                (stream,) = ask.arguments
-                if stream in session.streams:
-                    self.etcd.progress(stream, now)
-                return None
-            case "put" | "txn" | "lease_grant" if not self.has_space:
-                self._bit("no space")
-                raise v.EtcdRefused(v.Refusal.NO_SPACE)
-            case _:
-                value = getattr(self.etcd, ask.method)(*ask.arguments, now)
-                if self.history is not None:
-                    self._keep_history(self.history)
-                return value
 
     def _keep_history(self, revisions: int) -> None:
         oldest = self.etcd.revision - revisions
@@ -349,82 +351,86 @@ class RegistryServer:
 
     # -- who leads -----------------------------------------------------------------------------------------------------
 
-    def _led(self, leader: int | None) -> None:
+    def _on_leader(self, leader: int | None) -> None:
         if leader is None:
             self.etcd.demote()
         else:
-            self.etcd.promote(self.kernel.now, PATIENCE_NS)
+            self.etcd.promote(self.kernel.now, LEASE_EXTENSION_NS)
 
-    def _touched(self, member: int) -> None:
+    def _on_rejoin(self, member: int) -> None:
         """The member sees a leader again. It now answers the reads and renewals that came meanwhile. Writes were lost
         on their way to the former leader."""
         parked, self._parked = self._parked, [one for one in self._parked if one[0].member != member]
-        for session, ask in parked:
-            if session.member == member and not session.closed and ask.method not in WRITES:
-                self._answer(session, ask)
-        self._settle()
+        for session, request in parked:
+            if session.member == member and not session.closed and request.method.name not in WRITES:
+                self._serve(session, request)
+        self._flush()
 
     def _end_streams(self, member: int) -> None:
         for session in list(self._sessions):
             if session.member == member:
-                for stream in list(session.streams):
-                    if not session.closed:  # what was lost on its way has broken it
-                        self._bit("lose-quorum")
-                        self._close_stream(session, stream)
-                        session.say(0, stream=stream, absent="no leader")
+                for number in list(session.streams):
+                    if not session.closed:  # losing the previous response breaks the session
+                        self._count("lose-quorum")
+                        self._close_stream(session, number)
+                        session.respond(number, NO_LEADER)
 
-    def _close_stream(self, session: RegistrySession, stream: int) -> None:
-        del session.streams[stream], self._streams[stream]
-        self.etcd.watch_close(stream)
+    def _close_stream(self, session: RegistrySession, number: int) -> None:
+        stream = session.streams.pop(number, None)
+        if stream is not None:
+            del self._streams[stream]
+            self.etcd.watch_close(stream)
 
-    # -- what watches hear ---------------------------------------------------------------------------------------------
+    # -- watch events --------------------------------------------------------------------------------------------------
 
-    def _settle(self) -> None:
-        """Send the events of watches, and set a timer for etcd's next action."""
+    def _flush(self) -> None:
+        """Send the pending watch events, and set a timer for etcd's next deadline."""
         for stream in self.etcd.ready():
-            session = self._streams[stream]
+            session, number = self._streams[stream]
             if self.members.serves(session.member):
                 for answer in self.etcd.watch_take(stream):
-                    self._say(session, stream, answer)
+                    self._send_to_watch(session, number, answer)
         deadline = self.etcd.deadline
         if deadline is not None and (self._tick is None or deadline < self._tick_at):
             if self._tick is not None:
                 self._tick.cancel()
             self._tick_at = deadline
-            self._tick = self.kernel.call_at(deadline, self._ticked)
+            self._tick = self.kernel.call_at(deadline, self._on_tick)
 
-    def _say(self, session: RegistrySession, stream: int, answer: v.WatchAnswer) -> None:
+    def _send_to_watch(self, session: RegistrySession, number: int, answer: v.WatchAnswer) -> None:
         if answer.events:
             self.on_watch(session.down.dst, len(answer.events))
-        say = partial(session.say, 0, stream=stream, value=answer)
-        if self.progress_overtakes and answer.watch_id == -1:
-            self._later(say)
+        response = convert.watch_response(answer)
+        is_progress = not (answer.events or answer.created or answer.canceled)
+        if answer.created or (is_progress and self.progress_overtakes):
+            self._respond_soon(session, number, response)
             return
         if self._lag_ns:
-            self._bit("lag-watch")
-        # What was said late must not be overtaken when the lag ends: a stream keeps its order.
+            self._count("lag-watch")
+        # A stream keeps its order, so delayed events must not be overtaken when the lag ends.
         self._watches_at = max(self._watches_at, self.kernel.now + self._answer_ns + self._lag_ns)
-        timer = self.kernel.call_at(self._watches_at, say)
+        send = partial(session.respond, number, response)
+        timer = self.kernel.call_at(self._watches_at, send)
         if self._lag_ns:
-            self._late.append((self._watches_at, timer, say))
+            self._late.append((self._watches_at, timer, send))
 
-    def _ticked(self) -> None:
+    def _on_tick(self) -> None:
         self._tick = None
         if self.is_up:
             self.etcd.tick(self.kernel.now)
-            self._settle()
+            self._flush()
 
-    def _later(self, say: Callable[[], None]) -> None:
-        self.kernel.call_at(self.kernel.now + self._answer_ns, say)
+    def _respond_soon(self, session: RegistrySession, number: int, outcome: wire.Message | Failure) -> None:
+        self.kernel.call_at(self.kernel.now + self._answer_ns, partial(session.respond, number, outcome))
 
     def _break_sessions(self, why: str, *, watching: bool = False, member: int | None = None) -> None:
         for session, lost in list(self._sessions.items()):
             if (watching and not session.streams) or (member is not None and session.member != member):
                 continue
-            self._bit(why)
+            self._count(why)
             if self.network.passes(session.down.path.src, session.down.path.dst):
                 session.down.after_all(lost, session.down.path.link.delay.sample(0.5))
-            session.forget()
+            session.close_at_server()
 
-    def _bit(self, trouble: str) -> None:
+    def _count(self, trouble: str) -> None:
         self.bitten[trouble] = self.bitten.get(trouble, 0) + 1

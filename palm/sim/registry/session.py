@@ -1,62 +1,54 @@
-"""A client's connection to one member of the simulated registry: a pipe each way, and what is said on them.
+"""The simulated equivalent of one TCP connection between a client and a registry member: a pipe in each direction.
 
-What is lost on it is lost with all that comes after, as on a stream, and the client makes a new one.
+A stream has no gaps, so losing one response breaks the session, and the client has to open a new one.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass, field
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
-from palm.fake_etcd import values as v
+from palm.runtime.etcd.failures import Failure
 from palm.sim.kernel import NANOSECONDS
 from palm.sim.network import Network, Pipe
 from palm.sim.registry.members import PLACE
+from palm.wire import etcd as wire
 
-_LINGER_NS = 15 * NANOSECONDS  # a session whose client was cut off as it died is forgotten after this long
+_LINGER_NS = 15 * NANOSECONDS  # how long the server keeps a session whose close it could not receive
 
 
-@dataclass(frozen=True, slots=True)
-class RegistryRequest:
-    """One request. `number` counts the requests of a session, from 1."""
+class RegistryRequest(NamedTuple):
+    """One etcd request. `number` increases within a connection, and also identifies the stream of a watch."""
 
     number: int
-    method: str
-    arguments: tuple[Any, ...] = ()
-    token: str = field(default="", repr=False)
+    method: wire.Method[Any, Any]
+    message: Any  # of `method.request`; for a watch, a WatchCreateRequest or a WatchCancelRequest
+    token: str = ""
+    require_leader: bool = True
 
 
-@dataclass(frozen=True, slots=True)
-class RegistryAnswer:
-    """What came of request `number`: etcd's answer, its refusal, or `absent` saying why nobody could decide it.
+class RegistryResponse(NamedTuple):
+    """A response to request `number`. `sequence` counts the responses of a session from 1, which reveals gaps."""
 
-    `number` 0 is for what a watch stream says unasked: `stream` and a list of its answers. `place` counts everything
-    that the server has said on the session, from 1, so that a gap is seen.
-    """
-
-    place: int
+    sequence: int
     number: int
-    value: Any = None
-    refusal: v.EtcdRefused | None = None
-    absent: str = ""
-    stream: int = 0
+    outcome: wire.Message | Failure
 
 
 class Server(Protocol):
-    """What a session needs of the registry."""
+    """The part of the registry that a session uses."""
 
     @property
     def network(self) -> Network: ...
 
-    def asked(self, session: RegistrySession, ask: RegistryRequest) -> None: ...
-    def forget(self, session: RegistrySession) -> None: ...
+    def on_request(self, session: RegistrySession, request: RegistryRequest) -> None: ...
+    def on_close(self, session: RegistrySession) -> None: ...
 
 
 class RegistrySession:
-    """A client's connection to one member, with both ends."""
+    """Both ends of a client's connection to one member."""
 
-    __slots__ = ("_last_asked", "_server", "client", "closed", "down", "member", "said", "streams", "up")
+    __slots__ = ("_last_request", "_responses", "_server", "client", "closed", "down", "member", "streams", "up")
 
     def __init__(
         self,
@@ -65,51 +57,52 @@ class RegistrySession:
         place: str,
         client: tuple[str, str],
         name: str,
-        heard: Callable[[list[RegistryAnswer]], None],
+        on_responses: Callable[[list[RegistryResponse]], None],
     ) -> None:
         network, there = server.network, (place, PLACE)
         self._server = server
         self.member = member
         self.client = client
-        """The client's host, and its label."""
-        self.up: Pipe[RegistryRequest] = network.pipe(client, there, f"{name}/up", self._asked)
-        self.down: Pipe[RegistryAnswer] = network.pipe(there, client, f"{name}/down", heard)
-        self.streams: dict[int, None] = {}
-        self.said = 0
+        """The client's host and label."""
+        self.up: Pipe[RegistryRequest] = network.pipe(client, there, f"{name}/up", self._on_requests)
+        self.down: Pipe[RegistryResponse] = network.pipe(there, client, f"{name}/down", on_responses)
+        self.streams: dict[int, int] = {}
+        """The etcd stream of each open watch, by the number of the request that created it."""
         self.closed = False
-        self._last_asked = 0
+        self._responses = 0
+        self._last_request = 0
 
-    def ask(self, ask: RegistryRequest) -> None:
-        """Send a request, which may be lost."""
-        self.up.send(ask, (repr(ask).encode(),))
+    def send(self, request: RegistryRequest) -> None:
+        """Send a request from the client. It may be lost."""
+        self.up.send(request, (request.method.name.encode(), request.message.SerializeToString()))
 
-    def leave(self) -> None:
-        """The client closes the session. The server notices this after the requests."""
-        self.down.closed = True
-        if self._server.network.passes(self.up.path.src, self.up.path.dst):
-            self.up.after_all(self.forget, self.up.path.link.delay.sample(0.5))
-        else:
-            clock = self._server.network.kernel
-            clock.call_at(clock.now + _LINGER_NS, self.forget)
-
-    def say(self, number: int, **what: Any) -> None:
-        """Send an answer, unless the session has broken. If the answer is certainly lost, the session breaks."""
+    def respond(self, number: int, outcome: wire.Message | Failure) -> None:
+        """Send a response from the server, unless the session has broken. Losing the response breaks it."""
         if self.closed:
             return
-        self.said += 1
-        answer = RegistryAnswer(self.said, number, **what)
-        if not self.down.send(answer, (repr(answer).encode(),)):
-            # A stream has no holes: what is lost takes the rest with it, and the client finds it silent.
-            self.forget()
+        self._responses += 1
+        data = outcome.text.encode() if isinstance(outcome, Failure) else outcome.SerializeToString()
+        if not self.down.send(RegistryResponse(self._responses, number, outcome), (data,)):
+            self.close_at_server()
 
-    def forget(self) -> None:
+    def close_at_client(self) -> None:
+        """Close the client's end. The server notices this after the requests that are in flight."""
+        self.down.closed = True
+        if self._server.network.passes(self.up.path.src, self.up.path.dst):
+            self.up.after_all(self.close_at_server, self.up.path.link.delay.sample(0.5))
+        else:
+            clock = self._server.network.kernel
+            clock.call_at(clock.now + _LINGER_NS, self.close_at_server)
+
+    def close_at_server(self) -> None:
+        """Close the server's end, without telling the client."""
         self.closed = True
         self.up.closed = True
-        self._server.forget(self)
+        self._server.on_close(self)
 
-    def _asked(self, asks: list[RegistryRequest]) -> None:
-        self.up.taken(len(asks))
-        for ask in asks:
-            if ask.number > self._last_asked and not self.closed:  # else a copy, or overtaken: streams have neither
-                self._last_asked = ask.number
-                self._server.asked(self, ask)
+    def _on_requests(self, requests: list[RegistryRequest]) -> None:
+        self.up.taken(len(requests))
+        for request in requests:
+            if request.number > self._last_request and not self.closed:  # a stream neither duplicates nor reorders
+                self._last_request = request.number
+                self._server.on_request(self, request)

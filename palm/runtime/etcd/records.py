@@ -1,9 +1,11 @@
-"""Between the port's values and etcd's messages, and the type checks at that door.
+"""Converts between the registry port's values and etcd's protobuf messages.
 
-A wrong type must not get past here: protobuf takes None for "unset", so `key=None` would go out as an empty key.
+Arguments of the wrong type raise `TypeError` here. Protobuf treats None as "unset" and would send an empty key.
 """
 
 from __future__ import annotations
+
+from collections.abc import Sequence
 
 from palm.ports.registry import (
     ChangeKind,
@@ -12,14 +14,12 @@ from palm.ports.registry import (
     Delete,
     Get,
     LeaseId,
-    Listing,
     Operation,
     Put,
     Record,
     Revision,
     WatchEvent,
 )
-from palm.ports.registry_arguments import check_guard, key_bytes, value_bytes, whole
 from palm.wire import etcd as wire
 
 _TARGETS = {
@@ -37,18 +37,36 @@ _OPERATORS = {
 }
 
 
+def key_bytes(key: str, what: str = "key") -> bytes:
+    """Encode a key. Surrogate escapes stand for the invalid UTF-8 that other programs may have written."""
+    if not isinstance(key, str) or not key:
+        raise TypeError(f"{what} must be a non-empty str, not {key!r}")
+    try:
+        return key.encode("utf-8", "surrogateescape")
+    except UnicodeEncodeError as error:
+        raise TypeError(f"{what} {key!r} cannot be encoded as UTF-8") from error
+
+
+def int64(number: object, what: str) -> int:
+    if not isinstance(number, int) or isinstance(number, bool) or not -(2**63) <= number < 2**63:
+        raise TypeError(f"{what} must be a 64-bit int, not {number!r}")
+    return number
+
+
 def prefix_range(prefix: str) -> tuple[bytes, bytes]:
-    """First key, and the first key after, of all that begin with `prefix`."""
+    """Return the start and the exclusive end of the range of keys that begin with `prefix`."""
     first = key_bytes(prefix, "prefix")
     return first, wire.prefix_end(first)
 
 
 def put_request(put: Put) -> wire.PutRequest:
-    return wire.PutRequest(key=key_bytes(put.key), value=value_bytes(put.value), lease=whole(put.lease, "lease"))
+    if not isinstance(put.value, bytes):
+        raise TypeError(f"value must be bytes, not {type(put.value).__name__}")
+    return wire.PutRequest(key=key_bytes(put.key), value=put.value, lease=int64(put.lease, "lease"))
 
 
 def txn_request(
-    compare: tuple[Compare, ...], then: tuple[Operation, ...], otherwise: tuple[Operation, ...]
+    compare: Sequence[Compare], then: Sequence[Operation], otherwise: Sequence[Operation]
 ) -> wire.TxnRequest:
     return wire.TxnRequest(
         compare=[_compare(guard) for guard in compare],
@@ -68,30 +86,29 @@ def record(kv: wire.KeyValue) -> Record:
     )
 
 
-def listing(kvs: list[wire.KeyValue], revision: int) -> Listing:
-    return Listing(records=tuple(record(kv) for kv in kvs), revision=Revision(revision))
-
-
-def change(event: wire.Event) -> WatchEvent:
+def watch_event(event: wire.Event) -> WatchEvent:
     kind = ChangeKind.DELETE if event.type == wire.Event.DELETE else ChangeKind.PUT
     return WatchEvent(kind=kind, record=record(event.kv))
 
 
-def committed(answer: wire.TxnResponse) -> Committed:
+def committed(response: wire.TxnResponse) -> Committed:
     return Committed(
-        succeeded=answer.succeeded,
-        revision=Revision(answer.header.revision),
-        responses=tuple(_response(one) for one in answer.responses),
+        succeeded=response.succeeded,
+        revision=Revision(response.header.revision),
+        responses=tuple(_response(one) for one in response.responses),
     )
 
 
 def _compare(guard: Compare) -> wire.Compare:
-    check_guard(guard)
+    if not isinstance(guard, Compare) or guard.target not in _TARGETS or guard.operator not in _OPERATORS:
+        raise TypeError(f"a guard must be a Compare of {', '.join(_TARGETS)} by {', '.join(_OPERATORS)}, not {guard!r}")
     message = wire.Compare(key=key_bytes(guard.key), target=_TARGETS[guard.target], result=_OPERATORS[guard.operator])
-    if isinstance(guard.value, bytes):
+    if guard.target == "value":
+        if not isinstance(guard.value, bytes):
+            raise TypeError(f"a value must be compared with bytes, not {guard.value!r}")
         message.value = guard.value
         return message
-    number = guard.value
+    number = int64(guard.value, f"the operand of a {guard.target} comparison")
     match guard.target:
         case "version":
             message.version = number
@@ -118,11 +135,11 @@ def _request_op(operation: Operation) -> wire.RequestOp:
     raise TypeError(f"an operation must be Put, Delete or Get, not {operation!r}")
 
 
-def _response(answer: wire.ResponseOp) -> tuple[Record, ...] | int | None:
-    match answer.WhichOneof("response"):
+def _response(response: wire.ResponseOp) -> tuple[Record, ...] | int | None:
+    match response.WhichOneof("response"):
         case "response_range":
-            return tuple(record(kv) for kv in answer.response_range.kvs)
+            return tuple(record(kv) for kv in response.response_range.kvs)
         case "response_delete_range":
-            return answer.response_delete_range.deleted
+            return response.response_delete_range.deleted
         case _:
             return None

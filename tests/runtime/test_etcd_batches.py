@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from palm.net.etcd.batches import Batches
+from palm.runtime.etcd.batches import Batches
 from palm.wire import etcd as wire
 
 
@@ -31,7 +31,7 @@ def test_rule_02_a_break_within_a_revision_takes_all_of_it_again() -> None:
     """The held part is dropped with its stream, and the revision is asked for anew, whole."""
     batches = Batches(after=4)
     batches.feed([event(5, b"a"), event(5, b"b")], more=True)
-    batches.broken()
+    batches.drop_incomplete()
     assert batches.resume_at == 5
     assert revisions(batches.feed([event(5, b"a"), event(5, b"b"), event(5, b"c")], more=False)) == [5, 5, 5]
 
@@ -71,6 +71,6 @@ def test_any_fragments_and_breaks_give_every_revision_once_and_whole(
             assert all(item.count(revision) == sizes[revision - 1] for revision in set(item)), "half a revision"
             step += 1
             if step in breaks:
-                batches.broken()
+                batches.drop_incomplete()
                 break
     assert got == [one.kv.mod_revision for one in history]

@@ -1,0 +1,259 @@
+"""A connection to one etcd member over a gRPC channel. Turns gRPC's exceptions into `Failure` values."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
+from typing import Any
+
+import grpc
+import grpc.aio
+
+from palm.core.text.lines import in_utf8
+from palm.errors import BadRequest, RegistryRefused, RegistryUnavailable
+from palm.net.etcd.grpc_errors import classify_status
+from palm.net.etcd.settings import EtcdSettings
+from palm.net.system.forks import no_grpc_in_children
+from palm.runtime.etcd.failures import CONNECTION_LOST, TIMED_OUT, Failure, Fate
+from palm.wire import etcd as wire
+
+DEADLINE_MARGIN_S = 0.25
+"""Our own timeout follows gRPC's by this much. gRPC never wakes a call that is writing when its channel closes."""
+GRACE_ITERATIONS = 16
+"""Event loop iterations that a call gets after its timeout. A lease renewal on a new stream needs 12."""
+
+_STREAM_ENDED = Failure(Fate.UNSURE, RegistryUnavailable, "etcd ended the stream")
+_CLOSED_BEFORE_SENDING = Failure(Fate.UNSENT, RegistryUnavailable, CONNECTION_LOST.text)
+
+_CHANNEL_OPTIONS = (
+    # Otherwise a new channel may reuse the dead TCP connection of the one that it replaces.
+    ("grpc.use_local_subchannel_pool", 1),
+    # etcd closes connections that ping more often than every 5 s. keepalive_timeout_ms alone has no effect.
+    ("grpc.keepalive_time_ms", 10_000),
+    ("grpc.keepalive_timeout_ms", 4_000),
+    ("grpc.http2.ping_timeout_ms", 4_000),
+    # With the defaults, a client stays disconnected for seconds after etcd is back.
+    ("grpc.initial_reconnect_backoff_ms", 200),
+    ("grpc.min_reconnect_backoff_ms", 2_000),  # despite its name, the timeout of one connection attempt
+    ("grpc.max_reconnect_backoff_ms", 500),
+    # Endpoints are reached directly, not through the user's web proxy.
+    ("grpc.enable_http_proxy", 0),
+    ("grpc.service_config_disable_resolution", 1),
+)
+
+
+class Dialer:
+    """Creates connections. Raises `BadRequest` if a certificate file cannot be read."""
+
+    def __init__(self, settings: EtcdSettings) -> None:
+        self._settings = settings
+        self._credentials = _read_credentials(settings) if settings.secure else None
+        self._pid = os.getpid()
+
+    def dial(self, endpoint: str) -> GrpcConnection:
+        _check_not_forked(self._pid)
+        options = [*_CHANNEL_OPTIONS, ("grpc.max_receive_message_length", self._settings.receive_bytes_max)]
+        if self._credentials is not None:
+            # Pick up renewed certificates. A file may be missing for a moment while it is replaced.
+            with suppress(BadRequest):
+                self._credentials = _read_credentials(self._settings)
+        with no_grpc_in_children():
+            if self._credentials is None:
+                return GrpcConnection(grpc.aio.insecure_channel(endpoint, options=options))
+            return GrpcConnection(grpc.aio.secure_channel(endpoint, self._credentials, options=options))
+
+
+class GrpcConnection:
+    """Implements `palm.runtime.etcd.connection.Connection`. Belongs to one event loop."""
+
+    def __init__(self, channel: Any) -> None:  # grpc's channels and calls are untyped
+        self._channel = channel
+        self._pid = os.getpid()
+        self._is_closed = False
+        self._watches: set[GrpcWatchStream] = set()
+        self._idle_renewal: tuple[str, Any] | None = None
+        """The token and the stream of the last lease renewal, kept open for the next one."""
+
+    @property
+    def is_connected(self) -> bool:
+        _check_not_forked(self._pid)
+        return not self._is_closed and self._channel.get_state() is grpc.ChannelConnectivity.READY
+
+    async def call(
+        self,
+        method: wire.Method[wire.Q, wire.A],
+        request: wire.Q,
+        token: str,
+        timeout_ns: int,
+        *,
+        require_leader: bool = True,
+    ) -> wire.A | Failure:
+        _check_not_forked(self._pid)
+        timeout_s, cancellations = timeout_ns / 1e9, _cancellations()
+        try:
+            if method.streaming:
+                async with _patient_timeout(timeout_s):
+                    return await self._renew(method, request, token)
+            async with _patient_timeout(timeout_s + DEADLINE_MARGIN_S):
+                send = self._channel.unary_unary(method.path, method.serialize, method.parse_response)
+                response: wire.A = await send(request, timeout=timeout_s, metadata=_metadata(token, require_leader))
+                return response
+        except TimeoutError:
+            return TIMED_OUT
+        except grpc.aio.AioRpcError as error:
+            return classify_status(error.code(), error.details(), error)
+        except grpc.aio.UsageError:
+            return _CLOSED_BEFORE_SENDING
+        except asyncio.CancelledError:
+            # Closing a channel raises this in all its callers. Comparing counts also lets a task that is already
+            # cancelled use the registry to clean up.
+            if _cancellations() > cancellations:
+                raise
+            return CONNECTION_LOST
+
+    def watch(self, request: wire.WatchCreateRequest, token: str) -> GrpcWatchStream:
+        _check_not_forked(self._pid)
+        return GrpcWatchStream(self._open_stream(wire.WATCH, token), request, self._watches)
+
+    async def aclose(self) -> None:
+        self._is_closed = True
+        for watch in list(self._watches):
+            watch.close()
+        idle, self._idle_renewal = self._idle_renewal, None
+        if idle is not None:
+            idle[1].cancel()
+        await self._channel.close()
+
+    async def _renew(self, method: wire.Method[wire.Q, wire.A], request: wire.Q, token: str) -> wire.A | Failure:
+        """Send a lease renewal, on the stream of the previous one if possible.
+
+        On an open stream a request leaves at once. A new stream takes six iterations of the event loop, and a busy loop
+        on a busy machine may not manage more than that in the lifetime of a lease.
+        """
+        idle, self._idle_renewal = self._idle_renewal, None
+        if idle is not None and idle[0] == token and not idle[1].done():
+            stream = idle[1]
+        else:
+            if idle is not None:
+                idle[1].cancel()
+            stream = self._open_stream(method, token)
+        try:
+            response = await _exchange(stream, request, method.response)
+        except BaseException:
+            stream.cancel()
+            raise
+        if self._idle_renewal is None:
+            self._idle_renewal = token, stream
+        else:  # another lease was renewed concurrently
+            stream.cancel()
+        return response
+
+    def _open_stream(self, method: wire.Method[wire.Q, wire.A], token: str) -> Any:
+        open_stream = self._channel.stream_stream(method.path, method.serialize, method.parse_response)
+        return open_stream(metadata=_metadata(token, require_leader=True))
+
+
+class GrpcWatchStream:
+    """Implements `palm.runtime.etcd.connection.WatchStream`. It is a member of `open_streams` until it is closed."""
+
+    def __init__(self, stream: Any, request: wire.WatchCreateRequest, open_streams: set[GrpcWatchStream]) -> None:
+        self._stream = stream
+        self._unsent: wire.WatchRequest | None = wire.WatchRequest(create_request=request)
+        self._reading: asyncio.Task[wire.WatchResponse | Failure] | None = None
+        self._open_streams = open_streams
+        open_streams.add(self)
+
+    async def read(self, timeout_ns: int | None = None) -> wire.WatchResponse | Failure:
+        if self not in self._open_streams:
+            return CONNECTION_LOST
+        # In a task of its own, the cancellation by `close` cannot be mistaken for a cancellation of the reader.
+        reading = self._reading = asyncio.ensure_future(self._read())
+        await asyncio.wait({reading}, timeout=None if timeout_ns is None else timeout_ns / 1e9)
+        if not reading.done():
+            return TIMED_OUT
+        return CONNECTION_LOST if reading.cancelled() else reading.result()
+
+    def close(self) -> None:
+        self._open_streams.discard(self)
+        self._stream.cancel()
+        reading, self._reading = self._reading, None
+        if reading is not None:
+            reading.cancel()
+
+    async def _read(self) -> wire.WatchResponse | Failure:
+        request, self._unsent = self._unsent, None
+        try:
+            return await _exchange(self._stream, request, wire.WatchResponse)
+        except grpc.aio.AioRpcError as error:
+            return classify_status(error.code(), error.details(), error)
+        except grpc.aio.UsageError:
+            return CONNECTION_LOST
+
+
+async def _exchange(stream: Any, request: wire.Message | None, response_type: type[wire.A]) -> wire.A | Failure:
+    """Write the request, if there is one, and read the next response."""
+    if request is not None:
+        with suppress(asyncio.InvalidStateError):  # the stream has ended, and the read reports why
+            await stream.write(request)
+    response = await stream.read()
+    return response if isinstance(response, response_type) else _STREAM_ENDED
+
+
+@asynccontextmanager
+async def _patient_timeout(seconds: float) -> AsyncIterator[None]:
+    """Like `asyncio.timeout`, but expires `GRACE_ITERATIONS` iterations of the event loop later.
+
+    On an idle loop that takes no time. On a busy one the response may have arrived long ago, and a retry would be
+    slower than reading it.
+    """
+    loop = asyncio.get_running_loop()
+    handle: asyncio.Handle
+    async with asyncio.timeout(None) as timeout:
+
+        def expire(iterations: int) -> None:
+            nonlocal handle
+            if iterations:
+                handle = loop.call_soon(expire, iterations - 1)
+            else:
+                timeout.reschedule(loop.time())
+
+        handle = loop.call_later(seconds, expire, GRACE_ITERATIONS)
+        try:
+            yield
+        finally:
+            handle.cancel()
+
+
+def _metadata(token: str, require_leader: bool) -> tuple[tuple[str, str], ...]:
+    pairs = (("hasleader", "true" if require_leader else ""), ("token", token))
+    return tuple(pair for pair in pairs if pair[1])
+
+
+def _cancellations() -> int:
+    task = asyncio.current_task()
+    return 0 if task is None else task.cancelling()
+
+
+def _check_not_forked(pid: int) -> None:
+    if os.getpid() != pid:
+        raise RegistryRefused(
+            f"the registry was opened by process {pid} and cannot be used in process {os.getpid()}: grpc does not "
+            "survive a fork; start child processes with the `spawn` method and open a registry in each"
+        )
+
+
+def _read_credentials(settings: EtcdSettings) -> grpc.ChannelCredentials:
+    ca, key, cert = (_read_pem(name, getattr(settings, name)) for name in ("ca", "key", "cert"))
+    return grpc.ssl_channel_credentials(root_certificates=ca, private_key=key, certificate_chain=cert)
+
+
+def _read_pem(name: str, path: str) -> bytes | None:
+    if not path:
+        return None
+    try:
+        with open(path, "rb") as file:
+            return in_utf8(file.read())
+    except OSError as error:
+        raise BadRequest(f"{name} file {path!r} cannot be read: {error.strerror}") from error

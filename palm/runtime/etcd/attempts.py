@@ -1,0 +1,95 @@
+"""Tracks the attempts of one etcd operation, and builds the error that the caller sees if all of them fail."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from palm.errors import AuthRefused, Indefinite, RegistryError, RegistryTimeout, RegistryUnavailable
+from palm.runtime.etcd.failures import Failure, Fate, advice
+from palm.runtime.security.roles import advice_for_read, advice_for_write
+from palm.wire import etcd as wire
+
+_READS = (wire.RANGE.name, wire.STATUS.name, wire.MEMBER_LIST.name, wire.AUTHENTICATE.name)
+
+
+class Attempts:
+    """The deadline and the failures of one operation. The time starts when this is created."""
+
+    __slots__ = ("_by_endpoint", "_now", "_was_connected", "deadline", "failures", "is_unsure", "operation", "total_ns")
+
+    def __init__(self, operation: str, total_ns: int, now: Callable[[], int]) -> None:
+        self.operation = operation
+        self.total_ns = total_ns
+        self.deadline = now() + total_ns
+        self.failures = 0
+        self.is_unsure = False
+        """Whether a failed attempt may have been applied."""
+        self._now = now
+        self._by_endpoint: dict[str, Failure] = {}
+        self._was_connected = False
+
+    def record_failure(self, endpoint: str, failure: Failure, *, is_connected: bool) -> None:
+        self._by_endpoint[endpoint] = failure
+        self.failures += 1
+        if failure.fate is Fate.UNSURE:
+            self.is_unsure = True
+            self._was_connected = self._was_connected or is_connected
+
+    @property
+    def tls_rejections(self) -> int:
+        """The number of endpoints whose last failure was a rejected certificate."""
+        return sum(failure.is_tls_rejection for failure in self._by_endpoint.values())
+
+    def refusal_error(self, endpoint: str, failure: Failure, request: wire.Message) -> RegistryError:
+        reason = explain(failure, request)
+        return failure.error(f"etcd at {endpoint} refused {self.operation} after {self._elapsed}: {reason}")
+
+    def tls_error(self, failure: Failure) -> AuthRefused:
+        return AuthRefused(
+            f"no TLS connection for {self.operation} after {self._elapsed}: {self._summary} ({advice(failure)})"
+        )
+
+    def indefinite_error(self, endpoint: str, failure: Failure) -> Indefinite:
+        return Indefinite(
+            f"{self.operation} was sent to etcd at {endpoint} and may have been applied: {failure.text} after "
+            f"{self._elapsed}; check its effect before repeating it"
+        )
+
+    def deadline_error(self, unavailable_advice: str) -> RegistryError:
+        doubt = ", and it may have been applied" if self.is_unsure and self.operation not in _READS else ""
+        what = f"{self.operation} within {self._elapsed}{doubt}: {self._summary}"
+        if self._was_connected:
+            return RegistryTimeout(f"etcd did not answer {what}; check its quorum and its disk, or raise timeout_s")
+        if any("no leader" in failure.text for failure in self._by_endpoint.values()):
+            unavailable_advice = "too few etcd members are up for a quorum: bring the others back"
+        return RegistryUnavailable(f"no etcd endpoint served {what}; {unavailable_advice}")
+
+    @property
+    def _elapsed(self) -> str:
+        return f"{(self._now() - self.deadline + self.total_ns) / 1e9:.1f} s"
+
+    @property
+    def _summary(self) -> str:
+        causes = [f"{endpoint} ({failure.text})" for endpoint, failure in self._by_endpoint.items()]
+        return ", ".join(causes) or "none was tried"
+
+
+def explain(failure: Failure, request: wire.Message) -> str:
+    """Return the reason for a rejection of `request`, and how to fix it."""
+    remedy = _missing_permission(request) if "permission denied" in failure.text else advice(failure)
+    return f"{failure.text} ({remedy})" if remedy else failure.text
+
+
+def _missing_permission(request: wire.Message) -> str:
+    match request:
+        case wire.RangeRequest() | wire.WatchCreateRequest():
+            return advice_for_read(request.key.decode(errors="replace"))
+        case wire.PutRequest() | wire.DeleteRangeRequest():
+            return advice_for_write(request.key.decode(errors="replace"))
+        case wire.TxnRequest():
+            keys = [one.request_put.key or one.request_delete_range.key for one in (*request.success, *request.failure)]
+            if any(keys):
+                return advice_for_write(next(filter(None, keys)).decode(errors="replace"))
+        case wire.AuthUserGetRequest() | wire.AuthRoleGetRequest() | wire.AuthUserRevokeRoleRequest():
+            return "only an etcd user with the role root may manage users"
+    return "the etcd user lacks a role; `palm secure roles` lists PALM's roles"

@@ -1,0 +1,126 @@
+"""Sends one request to etcd with a deadline, failover, authentication, and retries if they are safe.
+
+The endpoints share the time of a call, so a dead member leaves time for the others.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from typing import Protocol, cast
+
+from palm.core.backoff import Backoff
+from palm.runtime.etcd.attempts import Attempts
+from palm.runtime.etcd.connection import ClientSettings, Connection, Scheduler
+from palm.runtime.etcd.endpoints import Endpoint, Endpoints
+from palm.runtime.etcd.failures import TIMED_OUT, Failure, Fate
+from palm.runtime.etcd.token import TokenCache
+from palm.wire import etcd as wire
+
+RETRY_BACKOFF = Backoff(first_ns=100_000_000, max_ns=1_000_000_000, jitter=0.5)
+"""The pause after all endpoints have failed, and before a watch is reopened."""
+MIN_ATTEMPT_NS = 500_000_000
+MIN_ROUNDS = 5
+"""No pause is longer than a call's time divided by this, so that a lease renewal does not sleep past its chance."""
+MAX_AUTHENTICATIONS = 3
+"""Per call. If that is not enough, tokens do not work with this etcd."""
+
+
+class _Response(Protocol):
+    header: wire.ResponseHeader
+
+
+class Calls:
+    """Sends unary requests to one etcd cluster. `dial(name)` creates a connection to one of `endpoints`."""
+
+    def __init__(
+        self,
+        endpoints: Sequence[str],
+        dial: Callable[[str], Connection],
+        scheduler: Scheduler,
+        settings: ClientSettings,
+    ) -> None:
+        self.scheduler = scheduler
+        self.probe_ns = round(settings.probe_s * 1e9)
+        self.endpoints = Endpoints(endpoints, dial, scheduler, self.probe_ns)
+        self.tokens = TokenCache(scheduler, self._authenticate if settings.user else None)
+        self.cluster_id = 0
+        """From the last response; 0 if unknown."""
+        self._settings = settings
+        self._timeout_ns = round(settings.timeout_s * 1e9)
+
+    def begin(self, operation: str, timeout_ns: int | None = None) -> Attempts:
+        """Start the clock of an operation."""
+        return Attempts(operation, self._timeout_ns if timeout_ns is None else timeout_ns, self.scheduler.now)
+
+    async def send(
+        self,
+        method: wire.Method[wire.Q, wire.A],
+        request: wire.Q,
+        attempts: Attempts | None = None,
+        *,
+        once: bool = False,
+    ) -> wire.A:
+        """Try one endpoint after another until one answers or the time is up. Raises only `RegistryError`.
+
+        With `once`, a request that may have been applied raises `Indefinite` instead of being sent again.
+        """
+        attempts = attempts or self.begin(method.name)
+        now, needs_token = self.scheduler.now, self.tokens.has_credentials and method.name != wire.AUTHENTICATE.name
+        share_ns, authentications = self._share_ns(attempts.total_ns), 0
+        while now() < attempts.deadline:
+            token = await self.tokens.get(attempts.deadline) if needs_token else ""
+            endpoint, sent_at = self.endpoints.current, now()
+            until = min(sent_at + share_ns, attempts.deadline)
+            outcome: wire.A | Failure | None = None
+            if once and not endpoint.connection.is_connected:
+                outcome = await self._connect(endpoint, until)
+                until = min(now() + share_ns, attempts.deadline)
+            if outcome is None:
+                outcome = await endpoint.connection.call(method, request, token, max(0, until - now()))
+            if not isinstance(outcome, Failure):
+                endpoint.heard_at = now()
+                self.cluster_id = cast(_Response, outcome).header.cluster_id  # every response has a header
+                return outcome
+            if not outcome.is_response:
+                await self._prepare_retry(attempts, endpoint, outcome, sent_at, once)
+                continue
+            endpoint.heard_at = now()
+            authentications += 1
+            if outcome.fate is Fate.REFUSED or not needs_token or authentications > MAX_AUTHENTICATIONS:
+                raise attempts.refusal_error(endpoint.name, outcome, request) from outcome.cause
+            await self.tokens.get(attempts.deadline, stale=token)
+        raise attempts.deadline_error(self._settings.unavailable_advice)
+
+    def _share_ns(self, total_ns: int) -> int:
+        """The time limit of one attempt."""
+        share_ns = max(MIN_ATTEMPT_NS, total_ns // max(len(self.endpoints), self._settings.min_attempts))
+        return min(share_ns, total_ns // 2) if len(self.endpoints) > 1 else share_ns
+
+    async def _connect(self, endpoint: Endpoint, until: int) -> Failure | None:
+        """Connect before sending, so that a failure to connect leaves no doubt about the request."""
+        sent_at = self.scheduler.now()
+        failure = await self.endpoints.ping(endpoint, until - sent_at)
+        if failure is TIMED_OUT and endpoint.is_silent_since(sent_at):
+            await self.endpoints.discard(endpoint)
+        return None if failure is None else replace(failure, fate=Fate.UNSENT)
+
+    async def _prepare_retry(
+        self, attempts: Attempts, endpoint: Endpoint, failure: Failure, sent_at: int, once: bool
+    ) -> None:
+        """Fail over and back off, or raise the reason why there is no further attempt."""
+        attempts.record_failure(endpoint.name, failure, is_connected=endpoint.connection.is_connected)
+        await self.endpoints.on_failure(endpoint, failure, sent_at)
+        if once and failure.fate is Fate.UNSURE:
+            raise attempts.indefinite_error(endpoint.name, failure) from failure.cause
+        # If the connection has worked before, the certificates were probably renewed, and a new one will work.
+        if attempts.tls_rejections == len(self.endpoints) and endpoint.heard_at is None:
+            raise attempts.tls_error(failure) from failure.cause
+        rounds, rest = divmod(attempts.failures, len(self.endpoints))
+        if not rest and failure is not TIMED_OUT:
+            pause_ns = min(RETRY_BACKOFF.delay_ns(rounds, self.scheduler.random()), attempts.total_ns // MIN_ROUNDS)
+            await self.scheduler.sleep(max(0, min(pause_ns, attempts.deadline - self.scheduler.now())))
+
+    async def _authenticate(self, timeout_ns: int) -> str:
+        request = wire.AuthenticateRequest(name=self._settings.user, password=self._settings.password)
+        return (await self.send(wire.AUTHENTICATE, request, self.begin(wire.AUTHENTICATE.name, timeout_ns))).token

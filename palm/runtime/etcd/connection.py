@@ -1,0 +1,94 @@
+"""The interfaces that the etcd client needs from its environment, and the client's settings.
+
+`palm.net.etcd` implements the interfaces with gRPC and asyncio, and `palm.sim.registry` with the simulated network.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Coroutine
+from dataclasses import dataclass, field
+from typing import Any, Protocol
+
+from palm.ports.host import Task, Timer
+from palm.runtime.etcd.failures import Failure
+from palm.wire import etcd as wire
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ClientSettings:
+    user: str = ""
+    password: str = field(default="", repr=False)
+    timeout_s: float = 5.0
+    """The time limit of one operation, over all endpoints that it tries."""
+    probe_s: float = 2.0
+    """A connection with watches is probed after this much silence, and closed if the probe takes as long again."""
+    page: int = 1000
+    """The number of records to read per request."""
+    min_attempts: int = 1
+    """An operation's time is divided among the endpoints, but into at least this many attempts."""
+    unavailable_advice: str = ""
+    """The end of the error message for the case that no endpoint can be reached."""
+
+
+class Connection(Protocol):
+    """A connection to one etcd member. It connects on first use, and again after it breaks. It never retries."""
+
+    @property
+    def is_connected(self) -> bool: ...
+
+    async def call(
+        self,
+        method: wire.Method[wire.Q, wire.A],
+        request: wire.Q,
+        token: str,
+        timeout_ns: int,
+        *,
+        require_leader: bool = True,
+    ) -> wire.A | Failure:
+        """Send one request and return its response.
+
+        With `require_leader`, a member that has no leader rejects the request instead of keeping it waiting.
+        """
+        ...
+
+    def watch(self, request: wire.WatchCreateRequest, token: str) -> WatchStream:
+        """Open a stream with one watch."""
+        ...
+
+    async def aclose(self) -> None:
+        """Close the connection. All calls and streams on it, present and future, return a `Failure`."""
+        ...
+
+
+class WatchStream(Protocol):
+    async def read(self, timeout_ns: int | None = None) -> wire.WatchResponse | Failure:
+        """Return the next response. The first one confirms or rejects the watch. A `Failure` ends the stream."""
+        ...
+
+    def close(self) -> None: ...
+
+
+class Event(Protocol):
+    """A flag that coroutines can wait for. It is set once."""
+
+    def set(self) -> None: ...
+
+    def wait(self) -> Awaitable[object]: ...
+
+
+class Scheduler(Protocol):
+    """Time, tasks and randomness. The methods that `palm.ports.host.Host` also has mean the same here."""
+
+    def now(self) -> int: ...
+
+    def call_at(self, when: int, callback: Callable[[], None]) -> Timer: ...
+
+    def sleep(self, duration: int) -> Awaitable[None]: ...
+
+    def spawn(self, coroutine: Coroutine[Any, Any, None], name: str) -> Task: ...
+
+    def event(self) -> Event: ...
+
+    def random(self) -> float:
+        """Return a uniform random number in [0, 1)."""
+        ...

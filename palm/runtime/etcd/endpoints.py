@@ -1,0 +1,127 @@
+"""Chooses the etcd member to talk to, and detects and replaces dead connections.
+
+A dead TCP connection looks like a quiet one, and later calls would keep using it. The only cure is a new connection, so
+callers hold an `Endpoint` for one attempt only.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+from palm.errors import RegistryUnavailable
+from palm.ports.host import Timer
+from palm.runtime.etcd.connection import Connection, Scheduler
+from palm.runtime.etcd.failures import TIMED_OUT, Failure
+from palm.wire import etcd as wire
+
+MIN_SILENCE_NS = 250_000_000
+"""A shorter timeout, such as the remainder of a deadline, is not evidence of a dead connection."""
+CONNECT_TIMEOUT_NS = 2_000_000_000
+"""An older connection that cannot connect is replaced. A new one resolves the name at once; gRPC may wait 20 s."""
+
+
+class Endpoint:
+    """One connection to one member, and what is known about its health."""
+
+    __slots__ = ("connection", "heard_at", "name", "opened_at", "probe_timer", "watches")
+
+    def __init__(self, name: str, connection: Connection, now: int) -> None:
+        self.name = name
+        self.connection = connection
+        self.opened_at = now
+        self.heard_at: int | None = None
+        """The time of the last response on this connection; None if it has never worked."""
+        self.watches = 0
+        self.probe_timer: Timer | None = None
+        """Set while a liveness check is scheduled or running."""
+
+    def is_silent_since(self, moment: int) -> bool:
+        return self.heard_at is None or self.heard_at <= moment
+
+
+class Endpoints:
+    """The members of one etcd cluster. All requests go to the current one until it fails."""
+
+    def __init__(
+        self, names: Sequence[str], dial: Callable[[str], Connection], scheduler: Scheduler, probe_ns: int
+    ) -> None:
+        self.is_closed = False
+        self._names = names
+        self._dial = dial
+        self._scheduler = scheduler
+        self._probe_ns = probe_ns
+        self._open: dict[str, Endpoint] = {}
+        # Otherwise all processes would use the first member.
+        self._index = int(scheduler.random() * len(names)) if len(names) > 1 else 0
+
+    def __len__(self) -> int:
+        return len(self._names)
+
+    @property
+    def current(self) -> Endpoint:
+        if self.is_closed:
+            raise RegistryUnavailable("this process has closed its connection to the registry")
+        name = self._names[self._index]
+        endpoint = self._open.get(name)
+        if endpoint is None:
+            endpoint = self._open[name] = Endpoint(name, self._dial(name), self._scheduler.now())
+        return endpoint
+
+    async def on_failure(self, endpoint: Endpoint, failure: Failure, sent_at: int) -> None:
+        """Fail over to the next member, and close the connection if a new one might do better."""
+        self._fail_over(endpoint)
+        now = self._scheduler.now()
+        is_dead = failure is TIMED_OUT and endpoint.is_silent_since(sent_at) and now - sent_at > MIN_SILENCE_NS
+        is_stuck = not endpoint.connection.is_connected and now - endpoint.opened_at > CONNECT_TIMEOUT_NS
+        # A new connection also reads the certificate files again.
+        if is_dead or is_stuck or failure.is_tls_rejection:
+            await self.discard(endpoint)
+
+    async def discard(self, endpoint: Endpoint) -> None:
+        """Close the connection. Other calls and watches on it fail, and are retried on a new one."""
+        if self._open.get(endpoint.name) is endpoint:
+            del self._open[endpoint.name]
+        if endpoint.probe_timer is not None:
+            endpoint.probe_timer.cancel()
+        await endpoint.connection.aclose()
+
+    async def aclose(self) -> None:
+        self.is_closed = True
+        for endpoint in list(self._open.values()):
+            await self.discard(endpoint)
+
+    async def ping(self, endpoint: Endpoint, timeout_ns: int) -> Failure | None:
+        """Test the connection with a read that needs no quorum. Any response will do, even a rejection."""
+        request = wire.RangeRequest(key=b"\0", serializable=True, count_only=True)
+        outcome = await endpoint.connection.call(wire.RANGE, request, "", timeout_ns, require_leader=False)
+        if isinstance(outcome, Failure) and not outcome.is_response:
+            return outcome
+        endpoint.heard_at = self._scheduler.now()
+        return None
+
+    def monitor(self, endpoint: Endpoint) -> None:
+        """Check the connection for as long as it has watches. Calls need no such check, as they have deadlines."""
+        if endpoint.watches and endpoint.probe_timer is None and self._open.get(endpoint.name) is endpoint:
+            last = endpoint.opened_at if endpoint.heard_at is None else endpoint.heard_at
+            endpoint.probe_timer = self._scheduler.call_at(last + self._probe_ns, lambda: self._check(endpoint, last))
+
+    def _check(self, endpoint: Endpoint, since: int) -> None:
+        if endpoint.watches and endpoint.is_silent_since(since):
+            self._scheduler.spawn(self._probe(endpoint), f"probe {endpoint.name}")
+        else:
+            endpoint.probe_timer = None
+            self.monitor(endpoint)
+
+    async def _probe(self, endpoint: Endpoint) -> None:
+        sent_at = self._scheduler.now()
+        failure = await self.ping(endpoint, self._probe_ns)
+        if failure is not None and endpoint.is_silent_since(sent_at):
+            self._fail_over(endpoint)
+            await self.discard(endpoint)
+        else:
+            endpoint.probe_timer = None
+            self.monitor(endpoint)
+
+    def _fail_over(self, endpoint: Endpoint) -> None:
+        if self._names[self._index] == endpoint.name:
+            self._index = (self._index + 1) % len(self._names)

@@ -1,0 +1,78 @@
+"""Caches the authentication token that is sent with every request.
+
+etcd forgets a token when it restarts, or after `--auth-token-ttl` without use. Many requests then fail at once: one
+caller authenticates, and the others wait for its result.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+
+from palm.errors import AuthRefused, RegistryUnavailable
+from palm.runtime.etcd.connection import Event, Scheduler
+from palm.runtime.etcd.failures import AuthDisabled
+
+REJECTION_CACHE_NS = 30_000_000_000
+"""A rejected password is not sent again for this long, because each check costs etcd 0.1 s of CPU time."""
+
+
+class TokenCache:
+    """`authenticate(timeout_ns)` returns a new token. It is None if the client has no credentials."""
+
+    def __init__(self, scheduler: Scheduler, authenticate: Callable[[int], Awaitable[str]] | None) -> None:
+        self._scheduler = scheduler
+        self._authenticate = authenticate
+        self._token: str | None = None
+        self._rejection = ""
+        self._rejected_at = 0
+        self._waiters: list[Event] | None = None
+        """The callers that wait for the authentication in progress; None if there is none."""
+
+    @property
+    def has_credentials(self) -> bool:
+        return self._authenticate is not None
+
+    async def get(self, deadline: int, stale: str | None = None) -> str:
+        """Return a token other than `stale`, or "" if none is needed.
+
+        Raises `AuthRefused` if etcd rejects the password. The stale token is then kept for later calls, because older
+        releases of etcd still renew leases with it.
+        """
+        if self._authenticate is None:
+            return ""
+        while self._token is None or self._token == stale:
+            if self._waiters is not None:
+                await self._wait(self._waiters, deadline)
+                continue
+            waiters = self._waiters = []
+            try:
+                self._token = await self._fetch(self._authenticate, deadline)
+                break
+            finally:
+                self._waiters = None
+                for waiter in waiters:
+                    waiter.set()
+        return self._token
+
+    async def _wait(self, waiters: list[Event], deadline: int) -> None:
+        if self._scheduler.now() >= deadline:
+            raise RegistryUnavailable("etcd did not answer Authenticate in time")
+        done = self._scheduler.event()
+        waiters.append(done)
+        timer = self._scheduler.call_at(deadline, done.set)
+        try:
+            await done.wait()
+        finally:
+            timer.cancel()
+
+    async def _fetch(self, authenticate: Callable[[int], Awaitable[str]], deadline: int) -> str:
+        now = self._scheduler.now()
+        if self._rejection and now < self._rejected_at + REJECTION_CACHE_NS:
+            raise AuthRefused(self._rejection)
+        try:
+            return await authenticate(deadline - now)
+        except AuthDisabled:
+            return ""
+        except AuthRefused as error:
+            self._rejection, self._rejected_at = str(error), self._scheduler.now()
+            raise

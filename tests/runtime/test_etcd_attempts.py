@@ -1,0 +1,92 @@
+"""How the etcd client divides the time of a call among endpoints, and what its errors say."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any
+
+import pytest
+
+from palm.errors import RegistryUnavailable
+from palm.ports.registry import Get, Put
+from palm.runtime.etcd import records
+from palm.runtime.etcd.attempts import Attempts, explain
+from palm.runtime.etcd.calls import Calls
+from palm.runtime.etcd.connection import ClientSettings
+from palm.runtime.etcd.failures import CONNECTION_REFUSED, TIMED_OUT, Failure, classify
+from palm.sim.world import World
+from palm.wire import etcd as wire
+
+DENIED = classify("PERMISSION_DENIED", "etcdserver: permission denied")
+
+
+def attempts_of(members: int, total_s: float) -> list[tuple[str, float, float]]:
+    """Return the endpoint, the timeout and the start of each attempt of a call that every endpoint refuses."""
+    world = World(1)
+    tried: list[tuple[str, float, float]] = []
+
+    @dataclass
+    class Refusing:
+        name: str
+        is_connected = False
+
+        async def call(self, method: object, request: object, token: str, timeout_ns: int) -> Failure:
+            tried.append((self.name, timeout_ns / 1e9, world.kernel.now / 1e9))
+            return CONNECTION_REFUSED
+
+    dial: Any = Refusing
+    scheduler = world.host("client").registry.calls.scheduler
+    calls = Calls([f"member-{n}" for n in range(members)], dial, scheduler, ClientSettings(timeout_s=total_s))
+    with pytest.raises(RegistryUnavailable):
+        world.kernel.complete(calls.send(wire.LEASE_KEEP_ALIVE, wire.LeaseKeepAliveRequest()))
+    return tried
+
+
+@pytest.mark.parametrize(("members", "total_s", "share_s"), [(3, 0.5, 0.25), (2, 0.75, 0.375), (3, 1.25, 0.5)])
+def test_one_member_is_given_half_a_call_at_most(members: int, total_s: float, share_s: float) -> None:
+    """A silent member must not use up the time of a lease renewal, however short that is."""
+    tried = attempts_of(members, total_s)
+    assert tried[0][1] == pytest.approx(share_s)
+    assert len({endpoint for endpoint, _, _ in tried}) == members
+
+
+def test_a_single_member_has_the_whole_call() -> None:
+    assert attempts_of(1, 0.75)[0][1] == pytest.approx(0.75)
+
+
+def test_no_pause_is_longer_than_a_fifth_of_the_call() -> None:
+    """A renewal that has 1.25 s does not sleep for one of them while a leader is elected."""
+    rounds = [moment for _, _, moment in attempts_of(3, 1.25)][::3]
+    assert len(rounds) >= 5, f"{len(rounds)} rounds in 1.25 s: {rounds}"
+
+
+@pytest.mark.parametrize("is_connected", [False, True])
+@pytest.mark.parametrize(("operation", "is_write"), [("Range", False), ("Txn", True)])
+def test_only_a_write_may_have_been_applied(operation: str, is_write: bool, is_connected: bool) -> None:
+    attempts = Attempts(operation, 5, lambda: 0)
+    attempts.record_failure("db:2379", TIMED_OUT, is_connected=is_connected)
+    assert (" may have " in str(attempts.deadline_error(""))) == is_write
+
+
+@pytest.mark.parametrize(
+    ("key", "needed"),
+    [
+        ("/palm/shop/clients/abc", "the role palm-shop-call;"),
+        ("/palm/shop/operators/abc", "the role palm-shop-operate;"),
+        ("/palm/shop/instances/orders/abc", "the role palm-shop-serve-orders;"),
+        ("/palm/shop/callers/orders/abc", "the role palm-shop-serve-orders;"),
+        *[(f"/palm/shop/{kind}/orders", "the role palm-shop-serve-orders;") for kind in ("kinds", "leaders", "stores")],
+        ("/palm/shop/secure", "--user root"),
+        ("/elsewhere", "may not write '/elsewhere'"),
+    ],
+)
+def test_a_denied_write_names_the_least_role_that_allows_it(key: str, needed: str) -> None:
+    put = Put(key=key, value=b"")
+    assert needed in explain(DENIED, records.put_request(put))
+    assert needed in explain(DENIED, wire.DeleteRangeRequest(key=key.encode()))
+    assert needed in explain(DENIED, records.txn_request([], [Get(key="/other"), put], []))
+
+
+def test_a_denied_read_names_the_roles_of_its_namespace() -> None:
+    for request in (wire.RangeRequest(key=b"/palm/shop/secure"), wire.WatchCreateRequest(key=b"/palm/shop/")):
+        assert "palm-shop-call, palm-shop-serve-SERVER or palm-shop-operate" in explain(DENIED, request)
