@@ -35,6 +35,7 @@ from palm.testing.clients import ClientProcess, RecordedAsyncClient, RecordedCli
 from palm.testing.fault_controls import NO_END_S, FaultControls
 from palm.testing.recorder import Recorded
 from palm.testing.scripting import assert_check, read_block
+from palm.testing.services import OutsideServices
 
 Value = TypeVar("Value")
 
@@ -43,7 +44,7 @@ _QUOTED_CHARACTERS = 100
 """A failure caused by a refused call contains at least this much of the reason."""
 
 
-class Simulation(FaultControls):
+class Simulation(FaultControls, OutsideServices):
     """A simulated cluster for a test. Use it in a `with` block. All times are simulated seconds.
 
     By default each instance runs on a host with the instance's name, such as `orders[0]`. Clients run on the host

@@ -16,7 +16,7 @@ from palm.testing import simulate
 SERVERS = """
 import asyncio
 import subprocess
-import threading
+import _thread
 import urllib.request
 
 from palm import RegisteredServer
@@ -31,7 +31,7 @@ class Words(RegisteredServer):
 
     def thread(self, line):
         try:
-            threading.Thread(target=print).start()
+            _thread.start_new_thread(print, ())
         except Exception:
             return line
 
@@ -82,7 +82,7 @@ def result_of(function: str, folder: Path) -> Result:
     ("function", "line", "advice"),
     [
         ("request", 'urllib.request.urlopen("http://prices.example/")', "put the outside world behind a server"),
-        ("thread", "threading.Thread(target=print).start()", "make the function `async def`"),
+        ("thread", "_thread.start_new_thread(print, ())", "use `threading.Thread`"),
         ("process", 'subprocess.run(["true"])', "call the work directly"),
         ("connection", 'await asyncio.open_connection("prices.example", 80)', "behind a server of its own"),
         ("group", 'await asyncio.open_connection("prices.example", 443)', "behind a server of its own"),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import _thread
 import asyncio
 import copy
 import datetime
@@ -22,7 +23,7 @@ import time
 import types
 import uuid
 from collections.abc import Callable
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Future
 from pathlib import Path
 from timeit import timeit
 from typing import Any, Iterable, get_args
@@ -220,8 +221,7 @@ def nothing() -> Any:
 @pytest.mark.parametrize(
     ("attempt", "advice"),
     [
-        (lambda: threading.Thread(target=print).start(), "make the function `async def`"),
-        (lambda: threading.Timer(1, print).start(), "make the function `async def`"),
+        (lambda: _thread.start_new_thread(print, ()), "use `threading.Thread`"),
         (lambda: socket.socket(), "in a function that your test patches"),
         (lambda: socket.create_connection(("127.0.0.1", 9)), "behind a server of its own"),
         (lambda: subprocess.run(["true"]), "call the work directly"),
@@ -229,7 +229,6 @@ def nothing() -> Any:
         (lambda: os.fork(), "call the work directly"),
         (lambda: os.execv("/bin/true", ["true"]), "call the work directly"),
         (lambda: multiprocessing.get_context("spawn").Process(target=print).start(), "call the work directly"),
-        (lambda: ThreadPoolExecutor(1).submit(print), "make the function `async def`"),
         (lambda: socket.gethostbyname("localhost"), "behind a server of its own"),
         (lambda: socket.getaddrinfo("localhost", 80), "behind a server of its own"),
         (lambda: select.select([], [], [], 1), "behind a server of its own"),
@@ -247,7 +246,7 @@ def nothing() -> Any:
     ],
 )
 def test_the_outside_is_refused_with_what_to_do_instead(attempt: Callable[[], Any], advice: str) -> None:
-    """Threads, sockets and processes would be outside of the simulated world."""
+    """Sockets and processes would be outside of the simulated world."""
     error = raised(attempt)
     assert isinstance(error, HarnessError) and advice in str(error)
 
@@ -367,18 +366,18 @@ def test_a_constructor_that_raises_names_the_users_line() -> None:
         simulate(Missing, name="missing")
 
 
-def test_a_constructor_that_starts_a_thread_is_refused() -> None:
-    """It would go on in the real world."""
+def test_a_constructor_that_starts_a_process_is_refused() -> None:
+    """It would run in the real world."""
 
-    class Threaded:
+    class Spawns:
         def __init__(self) -> None:
-            threading.Thread(target=print).start()
+            subprocess.run(["true"])
 
         def f(self, payload: bytes) -> bytes:
             return payload
 
-    with pytest.raises(HarnessError, match="a thread cannot be started"):
-        simulate(Threaded, name="threaded")
+    with pytest.raises(HarnessError, match="a process cannot be started"):
+        simulate(Spawns, name="spawns")
 
 
 def test_a_module_is_loaded_in_the_simulated_world(tmp_path: Path) -> None:

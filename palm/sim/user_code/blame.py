@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+import sys
 import sysconfig
 import traceback
 from functools import lru_cache
@@ -18,8 +20,30 @@ def is_palms(file: str) -> bool:
 
 @lru_cache(maxsize=65_536)
 def is_users(file: str) -> bool:
-    """It is neither Python's own, nor a library's, nor PALM's."""
-    return not file.startswith(("<", _PALM, *_PYTHON)) and not any(folder in file for folder in _LIBRARIES)
+    """Whether a file is the user's own, and not part of Python, a library or PALM."""
+    return not file.startswith(("<", _PALM, *_PYTHON)) and not _is_installed(file)
+
+
+def is_library(file: str) -> bool:
+    """Whether a file is Python source of an installed package other than PALM."""
+    return file.endswith(".py") and not is_palms(file) and _is_installed(file)
+
+
+def _is_installed(file: str) -> bool:
+    if any(folder in file for folder in _LIBRARIES):
+        return True
+    return any(
+        file[len(folder) + 1 :].partition("/")[0] in _installed_in(folder)
+        for folder in sys.path
+        if file.startswith(f"{folder}/")
+    )
+
+
+@lru_cache(maxsize=256)
+def _installed_in(folder: str) -> frozenset[str]:
+    """Return the top-level names that `pip install --target` has put in a folder, possibly next to the user's files."""
+    records = (record.read_text(errors="replace") for record in Path(folder).glob("*.dist-info/RECORD"))
+    return frozenset(name for record in records for name in re.findall(r"^[^/,\n]+", record, re.MULTILINE))
 
 
 def raised_at(error: BaseException, file: Path | None = None) -> str:

@@ -20,8 +20,9 @@ from dataclasses import dataclass
 from typing import Literal, Protocol, cast
 
 from palm.ports.host import Timer
+from palm.sim.draws import DrawKey
 from palm.sim.kernel import NANOSECONDS, Kernel
-from palm.sim.user_code.origin import Message, SourceLine, current_origin
+from palm.sim.user_code.origin import Message, SourceLine, current_origin, is_importing
 from palm.sim.user_code.process_state import ProcessState
 from palm.sim.user_code.stacks import Stacks
 from palm.sim.user_code.surroundings import around, outside_user_code
@@ -93,6 +94,9 @@ class LoseReply:
 Fault = Kill | Pause | Delay | Refuse | LoseReply
 Phase = Literal["before", "after"]
 
+MIN_DURATION_NS, MAX_DURATION_NS = 20_000, 200_000
+"""The time before a blocking effect, in addition to its share of the service time."""
+
 REQUEST_KINDS = frozenset({"http", "redis"})
 """The kinds of effect to which `Refuse` and `LoseReply` apply."""
 
@@ -134,9 +138,9 @@ def current_process() -> Process | None:
 
 
 @contextmanager
-def effect(kind: str, description: str, *, writes: bool = True) -> Iterator[Effect | None]:
+def effect(kind: str, description: str, *, writes: bool = True, takes_time: bool = False) -> Iterator[Effect | None]:
     """Report the body of the `with` block as an effect. Yields None if nobody observes it."""
-    started = begin(kind, description, writes=writes)
+    started = begin(kind, description, writes=writes, takes_time=takes_time)
     try:
         yield started
     except Exception as error:  # noted for the observers, and raised again
@@ -162,11 +166,16 @@ async def async_effect(kind: str, description: str, *, writes: bool = True) -> A
     await _sleep(_observe(started, "after"))
 
 
-def begin(kind: str, description: str, *, writes: bool = True) -> Effect | None:
+def begin(kind: str, description: str, *, writes: bool = True, takes_time: bool = False) -> Effect | None:
     """Report that an effect is about to happen, and apply the observers' faults.
 
     Returns None if nobody observes it. Does not return if the process is dead or gets killed.
+
+    With `takes_time`, some simulated time passes first. That spreads the function's service time between its effects,
+    so other threads can run there and a crash at a given time can fall there.
     """
+    if takes_time:
+        _spend_time()
     started = _describe(kind, description, writes)
     if started is not None:
         fault = _observe(started, "before")
@@ -179,11 +188,27 @@ def begin(kind: str, description: str, *, writes: bool = True) -> Effect | None:
 
 def end(started: Effect | None, outcome: str = "") -> None:
     """Report that an effect is over, and apply the observers' faults."""
-    if started is not None and started.process is current_process() and started.process.alive:
-        started.outcome = outcome or started.outcome
-        fault = _observe(started, "after")
-        if isinstance(fault, Delay):
-            started.process.block(fault.duration_ns)
+    delay_ns = end_nowait(started, outcome)
+    if started is not None and delay_ns:
+        started.process.block(delay_ns)
+
+
+def end_nowait(started: Effect | None, outcome: str = "") -> int:
+    """Like `end`, but return the duration of a `Delay`, or 0, and leave the waiting to the caller."""
+    if started is None or started.process is not current_process() or not started.process.alive:
+        return 0
+    started.outcome = outcome or started.outcome
+    fault = _observe(started, "after")
+    return fault.duration_ns if isinstance(fault, Delay) else 0
+
+
+def _spend_time() -> None:
+    here, process = around(), current_process()
+    if here is None or process is None or current_origin().message is None or is_importing():
+        return
+    draw = DrawKey(process.kernel.seed, f"{process.label}/effects").unit(process.state.next_serial())
+    share = here.unspent_service_ns() * (0.2 + 0.3 * draw)
+    process.block(round(MIN_DURATION_NS + draw * (MAX_DURATION_NS - MIN_DURATION_NS) + share))
 
 
 def _describe(kind: str, description: str, writes: bool) -> Effect | None:
@@ -192,7 +217,7 @@ def _describe(kind: str, description: str, writes: bool) -> Effect | None:
         return None
     if not process.alive:
         process.stacks.abandon()
-    if not process.observers:
+    if not process.observers or is_importing():
         return None
     return Effect(process, kind, description, writes, *current_origin())
 

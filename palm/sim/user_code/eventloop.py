@@ -12,32 +12,26 @@ import logging
 from asyncio import events, tasks
 from collections import deque
 from collections.abc import Awaitable, Callable
-from contextvars import Context
+from contextvars import Context, copy_context
 from functools import partial
 from itertools import count
-from typing import Any, Protocol, TypeVarTuple, Unpack
+from typing import Any, TypeVarTuple, Unpack
 
 from palm.ports.host import Timer
 from palm.sim.kernel import NANOSECONDS
+from palm.sim.services import sockets
+from palm.sim.services.transport import open_transport
 from palm.sim.user_code import sandbox
+from palm.sim.user_code.effects import Process
+from palm.sim.user_code.origin import INHERITED, current_origin
+from palm.sim.user_code.refusals import NO_NETWORK
 from palm.sim.user_code.refused import refusal
-from palm.sim.user_code.stacks import GreenletExit, Stacks
 from palm.sim.user_code.surroundings import Surroundings
+from palm.sim.user_code.threads import thread_identity
 
 Ts = TypeVarTuple("Ts")
 
 _log = logging.getLogger("palm.sim")
-
-
-class Scheduler(Protocol):
-    """The host's clock, its two ways to call something later, and the stacks on which code may wait."""
-
-    @property
-    def stacks(self) -> Stacks: ...
-
-    def now(self) -> int: ...
-    def call_soon(self, callback: Callable[[], None]) -> None: ...
-    def call_at(self, when: int, callback: Callable[[], None]) -> Timer: ...
 
 
 class _TimerHandle(asyncio.TimerHandle):
@@ -48,7 +42,7 @@ class _TimerHandle(asyncio.TimerHandle):
 class SimEventLoop(asyncio.AbstractEventLoop):
     """The loop of one simulated process. It runs when the world runs; nobody runs it."""
 
-    def __init__(self, scheduler: Scheduler, surroundings: Surroundings) -> None:
+    def __init__(self, scheduler: Process, surroundings: Surroundings) -> None:
         self._scheduler = scheduler
         self._surroundings = surroundings
         self._tasks: dict[asyncio.Task[Any], None] = {}
@@ -57,6 +51,7 @@ class SimEventLoop(asyncio.AbstractEventLoop):
         """The callback that is running, followed by those that became due while it was blocked."""
         self._outer: tuple[asyncio.AbstractEventLoop | None, asyncio.Task[Any] | None] = (None, None)
         self._blocked_task: asyncio.Task[Any] | None = None
+        self._default_executor: Any = None
         self._running = False
         self._closed = False
         self._exception_handler: Callable[[asyncio.AbstractEventLoop, dict[str, Any]], object] | None = None
@@ -131,7 +126,10 @@ class SimEventLoop(asyncio.AbstractEventLoop):
     def call_at(
         self, when: float, callback: Callable[[Unpack[Ts]], object], *args: *Ts, context: Context | None = None
     ) -> asyncio.TimerHandle:
-        return self._call_at_ns(round(when * NANOSECONDS), callback, args, context)
+        when_ns = round(when * NANOSECONDS)
+        if when > self.time():  # anyio asks again until the clock has passed its deadline, however close that is
+            when_ns = max(when_ns, self._scheduler.now() + 1)
+        return self._call_at_ns(when_ns, callback, args, context)
 
     def create_future(self) -> asyncio.Future[Any]:
         return asyncio.Future(loop=self)
@@ -141,21 +139,48 @@ class SimEventLoop(asyncio.AbstractEventLoop):
     ) -> asyncio.Task[Any]:
         # Counted here: asyncio itself goes on counting from one run to the next.
         name = name or f"Task-{next(self._numbers)}"
+        if context is None and self._scheduler.observers:  # a library may send a request from a task of its own
+            context = copy_context()
+            context.run(INHERITED.set, current_origin())
         task: asyncio.Task[Any] = asyncio.Task(coro, loop=self, name=name, context=context, **options)
         self._tasks[task] = None
         task.add_done_callback(self._forget)
         return task
 
     def run_in_executor(self, executor: Any, func: Callable[[Unpack[Ts]], Any], *args: *Ts) -> asyncio.Future[Any]:
-        """On a stack of its own, where it may sleep and wait as in a thread, at once however many there are: no
-        executor is busy."""
+        """Run `func` in a simulated thread. The default executor has no limit on its number of threads."""
+        executor = executor or self._default_executor
+        if executor is not None and hasattr(executor, "_work_queue"):  # a pool of threads, and not of processes
+            return asyncio.wrap_future(executor.submit(func, *args), loop=self)
         future = self.create_future()
+        origin = current_origin()
 
-        def start() -> None:
-            self._scheduler.stacks.start(partial(self._run_beside, future, func, args))
+        def run() -> None:
+            INHERITED.set(origin)
+            try:
+                result = func(*args)
+            except Exception as error:  # the future carries it to the caller
+                self.call_soon(_end, future, future.set_exception, error)
+            else:
+                self.call_soon(_end, future, future.set_result, result)
 
-        self._scheduler.call_soon(start)
+        self._surroundings.start_thread(run, thread_identity(self._scheduler, "asyncio"))
         return future
+
+    def set_default_executor(self, executor: Any) -> None:
+        self._default_executor = executor
+
+    async def getaddrinfo(self, host: Any, port: Any, **hints: Any) -> Any:
+        return sockets.resolve(host, port)
+
+    async def sock_connect(self, sock: Any, address: Any) -> None:
+        sock.connect(address)
+
+    async def create_connection(
+        self, protocol_factory: Any, host: Any = None, port: Any = None, *, sock: Any = None, **options: Any
+    ) -> Any:
+        """Connect to a simulated service. TLS options are ignored."""
+        return open_transport(self, protocol_factory(), sock or sockets.connect(host, port))
 
     def is_running(self) -> bool:
         return self._running
@@ -243,19 +268,6 @@ class SimEventLoop(asyncio.AbstractEventLoop):
         finally:
             sandbox.enter(previous)
 
-    def _run_beside(self, future: asyncio.Future[Any], func: Callable[..., Any], args: tuple[Any, ...]) -> None:
-        previous = sandbox.enter(self._surroundings)
-        try:
-            result = func(*args)
-        except GreenletExit:
-            return
-        except Exception as error:  # whatever it raises is for who awaits it
-            self.call_soon(_end, future, future.set_exception, error)
-        else:
-            self.call_soon(_end, future, future.set_result, result)
-        finally:
-            sandbox.enter(previous)
-
     def _forget(self, task: asyncio.Task[Any]) -> None:
         self._tasks.pop(task, None)
 
@@ -272,12 +284,11 @@ _INSTEAD = {
     "close": "the simulated world runs the loop: return from the handler",
     "set_task_factory": "tasks are made by the loop alone",
 }
-_NO_OUTSIDE = "reach other servers with `self.call`, and put the outside world behind a server of its own"
 _OUTSIDE = (
     "add_reader", "add_signal_handler", "add_writer", "connect_accepted_socket", "connect_read_pipe",
-    "connect_write_pipe", "create_connection", "create_datagram_endpoint", "create_server", "create_unix_connection",
-    "create_unix_server", "getaddrinfo", "getnameinfo", "remove_reader", "remove_signal_handler", "remove_writer",
-    "sendfile", "set_default_executor", "sock_accept", "sock_connect", "sock_recv", "sock_recv_into", "sock_recvfrom",
+    "connect_write_pipe", "create_datagram_endpoint", "create_server", "create_unix_connection",
+    "create_unix_server", "getnameinfo", "remove_reader", "remove_signal_handler", "remove_writer",
+    "sendfile", "sock_accept", "sock_recv", "sock_recv_into", "sock_recvfrom",
     "sock_recvfrom_into", "sock_sendall", "sock_sendfile", "sock_sendto", "start_tls", "subprocess_exec",
     "subprocess_shell",
 )  # fmt: skip
@@ -291,11 +302,11 @@ def _refusal(name: str, instead: str) -> Callable[..., Any]:
 
 
 for _name in _OUTSIDE:
-    setattr(SimEventLoop, _name, _refusal(_name, _NO_OUTSIDE))
+    setattr(SimEventLoop, _name, _refusal(_name, NO_NETWORK))
 for _name, _instead in _INSTEAD.items():
     setattr(SimEventLoop, _name, _refusal(_name, _instead))
 
 
-def event_loop(scheduler: Scheduler, surroundings: Surroundings) -> SimEventLoop:
+def event_loop(scheduler: Process, surroundings: Surroundings) -> SimEventLoop:
     """A loop for one process."""
     return SimEventLoop(scheduler, surroundings)  # type: ignore[abstract]  # the rest was set just above

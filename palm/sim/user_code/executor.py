@@ -10,6 +10,7 @@ part of its service time, as it is of one that was measured.
 from __future__ import annotations
 
 import asyncio
+import threading
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
@@ -18,13 +19,14 @@ from random import Random
 from typing import Any, NoReturn, Protocol
 
 from palm.core.message import Status
-from palm.ports.host import Timer
 from palm.sim.draws import Distribution, DrawKey
-from palm.sim.kernel import NANOSECONDS, Future, Kernel
+from palm.sim.kernel import NANOSECONDS, Future
 from palm.sim.processor import Processor
 from palm.sim.user_code import sandbox
+from palm.sim.user_code.effects import Process
 from palm.sim.user_code.eventloop import SimEventLoop
-from palm.sim.user_code.stacks import GreenletExit, Stacks, greenlet
+from palm.sim.user_code.stacks import GreenletExit, greenlet
+from palm.sim.user_code.threads import thread_identity
 
 LOOK_NS = 1_000_000
 _BUSY_DRAW = 1 << 62  # set in an ordinal: a draw of its own, which leaves the service times as they are
@@ -40,34 +42,25 @@ class Slowdown:
     bitten: int = 0
 
 
-class UserCodeHost(Protocol):
+class UserCodeHost(Process, Protocol):
     """The parts of a simulated process (`palm.sim.host.Host`) that running user code needs."""
 
-    kernel: Kernel
-    stacks: Stacks
-    label: str
-    place: str
-    alive: bool
     busy: tuple[Slowdown, ...]
     processor: Processor | None
 
-    def now(self) -> int: ...
     def wall(self) -> int: ...
-    def call_soon(self, callback: Callable[[], None]) -> None: ...
-    def call_at(self, when: int, callback: Callable[[], None]) -> Timer: ...
     def perform(self, callback: Callable[[], None]) -> None: ...
     def loop(self) -> SimEventLoop: ...
     def pause(self, duration: int) -> None: ...
     def compute(self, duration: int) -> None: ...
     def wait_in(self, waiting: list[Callable[[], None]], limit: int | None) -> None: ...
-    def crash(self) -> None: ...
 
 
 class UserSurroundings:
     """What one executor's user code sees of its host; chance is keyed by the invocation, so that losing one message
     changes nothing for the next."""
 
-    __slots__ = ("_host", "_key", "_random", "invocation", "pid")
+    __slots__ = ("_host", "_key", "_name", "_random", "invocation", "pid", "service_ends", "thread")
 
     refuses = True
 
@@ -76,7 +69,11 @@ class UserSurroundings:
         self.pid = DrawKey(host.kernel.seed, f"{host.label}/pid").random(0).randrange(2, 1 << 22)
         self._key = DrawKey(host.kernel.seed, f"{host.label}/{name}/user")
         self._random: Random | None = None
+        self._name = name
         self.invocation = 0
+        self.thread: threading.Thread | None = None
+        self.service_ends: Callable[[], int] | None = None
+        """Returns the time at which the current message's service time will be over."""
 
     def begin(self) -> None:
         """Another invocation starts."""
@@ -114,7 +111,38 @@ class UserSurroundings:
         self._host.pause(duration)
 
     def wait(self, waiting: list[Callable[[], None]], limit: int | None) -> None:
-        self._host.wait_in(waiting, limit)
+        host = self._host
+        if host.stacks.inside or not (host.stacks.can_park and host.state.threads):
+            host.wait_in(waiting, limit)
+            return
+        wake = host.parking()  # an event loop waits for one of the threads
+        waiting.append(wake)
+        timer = None if limit is None else host.call_at(host.now() + limit, wake)
+        host.park()
+        if timer is not None:
+            timer.cancel()
+
+    def start_thread(self, body: Callable[[], None], thread: threading.Thread) -> None:
+        host = self._host
+        surroundings = UserSurroundings(host, f"{self._name}/thread-{thread.ident}")
+        surroundings.thread = thread
+
+        def run() -> None:
+            previous = sandbox.enter(surroundings)
+            try:
+                body()
+            finally:
+                host.state.threads -= 1
+                sandbox.enter(previous)
+
+        host.state.threads += 1
+        host.call_soon(lambda: self._start_stack(run))
+
+    def _start_stack(self, body: Callable[[], None]) -> None:
+        self._host.stacks.start(body)
+
+    def unspent_service_ns(self) -> int:
+        return 0 if self.service_ends is None else max(0, self.service_ends() - self._host.now())
 
     def exit(self) -> NoReturn:
         self._host.crash()
@@ -144,6 +172,7 @@ class SimExecutor:
     __slots__ = (
         "_beside",
         "_host",
+        "_idle_threads",
         "_key",
         "_name",
         "_open",
@@ -166,6 +195,7 @@ class SimExecutor:
         self._ended: list[Any] = []
         """Outcomes of the present batch that were not handed over yet."""
         self._beside: dict[greenlet, UserSurroundings] = {}
+        self._idle_threads: list[threading.Thread] = []
         self._stack: greenlet | None = None
         self._open = 0  # batches of `execute` and items of `execute_async` that are not over
 
@@ -252,6 +282,7 @@ class SimExecutor:
         try:
             for item in batch.items:
                 began = host.now()
+                self._surroundings.service_ends = partial(self._service_end, began)
                 outcome = batch.run(item)
                 if not host.alive:
                     return  # it died under its user code, which may have swallowed that
@@ -287,6 +318,9 @@ class SimExecutor:
         self._surroundings.invocation += 1
         surroundings = UserSurroundings(host, self._name)  # its own: others run until this one ends
         surroundings.invocation = self._surroundings.invocation
+        surroundings.service_ends = partial(self._service_end, host.now())
+        surroundings.thread = self._idle_threads.pop() if self._idle_threads else thread_identity(host, self._name)
+        host.state.threads += 1
         stack = host.stacks.current()
         self._beside[stack] = surroundings
         previous = sandbox.enter(surroundings)
@@ -302,6 +336,8 @@ class SimExecutor:
         finally:
             sandbox.enter(previous)
             del self._beside[stack]
+            self._idle_threads.append(surroundings.thread)
+            host.state.threads -= 1
             self._open -= 1
         host.call_soon(partial(done, index, outcome))
 
@@ -327,6 +363,9 @@ class SimExecutor:
         self._open -= 1
         outcome = None if task.cancelled() else task.result()  # `run` must not raise: if it did, that ends the run
         done(index, outcome)
+
+    def _service_end(self, began: int) -> int:
+        return began + self._key.sample(self._service, self._ordinal + 1)
 
     def _draw_computed(self) -> int:
         """What the same handling needs of the processor."""

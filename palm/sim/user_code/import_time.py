@@ -6,6 +6,7 @@ objects: modules import libraries, and those may look around as they load.
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Callable
 from random import Random
 from typing import NoReturn
@@ -27,6 +28,13 @@ class ImportTimeEnvironment:
         self.world = None
         self.place = "nowhere"
         self.refuses = refuses
+        self.thread = None
+
+    def start_thread(self, body: Callable[[], None], thread: threading.Thread) -> None:
+        raise HarnessError("a thread cannot run before its simulated process has started")
+
+    def unspent_service_ns(self) -> int:
+        return 0
 
     def wall(self) -> int:
         return EPOCH_NS

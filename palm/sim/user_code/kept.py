@@ -1,6 +1,7 @@
-"""Where a module keeps what it took from others: under its own names, in its classes, as defaults and in closures.
+"""Finds the places where a module holds a reference that the sandbox must replace.
 
-`from time import time`, `clock = time.monotonic` in a class, `field(default_factory=datetime.now)` in a dataclass.
+Examples are `from time import time`, `clock = time.monotonic` in a class, `timer=time.monotonic` as a default argument,
+`field(default_factory=datetime.now)`, and the timer inside a module-level `TTLCache`.
 """
 
 from __future__ import annotations
@@ -8,10 +9,16 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
-from types import FunctionType, ModuleType
+from types import FunctionType, MemberDescriptorType, ModuleType
 from typing import Any, NamedTuple
 
-from palm.sim.user_code.blame import is_users
+from palm.sim.user_code.blame import is_palms, is_users
+
+MAX_DEPTH = 4
+"""How far to follow attributes from a user's module. A `ttl_cache` keeps its clock at this depth."""
+
+Wanted = Callable[[object, bool], bool]
+"""Takes a value, and whether the user's own code holds it and not an object of a library."""
 
 
 class Reference(NamedTuple):
@@ -19,31 +26,92 @@ class Reference(NamedTuple):
     put: Callable[[Any], None]
 
 
-def places_in(module: ModuleType) -> Iterator[Reference]:
-    """All of that module's own."""
-    own = [one for one in list(vars(module).values()) if getattr(one, "__module__", None) == module.__name__]
-    for name in list(vars(module)):
-        yield Reference(partial(vars(module).get, name), partial(setattr, module, name))
-    functions = [one for one in own if isinstance(one, FunctionType)]
-    for kind in own:
-        if isinstance(kind, type):
-            for name, value in list(vars(kind).items()):
-                if isinstance(value, FunctionType):
-                    functions.append(value)
-                elif not name.startswith("__"):
-                    yield Reference(partial(vars(kind).get, name), partial(setattr, kind, name))
-    for function in functions:
-        yield from _places_of(function)
+def references_in(holder: ModuleType | type, wanted: Wanted, *, in_objects: bool) -> list[Reference]:
+    """Find the wanted values in a module or class, and in the classes and functions that it defines.
+
+    With `in_objects`, also search the objects that these refer to.
+    """
+    module = holder.__name__ if isinstance(holder, ModuleType) else holder.__module__
+    found: list[Reference] = []
+    seen = {id(holder)}
+    pending: list[tuple[object, int]] = [(holder, 0)]
+    for owner, depth in pending:
+        for value, get, put, key in _attributes(owner):
+            if wanted(value, depth == 0 or _has_users_class(owner)):
+                found.append(Reference(partial(get, key), partial(put, key)))
+            elif id(value) not in seen:
+                kind = type(value)  # not `isinstance`, which would wake lazy proxies
+                if kind is FunctionType or issubclass(kind, type):
+                    is_own = value.__module__ == module
+                    follows = is_own or (in_objects and kind is FunctionType and hasattr(value, "__wrapped__"))
+                else:
+                    is_own = kind in (staticmethod, classmethod)
+                    follows = is_own or (in_objects and _is_plain_object(kind))
+                if is_own or (follows and depth < MAX_DEPTH):
+                    seen.add(id(value))
+                    pending.append((value, depth + (not is_own)))
+    return found
 
 
-def _places_of(function: FunctionType) -> Iterator[Reference]:
-    for cell in function.__closure__ or ():
-        yield Reference(partial(getattr, cell, "cell_contents", None), partial(setattr, cell, "cell_contents"))
-    for index in range(len(function.__defaults__ or ())):
-        yield Reference(partial(_default, function, index), partial(_put_default, function, index))
-    named = function.__kwdefaults__ or {}
-    for name in named:
-        yield Reference(partial(named.get, name), partial(named.__setitem__, name))
+def _has_users_class(owner: object) -> bool:
+    return is_users(getattr(sys.modules.get(type(owner).__module__), "__file__", None) or "<none>")
+
+
+def _is_plain_object(kind: type) -> bool:
+    package = str(kind.__module__).partition(".")[0]
+    return package not in ("palm", "_pytest") and package not in sys.stdlib_module_names
+
+
+def _attributes(owner: Any) -> Iterator[tuple[Any, Callable[..., Any], Callable[..., None], Any]]:
+    """Yield each value with a getter, a setter and the key that both take."""
+    kind = type(owner)
+    if kind in (staticmethod, classmethod):
+        if type(owner.__func__) is FunctionType:
+            yield from _attributes(owner.__func__)
+        return
+    if kind is FunctionType:
+        if is_palms(owner.__code__.co_filename) and not hasattr(owner, "__wrapped__"):
+            return  # a replacement must keep its reference to the original
+        for cell in owner.__closure__ or ():
+            yield _cell(cell), _cell, _put_cell, cell
+        for index, value in enumerate(owner.__defaults__ or ()):
+            yield value, partial(_default, owner), partial(_put_default, owner), index
+        for name, value in (owner.__kwdefaults__ or {}).items():
+            yield value, owner.__kwdefaults__.get, owner.__kwdefaults__.__setitem__, name
+    is_class = issubclass(kind, type)
+    try:
+        names = vars(owner) if is_class else object.__getattribute__(owner, "__dict__")
+    except AttributeError:
+        names = {}
+    get, put = names.get, partial(setattr, owner) if is_class else names.__setitem__
+    for name, value in list(names.items()):
+        yield value, get, put, name
+    for base in kind.__mro__ if hasattr(kind, "__slots__") and not is_class else ():
+        for slot in vars(base).values():
+            if type(slot) is MemberDescriptorType:
+                yield _slot(owner, slot), partial(_slot, owner), partial(_put_slot, owner), slot
+
+
+def _cell(cell: Any) -> Any:
+    try:
+        return cell.cell_contents
+    except ValueError:
+        return None
+
+
+def _put_cell(cell: Any, value: Any) -> None:
+    cell.cell_contents = value
+
+
+def _slot(owner: object, slot: MemberDescriptorType) -> Any:
+    try:
+        return slot.__get__(owner)
+    except AttributeError:
+        return None
+
+
+def _put_slot(owner: object, slot: MemberDescriptorType, value: Any) -> None:
+    slot.__set__(owner, value)
 
 
 def _default(function: FunctionType, index: int) -> Any:
@@ -57,7 +125,7 @@ def _put_default(function: FunctionType, index: int, value: Any) -> None:
 
 
 def modules_around(modules: Iterable[ModuleType]) -> list[ModuleType]:
-    """These, the rest of their packages, and everything else that is the user's own."""
+    """Return these modules, the rest of their packages, and all other modules of the user's own."""
     packages = {module.__name__.partition(".")[0] for module in modules}
     return [
         module

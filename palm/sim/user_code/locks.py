@@ -1,7 +1,7 @@
-"""Locks of user code whose handlers wait on stacks: all of them are of one thread, which must not stop for any.
+"""Locks for user code. All simulated threads share one real thread, which must never block on a lock.
 
-Whoever waits for such a lock leaves its stack, and simulated time goes on for who has it. Outside of the simulated
-world they are the locks that they are made of.
+A stack that waits for one of these locks is parked, and simulated time continues for the holder. Outside the
+simulation they behave as ordinary locks.
 """
 
 from __future__ import annotations
@@ -9,57 +9,63 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable
 from math import ceil
-from typing import Any, Protocol
+from typing import Any
 
 from palm.sim.user_code.stacks import getcurrent
+from palm.sim.user_code.surroundings import Surroundings, around
 
 _NS = 1_000_000_000
-_allocate = threading.Lock  # before anything stands in its place
+allocate = threading.Lock
+"""Creates a real lock, also while the sandbox is installed."""
 
-
-class Waits(Protocol):
-    """The world as running user code sees it."""
-
-    def monotonic(self) -> int: ...
-
-    def wait(self, waiting: list[Callable[[], None]], limit: int | None) -> None:
-        """Leave the stack until what is put into `waiting` is called, or for `limit` ns."""
-        ...
-
-
-Here = Callable[[], Waits | None]
-"""What user code that runs now sees; None outside of the simulated world."""
+Here = Callable[[], Surroundings | None]
 
 
 class Lock:
-    """`threading.Lock`."""
+    """Replaces `threading.Lock`.
+
+    Simulated processes may share a module-level lock, which real processes cannot. So a lock whose holder has died
+    counts as released.
+    """
 
     def __init__(self, lock: Any, here: Here) -> None:
-        self._lock = lock  # of the type that threads have: it has no public name
+        self._lock = lock  # a real lock, whose type has no public name
         self._here = here
         self._waiting: list[Callable[[], None]] = []
+        self._holder: Any = None
 
     def acquire(self, blocking: bool = True, timeout: float = -1) -> bool:
         here = self._here()
+        self._release_if_orphaned()
         if here is None or not blocking:
-            return bool(self._lock.acquire(blocking, timeout))
-        # Rounded up: whoever waits for what is left of a time must not find the clock where it was.
-        deadline = None if timeout < 0 else here.monotonic() + ceil(timeout * _NS)
-        while not self._lock.acquire(False):
-            left = None if deadline is None else deadline - here.monotonic()
-            if left is not None and left <= 0:
+            if not self._lock.acquire(blocking, timeout):
                 return False
-            here.wait(self._waiting, left)
+        else:
+            # Rounded up, so that a caller that waits for the rest of a timeout sees the clock advance.
+            deadline = None if timeout < 0 else here.monotonic() + ceil(timeout * _NS)
+            while not self._lock.acquire(False):
+                left = None if deadline is None else deadline - here.monotonic()
+                if left is not None and left <= 0:
+                    return False
+                if self._holder not in (None, here.process):
+                    self._holder.at_end(self._release_if_orphaned)
+                here.wait(self._waiting, left)
+        self._holder = None if here is None else here.process
         return True
 
     def release(self) -> None:
+        self._holder = None
         self._lock.release()
         waiting, self._waiting[:] = list(self._waiting), []
-        for wake in waiting:  # all: the first may be of a process that dies before it comes to that
+        for wake in waiting:  # all of them, because the first may die before it takes the lock
             wake()
 
+    def _release_if_orphaned(self) -> None:
+        if self._holder is not None and not self._holder.alive:
+            self.release()
+
     def __deepcopy__(self, memo: object) -> Lock:
-        return Lock(_allocate(), self._here)  # another one, which nobody has
+        return Lock(allocate(), self._here)  # another one, which nobody has
 
     def locked(self) -> bool:
         return bool(self._lock.locked())
@@ -88,7 +94,7 @@ class RLock:
         if not self._is_owned():
             if not self._lock.acquire(blocking, timeout):
                 return False
-            self._owner = getcurrent()
+            self._owner, self._count = getcurrent(), 0
         self._count += 1
         return True
 
@@ -111,7 +117,7 @@ class RLock:
         self.release()
 
     def __deepcopy__(self, memo: object) -> RLock:
-        return RLock(_allocate(), self._lock._here)
+        return RLock(allocate(), self._lock._here)
 
     # What the standard library asks of a lock that can be taken more than once.
 
@@ -133,3 +139,31 @@ class RLock:
     def _acquire_restore(self, count: int) -> None:
         self._lock.acquire()
         self._count, self._owner = count, getcurrent()
+
+
+SIMULATED: dict[type, type[Lock] | type[RLock]] = {type(threading.Lock()): Lock, type(threading.RLock()): RLock}
+"""The replacement for each type of real lock."""
+
+
+class _LockClass(type):
+    """From Python 3.13 on `threading.Lock` is a class, so its replacement must support `|` and `isinstance`."""
+
+    make: Callable[..., Any]
+    kinds: tuple[type, ...]
+
+    def __call__(cls, *args: Any, **kwargs: Any) -> Any:
+        return cls.make(*args, **kwargs)
+
+    def __instancecheck__(cls, instance: object) -> bool:
+        return isinstance(instance, cls.kinds)
+
+
+def lock_factory(real: Callable[..., Any], kind: type[Lock] | type[RLock]) -> Callable[..., Any]:
+    """Return a replacement for `real` that creates a `kind` in user code, and a real lock elsewhere."""
+
+    def make(*args: Any, **kwargs: Any) -> Any:
+        return real(*args, **kwargs) if around() is None else kind(allocate(), around)
+
+    if not isinstance(real, type):
+        return make
+    return _LockClass(real.__name__, (), {"make": staticmethod(make), "kinds": (real, kind)})

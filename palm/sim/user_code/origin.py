@@ -61,3 +61,15 @@ def _users_line() -> SourceLine | None:
             return SourceLine(frame.f_code.co_filename, frame.f_lineno)
         frame = frame.f_back
     return None
+
+
+def is_importing() -> bool:
+    """Whether this stack is importing a module. That happens only in the first run, and holds a real lock."""
+    frame: FrameType | None = sys._getframe(1)
+    while frame is not None:
+        if frame.f_code.co_name == "_call_with_frames_removed":
+            return True
+        if frame.f_globals.get("__name__") == "palm.sim.cluster":
+            break  # the caller of a constructor, which may itself be a module that is being imported
+        frame = frame.f_back
+    return False

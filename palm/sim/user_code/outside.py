@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-import threading
+import sys
 import uuid
 from collections.abc import Callable
 from random import Random
 from typing import Any
 
-from palm.sim.user_code.locks import Lock, RLock
-from palm.sim.user_code.refusals import OTHER_PROCESS, WAIT
-from palm.sim.user_code.refused import is_loading, refusal
+from palm.sim.user_code.origin import is_importing
+from palm.sim.user_code.refusals import OTHER_PROCESS
+from palm.sim.user_code.refused import refusal
 from palm.sim.user_code.surroundings import Surroundings, around
 
 # -- chance ------------------------------------------------------------------------------------------------------------
@@ -76,7 +76,7 @@ def uuid4(real: Callable[[], uuid.UUID]) -> Callable[[], uuid.UUID]:
 def refuse(real: Callable[..., Any], reason: str) -> Callable[..., Any]:
     def refused(*args: Any, **kwargs: Any) -> Any:
         here = around()
-        if here is not None and here.refuses and not is_loading():
+        if here is not None and here.refuses and not is_importing():
             raise refusal(reason, here.world)
         return real(*args, **kwargs)
 
@@ -93,6 +93,17 @@ def own(real: Callable[[], Any], read: Callable[[Surroundings], Any]) -> Callabl
     return fact
 
 
+def getpid(real: Callable[[], int]) -> Callable[[], int]:
+    def getpid() -> int:
+        here = around()
+        # filelock takes a changed pid for a fork, and would release the locks of the other simulated processes.
+        if here is None or sys._getframe(1).f_globals.get("__name__", "").startswith("filelock"):
+            return real()
+        return here.pid
+
+    return getpid
+
+
 def kill(real: Callable[[int, int], None]) -> Callable[[int, int], None]:
     def kill(pid: int, number: int) -> None:
         here = around()
@@ -104,45 +115,6 @@ def kill(real: Callable[[int, int], None]) -> Callable[[int, int], None]:
             here.exit()
 
     return kill
-
-
-def wait(real: Callable[..., bool]) -> Callable[..., bool]:
-    """`Condition.wait`, on which events, semaphores, barriers and queues wait: refused without a limit."""
-
-    def wait(self: Any, timeout: float | None = None) -> bool:
-        here = around()
-        if here is not None and here.refuses and timeout is None:
-            raise refusal(WAIT, here.world)
-        return real(self, timeout)
-
-    return wait
-
-
-allocate = threading.Lock
-LOCKS: dict[type, type[Lock] | type[RLock]] = {type(threading.Lock()): Lock, type(threading.RLock()): RLock}
-
-
-class _Locks(type):
-    """From Python 3.13 on `threading.Lock` is a class, and so is what stands for it: programs write `Lock | None`, and
-    ask for it with `isinstance`."""
-
-    make: Callable[..., Any]
-    kinds: tuple[type, ...]
-
-    def __call__(cls, *args: Any, **kwargs: Any) -> Any:
-        return cls.make(*args, **kwargs)
-
-    def __instancecheck__(cls, instance: object) -> bool:
-        return isinstance(instance, cls.kinds)
-
-
-def lock(real: Callable[..., Any], kind: type[Lock] | type[RLock]) -> Callable[..., Any]:
-    def make(*args: Any, **kwargs: Any) -> Any:
-        return real(*args, **kwargs) if around() is None else kind(allocate(), around)
-
-    if not isinstance(real, type):
-        return make
-    return _Locks(real.__name__, (), {"make": staticmethod(make), "kinds": (real, kind)})
 
 
 def in_order(real: Callable[..., list[Any]]) -> Callable[..., list[Any]]:

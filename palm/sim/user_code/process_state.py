@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import threading
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from typing import Any
 
 
 @dataclass(slots=True)
@@ -14,10 +15,19 @@ class ProcessState:
         exits_cleanly: It ends in an orderly way and is not killed, so its open files are flushed.
         threads: Number of running threads, besides the main thread.
         main_thread: The result of `threading.current_thread()` outside those threads. Created on first use.
-        draws: Number of random delays generated for its effects so far.
+        pools: Its own copy of each thread pool that it shares with other simulated processes.
+        has_files: It has opened or locked a file.
+        serial: The last number returned by `next_serial`.
     """
 
     exits_cleanly: bool = False
     threads: int = 0
     main_thread: threading.Thread | None = None
-    draws: int = 0
+    pools: dict[Any, Any] = field(default_factory=dict)
+    has_files: bool = False
+    serial: int = 0
+
+    def next_serial(self) -> int:
+        """Return a number that is unique in this process and the same in every run of one seed."""
+        self.serial += 1
+        return self.serial

@@ -9,13 +9,15 @@ from __future__ import annotations
 
 _SERVICE = "how long it takes is said by `service` in the scenario"
 
-THREAD = (
-    "a thread cannot be started in the simulator: make the function `async def`, which may use `asyncio.to_thread`, or "
-    f"call it directly; {_SERVICE}"
+THREAD = "a thread cannot be started with `_thread` in the simulator: use `threading.Thread`"
+NO_NETWORK = (
+    "reach other servers with `self.call`, and put the outside world behind a server of its own that the scenario "
+    "replaces, or in a function that your test patches"
 )
-SOCKET = (
-    "a socket cannot be opened in the simulator: reach other servers with `self.call`, and put the outside world "
-    "behind a server of its own that the scenario replaces, or in a function that your test patches"
+SOCKET = f"a socket cannot be opened in the simulator, except to a simulated HTTP or Redis service: {NO_NETWORK}"
+DATABASE = (
+    "a socket cannot be opened in the simulator, so this database is out of reach: use an SQLite file in `sim.folder`, "
+    "or put the queries in a function that your test patches"
 )
 PROCESS = f"a process cannot be started in the simulator: call the work directly; {_SERVICE}"
 LOOP = (
@@ -34,18 +36,12 @@ INPUT = "nobody types in the simulator: take what you need from the message"
 OTHER_PROCESS = "no process but its own can be signalled in the simulator: stop others with `crash` in the scenario"
 
 REFUSED: tuple[tuple[str, str, str], ...] = (
-    ("threading", "Thread.start", THREAD),
     ("_thread", "start_new_thread", THREAD),
     ("_thread", "start_new", THREAD),
-    ("socket", "socket.__init__", SOCKET),
     ("socket", "socketpair", SOCKET),
-    ("socket", "getaddrinfo", SOCKET),
-    ("socket", "gethostbyname", SOCKET),
     ("socket", "gethostbyname_ex", SOCKET),
     ("socket", "gethostbyaddr", SOCKET),
     ("socket", "getnameinfo", SOCKET),
-    ("select", "select", SOCKET),
-    ("select", "poll", SOCKET),
     ("subprocess", "Popen.__init__", PROCESS),
     ("_posixsubprocess", "fork_exec", PROCESS),  # how multiprocessing spawns
     ("os", "fork", PROCESS),
@@ -73,5 +69,11 @@ REFUSED_IF_LOADED: tuple[tuple[str, str, str], ...] = (
     ("zmq", "Context.socket", SOCKET),
     ("grpc", "insecure_channel", SOCKET),
     ("grpc", "secure_channel", SOCKET),
+    ("grpc.aio", "insecure_channel", SOCKET),
+    ("grpc.aio", "secure_channel", SOCKET),
+    # These open their sockets in C, where the sandbox cannot see them.
+    ("psycopg", "connect", DATABASE),
+    ("psycopg2", "connect", DATABASE),
+    ("MySQLdb", "connect", DATABASE),
 )
 """The same for packages that the simulator itself does not load."""

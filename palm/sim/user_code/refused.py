@@ -39,20 +39,11 @@ def refused_in(world: object) -> tuple[RefusedCall, ...]:
     return tuple(_noted.get(world, ()))
 
 
-def is_loading() -> bool:
-    """A module is loaded at this moment, by user code that imports it late."""
-    asks = sys._getframe(1)  # there once more below, where one of the calls that are refused makes another
-    frame: FrameType | None = asks
-    while frame is not None and (frame.f_code is asks.f_code or not is_palms(frame.f_code.co_filename)):
-        if frame.f_code.co_name == "<module>":
-            return True
-        frame = frame.f_back
-    return False
-
-
 def _place() -> str:
     """Where the user's own code is; or that of a library, where a task of its own runs that alone."""
-    frame: FrameType | None = sys._getframe(3)
+    frame: FrameType | None = sys._getframe(1)
+    while frame is not None and is_palms(frame.f_code.co_filename):
+        frame = frame.f_back
     innermost = ""
     while frame is not None and not is_palms(frame.f_code.co_filename):
         file, line = frame.f_code.co_filename, frame.f_lineno

@@ -10,8 +10,10 @@ honour is refused, as the table in `palm.sim.user_code.refusals` says.
 
 from __future__ import annotations
 
+import _threading_local
 import copyreg
 import datetime as datetime_module
+import gc
 import os
 import queue
 import random
@@ -29,26 +31,28 @@ from datetime import datetime as _RealDatetime
 from functools import partial
 from importlib import import_module
 from random import Random
-from types import BuiltinMethodType, FunctionType, ModuleType
+from types import ModuleType
 from typing import Any
-from weakref import WeakKeyDictionary
 
 from palm.sim.kernel import NANOSECONDS
-from palm.sim.user_code import clocks, outside
+from palm.sim.services import sockets, tls
+from palm.sim.user_code import clocks, files, outside, sqlite, threads
 from palm.sim.user_code import surroundings as running
+from palm.sim.user_code.adoption import Adoption
 from palm.sim.user_code.globals_apart import Apart
 from palm.sim.user_code.imports import Imports
-from palm.sim.user_code.kept import Reference, places_in
-from palm.sim.user_code.locks import Lock, RLock
 from palm.sim.user_code.numpy_random import functions_of, stand_in
+from palm.sim.user_code.patches import Patches
 from palm.sim.user_code.refusals import REFUSED, REFUSED_IF_LOADED
 from palm.sim.user_code.surroundings import Surroundings, around
 
 _apart = Apart()
 _users = 0
-_undo: list[Callable[[], object]] = []
-_replaced: dict[int, tuple[object, object]] = {}
+_patches = Patches()
+_adoption = Adoption(_patches)
+_undo, _replace = _patches.undo, _patches.replace
 _also_refused: dict[tuple[str, str], None] = {}
+_before_collection: list[Surroundings | None] = []
 
 
 def enter(surroundings: Surroundings | None) -> Surroundings | None:
@@ -98,43 +102,14 @@ def at_end(undo: Callable[[], object]) -> None:
     _undo.append(undo)
 
 
-def adopt(module: ModuleType) -> None:
-    """Replace what `module` took from the standard library by name (`from time import sleep`), and its locks. Puts the
-    replacements in place as `enter` does."""
+def adopt(holder: ModuleType | type) -> None:
+    """Replace what a user's module or class imported by name (`from time import sleep`), and its locks.
+
+    Installs the replacements as `enter` does.
+    """
     if not _undo:
         _install()
-    for name, value in list(vars(module).items()):
-        if type(value) in outside.LOCKS:
-            _set(module, name, outside.LOCKS[type(value)](outside.allocate(), around))
-    _adopt_names(module)
-
-
-_taken: WeakKeyDictionary[ModuleType, tuple[int, list[Reference]]] = WeakKeyDictionary()
-"""By module, and how many names it had: where it keeps something that is replaced. Most keep nothing."""
-
-
-def _adopt_names(module: ModuleType) -> None:
-    names, places = _taken.get(module, (0, []))
-    if names != len(vars(module)):
-        places = [*places, *(place for place in places_in(module) if _instead_of(place.get()) is not None)]
-        _taken[module] = len(vars(module)), places
-    for place in places:
-        value = place.get()
-        replacement = _instead_of(value)
-        if replacement is not None:
-            place.put(replacement)
-            _undo.append(partial(place.put, value))
-
-
-def _instead_of(value: object) -> object:
-    """What is in its place at present; None where it is not replaced."""
-    original, replacement = _replaced.get(id(value), (None, None))
-    if original is value and value is not None:
-        return replacement
-    if isinstance(value, BuiltinMethodType) and value.__name__ in ("now", "today", "utcnow"):
-        stand_in = {_RealDatetime: clocks.Datetime, _RealDate: clocks.Date}.get(value.__self__)  # type: ignore[call-overload]  # any
-        return None if stand_in is None else getattr(stand_in, value.__name__)
-    return None
+    _adoption.adopt(holder)
 
 
 # -- putting it in place -----------------------------------------------------------------------------------------------
@@ -180,26 +155,35 @@ def _install() -> None:
     _replace(os, "abort", outside.exit_process(os.abort))
     _replace(os, "kill", outside.kill(os.kill))
     _replace(os, "listdir", outside.in_order(os.listdir))
-    _replace(os, "getpid", outside.own(os.getpid, lambda here: here.pid))
+    _replace(os, "getpid", outside.getpid(os.getpid))
     _replace(os, "getppid", outside.own(os.getppid, lambda here: 1))
     _replace(threading, "get_native_id", outside.own(threading.get_native_id, lambda here: here.pid))
     _replace(uuid, "getnode", outside.own(uuid.getnode, lambda here: here.pid))
-    sockets: Any = import_module("socket")  # by name: this floor opens none, and a test sees to that
-    _replace(sockets, "gethostname", outside.own(sockets.gethostname, lambda here: here.place))
-    _replace(threading.Condition, "wait", outside.wait(threading.Condition.wait))
-    _replace(threading, "RLock", outside.lock(threading.RLock, RLock))
-    # What conditions make their own locks with: from Python 3.13 on it is not `Lock` itself.
-    _replace(threading, "_allocate_lock", outside.lock(threading._allocate_lock, Lock))  # type: ignore[attr-defined]  # private
-    _replace(threading, "Lock", outside.lock(outside.allocate, Lock))
-    _replace(queue, "SimpleQueue", queue._PySimpleQueue)  # type: ignore[attr-defined]  # the other one stops the thread
-    for module in (threading, queue, sched):
-        _adopt_names(module)  # they took the clock, and what makes locks, by name
+    tempfile.gettempdir()  # its first call writes a file, which would be an effect of the first run only
+    for part in (threads, files, sqlite, sockets, tls):
+        part.install(_patches)
+    for module in (threading, _threading_local, queue, sched):
+        _adoption.adopt(module, is_users=False)  # they imported the clock and the lock factories by name
+    _adoption.adopt_libraries()
+    gc.callbacks.append(_on_collection)
+    _undo.append(partial(gc.callbacks.remove, _on_collection))
     for module_name, path, reason in REFUSED:
         _refuse_in(import_module(module_name), path, reason)
     _found_loaded()
-    imports = Imports({"numpy.random", *(name for name, _, _ in REFUSED_IF_LOADED)}, _load_outside, _load_in_c)
+    imports = Imports(
+        {"numpy.random", "urllib3.connection", *(name for name, _, _ in REFUSED_IF_LOADED)}, _load_outside, _load_in_c
+    )
     sys.meta_path.insert(0, imports)
     _undo.append(partial(sys.meta_path.remove, imports))
+
+
+def _on_collection(phase: str, info: dict[str, int]) -> None:
+    """Finalizers run outside the simulation, because the collector's timing is not a function of the seed."""
+    if phase == "start":
+        _before_collection.append(running.thread.current)
+        running.thread.current = None
+    elif _before_collection:
+        running.thread.current = _before_collection.pop()
 
 
 def _load_outside(load: Callable[[], None]) -> None:
@@ -225,13 +209,16 @@ def _load_in_c(load: Callable[[], None]) -> None:
 def _found_loaded() -> None:
     """Replace what is in packages that the simulator itself does without; again, as soon as there is one more."""
     _refuse_loaded()
+    urllib3 = sys.modules.get("urllib3.connection")
+    if hasattr(urllib3, "RECENT_DATE"):
+        _patches.set(urllib3, "RECENT_DATE", _RealDate.min)  # or it warns that the simulated date is too early
     numpy_random: Any = sys.modules.get("numpy.random")
     if hasattr(numpy_random, "mtrand") and type(numpy_random.mtrand._rand) is numpy_random.RandomState:
         functions = functions_of(numpy_random)
         generator = stand_in(numpy_random, lambda: None if (here := around()) is None else here.random)
         for name, method in functions.items():
             _replace(numpy_random, name, getattr(generator, method))
-        _set(numpy_random.mtrand, "_rand", generator)
+        _patches.set(numpy_random.mtrand, "_rand", generator)
 
 
 def _refuse_loaded() -> None:
@@ -266,25 +253,7 @@ def _local_time_is_utc() -> None:
     _undo.append(restore)
 
 
-def _replace(holder: Any, name: str, replacement: object) -> None:
-    original = getattr(holder, name)
-    if isinstance(holder, ModuleType):
-        if isinstance(replacement, FunctionType) and not isinstance(original, FunctionType | type):
-            replacement = staticmethod(replacement)  # in a class, what is written in C does not become a method
-        _replaced[id(original)] = (original, replacement)
-    _set(holder, name, replacement)
-
-
-def _set(holder: Any, name: str, replacement: object) -> None:
-    own = name in vars(holder)
-    original = getattr(holder, name)
-    setattr(holder, name, replacement)
-    _undo.append((lambda: setattr(holder, name, original)) if own else (lambda: delattr(holder, name)))
-
-
 def _uninstall() -> None:
     global _apart
     _apart = Apart()
-    while _undo:
-        _undo.pop()()
-    _replaced.clear()
+    _patches.restore()

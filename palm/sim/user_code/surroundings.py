@@ -38,6 +38,19 @@ class Surroundings(Protocol):
         """What leaves the world is refused; while a module is loaded it is not, as libraries look around then."""
         ...
 
+    @property
+    def thread(self) -> threading.Thread | None:
+        """The simulated thread that is running, or None for the main thread of the process."""
+        ...
+
+    def start_thread(self, body: Callable[[], None], thread: threading.Thread) -> None:
+        """Run `body` soon, as another thread of this process."""
+        ...
+
+    def unspent_service_ns(self) -> int:
+        """Return how much of the current message's service time has not passed yet."""
+        ...
+
     def wall(self) -> int:
         """Nanoseconds since 1970."""
         ...

@@ -1,0 +1,186 @@
+"""A connection from user code to a simulated service. Each request on it is an effect, and may meet a fault."""
+
+from __future__ import annotations
+
+import errno
+import os
+import sys
+from collections import deque
+from collections.abc import Callable
+from functools import partial
+from types import FrameType
+
+from palm.sim.draws import DrawKey, Uniform
+from palm.sim.services.service import Request, Service
+from palm.sim.user_code import effects
+from palm.sim.user_code.effects import Delay, Effect, LoseReply, Refuse, current_process
+
+LATENCY = Uniform(100_000, 1_000_000)
+"""One way, in nanoseconds."""
+
+
+class Connection:
+    """An ordered byte stream in both directions, with seeded latency.
+
+    Attributes:
+        received: Data that has reached the client and that it has not read yet.
+        is_at_end: The service has closed the connection, or it was reset.
+        is_reset: It ended abruptly.
+        on_readable: Called when data arrives or the connection ends.
+    """
+
+    def __init__(self, service: Service) -> None:
+        """Raises ConnectionRefusedError while the service is down."""
+        if service.outages:
+            service.requests += 1
+            raise _error(errno.ECONNREFUSED)
+        service.connections += 1
+        self.received = bytearray()
+        self.is_at_end = self.is_reset = False
+        self.on_readable: Callable[[], None] | None = None
+        self.kernel = service.kernel
+        self._service = service
+        self._key = DrawKey(self.kernel.seed, f"{service.name}/connection-{service.connections}")
+        self._draws = 0
+        self._at_service_ns = self._at_client_ns = 0
+        self._is_closed = self._loses_replies = False
+        self._unanswered: deque[Effect | None] = deque()
+        self._answered: deque[tuple[Effect | None, str]] = deque()
+        self._session = service.accept(self)
+        service.resets[self._reset] = None
+        if (process := current_process()) is not None:
+            process.at_end(self._on_process_end)
+
+    @property
+    def is_readable(self) -> bool:
+        return bool(self.received) or self.is_at_end
+
+    # -- the client's end ---------------------------------------------------------------------------------------------
+
+    def send(self, data: bytes, *, blocks: bool) -> None:
+        """Send data to the service. `blocks` says whether the caller is a blocking client.
+
+        Raises:
+            ConnectionError: When the connection was reset, or the request is refused.
+        """
+        if self.is_reset or self._is_closed:
+            raise _error(errno.ECONNRESET)
+        request = self._session.parse(data)
+        if request is None:
+            return
+        service, effect = self._service, None
+        if request.description:
+            effect = effects.begin(service.kind, request.description, writes=request.writes, takes_time=blocks)
+        service.requests += 1
+        fault = None if effect is None else effect.fault
+        if isinstance(fault, Refuse) or self.is_reset:
+            self._reset()
+            effects.end(effect, "connection refused")
+            raise _refusal()
+        self._unanswered.append(effect)
+        delay_ns = 0
+        if request.description:
+            delay_ns = sum(service.delays_ns) + (fault.duration_ns if isinstance(fault, Delay) else 0)
+            if service.reply_losses and not isinstance(fault, LoseReply):
+                fault = LoseReply()
+        self._to_service(partial(self._arrive, request, fault if isinstance(fault, LoseReply) else None), delay_ns)
+
+    def report_replies(self) -> int:
+        """Tell the observers about requests that have ended, before the client reads. Returns a delay to apply (ns)."""
+        delay_ns = 0
+        while self._answered:
+            delay_ns += effects.end_nowait(*self._answered.popleft())
+        while self.is_at_end and self._unanswered:
+            delay_ns += effects.end_nowait(self._unanswered.popleft(), "no reply: the connection was reset")
+        return delay_ns
+
+    def close(self) -> None:
+        """Close the client's end. Requests that are on their way still reach the service."""
+        self._disconnect()
+        self.report_replies()
+        while self._unanswered:
+            effects.end_nowait(self._unanswered.popleft(), "no reply: the client gave up waiting")
+
+    def _disconnect(self) -> None:
+        if not self._is_closed:
+            self._is_closed = True
+            self._service.resets.pop(self._reset, None)
+            self._to_service(self._session.close, 0)
+
+    def _on_process_end(self) -> None:
+        self._disconnect()
+        self._end(is_reset=True)  # another process may find the connection in a module-level pool
+
+    # -- the service's end --------------------------------------------------------------------------------------------
+
+    def reply(self, data: bytes, outcome: str | None = None) -> None:
+        """Send data to the client. An `outcome` marks the answer to the oldest unanswered request."""
+        self._to_client(partial(self._deliver, data, outcome))
+
+    def hang_up(self) -> None:
+        self._to_client(partial(self._end, is_reset=False))
+
+    # -- in between ---------------------------------------------------------------------------------------------------
+
+    def _to_service(self, arrive: Callable[[], None], delay_ns: int) -> None:
+        self._at_service_ns = max(self._at_service_ns, self.kernel.now + self._latency_ns() + delay_ns)
+        self.kernel.call_at(self._at_service_ns, arrive)
+
+    def _to_client(self, arrive: Callable[[], None]) -> None:
+        if not self._loses_replies:
+            self._at_client_ns = max(self._at_client_ns, self.kernel.now + self._latency_ns())
+            self.kernel.call_at(self._at_client_ns, arrive)
+
+    def _latency_ns(self) -> int:
+        self._draws += 1
+        return self._key.sample(LATENCY, self._draws)
+
+    def _arrive(self, request: Request, loss: LoseReply | None) -> None:
+        if self._service.outages:
+            return
+        if loss is not None:
+            self._loses_replies = True
+            self.kernel.call_at(self.kernel.now + loss.reset_after_ns, self._reset)
+        self.kernel.trace.record("client", self._service.name, "request")
+        request.execute()
+
+    def _deliver(self, data: bytes, outcome: str | None) -> None:
+        if not self.is_at_end and not self._is_closed:
+            self.received += data
+            if outcome is not None and self._unanswered:
+                self._answered.append((self._unanswered.popleft(), outcome))
+            self._notify()
+
+    def _reset(self) -> None:
+        self._disconnect()
+        self._end(is_reset=True)
+
+    def _end(self, *, is_reset: bool) -> None:
+        if not self.is_at_end:
+            self.is_at_end, self.is_reset = True, is_reset
+            self._notify()
+
+    def _notify(self) -> None:
+        if self.on_readable is not None:
+            self.on_readable()
+
+
+def _error(number: int) -> OSError:
+    return OSError(number, os.strerror(number))
+
+
+def _refusal() -> Exception:
+    """Return the error for a refused request.
+
+    A request is only known once it is being sent. httpcore ignores errors at that stage and would report a failed read,
+    so it gets the exception that it raises for a refused connection.
+    """
+    error = _error(errno.ECONNREFUSED)
+    frame: FrameType | None = sys._getframe()
+    while frame is not None:
+        package = frame.f_globals.get("__name__", "").partition(".")[0]
+        if package == "httpcore":
+            refused: Exception = sys.modules[package].ConnectError(error)
+            return refused
+        frame = frame.f_back
+    return error

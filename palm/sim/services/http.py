@@ -1,0 +1,303 @@
+"""A simulated HTTP server for WSGI and ASGI applications. It speaks HTTP/1.1, with one request per connection."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import io
+import logging
+import sys
+from collections.abc import Callable, Iterable
+from functools import partial
+from http import HTTPStatus
+from typing import Any, NamedTuple
+from urllib.parse import SplitResult, unquote, unquote_to_bytes
+
+import h11
+
+from palm.errors import BadRequest
+from palm.sim.services.service import LOOPBACK, Client, Request
+from palm.sim.services.service_process import ServiceProcess
+
+_log = logging.getLogger("palm.sim")
+_SHOWN_BYTES = 80
+_SAFE_METHODS = (b"GET", b"HEAD", b"OPTIONS")
+
+Headers = list[tuple[bytes, bytes]]
+
+
+class _Incoming(NamedTuple):
+    """A request. `path` is still percent-encoded, and includes the prefix of the application."""
+
+    method: str
+    path: str
+    query: bytes
+    headers: Headers
+    body: bytes
+
+
+class HttpServer:
+    """The applications at one host and port."""
+
+    def __init__(self, process: ServiceProcess, url: SplitResult) -> None:
+        self.origin = f"{url.scheme}://{url.netloc.rpartition('@')[2]}"
+        self._process = process
+        self._apps: dict[str, _Wsgi | _Asgi] = {}
+
+    def mount(self, url: SplitResult, port: int, app: Callable[..., Any]) -> None:
+        """Serve `app` below the path of `url`. Raises BadRequest if that path is taken."""
+        prefix = url.path.rstrip("/")
+        if prefix in self._apps:
+            raise BadRequest(f"a simulated service already serves {self.origin}{prefix}")
+        kind = _Asgi if _is_asgi(app) else _Wsgi
+        self._apps[prefix] = kind(self._process, app, url.scheme, (url.hostname or "", port), prefix)
+
+    def accept(self, client: Client) -> _Session:
+        return _Session(self, client)
+
+    def handle(self, request: _Incoming, response: _Response) -> None:
+        prefixes = [prefix for prefix in self._apps if f"{request.path}/".startswith(f"{prefix}/")]
+        if prefixes:
+            self._apps[max(prefixes, key=len)].handle(request, response)
+        else:
+            response.send_text(404, f"no application is mounted at {request.path}")
+
+
+def _is_asgi(app: Callable[..., Any]) -> bool:
+    if inspect.iscoroutinefunction(app) or inspect.iscoroutinefunction(type(app).__call__):
+        return True
+    parameters = inspect.signature(app).parameters.values()
+    return sum(one.default is one.empty and one.kind <= one.POSITIONAL_OR_KEYWORD for one in parameters) == 3
+
+
+class _Session:
+    """Implements `palm.sim.services.service.Session`."""
+
+    def __init__(self, server: HttpServer, client: Client) -> None:
+        self._server = server
+        self._client = client
+        self._parser = h11.Connection(h11.SERVER)
+        self._head: h11.Request | None = None
+        self._body = bytearray()
+        self._response = _Response(self._parser, client)
+
+    def parse(self, data: bytes) -> Request | None:
+        if not data or self._parser.their_state not in (h11.IDLE, h11.SEND_BODY):
+            return None
+        self._parser.receive_data(data)
+        try:
+            while (event := self._parser.next_event()) is not h11.NEED_DATA:
+                if isinstance(event, h11.Request):
+                    self._head = event
+                elif isinstance(event, h11.Data):
+                    self._body += event.data
+                elif self._head is not None:
+                    return self._request(self._head)
+        except h11.RemoteProtocolError as error:
+            return Request("", False, partial(self._response.send_text, 400, f"not an HTTP/1.1 request: {error}"))
+        if self._parser.they_are_waiting_for_100_continue:
+            self._client.reply(self._parser.send(h11.InformationalResponse(status_code=100, headers=[])))
+        return None
+
+    def close(self) -> None:
+        self._response.on_disconnect()
+
+    def _request(self, head: h11.Request) -> Request:
+        path, _, query = head.target.partition(b"?")
+        request = _Incoming(head.method.decode(), path.decode("latin-1"), query, list(head.headers), bytes(self._body))
+        self._response.has_body = request.method != "HEAD"
+        description = f"{request.method} {self._server.origin}{head.target.decode('latin-1')} {_shown(request.body)}"
+        execute = partial(self._server.handle, request, self._response)
+        return Request(description.rstrip(), head.method not in _SAFE_METHODS, execute)
+
+
+class _Response:
+    """Sends a response. The head goes out with the first part of the body, as WSGI and ASGI both require."""
+
+    def __init__(self, writer: h11.Connection, client: Client) -> None:
+        self.status = 0
+        self.headers: Headers = []
+        self.has_body = True
+        self.is_started = self.is_over = self.is_disconnected = False
+        self.on_over: Callable[[], object] = lambda: None
+        self._writer = writer
+        self._client = client
+
+    def write(self, data: bytes) -> None:
+        self.has_body &= self.status not in (204, 304)
+        head = outcome = None
+        if not self.is_started:
+            headers = [(name, value) for name, value in self.headers if name.lower() != b"connection"]
+            reason = HTTPStatus(self.status).phrase if self.status in HTTPStatus._value2member_map_ else ""
+            event = h11.Response(status_code=self.status, headers=[*headers, (b"connection", b"close")], reason=reason)
+            head, outcome = self._writer.send(event), f"{self.status} {_shown(data)}".rstrip()
+            self.is_started = True
+        body = self._writer.send(h11.Data(data=data)) if data and self.has_body else b""
+        if head or body:
+            self._client.reply((head or b"") + body, outcome)
+
+    def finish(self) -> None:
+        self.write(b"")
+        if end := self._writer.send(h11.EndOfMessage()):
+            self._client.reply(end)
+        self._hang_up()
+
+    def send_text(self, status: int, text: str) -> None:
+        self.status, self.headers = status, [(b"content-type", b"text/plain; charset=utf-8")]
+        self.write(text.encode())
+        self.finish()
+
+    def fail(self, request: _Incoming, error: Exception) -> None:
+        """Log an exception of the application, and answer with status 500 if that is still possible."""
+        _log.error("simulated service failed on %s %s", request.method, request.path, exc_info=error)
+        if not self.is_started:
+            self.send_text(500, f"{type(error).__name__}: {error}")
+        elif not self.is_over:
+            self._hang_up()
+
+    def on_disconnect(self) -> None:
+        self.is_disconnected = True
+        self.on_over()
+
+    def _hang_up(self) -> None:
+        self.is_over = True
+        self._client.hang_up()
+        self.on_over()
+
+
+def _shown(body: bytes) -> str:
+    text = " ".join(body[:_SHOWN_BYTES].decode(errors="replace").split())
+    if not text.isprintable() or "\ufffd" in text[:-1]:
+        return f"({len(body)} bytes)"
+    return text + ("..." if len(body) > _SHOWN_BYTES else "")
+
+
+class _Wsgi(NamedTuple):
+    process: ServiceProcess
+    app: Callable[..., Iterable[bytes]]
+    scheme: str
+    address: tuple[str, int]
+    prefix: str
+
+    def handle(self, request: _Incoming, response: _Response) -> None:
+        self.process.start_thread(partial(self._run, request, response))
+
+    def _run(self, request: _Incoming, response: _Response) -> None:
+        def start_response(status: str, headers: list[tuple[str, str]], exc_info: Any = None) -> Any:
+            if exc_info is not None and response.is_started:
+                raise exc_info[1]
+            response.status = int(status[:3])
+            response.headers = [(name.encode("latin-1"), value.encode("latin-1")) for name, value in headers]
+            return response.write
+
+        try:
+            body = self.app(self._environ(request), start_response)
+            try:
+                for part in body:
+                    if response.is_disconnected:
+                        return
+                    if part:
+                        response.write(part)
+            finally:
+                getattr(body, "close", lambda: None)()
+            response.finish()
+        except Exception as error:  # the client gets status 500, as from a real server
+            response.fail(request, error)
+
+    def _environ(self, request: _Incoming) -> dict[str, Any]:
+        environ: dict[str, Any] = {
+            "REQUEST_METHOD": request.method,
+            "SCRIPT_NAME": self.prefix,
+            "PATH_INFO": unquote_to_bytes(request.path[len(self.prefix) :]).decode("latin-1"),
+            "QUERY_STRING": request.query.decode("latin-1"),
+            "SERVER_NAME": self.address[0],
+            "SERVER_PORT": str(self.address[1]),
+            "SERVER_PROTOCOL": "HTTP/1.1",
+            "REMOTE_ADDR": LOOPBACK,
+            "wsgi.version": (1, 0),
+            "wsgi.url_scheme": self.scheme,
+            "wsgi.input": io.BytesIO(request.body),
+            "wsgi.errors": sys.stderr,
+            "wsgi.multithread": True,
+            "wsgi.multiprocess": False,
+            "wsgi.run_once": False,
+        }
+        for name, value in request.headers:
+            key = name.decode().upper().replace("-", "_")
+            if key not in ("CONTENT_LENGTH", "TRANSFER_ENCODING"):
+                key = key if key == "CONTENT_TYPE" else f"HTTP_{key}"
+                environ[key] = ",".join(filter(None, (environ.get(key), value.decode("latin-1"))))
+        environ["CONTENT_LENGTH"] = str(len(request.body))
+        return environ
+
+
+class _Asgi:
+    def __init__(
+        self, process: ServiceProcess, app: Callable[..., Any], scheme: str, address: tuple[str, int], prefix: str
+    ) -> None:
+        self._process = process
+        self._app = app
+        self._scope = {"type": "http", "asgi": {"version": "3.0"}, "http_version": "1.1", "scheme": scheme}
+        self._where = {"server": address, "client": (LOOPBACK, 49152), "root_path": prefix}
+        self._state: dict[str, Any] = {}
+        self._started: asyncio.Future[str] = process.loop.create_future()
+        """Its result is the error message if the application failed to start, and otherwise empty."""
+        process.loop.create_task(self._lifespan())
+
+    def handle(self, request: _Incoming, response: _Response) -> None:
+        self._process.loop.create_task(self._run(request, response))
+
+    async def _lifespan(self) -> None:
+        events: asyncio.Queue[dict[str, str]] = asyncio.Queue()
+        events.put_nowait({"type": "lifespan.startup"})
+
+        async def send(event: dict[str, Any]) -> None:
+            if event["type"].startswith("lifespan.") and not self._started.done():
+                failed = event["type"] == "lifespan.startup.failed"
+                self._started.set_result(event.get("message") or "no reason given" if failed else "")
+
+        try:
+            await self._app({"type": "lifespan", "asgi": {"version": "3.0"}, "state": self._state}, events.get, send)
+        except Exception:  # by the specification, the application then does not support the lifespan protocol
+            pass
+        if not self._started.done():
+            self._started.set_result("")
+
+    async def _run(self, request: _Incoming, response: _Response) -> None:
+        events = [{"type": "http.request", "body": request.body, "more_body": False}]
+        over = asyncio.Event()
+        response.on_over = over.set
+
+        async def receive() -> dict[str, Any]:
+            if events:
+                return events.pop()
+            if not response.is_disconnected:
+                await over.wait()
+            return {"type": "http.disconnect"}
+
+        async def send(event: dict[str, Any]) -> None:
+            if event["type"] == "http.response.start":
+                response.status, response.headers = event["status"], list(event.get("headers", ()))
+            elif event["type"] == "http.response.body":
+                response.write(event.get("body", b""))
+                if not event.get("more_body"):
+                    response.finish()
+
+        scope = {
+            **self._scope,
+            **self._where,
+            "method": request.method,
+            "path": unquote(request.path),
+            "raw_path": request.path.encode("latin-1"),
+            "query_string": request.query,
+            "headers": request.headers,
+            "state": dict(self._state),
+        }
+        try:
+            if failure := await self._started:
+                raise RuntimeError(f"the application failed to start: {failure}")
+            await self._app(scope, receive, send)
+            if not response.is_over and not response.is_disconnected:
+                raise RuntimeError("the application returned without completing its response")
+        except Exception as error:  # the client gets status 500, as from a real server
+            response.fail(request, error)

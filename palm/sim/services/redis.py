@@ -1,0 +1,190 @@
+"""A simulated Redis server. fakeredis executes the commands, and this module adds the wire protocol."""
+
+from __future__ import annotations
+
+import reprlib
+from collections import deque
+from functools import partial
+from typing import Any, cast
+
+import fakeredis
+from fakeredis._helpers import SimpleError, SimpleString
+from fakeredis._socket import FakeSocket
+
+from palm.sim.services.service import Client, Request
+from palm.sim.services.service_process import ServiceProcess
+
+_SHOWN_CHARACTERS = 160
+_HANDSHAKE = frozenset(b"AUTH CLIENT HELLO SELECT".split())
+_READS = frozenset(
+    b"""BITCOUNT DBSIZE EXISTS GET GETBIT GETRANGE HEXISTS HGET HGETALL HKEYS HLEN HMGET HSCAN HVALS INFO KEYS LINDEX
+    LLEN LPOS LRANGE MGET PFCOUNT PING PTTL SCAN SCARD SDIFF SINTER SISMEMBER SMEMBERS SMISMEMBER SRANDMEMBER SSCAN
+    STRLEN SUNION TIME TTL TYPE UNWATCH WATCH XLEN XPENDING XRANGE XREAD XREVRANGE ZCARD ZCOUNT ZRANGE ZRANGEBYSCORE
+    ZRANK ZREVRANGE ZREVRANK ZSCAN ZSCORE""".split()
+)
+
+Command = list[bytes]
+
+
+class RedisServer:
+    """One Redis server, whose keys expire in simulated time. It accepts any password."""
+
+    def __init__(self, process: ServiceProcess) -> None:
+        self.process = process
+        with process.entered():  # so that its locks are simulated ones
+            self.data = fakeredis.FakeServer()
+
+    def accept(self, client: Client) -> _Session:
+        return _Session(self, client)
+
+    def client(self, **options: Any) -> Any:
+        """Return a `redis.Redis` for the test. Its commands take no simulated time and meet no faults."""
+        process = self.process
+
+        class Connection(fakeredis.FakeRedisConnection):
+            def send_packed_command(self, *args: Any, **kwargs: Any) -> None:
+                with process.entered():
+                    super().send_packed_command(*args, **kwargs)  # type: ignore[no-untyped-call]  # redis-py's
+
+        return fakeredis.FakeRedis(server=self.data, connection_class=Connection, **options)
+
+
+class _Session:
+    """Implements `palm.sim.services.service.Session`. The commands of one write form one request, as a pipeline."""
+
+    def __init__(self, server: RedisServer, client: Client) -> None:
+        self._server = server
+        self._client = client
+        self._unparsed = bytearray()
+        self._requests: deque[list[Command]] = deque()
+        self._replies: list[Any] | None = None
+        """The replies of the running request. None between requests."""
+        self._is_closed = False
+        with server.process.entered():
+            self._socket = cast(Any, FakeSocket(server.data, db=0, client_class=fakeredis.FakeRedis, lua_modules=None))
+        self._socket.put_response = self._on_response
+        self._socket._decode_result = lambda result: result
+
+    def parse(self, data: bytes) -> Request | None:
+        self._unparsed += data
+        commands = list(iter(partial(_pop_command, self._unparsed), None))
+        if not commands:
+            return None
+        shown = [command for command in commands if command[0].upper() not in _HANDSHAKE]
+        description = _shorten("; ".join(" ".join(map(_word, command[:12])) for command in shown[:12]))
+        writes = any(command[0].upper() not in _READS for command in shown)
+        return Request(description, writes, partial(self._execute, commands))
+
+    def close(self) -> None:
+        self._is_closed = True
+        if not self._requests:
+            self._socket.close()
+        else:
+            self._server.process.start_thread(self._unblock)
+
+    def _execute(self, commands: list[Command]) -> None:
+        self._requests.append(commands)
+        if len(self._requests) == 1:
+            self._server.process.start_thread(self._run)
+
+    def _run(self) -> None:
+        while self._requests:
+            replies = self._replies = []
+            for command in self._requests[0]:
+                if self._socket._server is not None:
+                    self._run_command(command)
+            self._replies = None
+            self._requests.popleft()
+            self._client.reply(b"".join(map(self._encode, replies)), _shorten(_outcome(replies[-1] if replies else [])))
+        if self._is_closed and self._socket._server is not None:
+            self._socket.close()
+
+    def _run_command(self, command: Command) -> None:
+        words = [word.upper() for word in command]
+        if words[0] == b"AUTH":
+            self._on_response(SimpleString(b"OK"))
+            return
+        if words[0] == b"HELLO" and b"AUTH" in words:
+            command = command[: words.index(b"AUTH")] + command[words.index(b"AUTH") + 3 :]
+        self._socket._process_command(command)
+
+    def _unblock(self) -> None:
+        """A blocked command of a client that has gone must not take the next item of a list or stream."""
+        with self._server.data.lock:
+            if self._socket._blocked:
+                self._socket._unblock_reason = b"timeout"
+                self._socket._db.condition.notify_all()
+
+    def _on_response(self, response: Any) -> None:
+        if self._replies is None:
+            self._client.reply(self._encode(response))  # a message for a subscriber
+        else:
+            self._replies.append(response)
+
+    def _encode(self, value: Any) -> bytes:
+        is_resp3 = self._socket._client_info.protocol_version == 3
+        match value:
+            case None:
+                return b"_\r\n" if is_resp3 else b"$-1\r\n"
+            case SimpleString():
+                return b"+%s\r\n" % value.value
+            case SimpleError():
+                return b"-%s\r\n" % " ".join(value.value.splitlines()).encode()
+            case int():
+                return b":%d\r\n" % value
+            case float() if is_resp3:
+                return b",%r\r\n" % value
+            case dict():
+                head = b"%%%d\r\n" % len(value) if is_resp3 else b"*%d\r\n" % (2 * len(value))
+                return head + b"".join(self._encode(part) for item in value.items() for part in item)
+            case list() | tuple() | set():
+                return b"*%d\r\n" % len(value) + b"".join(map(self._encode, value))
+        data = value if isinstance(value, bytes) else str(value).encode()
+        return b"$%d\r\n%s\r\n" % (len(data), data)
+
+
+def _pop_command(buffer: bytearray) -> Command | None:
+    """Remove one complete command from the buffer, or return None if there is none yet."""
+    end = buffer.find(b"\r\n")
+    if end < 0:
+        return None
+    if not buffer.startswith(b"*"):  # an inline command, or another protocol, which gets "unknown command"
+        words = bytes(buffer[:end]).split() or [b""]
+        del buffer[: end + 2]
+        return words
+    spans = []
+    for _ in range(int(buffer[1:end])):
+        start, end = end + 2, buffer.find(b"\r\n", end + 2)
+        if end < 0:
+            return None
+        start, end = end + 2, end + 2 + int(buffer[start + 1 : end])
+        if len(buffer) < end + 2:
+            return None
+        spans.append((start, end))
+    words = [bytes(buffer[start:stop]) for start, stop in spans]
+    del buffer[: end + 2]
+    return words or [b""]
+
+
+def _word(word: bytes) -> str:
+    text = word[:_SHOWN_CHARACTERS].decode(errors="replace")
+    return text if text and text.isprintable() else repr(word[:20])
+
+
+def _outcome(reply: Any) -> str:
+    match reply:
+        case None:
+            return "nil"
+        case SimpleString():
+            return _word(reply.value)
+        case SimpleError():
+            return str(reply.value)
+        case bytes():
+            return _word(reply)
+        case list():
+            return f"[{', '.join(map(_outcome, reply[:12]))}]"
+    return reprlib.repr(reply)
+
+
+def _shorten(text: str) -> str:
+    return text if len(text) <= _SHOWN_CHARACTERS else text[:_SHOWN_CHARACTERS] + "..."

@@ -1,0 +1,155 @@
+"""What all simulated services have in common: an address, a wire protocol, and faults."""
+
+from __future__ import annotations
+
+import ipaddress
+import os
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from functools import partial
+from typing import NamedTuple, Protocol
+
+from palm.sim.kernel import Kernel
+
+LOOPBACK = "127.0.0.1"
+
+
+class Request(NamedTuple):
+    """A complete request from a client.
+
+    Attributes:
+        description: The request in the user's terms. Empty for a handshake, which is not an effect.
+        writes: False if it only reads.
+        execute: Called when the request reaches the service.
+    """
+
+    description: str
+    writes: bool
+    execute: Callable[[], None]
+
+
+class Client(Protocol):
+    """The client of a connection, as the service sees it."""
+
+    def reply(self, data: bytes, outcome: str | None = None) -> None:
+        """Send data to the client. An `outcome` marks the answer to the oldest unanswered request."""
+        ...
+
+    def hang_up(self) -> None: ...
+
+
+class Session(Protocol):
+    """The service's end of one connection."""
+
+    def parse(self, data: bytes) -> Request | None:
+        """Take bytes as the client sends them, and return the request that they complete."""
+        ...
+
+    def close(self) -> None:
+        """Called when the client's disconnect reaches the service."""
+        ...
+
+
+@dataclass(eq=False)
+class Service:
+    """A service at one address. Faults may overlap, so each kind is counted or listed.
+
+    Attributes:
+        name: `host:port`.
+        kind: The kind of effect that its requests are.
+        accept: Creates the session for a new connection.
+        outages: While above 0, connections are refused.
+        delays_ns: Each request takes longer by their sum.
+        reply_losses: While above 0, requests are executed but their replies are lost.
+        requests: Number of requests that clients have tried to send, including refused connections.
+        resets: For each open connection, the function that resets it.
+    """
+
+    name: str
+    kind: str
+    kernel: Kernel
+    accept: Callable[[Client], Session]
+    outages: int = 0
+    delays_ns: list[int] = field(default_factory=list)
+    reply_losses: int = 0
+    requests: int = 0
+    connections: int = 0
+    resets: dict[Callable[[], None], None] = field(default_factory=dict)
+
+    def go_down(self) -> Callable[[], None]:
+        """Reset all connections and refuse new ones. The data is kept. Returns the function that ends the fault."""
+        self.outages += 1
+        for reset in list(self.resets):
+            reset()
+        return lambda: setattr(self, "outages", self.outages - 1)
+
+    def slow_down(self, delay_ns: int) -> Callable[[], None]:
+        """Delay each request on its way to the service. Returns the function that ends the fault."""
+        self.delays_ns.append(delay_ns)
+        return partial(self.delays_ns.remove, delay_ns)
+
+    def lose_replies(self) -> Callable[[], None]:
+        """Execute requests but lose their replies. Returns the function that ends the fault."""
+        self.reply_losses += 1
+        return lambda: setattr(self, "reply_losses", self.reply_losses - 1)
+
+
+class Directory:
+    """The addresses of one world's services. It stands in for DNS."""
+
+    def __init__(self, kernel: Kernel) -> None:
+        self.kernel = kernel
+        self.services: dict[tuple[str, int], Service] = {}
+        """By IP address and port."""
+        self._addresses = {"localhost": LOOPBACK, "::1": LOOPBACK}
+        self._no_proxy: dict[str, str | None] = {}
+        _open.append(self)
+
+    def add(self, host: str, port: int, service: Service) -> None:
+        if not _is_ipv4(host):
+            self._addresses.setdefault(host, f"198.18.{len(self._addresses) // 256}.{len(self._addresses) % 256}")
+        self.services[self.address_of(host), port] = service
+        self._bypass_proxies(host)
+
+    def address_of(self, host: str) -> str:
+        """Return the IP address of a service's host, or `host` itself if there is none."""
+        return self._addresses.get(host.lower().rstrip("."), host)
+
+    def name_of(self, address: str) -> str:
+        return next((name for name, known in self._addresses.items() if known == address != LOOPBACK), address)
+
+    def find(self, host: str, port: int) -> Service | None:
+        return self.services.get((self.address_of(host), port))
+
+    def close(self) -> None:
+        if self in _open:
+            _open.remove(self)
+        for name, value in self._no_proxy.items():
+            os.environ.pop(name, None)
+            if value is not None:
+                os.environ[name] = value
+
+    def _bypass_proxies(self, host: str) -> None:
+        """A proxy configured on this machine does not exist in the simulation."""
+        if any(
+            os.environ.get(name) or os.environ.get(name.upper()) for name in ("http_proxy", "https_proxy", "all_proxy")
+        ):
+            listed = os.environ.get("no_proxy") or os.environ.get("NO_PROXY")
+            self._no_proxy.setdefault("no_proxy", os.environ.get("no_proxy"))
+            os.environ["no_proxy"] = f"{listed},{host}" if listed else host
+
+
+_open: list[Directory] = []
+
+
+def directory_of(world: object) -> Directory | None:
+    """Return the directory of a world. Code that runs before its process exists has no world, and gets the latest."""
+    return next((one for one in reversed(_open) if world is None or one.kernel is world), None)
+
+
+def _is_ipv4(host: str) -> bool:
+    try:
+        ipaddress.IPv4Address(host)
+    except ValueError:
+        return False
+    return True

@@ -1,0 +1,58 @@
+"""The simulated process in which a service's own code runs, so that it sees simulated time and may block."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+
+from palm.sim.host import Host
+from palm.sim.user_code import sandbox
+from palm.sim.user_code.executor import UserSurroundings
+from palm.sim.user_code.surroundings import outside_user_code
+from palm.sim.user_code.threads import thread_identity
+
+
+class _ServiceSurroundings(UserSurroundings):
+    def wait(self, waiting: list[Callable[[], None]], limit: int | None) -> None:
+        """When the test itself waits, as in a blocking Redis command, run the simulation meanwhile."""
+        kernel = self.process.kernel
+        if kernel.running:
+            super().wait(waiting, limit)
+            return
+        woken: list[None] = []
+        waiting.append(lambda: woken.append(None))
+        with outside_user_code():
+            kernel.run_until(lambda: bool(woken), kernel.now + (_LONGEST_WAIT_NS if limit is None else limit))
+        if limit is None and not woken:
+            raise AssertionError("the test has waited for a simulated service for an hour of simulated time")
+
+
+_LONGEST_WAIT_NS = 3600 * 1_000_000_000
+
+
+class ServiceProcess:
+    """Runs threads and coroutines of a service. Faults are never injected into its effects."""
+
+    def __init__(self, host: Host) -> None:
+        host.observers = ()
+        host.state.threads += 1  # any client may end a wait
+        self._host = host
+        self._surroundings = _ServiceSurroundings(host, "service")
+
+    @property
+    def loop(self) -> asyncio.AbstractEventLoop:
+        return self._host.loop()
+
+    def start_thread(self, body: Callable[[], None]) -> None:
+        self._surroundings.start_thread(body, thread_identity(self._host, "request"))
+
+    @contextmanager
+    def entered(self) -> Iterator[None]:
+        """Run the block as code of this process. This also works after the simulation has ended."""
+        with sandbox.installed():
+            previous = sandbox.enter(self._surroundings)
+            try:
+                yield
+            finally:
+                sandbox.enter(previous)

@@ -1,0 +1,101 @@
+"""Starts the simulated services of one world."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from importlib.util import find_spec
+from typing import TYPE_CHECKING, Any
+from urllib.parse import SplitResult, parse_qs, urlsplit
+
+from palm.errors import BadRequest
+from palm.sim.services.service import Directory, Service
+from palm.sim.services.service_process import ServiceProcess
+from palm.sim.world import World
+
+if TYPE_CHECKING:
+    from palm.sim.services.http import HttpServer
+    from palm.sim.services.redis import RedisServer
+
+DEFAULT_PORTS = {"http": 80, "https": 443, "redis": 6379, "rediss": 6379}
+
+
+class Services:
+    """The HTTP and Redis services of a world. They end when the world is closed."""
+
+    def __init__(self, world: World) -> None:
+        self._world = world
+        self._directory = Directory(world.kernel)
+        self._http: dict[Service, HttpServer] = {}
+        self._redis: dict[Service, RedisServer] = {}
+        world.stacks.at_close(self._directory.close)
+
+    def add_http(self, base_url: str, app: Callable[..., Any]) -> Service:
+        """Serve a WSGI or ASGI application. Raises BadRequest for an invalid or taken URL."""
+        url, host, port = parse_url(base_url, ("http", "https"))
+        if not callable(app):
+            raise BadRequest(f"the app for {base_url} must be a WSGI or ASGI application, not {type(app).__name__}")
+        _require("h11", "HTTP")
+        from palm.sim.services.http import HttpServer
+
+        service = self._directory.find(host, port)
+        if service not in self._http or service is None:
+            server = HttpServer(self._process(host, port), url)
+            service = self._add(host, port, "http", server.accept)
+            self._http[service] = server
+        self._http[service].mount(url, port, app)
+        return service
+
+    def add_redis(self, url: str) -> Service:
+        """Start a Redis server, unless one is running at that address. Raises BadRequest for an invalid URL."""
+        _, host, port = parse_url(url, ("redis", "rediss"))
+        _require("fakeredis", "Redis")
+        from palm.sim.services.redis import RedisServer
+
+        service = self._directory.find(host, port)
+        if service not in self._redis or service is None:
+            server = RedisServer(self._process(host, port))
+            service = self._add(host, port, "redis", server.accept)
+            self._redis[service] = server
+        return service
+
+    def redis_client(self, url: str, **options: Any) -> Any:
+        """Return a client of a running Redis server, for the database that the URL names."""
+        parts = urlsplit(url)
+        database = parse_qs(parts.query).get("db", [parts.path.strip("/") or "0"])[0]
+        if not database.isdigit():
+            raise BadRequest(f"the database in {url!r} must be a number, as in redis://cache:6379/0")
+        return self._redis[self.find(url)].client(**{"db": int(database), **options})
+
+    def find(self, url: str) -> Service:
+        """Return the service at a URL. Raises BadRequest if there is none."""
+        service = self._directory.find(*parse_url(url, tuple(DEFAULT_PORTS))[1:])
+        if service is None:
+            known = ", ".join(one.name for one in self._directory.services.values()) or "none"
+            raise BadRequest(f"there is no simulated service at {url}; the services are: {known}")
+        return service
+
+    def _process(self, host: str, port: int) -> ServiceProcess:
+        if (taken := self._directory.find(host, port)) is not None:
+            raise BadRequest(f"a simulated {taken.kind} service already listens on {taken.name}")
+        return ServiceProcess(self._world.host(f"{host}:{port}"))
+
+    def _add(self, host: str, port: int, kind: str, accept: Callable[..., Any]) -> Service:
+        service = Service(f"{host}:{port}", kind, self._world.kernel, accept)
+        self._directory.add(host, port, service)
+        return service
+
+
+def parse_url(text: str, schemes: tuple[str, ...]) -> tuple[SplitResult, str, int]:
+    """Return a URL's parts, its host and its port. Raises BadRequest unless it has a host and one of the schemes."""
+    try:
+        url = urlsplit(str(text))
+        if url.scheme in schemes and url.hostname:
+            return url, url.hostname, url.port or DEFAULT_PORTS[url.scheme]
+    except ValueError:
+        pass
+    raise BadRequest(f"{text!r} is not a URL of the form {schemes[0]}://HOST[:PORT]")
+
+
+def _require(package: str, service: str) -> None:
+    if find_spec(package) is None:
+        raise BadRequest(f"a simulated {service} service needs {package}: pip install 'palm-cluster[testing]'")

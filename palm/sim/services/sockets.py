@@ -1,0 +1,306 @@
+"""Sockets for user code. They connect to simulated services, and any other use of the network is refused.
+
+Client libraries run unchanged on top of them, so their own timeouts, retries and exceptions apply.
+"""
+
+from __future__ import annotations
+
+import errno
+import io
+import os
+import select
+import socket
+import weakref
+from collections.abc import Callable, Iterable, Sequence
+from itertools import count
+from math import ceil
+from typing import Any, Self
+
+from palm.errors import HarnessError
+from palm.sim.kernel import FOREVER, NANOSECONDS
+from palm.sim.services.advice import no_service_at
+from palm.sim.services.connection import Connection
+from palm.sim.services.service import LOOPBACK, Directory, directory_of
+from palm.sim.user_code.effects import current_process
+from palm.sim.user_code.origin import is_importing
+from palm.sim.user_code.outside import own
+from palm.sim.user_code.patches import Patches
+from palm.sim.user_code.refusals import SOCKET
+from palm.sim.user_code.refused import refusal
+from palm.sim.user_code.surroundings import around, outside_user_code
+
+_numbers = count(1 << 24)  # far above any real descriptor
+_by_number: weakref.WeakValueDictionary[int, SimSocket] = weakref.WeakValueDictionary()
+
+
+def install(patches: Patches) -> None:
+    """Replace sockets, name resolution and polling."""
+    patches.wrap(socket, "gethostname", lambda real: own(real, lambda here: here.place))
+    patches.set(socket.socket, "__new__", staticmethod(_new(socket.socket.__new__)))
+    patches.wrap(socket, "getaddrinfo", _getaddrinfo)
+    patches.wrap(socket, "gethostbyname", _gethostbyname)
+    patches.wrap(select, "select", _select)
+    patches.wrap(select, "poll", _poll)
+
+
+def resolve(host: Any, port: Any) -> list[tuple[Any, ...]]:
+    """Return the address of a simulated service in the format of `getaddrinfo`. Any other host is refused."""
+    name, number = os.fsdecode(host or LOOPBACK), int(port or 0)
+    directory = _directory()
+    address = name if directory is None else directory.address_of(name)
+    if directory is None or not any(address == at and number in (0, on) for at, on in directory.services):
+        raise _refused(no_service_at(name, number, directory))
+    return [(socket.AF_INET, socket.SOCK_STREAM, socket.IPPROTO_TCP, "", (address, number))]
+
+
+def connect(host: Any, port: Any) -> SimSocket:
+    """Return a socket that is connected to a simulated service."""
+    connected = SimSocket()
+    connected.connect((host, port))
+    return connected
+
+
+class SimSocket:
+    """The part of `socket.socket` that TCP clients use."""
+
+    family, type, proto = socket.AF_INET, socket.SOCK_STREAM, socket.IPPROTO_TCP
+
+    def __init__(self) -> None:
+        self._connection: Connection | None = None
+        self._peer = (LOOPBACK, 0)
+        self._timeout_s = socket.getdefaulttimeout()
+        self._number = next(_numbers)
+        self._is_closed = False
+        self._files = 0
+        _by_number[self._number] = self
+
+    @property
+    def connection(self) -> Connection:
+        if self._connection is None:
+            number = errno.EBADF if self._is_closed else errno.ENOTCONN
+            raise OSError(number, os.strerror(number))
+        return self._connection
+
+    def connect(self, address: tuple[Any, ...]) -> None:
+        directory = _directory()
+        host, port = os.fsdecode(address[0]), int(address[1])
+        service = None if directory is None else directory.find(host, port)
+        if directory is None or service is None:
+            raise _refused(no_service_at(host if directory is None else directory.name_of(host), port, directory))
+        self._connection, self._peer = Connection(service), (directory.address_of(host), port)
+
+    def connect_ex(self, address: tuple[Any, ...]) -> int:
+        try:
+            self.connect(address)
+        except OSError as error:
+            return error.errno or errno.ECONNREFUSED
+        return 0
+
+    def send(self, data: Any, flags: int = 0) -> int:
+        sent = bytes(data)
+        self.connection.send(sent, blocks=True)
+        return len(sent)
+
+    def sendall(self, data: Any, flags: int = 0) -> None:
+        self.send(data)
+
+    def recv(self, size: int, flags: int = 0) -> bytes:
+        connection = self.connection
+        if not _wait([connection], self._timeout_s):
+            if self._timeout_s == 0:
+                raise BlockingIOError(errno.EAGAIN, os.strerror(errno.EAGAIN))
+            raise TimeoutError("timed out")
+        delay_ns = connection.report_replies()
+        if delay_ns and (process := current_process()) is not None:
+            process.block(delay_ns)
+        if connection.is_reset and not connection.received:
+            raise ConnectionResetError(errno.ECONNRESET, os.strerror(errno.ECONNRESET))
+        data = bytes(connection.received[:size])
+        if not flags & socket.MSG_PEEK:
+            del connection.received[:size]
+        return data
+
+    def recv_into(self, buffer: Any, size: int = 0, flags: int = 0) -> int:
+        data = self.recv(size or len(buffer), flags)
+        buffer[: len(data)] = data
+        return len(data)
+
+    def makefile(self, mode: str = "r", buffering: int | None = None, **text: Any) -> Any:
+        self._files += 1
+        raw = socket.SocketIO(self, "w" if "w" in mode else "r")  # type: ignore[arg-type]  # it has what SocketIO calls
+        if buffering == 0:
+            return raw
+        buffer = io.BufferedWriter(raw) if "w" in mode else io.BufferedReader(raw)
+        return buffer if "b" in mode else io.TextIOWrapper(buffer, **text)
+
+    def close(self) -> None:
+        """Close the socket. As with a real one, its files keep the connection open until they are closed too."""
+        self._is_closed = True
+        if self._connection is not None and not self._files:
+            connection, self._connection = self._connection, None
+            connection.close()
+
+    def _decref_socketios(self) -> None:
+        self._files -= 1
+        if self._is_closed:
+            self.close()
+
+    def shutdown(self, how: int) -> None:
+        if how != socket.SHUT_WR:
+            self.connection.close()
+
+    def settimeout(self, timeout_s: float | None) -> None:
+        self._timeout_s = timeout_s
+
+    def gettimeout(self) -> float | None:
+        return self._timeout_s
+
+    def setblocking(self, blocks: bool) -> None:
+        self._timeout_s = None if blocks else 0.0
+
+    def fileno(self) -> int:
+        return -1 if self._is_closed and self._connection is None else self._number
+
+    def getpeername(self) -> tuple[str, int]:
+        return self._peer
+
+    def getsockname(self) -> tuple[str, int]:
+        return LOOPBACK, 49152
+
+    def getsockopt(self, *option: int) -> int:
+        return 0
+
+    def setsockopt(self, *option: object) -> None:
+        """Ignore the option."""
+
+    def bind(self, address: object) -> None:
+        """Ignore the local address."""
+
+    def listen(self, backlog: int = 0) -> None:
+        raise _refused(SOCKET)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *raised: object) -> None:
+        self.close()
+
+
+def _wait(connections: Sequence[Connection], timeout_s: float | None) -> bool:
+    """Wait in simulated time until one of the connections is readable. Returns False on a timeout."""
+
+    def is_ready() -> bool:
+        return any(connection.is_readable for connection in connections)
+
+    if is_ready() or (timeout_s is not None and timeout_s <= 0):
+        return is_ready()
+    timeout_ns = None if timeout_s is None else ceil(timeout_s * NANOSECONDS)
+    process, kernel = current_process(), connections[0].kernel
+    if process is not None and process.stacks.can_park:
+        wake = process.parking()
+        for connection in connections:
+            connection.on_readable = wake
+        timer = None if timeout_ns is None else process.call_at(process.now() + timeout_ns, wake)
+        process.park()
+        if timer is not None:
+            timer.cancel()
+    elif kernel.running:
+        raise HarnessError(
+            "this code cannot wait for a simulated service: make the request in a function or `on_start`"
+        )
+    else:
+        with outside_user_code():
+            kernel.run_until(is_ready, FOREVER if timeout_ns is None else kernel.now + timeout_ns)
+    return is_ready()
+
+
+def _directory() -> Directory | None:
+    here = around()
+    return None if here is None else directory_of(here.world)
+
+
+def _refused(reason: str) -> HarnessError:
+    here = around()
+    return refusal(reason, None if here is None else here.world)
+
+
+def _is_sandboxed() -> bool:
+    """A module that is being imported may probe the real network, for example for IPv6 support."""
+    here = around()
+    return here is not None and here.refuses and not is_importing()
+
+
+def _new(real: Callable[..., Any]) -> Callable[..., Any]:
+    def new(
+        cls: type, family: int = -1, type: int = -1, proto: int = -1, fileno: int | None = None, **more: Any
+    ) -> Any:
+        is_tcp = family in (-1, socket.AF_INET, socket.AF_INET6) and type in (-1, socket.SOCK_STREAM) and fileno is None
+        if is_tcp and _directory() is not None:
+            return SimSocket()
+        if _is_sandboxed():
+            raise _refused(SOCKET)
+        return real(cls)
+
+    return new
+
+
+def _getaddrinfo(real: Callable[..., Any]) -> Callable[..., Any]:
+    def getaddrinfo(host: Any, port: Any, *args: Any, **kwargs: Any) -> Any:
+        return resolve(host, port) if _is_sandboxed() or _directory() else real(host, port, *args, **kwargs)
+
+    return getaddrinfo
+
+
+def _gethostbyname(real: Callable[[str], str]) -> Callable[[str], Any]:
+    def gethostbyname(host: str) -> Any:
+        return resolve(host, 0)[0][4][0] if _is_sandboxed() or _directory() else real(host)
+
+    return gethostbyname
+
+
+def _simulated(files: Iterable[Any]) -> list[tuple[Any, Connection]]:
+    """Pair sockets or their numbers with their connections. Anything else is refused."""
+    found = [(file, _by_number.get(file if isinstance(file, int) else file.fileno())) for file in files]
+    if not found or any(one is None for _, one in found):
+        raise _refused(SOCKET)
+    return [(file, one.connection) for file, one in found if one is not None]
+
+
+def _select(real: Callable[..., Any]) -> Callable[..., Any]:
+    def select(readers: Any, writers: Any, errors: Any, timeout: float | None = None, /) -> Any:
+        if not (_is_sandboxed() or _directory()):
+            return real(readers, writers, errors, timeout)
+        watched = _simulated([*readers, *writers])[: len(readers)]
+        if not writers:
+            _wait([connection for _, connection in watched], timeout)
+        return [file for file, connection in watched if connection.is_readable], list(writers), []
+
+    return select
+
+
+def _poll(real: Callable[[], Any]) -> Callable[[], Any]:
+    return lambda: _Poll() if _is_sandboxed() or _directory() else real()
+
+
+class _Poll:
+    """Replaces `select.poll`, with which connection pools check for closed connections."""
+
+    def __init__(self) -> None:
+        self._events: dict[int, int] = {}
+
+    def register(self, file: Any, events: int = select.POLLIN | select.POLLOUT) -> None:
+        self._events[file if isinstance(file, int) else file.fileno()] = events
+
+    def unregister(self, file: Any) -> None:
+        del self._events[file if isinstance(file, int) else file.fileno()]
+
+    def poll(self, timeout_ms: float | None = None) -> list[tuple[int, int]]:
+        watched = _simulated(self._events) if self._events else []
+        if watched and not any(events & select.POLLOUT for events in self._events.values()):
+            timeout_s = None if timeout_ms is None or timeout_ms < 0 else timeout_ms / 1000
+            _wait([connection for _, connection in watched], timeout_s)
+        ready = [
+            (number, self._events[number] & (select.POLLOUT | select.POLLIN * connection.is_readable))
+            for number, connection in watched
+        ]
+        return [(number, events) for number, events in ready if events]

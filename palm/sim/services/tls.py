@@ -1,0 +1,70 @@
+"""Lets `https://` and `rediss://` clients reach simulated services. Nothing is encrypted or verified."""
+
+from __future__ import annotations
+
+import ssl
+from collections.abc import Callable
+from typing import Any
+
+from palm.sim.services.sockets import SimSocket
+from palm.sim.user_code.effects import current_process
+from palm.sim.user_code.origin import is_importing
+from palm.sim.user_code.patches import Patches
+from palm.sim.user_code.surroundings import around
+
+
+def install(patches: Patches) -> None:
+    """Replace the methods of `SSLContext` that start TLS or load certificate authorities."""
+    patches.wrap(ssl.SSLContext, "wrap_socket", _wrap_socket)
+    patches.wrap(ssl.SSLContext, "wrap_bio", _wrap_bio)
+    for name in ("load_verify_locations", "set_default_verify_paths"):
+        patches.wrap(ssl.SSLContext, name, _skipped_in_user_code)
+
+
+def _wrap_socket(real: Callable[..., Any]) -> Callable[..., Any]:
+    def wrap_socket(self: ssl.SSLContext, sock: Any, *args: Any, **kwargs: Any) -> Any:
+        return sock if isinstance(sock, SimSocket) else real(self, sock, *args, **kwargs)
+
+    return wrap_socket
+
+
+def _wrap_bio(real: Callable[..., Any]) -> Callable[..., Any]:
+    def wrap_bio(self: ssl.SSLContext, incoming: Any, outgoing: Any, *args: Any, **kwargs: Any) -> Any:
+        if current_process() is None:
+            return real(self, incoming, outgoing, *args, **kwargs)
+        return _Plaintext(incoming, outgoing)
+
+    return wrap_bio
+
+
+def _skipped_in_user_code(real: Callable[..., None]) -> Callable[..., None]:
+    """Loading the system's authorities takes longer than a short simulation, and each HTTP client does it."""
+
+    def load(self: ssl.SSLContext, *args: Any, **kwargs: Any) -> None:
+        here = around()
+        if here is None or not here.refuses or is_importing():
+            real(self, *args, **kwargs)
+
+    return load
+
+
+class _Plaintext:
+    """Replaces `ssl.SSLObject`, and passes data through unchanged."""
+
+    def __init__(self, incoming: ssl.MemoryBIO, outgoing: ssl.MemoryBIO) -> None:
+        self._incoming = incoming
+        self._outgoing = outgoing
+
+    def read(self, size: int = 1024) -> bytes:
+        if not self._incoming.pending and not self._incoming.eof:
+            raise ssl.SSLWantReadError
+        return self._incoming.read(size)
+
+    def write(self, data: bytes) -> int:
+        return self._outgoing.write(data)
+
+    def _nothing(self, *args: object) -> None:
+        """There is no handshake, certificate or cipher."""
+
+    do_handshake = unwrap = selected_alpn_protocol = get_channel_binding = getpeercert = cipher = version = _nothing
+    shared_ciphers = _nothing

@@ -1,0 +1,139 @@
+"""Makes modules that were imported before the sandbox see its replacements.
+
+A module that ran `from time import monotonic` holds the real clock. Each module is searched once, and later runs only
+revisit the references that were found.
+"""
+
+from __future__ import annotations
+
+import sys
+import threading
+from collections.abc import Iterable
+from datetime import date, datetime
+from functools import partial
+from types import BuiltinMethodType, ModuleType
+from typing import Any
+from weakref import WeakKeyDictionary
+
+from palm.sim.user_code import clocks
+from palm.sim.user_code.blame import is_library
+from palm.sim.user_code.effects import current_process
+from palm.sim.user_code.kept import Reference, references_in
+from palm.sim.user_code.locks import SIMULATED, allocate
+from palm.sim.user_code.patches import Patches
+from palm.sim.user_code.surroundings import around
+
+_NativeLocal = threading.local
+_TOOLS = frozenset({"_pytest", "coverage", "hypothesis", "pluggy", "pygments", "rich", "simpy", "xdist", "yaml"})
+"""Large packages that user code does not call. Searching them would only cost time."""
+_NEED_LOCALS = frozenset({"anyio", "filelock"})
+"""Libraries that fail if simulated threads share their module-level `threading.local`."""
+_LIBRARY_NAMES = frozenset({"time", "random", "uuid", "posix", "_queue", "_thread", "threading", "_sqlite3", None})
+"""Libraries get the replacements for names from these modules. They keep the real date classes, because they may
+compare types by identity."""
+
+
+class Adoption:
+    """The references to replace in users' modules and in libraries."""
+
+    def __init__(self, patches: Patches) -> None:
+        self._patches = patches
+        self._found: WeakKeyDictionary[ModuleType | type, tuple[int, list[Reference]]] = WeakKeyDictionary()
+        """For each module or class, its number of names when it was searched, and the references found."""
+        self._libraries: set[str] = set()
+        self._in_libraries: list[Reference] = []
+        self._locals: dict[int, _LocalProxy] = {}
+
+    def adopt(self, holder: ModuleType | type, *, is_users: bool = True) -> None:
+        """Replace what a module or class imported by name, and for the user's code its locks and thread-locals."""
+        size, references = self._found.get(holder, (0, []))
+        if size != len(vars(holder)):
+            wanted = self._is_stateful_or_replaced if is_users else self._is_replaced
+            references = [*references, *references_in(holder, wanted, in_objects=is_users)]
+            self._found[holder] = len(vars(holder)), references
+        self._replace(references)
+
+    def adopt_libraries(self) -> None:
+        """Replace the clocks, random functions and thread primitives that installed packages imported by name."""
+        for name in sys.modules.keys() - self._libraries:
+            self._libraries.add(name)
+            module, package = sys.modules.get(name), name.partition(".")[0]
+            if type(module) is ModuleType and package not in _TOOLS and is_library(vars(module).get("__file__") or ""):
+                wanted = self._is_local_or_for_libraries if package in _NEED_LOCALS else self._is_for_libraries
+                self._in_libraries += references_in(module, wanted, in_objects=False)
+        self._replace(self._in_libraries)
+
+    def _replace(self, references: Iterable[Reference]) -> None:
+        for reference in references:
+            value = reference.get()
+            if _is_local(value):
+                # Never undone, because later imports copy it. Real threads see no difference.
+                reference.put(self._locals.setdefault(id(value), _LocalProxy(value)))
+                continue
+            if type(value) in SIMULATED and id(value) not in self._patches.replaced:
+                self._patches.replaced[id(value)] = value, SIMULATED[type(value)](allocate(), around)
+            replacement = self._replacement(value)
+            if replacement is not None:
+                reference.put(replacement)
+                self._patches.undo.append(partial(reference.put, value))
+
+    def _replacement(self, value: object) -> object:
+        original, replacement = self._patches.replaced.get(id(value), (None, None))
+        if original is value and value is not None:
+            return replacement
+        if type(value) is BuiltinMethodType and value.__name__ in ("now", "today", "utcnow"):
+            for real, simulated in ((datetime, clocks.Datetime), (date, clocks.Date)):
+                if value.__self__ is real:
+                    return getattr(simulated, value.__name__)
+        return None
+
+    def _is_replaced(self, value: object, is_own: bool) -> bool:
+        return type(value) not in SIMULATED and self._replacement(value) is not None
+
+    def _is_stateful_or_replaced(self, value: object, is_own: bool) -> bool:
+        return (is_own and (_is_local(value) or type(value) in SIMULATED)) or self._is_replaced(value, is_own)
+
+    def _is_for_libraries(self, value: object, is_own: bool) -> bool:
+        if id(value) not in self._patches.replaced or type(value) in SIMULATED:
+            return False
+        return getattr(value, "__module__", None) in _LIBRARY_NAMES
+
+    def _is_local_or_for_libraries(self, value: object, is_own: bool) -> bool:
+        return _is_local(value) or self._is_for_libraries(value, is_own)
+
+
+def _is_local(value: object) -> bool:
+    """Whether it is a `threading.local` of which another one can be created without arguments."""
+    kind = type(value)
+    if not issubclass(kind, _NativeLocal):
+        return False
+    code = getattr(kind.__init__, "__code__", None)
+    return code is None or code.co_argcount + code.co_kwonlyargcount == 1
+
+
+class _LocalProxy:
+    """Gives each simulated thread its own copy of a `threading.local` that was created outside the simulation."""
+
+    __slots__ = ("_real",)
+
+    def __init__(self, real: threading.local) -> None:
+        object.__setattr__(self, "_real", real)
+
+    def __getattribute__(self, name: str) -> Any:
+        return getattr(_own_copy(self), name)
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        setattr(_own_copy(self), name, value)
+
+    def __delattr__(self, name: str) -> None:
+        delattr(_own_copy(self), name)
+
+
+def _own_copy(proxy: _LocalProxy) -> Any:
+    real = object.__getattribute__(proxy, "_real")
+    if current_process() is None:
+        return real
+    copies = vars(threading.current_thread()).setdefault("_palm_locals", {})
+    if id(real) not in copies:
+        copies[id(real)] = type(real)()
+    return copies[id(real)]

@@ -1,0 +1,315 @@
+"""Files in the simulator. They are real files, but each change is an effect, and a kill loses unflushed writes.
+
+A write is an effect when it leaves Python's buffer, because only then does it survive a kill. When a process dies, its
+descriptors are redirected to the null device. That discards the buffers and releases the file locks.
+"""
+
+from __future__ import annotations
+
+import builtins
+import fcntl
+import io
+import os
+import sys
+import weakref
+from collections import deque
+from collections.abc import Callable
+from functools import partial
+from typing import Any, NamedTuple
+
+from palm.sim.user_code import effects, journal
+from palm.sim.user_code.effects import Process, current_process
+from palm.sim.user_code.locks import RLock, allocate
+from palm.sim.user_code.patches import Patches
+from palm.sim.user_code.run_folder import name_in_run_folder
+from palm.sim.user_code.surroundings import around, outside_user_code
+
+LOCK_POLL_INTERVAL_NS = 5_000_000
+MAX_RETIRED_DESCRIPTORS = 128
+_SHOWN_BYTES = 60
+_WRITE_FLAGS = os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC
+_PATH_OPERATIONS = {
+    "remove": (0,), "unlink": (0,), "rmdir": (0,), "mkdir": (0,), "truncate": (0,),
+    "rename": (0, 1), "replace": (0, 1), "link": (1,), "symlink": (1,),
+}  # fmt: skip
+"""Functions of `os`, and the positions of the arguments that name the paths they change."""
+
+
+class _Descriptor(NamedTuple):
+    """An open file of a simulated process. `file` is the file object that owns the descriptor, if there is one."""
+
+    process: Process
+    name: str
+    inode: tuple[int, int]
+    file: weakref.ref[Any] | None
+    is_owned: bool
+    """False for a read-only file that is listed only because it is locked."""
+
+
+_descriptors: dict[int, _Descriptor] = {}
+"""By number. An entry may be stale, so check it with `_is_open`."""
+_retired: deque[tuple[int, tuple[int, int]]] = deque()
+
+
+def install(patches: Patches) -> None:
+    """Replace the functions that change or lock files."""
+    patches.wrap(io, "open", _open)
+    patches.set(builtins, "open", io.open)
+    patches.wrap(os, "open", _os_open)
+    patches.wrap(os, "close", _os_close)
+    patches.wrap(os, "write", _os_write)
+    for name, changed in _PATH_OPERATIONS.items():
+        patches.wrap(os, name, partial(_path_operation, name, changed))
+    # POSIX record locks never conflict within one real process, so `lockf` locks the whole file as `flock` does.
+    patches.set(fcntl, "lockf", _lock(fcntl.lockf, fcntl.flock))
+    patches.wrap(fcntl, "flock", lambda real: _lock(real, real))
+
+
+def prepare_change(path: Any, *, follows_links: bool = True) -> str:
+    """Save a path for the end of the run, and return its name for descriptions."""
+    name = os.fsdecode(path)
+    absolute = os.path.abspath(name)
+    if (relative := name_in_run_folder(absolute)) is not None:
+        return relative
+    journal.before_change(os.path.realpath(absolute) if follows_links else absolute)
+    return name
+
+
+def _is_path(value: object) -> bool:
+    return isinstance(value, str | bytes | os.PathLike)
+
+
+def _open(real: Callable[..., Any]) -> Callable[..., Any]:
+    def open(
+        file: Any,
+        mode: str = "r",
+        buffering: int = -1,
+        encoding: str | None = None,
+        errors: str | None = None,
+        newline: str | None = None,
+        closefd: bool = True,
+        opener: Any = None,
+    ) -> Any:
+        open_it = partial(real, file, mode, buffering, encoding, errors, newline, closefd, opener)
+        if around() is None or sys._getframe(1).f_globals.get("__name__", "").startswith("logging"):
+            return open_it()
+        writes = not set(mode).isdisjoint("wax+")
+        if writes and _is_path(file) and opener is None:
+            name = prepare_change(file)
+            with effects.effect("file", f"open {name} ({mode})", takes_time=True):
+                return _watched(open_it(), name, buffering, newline)
+        opened = open_it()
+        if not closefd or not _is_open(opened.fileno()):
+            return opened
+        name = _descriptors.pop(opened.fileno()).name  # `os.open` has reported it
+        return _watched(opened, name, buffering, newline) if writes else opened
+
+    return open
+
+
+def _watched(opened: Any, name: str, buffering: int, newline: str | None) -> Any:
+    if (process := current_process()) is not None:
+        opened = _reporting_writes(opened, name, buffering, newline)
+        _register(opened.fileno(), name, process, weakref.ref(opened))
+    return opened
+
+
+def _reporting_writes(opened: Any, name: str, buffering: int, newline: str | None) -> Any:
+    if isinstance(opened, io.FileIO):
+        # Weak, so that the file still closes as soon as user code drops it.
+        vars(opened)["write"] = partial(
+            _write, lambda raw, data: io.FileIO.write(raw(), data), name, weakref.ref(opened)
+        )
+        return opened
+    raw = getattr(opened, "buffer", opened).detach()
+    raw.write = partial(_write, io.FileIO.write, name, raw)
+    kind = _BufferedRandom if raw.readable() else _BufferedWriter
+    buffer = kind(raw, buffering if buffering > 1 else io.DEFAULT_BUFFER_SIZE)
+    vars(buffer)["_lock"] = RLock(allocate(), around)
+    if not isinstance(opened, io.TextIOWrapper):
+        return buffer
+    io.TextIOWrapper.__init__(opened, buffer, opened.encoding, opened.errors, newline, opened.line_buffering)
+    return opened
+
+
+def _taking_turns(base: Any) -> Any:
+    """Subclass a buffer, whose own lock would raise if a simulated thread entered while another is parked inside."""
+
+    def locked(name: str) -> Callable[..., Any]:
+        def method(self: Any, *args: Any) -> Any:
+            with self._lock:
+                return getattr(base, name)(self, *args)
+
+        return method
+
+    return type(base.__name__, (base,), {name: locked(name) for name in ("write", "flush", "close", "seek")})
+
+
+_BufferedWriter, _BufferedRandom = _taking_turns(io.BufferedWriter), _taking_turns(io.BufferedRandom)
+
+
+def _write(real: Callable[[Any, Any], Any], name: str, file: Any, data: Any) -> Any:
+    if current_process() is None:
+        return real(file, data)
+    view = memoryview(data).cast("B")
+    shown = f"{bytes(view[:_SHOWN_BYTES])!r}{'...' if len(view) > _SHOWN_BYTES else ''}"
+    with effects.effect("file", f"write {name} {shown}", takes_time=True):
+        return real(file, data)
+
+
+def _os_open(real: Callable[..., int]) -> Callable[..., int]:
+    def open(path: Any, flags: int, mode: int = 0o777, *, dir_fd: int | None = None) -> int:
+        if around() is None or not flags & _WRITE_FLAGS:
+            return real(path, flags, mode, dir_fd=dir_fd)
+        # An anonymous temporary file is opened by the name of its directory, which does not change.
+        is_named = dir_fd is None and not os.path.isdir(path)
+        name = prepare_change(path) if is_named else os.fsdecode(path)
+        with effects.effect("file", f"open {name}", takes_time=True):
+            descriptor = real(path, flags, mode, dir_fd=dir_fd)
+            if (process := current_process()) is not None:
+                _register(descriptor, name, process, None)
+        return descriptor
+
+    return open
+
+
+def _os_close(real: Callable[[int], None]) -> Callable[[int], None]:
+    def close(fd: int) -> None:
+        _descriptors.pop(fd, None)
+        real(fd)
+
+    return close
+
+
+def _os_write(real: Callable[[int, Any], int]) -> Callable[[int, Any], Any]:
+    def write(fd: int, data: Any, /) -> Any:
+        if around() is None or not _is_open(fd):
+            return real(fd, data)
+        return _write(real, _descriptors[fd].name, fd, data)
+
+    return write
+
+
+def _path_operation(verb: str, changed: tuple[int, ...], real: Callable[..., Any]) -> Callable[..., Any]:
+    def operation(*args: Any, **kwargs: Any) -> Any:
+        if around() is None:
+            return real(*args, **kwargs)
+        given = [*args, *(kwargs[key] for key in ("path", "src", "dst") if key in kwargs)]
+        folder = kwargs.get("dir_fd")
+        names = [
+            prepare_change(path if folder is None else _in_folder(folder, path), follows_links=verb == "truncate")
+            for index, path in enumerate(given)
+            if index in changed and _is_path(path)
+        ]
+        with effects.effect("file", f"{verb} {' to '.join(names)}", takes_time=True):
+            return real(*args, **kwargs)
+
+    return operation
+
+
+def _in_folder(folder: int, path: Any) -> str:
+    """Resolve a path relative to a directory descriptor, as `shutil.rmtree` passes them."""
+    if sys.platform == "darwin":
+        name = os.fsdecode(fcntl.fcntl(folder, fcntl.F_GETPATH, bytes(1024)).rstrip(b"\0"))
+    else:
+        name = os.readlink(f"/proc/self/fd/{folder}")
+    return os.path.join(name, os.fsdecode(path))
+
+
+def _lock(real: Callable[..., Any], flock: Callable[[int, int], None]) -> Callable[..., Any]:
+    def lock(file: Any, operation: int, *span: int) -> Any:
+        process = current_process()
+        if process is None:
+            return real(file, operation, *span)
+        descriptor = file if isinstance(file, int) else file.fileno()
+        if not _is_open(descriptor):  # opened for reading
+            _register(descriptor, str(getattr(file, "name", "a file")), process, None, is_owned=False)
+        verb = "unlock" if operation & fcntl.LOCK_UN else "lock"
+        with effects.effect("file", f"{verb} {_descriptors[descriptor].name}", takes_time=True):
+            while True:
+                try:
+                    return flock(descriptor, operation | fcntl.LOCK_NB)
+                except BlockingIOError:
+                    if operation & fcntl.LOCK_NB or not process.stacks.can_park:
+                        raise
+                process.block(LOCK_POLL_INTERVAL_NS)
+
+    return lock
+
+
+def _register(
+    descriptor: int, name: str, process: Process, file: weakref.ref[Any] | None, *, is_owned: bool = True
+) -> None:
+    _descriptors[descriptor] = _Descriptor(process, name, _inode(descriptor), file, is_owned)
+    if not process.state.has_files:
+        process.state.has_files = True
+        process.at_end(partial(_close_all, process))
+
+
+def _inode(descriptor: int) -> tuple[int, int]:
+    status = os.fstat(descriptor)
+    return status.st_dev, status.st_ino
+
+
+def _is_open(descriptor: int) -> bool:
+    known = _descriptors.get(descriptor)
+    if known is None:
+        return False
+    if known.file is not None:
+        file = known.file()
+        return file is not None and not _is_closed(file)
+    try:
+        return known.inode == _inode(descriptor)
+    except OSError:
+        return False
+
+
+def _is_closed(file: Any) -> bool:
+    try:
+        return bool(file.closed)
+    except ValueError:  # it was detached from its buffer
+        return True
+
+
+def _close_all(process: Process) -> None:
+    """Do what the operating system does when a process ends."""
+    with outside_user_code():
+        for descriptor, known in list(_descriptors.items()):
+            if known.process is process:
+                if _is_open(descriptor):
+                    _close(descriptor, known)
+                _descriptors.pop(descriptor, None)
+
+
+def _close(descriptor: int, known: _Descriptor) -> None:
+    file = None if known.file is None else known.file()
+    if not known.is_owned:
+        fcntl.flock(descriptor, fcntl.LOCK_UN)
+        return
+    if file is None:
+        _retire(descriptor)
+        return
+    if known.process.state.exits_cleanly:
+        _quietly(file.flush)
+    with io.FileIO(os.devnull, "r+") as null:
+        os.dup2(null.fileno(), descriptor, inheritable=False)
+    known.process.stacks.at_close(partial(_quietly, file.close))
+
+
+def _retire(descriptor: int) -> None:
+    """Close the file behind a bare descriptor, but keep its number taken: a library's finalizer may still close it."""
+    placeholder, other_end = os.pipe()
+    os.dup2(placeholder, descriptor, inheritable=False)
+    os.close(placeholder)
+    os.close(other_end)
+    _retired.append((descriptor, _inode(descriptor)))
+    if len(_retired) > MAX_RETIRED_DESCRIPTORS:
+        oldest, inode = _retired.popleft()
+        _quietly(lambda: os.close(oldest) if _inode(oldest) == inode else None)
+
+
+def _quietly(action: Callable[[], object]) -> None:
+    try:
+        action()
+    except (OSError, RuntimeError, ValueError):  # the disk is full, or the process ended in the middle of a write
+        pass

@@ -1,0 +1,32 @@
+"""A fresh directory for the files of one run."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import tempfile
+import weakref
+from pathlib import Path
+
+_folders: set[str] = set()
+
+
+def create_run_folder(owner: object) -> Path:
+    """Create an empty directory that is removed when `owner` is garbage collected."""
+    folder = os.path.realpath(tempfile.mkdtemp(prefix="palm-run-"))
+    _folders.add(folder)
+    weakref.finalize(owner, _remove, folder, os.getpid())
+    return Path(folder)
+
+
+def name_in_run_folder(path: str) -> str | None:
+    """Return an absolute path relative to the run folder that contains it, or None if there is no such folder."""
+    start = path.find("palm-run-")
+    end = path.find(os.sep, start)
+    return path[end + 1 :] if start >= 0 and path[:end] in _folders else None
+
+
+def _remove(folder: str, pid: int) -> None:
+    _folders.discard(folder)
+    if os.getpid() == pid:  # a forked child must leave its parent's files
+        shutil.rmtree(folder, ignore_errors=True)

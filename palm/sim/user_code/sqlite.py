@@ -1,0 +1,221 @@
+"""SQLite in the simulator. The databases are real, but statements and commits are effects.
+
+A locked database blocks in simulated time, and a kill rolls back the open transactions of the process. This works for
+everything that calls `sqlite3.connect` in user code, including SQLAlchemy and aiosqlite.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import reprlib
+import sqlite3
+import weakref
+from collections.abc import Callable, Iterable
+from functools import cache, partial
+from typing import Any, Literal, Self, TypeVar
+from urllib.parse import unquote, urlsplit
+
+from palm.sim.kernel import NANOSECONDS
+from palm.sim.user_code import effects, journal
+from palm.sim.user_code.effects import Process, current_process
+from palm.sim.user_code.files import prepare_change
+from palm.sim.user_code.patches import Patches
+from palm.sim.user_code.run_folder import name_in_run_folder
+from palm.sim.user_code.surroundings import around
+
+T = TypeVar("T")
+
+BUSY_DELAYS_MS = (1, 2, 5, 10, 15, 20, 25, 25, 25, 50, 50, 100)
+"""The pauses between attempts to lock a database, as in SQLite's own busy handler. The last one repeats."""
+_SHOWN_CHARACTERS = 200
+_FIRST_WORD = re.compile(r"(?:\s+|--[^\n]*|/\*.*?\*/)*+(\w*)", re.DOTALL)
+_CHANGES = re.compile(r"\b(INSERT|UPDATE|DELETE)\b", re.IGNORECASE)
+
+
+def install(patches: Patches) -> None:
+    """Replace `sqlite3.connect`."""
+    patches.wrap(sqlite3, "connect", _connect)
+    patches.set(sqlite3.dbapi2, "connect", sqlite3.connect)
+
+
+def _connect(real: Callable[..., Any]) -> Callable[..., Any]:
+    def connect(database: Any, *args: Any, **kwargs: Any) -> Any:
+        if around() is None:
+            return real(database, *args, **kwargs)
+        names = (
+            "timeout",
+            "detect_types",
+            "isolation_level",
+            "check_same_thread",
+            "factory",
+            "cached_statements",
+            "uri",
+        )
+        options = dict(zip(names, args, strict=False), **kwargs)
+        path = _path_of(database, options.get("uri", False))
+        if path:
+            for suffix in ("", "-journal", "-wal", "-shm"):
+                prepare_change(path + suffix)
+        factory = _simulated(_Connection, options.get("factory") or sqlite3.Connection)
+        connection = real(database, **options | {"timeout": 0, "factory": factory})
+        connection._palm.timeout_ns = round(options.get("timeout", 5.0) * NANOSECONDS)
+        connection._palm.is_temporary = bool(name_in_run_folder(path)) or journal.is_restored(path)
+        return connection
+
+    return connect
+
+
+def _path_of(database: Any, is_uri: bool) -> str:
+    """Return the absolute path of a database, or "" if it is in memory."""
+    name = os.fsdecode(database)
+    if is_uri and name.startswith("file:"):
+        name = "" if "mode=memory" in name else unquote(urlsplit(name).path)
+    return "" if name in ("", ":memory:") else os.path.realpath(name)
+
+
+@cache
+def _simulated(mixin: type, factory: Any) -> Any:
+    """Combine one of the classes below with the user's own subclass of `Connection` or `Cursor`."""
+    if not isinstance(factory, type):
+        return factory if mixin is _Cursor else mixin
+    return mixin if issubclass(mixin, factory) else type(factory.__name__, (factory, mixin), {})
+
+
+class _State:
+    """What the simulator knows about one connection."""
+
+    def __init__(self) -> None:
+        self.timeout_ns = 0
+        self.is_temporary = False
+        self.has_read = False
+        """The open transaction has read and not yet written."""
+        self.user: Process | None = None
+        """The process that used the connection last. A module-level pool lends it to several."""
+        self.cursors: weakref.WeakSet[sqlite3.Cursor] = weakref.WeakSet()
+
+
+class _Connection(sqlite3.Connection):
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        self._palm = _State()
+        super().__init__(*args, **kwargs)
+
+    def cursor(self, factory: Any = sqlite3.Cursor) -> Any:
+        cursor = super().cursor(_simulated(_Cursor, factory))
+        self._palm.cursors.add(cursor)
+        return cursor
+
+    def execute(self, sql: str, parameters: Any = (), /) -> Any:
+        return _Connection.cursor(self).execute(sql, parameters)
+
+    def executemany(self, sql: str, rows: Iterable[Any], /) -> Any:
+        return _Connection.cursor(self).executemany(sql, rows)
+
+    def executescript(self, script: str, /) -> Any:
+        return _Connection.cursor(self).executescript(script)
+
+    def commit(self) -> None:
+        if self.in_transaction:
+            _run(self, "COMMIT", (), super().commit)
+
+    def __exit__(self, kind: Any, error: Any, traceback: Any, /) -> Literal[False]:
+        if kind is not None:
+            sqlite3.Connection.rollback(self)
+            return False
+        try:
+            _Connection.commit(self)
+        except sqlite3.Error:
+            sqlite3.Connection.rollback(self)
+            raise
+        return False
+
+
+class _Cursor(sqlite3.Cursor):
+    def execute(self, sql: str, parameters: Any = (), /) -> Self:
+        return _run(self.connection, sql, parameters, partial(super().execute, sql, parameters))
+
+    def executemany(self, sql: str, rows: Iterable[Any], /) -> Self:
+        listed = list(rows)  # a retry needs them again
+        return _run(self.connection, sql, listed, partial(super().executemany, sql, listed))
+
+    def executescript(self, script: str, /) -> Self:
+        run = partial(super().executescript, script)
+        return _run(self.connection, script, (), run, verb="SCRIPT")  # type: ignore[return-value]  # it returns self
+
+
+def _run(connection: Any, sql: str, parameters: Any, run: Callable[[], T], verb: str = "") -> T:
+    process = current_process()
+    if process is None or not isinstance(sql, str):
+        return run()
+    state: _State = connection._palm
+    verb = verb or _verb(sql)
+    if verb in ("PRAGMA", "ROLLBACK"):
+        return _pragma(connection, run) if "busy_timeout" in sql.lower() else _retrying(run, process, state.timeout_ns)
+    writes = verb not in ("SELECT", "EXPLAIN", "VALUES", "WITH") or (verb == "WITH" and bool(_CHANGES.search(sql)))
+    with effects.effect("sqlite", _describe(sql, parameters), writes=writes, takes_time=True) as effect:
+        if state.user is not process:
+            state.user = process
+            process.at_end(partial(_release, weakref.ref(connection), process))
+        was_open = connection.in_transaction
+        # SQLite does not let a reader wait to become a writer, because two of them would deadlock.
+        upgrades = was_open and state.has_read and verb not in ("COMMIT", "END")
+        result = _retrying(run, process, 0 if upgrades else state.timeout_ns)
+        state.has_read = was_open and not writes
+        if effect is not None and (rows := getattr(result, "rowcount", -1)) >= 0:
+            committed = "" if connection.in_transaction else ", committed"
+            effect.outcome = f"{rows} row{'' if rows == 1 else 's'}{committed}"
+        return result
+
+
+def _verb(sql: str) -> str:
+    match = _FIRST_WORD.match(sql)
+    return match[1].upper() if match else ""
+
+
+def _describe(sql: str, parameters: Any) -> str:
+    text = " ".join(sql[: _SHOWN_CHARACTERS * 4].split())
+    if len(text) > _SHOWN_CHARACTERS:
+        text = text[:_SHOWN_CHARACTERS] + "..."
+    return f"{text} {reprlib.repr(parameters)}" if parameters else text
+
+
+def _retrying(run: Callable[[], T], process: Process, timeout_ns: int) -> T:
+    """Run a statement, and wait in simulated time while another connection has locked the database."""
+    attempts = 0
+    while True:
+        try:
+            return run()
+        except sqlite3.OperationalError as error:
+            is_busy = getattr(error, "sqlite_errorcode", None) == sqlite3.SQLITE_BUSY
+            if not is_busy or timeout_ns <= 0 or not process.stacks.can_park:
+                raise
+        delay_ns = min(timeout_ns, BUSY_DELAYS_MS[min(attempts, len(BUSY_DELAYS_MS) - 1)] * 1_000_000)
+        process.block(delay_ns)
+        timeout_ns -= delay_ns
+        attempts += 1
+
+
+def _pragma(connection: _Connection, run: Callable[[], T]) -> T:
+    """Run `PRAGMA busy_timeout`, and then move the timeout from SQLite to the simulator."""
+    state, cursor = connection._palm, sqlite3.Cursor(connection)
+    cursor.execute(f"PRAGMA busy_timeout = {state.timeout_ns // 1_000_000}")
+    try:
+        return run()
+    finally:
+        state.timeout_ns = cursor.execute("PRAGMA busy_timeout").fetchone()[0] * 1_000_000
+        cursor.execute("PRAGMA busy_timeout = 0").close()
+
+
+def _release(reference: weakref.ref[_Connection], process: Process) -> None:
+    """Release the locks of a process that has ended."""
+    connection = reference()
+    if connection is None or connection._palm.user is not process:
+        return
+    try:
+        for cursor in list(connection._palm.cursors):
+            sqlite3.Cursor.close(cursor)  # one that was not read to its end holds a shared lock
+        sqlite3.Connection.rollback(connection)
+    except sqlite3.ProgrammingError:  # user code has closed it
+        return
+    if connection._palm.is_temporary:
+        process.stacks.at_close(partial(sqlite3.Connection.close, connection))

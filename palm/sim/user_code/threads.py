@@ -1,0 +1,224 @@
+"""Deterministic threads: `Thread`, `ThreadPoolExecutor` and libraries built on them, such as aiosqlite.
+
+A thread that user code starts becomes a stack of its simulated process. It runs until it sleeps, waits or performs an
+effect, and is never preempted in between.
+"""
+
+from __future__ import annotations
+
+import _threading_local
+import copy
+import queue
+import threading
+from collections.abc import Callable
+from concurrent.futures import Future
+from functools import partial
+from importlib import import_module
+from typing import Any
+
+from palm.sim.user_code.effects import Process, current_process
+from palm.sim.user_code.locks import Lock, RLock, allocate, lock_factory
+from palm.sim.user_code.origin import INHERITED, current_origin, is_importing
+from palm.sim.user_code.patches import Patches
+from palm.sim.user_code.refusals import WAIT
+from palm.sim.user_code.refused import refusal
+from palm.sim.user_code.surroundings import around, outside_user_code
+
+_STATE = "_palm_simulated"
+_SERIAL = "_palm_serial"
+
+
+def install(patches: Patches) -> None:
+    """Replace threads, locks and queues."""
+    pools = import_module("concurrent.futures.thread").ThreadPoolExecutor
+    patches.wrap(threading.Thread, "start", _start)
+    patches.wrap(threading.Thread, "join", partial(_if_simulated, _SimThread.join))
+    patches.wrap(threading.Thread, "is_alive", partial(_if_simulated, _SimThread.is_alive))
+    patches.wrap(threading, "current_thread", _current_thread)
+    patches.wrap(threading, "get_ident", _get_ident)
+    patches.replace(threading, "local", _threading_local.local)  # keyed by `current_thread()`
+    patches.wrap(threading.Condition, "wait", _wait)
+    patches.replace(threading, "RLock", lock_factory(threading.RLock, RLock))
+    # Conditions create their locks with this. From Python 3.13 on it is not `Lock` itself.
+    patches.wrap(threading, "_allocate_lock", lambda real: lock_factory(real, Lock))
+    patches.replace(threading, "Lock", lock_factory(allocate, Lock))
+    patches.replace(queue, "SimpleQueue", SimpleQueue)
+    patches.wrap(pools, "submit", _submit)
+    patches.wrap(pools, "shutdown", _shutdown)
+    patches.wrap(Future, "__init__", _numbered)
+    patches.set(Future, "__hash__", _hash)
+
+
+class _SimThread:
+    """The simulated life of one `Thread` object."""
+
+    def __init__(self, thread: threading.Thread, process: Process | None) -> None:
+        self._thread = thread
+        self._process = process
+        self._running = Lock(allocate(), around)
+        self._running.acquire()
+
+    def run(self) -> None:
+        try:
+            self._thread.run()
+        except (Exception, SystemExit):  # reported by `threading.excepthook`, as in a real thread
+            self._thread._invoke_excepthook(self._thread)  # type: ignore[attr-defined]  # private
+        self._running.release()
+
+    def is_alive(self) -> bool:
+        return self._running.locked() and (self._process is None or self._process.alive)
+
+    def join(self, timeout: float | None = None) -> None:
+        here = around()
+        if here is None or not self.is_alive():
+            return
+        if here.thread is self._thread:
+            raise RuntimeError("cannot join current thread")
+        if self._process is None:
+            self.run()
+        elif self._running.acquire(timeout=-1 if timeout is None else max(timeout, 0)):
+            self._running.release()
+
+
+def _start(real: Callable[[threading.Thread], None]) -> Callable[[threading.Thread], None]:
+    def start(self: threading.Thread) -> None:
+        here, process = around(), current_process()
+        if here is None or not here.refuses or is_importing():
+            return real(self)
+        if _STATE in vars(self):
+            raise RuntimeError("threads can only be started once")
+        simulated = vars(self)[_STATE] = _SimThread(self, process)
+        if process is None:
+            return None  # the server object is only created to list its functions, so the thread runs only if joined
+        vars(self)["_ident"] = process.state.next_serial()
+        origin = current_origin()
+
+        def run() -> None:
+            INHERITED.set(origin)
+            simulated.run()
+
+        here.start_thread(run, self)
+        # A pool joins its threads when the interpreter exits, by which time `Thread.join` is the real one again.
+        process.at_end(partial(vars(self).update, join=simulated.join))
+        return None
+
+    return start
+
+
+def _if_simulated(method: Callable[..., Any], real: Callable[..., Any]) -> Callable[..., Any]:
+    def either(self: threading.Thread, *args: Any, **kwargs: Any) -> Any:
+        simulated = vars(self).get(_STATE)
+        return real(self, *args, **kwargs) if simulated is None else method(simulated, *args, **kwargs)
+
+    return either
+
+
+def _current_thread(real: Callable[[], threading.Thread]) -> Callable[[], threading.Thread]:
+    def current_thread() -> threading.Thread:
+        here, process = around(), current_process()
+        if here is None or process is None:
+            return real()
+        if here.thread is not None:
+            return here.thread
+        if process.state.main_thread is None:
+            process.state.main_thread = thread_identity(process, "MainThread")
+        return process.state.main_thread
+
+    return current_thread
+
+
+def thread_identity(process: Process, name: str) -> threading.Thread:
+    """Return a `Thread` object for a stack that PALM started. It keys the stack's thread-local data."""
+    with outside_user_code():
+        thread = threading.Thread(name=name)
+    vars(thread)["_ident"] = process.state.next_serial()
+    return thread
+
+
+def _get_ident(real: Callable[[], int]) -> Callable[[], int]:
+    def get_ident() -> int:
+        here = around()
+        return real() if here is None or here.thread is None else here.thread.ident or 0
+
+    return get_ident
+
+
+def _wait(real: Callable[..., bool]) -> Callable[..., bool]:
+    """Events, semaphores, barriers and queues all wait on a `Condition`."""
+
+    def wait(self: threading.Condition, timeout: float | None = None) -> bool:
+        here, process = around(), current_process()
+        if here is not None and here.refuses and timeout is None and (process is None or not process.state.threads):
+            raise refusal(WAIT, here.world)
+        return real(self, timeout)
+
+    return wait
+
+
+class SimpleQueue(queue._PySimpleQueue):  # type: ignore[name-defined, misc]  # the one in C blocks the real thread
+    """A `queue.SimpleQueue` that passes on the origin of each item.
+
+    A worker thread's effects are then attributed to the message and source line that queued the work.
+    """
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.process = current_process()
+
+    def put(self, item: Any, block: bool = True, timeout: float | None = None) -> None:
+        super().put((item, None if around() is None else current_origin()))
+
+    def get(self, block: bool = True, timeout: float | None = None) -> Any:
+        item, origin = super().get(block, timeout)
+        here = around()
+        if origin is not None and here is not None and here.thread is not None:
+            INHERITED.set(origin)
+        return item
+
+
+def _submit(real: Callable[..., Future[Any]]) -> Callable[..., Future[Any]]:
+    def submit(self: Any, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
+        here = around()
+        if here is None or here.process is not None or not here.refuses:
+            return real(_own_pool(self), fn, *args, **kwargs)
+        future: Future[Any] = Future()  # there is no process yet in which a thread could run
+        try:
+            future.set_result(fn(*args, **kwargs))
+        except Exception as error:  # the future carries it to the caller
+            future.set_exception(error)
+        return future
+
+    return submit
+
+
+def _shutdown(real: Callable[..., None]) -> Callable[..., None]:
+    def shutdown(self: Any, *args: Any, **kwargs: Any) -> None:
+        real(_own_pool(self), *args, **kwargs)
+
+    return shutdown
+
+
+def _own_pool(pool: Any) -> Any:
+    """All simulated processes see the same module-level pool, so each gets a copy with threads of its own."""
+    process = current_process()
+    if process is None or getattr(pool._work_queue, "process", None) is process:
+        return pool
+    if pool not in process.state.pools:
+        own = process.state.pools[pool] = copy.copy(pool)
+        own._work_queue, own._threads, own._shutdown = SimpleQueue(), set(), False
+        own._idle_semaphore, own._shutdown_lock = threading.Semaphore(0), threading.Lock()
+    return process.state.pools[pool]
+
+
+def _numbered(real: Callable[[Future[Any]], None]) -> Callable[[Future[Any]], None]:
+    def __init__(self: Future[Any]) -> None:
+        real(self)
+        if (process := current_process()) is not None:
+            vars(self)[_SERIAL] = process.state.next_serial()
+
+    return __init__
+
+
+def _hash(self: Future[Any]) -> int:
+    """`wait` and `as_completed` keep futures in sets, whose order must not depend on memory addresses."""
+    return vars(self).get(_SERIAL) or object.__hash__(self)

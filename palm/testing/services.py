@@ -1,0 +1,117 @@
+"""The part of `Simulation` that provides outside services: HTTP, Redis and a folder."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable
+from functools import cached_property
+from pathlib import Path
+from typing import Any
+
+from palm.errors import BadRequest
+from palm.sim.cluster import Cluster
+from palm.sim.kernel import NANOSECONDS
+from palm.sim.services.services import Services
+from palm.sim.user_code import sandbox
+from palm.sim.user_code.run_folder import create_run_folder
+
+
+class OutsideServices:
+    """Simulated services that unchanged server code can reach. See docs/simulated-services.md."""
+
+    cluster: Cluster
+
+    @cached_property
+    def folder(self) -> Path:
+        """An empty directory for this run, for SQLite databases and other files.
+
+        It is removed when the simulation object is garbage collected.
+        """
+        return create_run_folder(self)
+
+    def http(self, base_url: str, app: Callable[..., Any]) -> None:
+        """Serve a WSGI or ASGI application to the simulated servers.
+
+        It can be reached with httpx, requests, urllib and aiohttp. It runs in simulated time, so it may sleep.
+
+        Args:
+            base_url: The URL that the servers use, such as `https://payments.example`. If it has a path, the
+                application is mounted there.
+            app: The application, such as a Flask or FastAPI object.
+
+        Raises:
+            BadRequest: When the URL is invalid or already served.
+        """
+        self._services.add_http(base_url, app)
+        if (module := sys.modules.get(getattr(app, "__module__", None) or "")) is not None:
+            sandbox.adopt(module)
+
+    def redis(self, url: str = "redis://localhost:6379", **options: Any) -> Any:
+        """Start an empty Redis server that the simulated servers can reach with redis-py.
+
+        Calling it again with the same host and port returns another client of the same server.
+
+        Args:
+            url: The URL that the servers use.
+            options: Options for the returned client, such as `decode_responses=True`.
+
+        Returns:
+            A `redis.Redis` client for setting up data and for assertions. Faults do not affect it.
+
+        Raises:
+            BadRequest: When the URL is invalid, or an HTTP service has that address.
+        """
+        self._services.add_redis(url)
+        return self._services.redis_client(url, **options)
+
+    def service_down(self, url: str, seconds: float) -> None:
+        """Reset the connections of a service and refuse new ones for a while. Its data is kept.
+
+        Args:
+            url: The URL of the service.
+            seconds: The duration of the outage.
+
+        Raises:
+            BadRequest: When there is no such service, or the duration is negative.
+        """
+        self._for(seconds, self._services.find(url).go_down)
+
+    def service_slow(self, url: str, seconds: float, *, by: float) -> None:
+        """Delay the requests to a service for a while. It executes them even if the client has timed out.
+
+        Args:
+            url: The URL of the service.
+            seconds: The duration of the fault.
+            by: The delay of each request, in seconds.
+
+        Raises:
+            BadRequest: When there is no such service, or a duration is negative.
+        """
+        service, delay_ns = self._services.find(url), _nanoseconds(by)
+        self._for(seconds, lambda: service.slow_down(delay_ns))
+
+    def lose_replies(self, url: str, seconds: float) -> None:
+        """Have a service execute its requests for a while, but lose the replies.
+
+        Args:
+            url: The URL of the service.
+            seconds: The duration of the fault.
+
+        Raises:
+            BadRequest: When there is no such service, or the duration is negative.
+        """
+        self._for(seconds, self._services.find(url).lose_replies)
+
+    @cached_property
+    def _services(self) -> Services:
+        return Services(self.cluster.world)
+
+    def _for(self, seconds: float, begin: Callable[[], Callable[[], None]]) -> None:
+        kernel = self.cluster.world.kernel
+        kernel.call_at(kernel.now + _nanoseconds(seconds), begin())
+
+
+def _nanoseconds(seconds: float) -> int:
+    if not 0 <= seconds < float("inf"):
+        raise BadRequest(f"a duration must be a finite number of seconds, 0 or more, not {seconds!r}")
+    return round(seconds * NANOSECONDS)

@@ -1,0 +1,150 @@
+"""Threads of user code run deterministically, in simulated time, and die with their process."""
+
+from __future__ import annotations
+
+import asyncio
+import queue
+import random
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor, as_completed
+
+import cachetools
+import cachetools.func
+import pytest
+
+from palm import RegisteredServer
+from palm.testing import simulate
+from tests.sim.test_sandbox import inside
+
+POOL = ThreadPoolExecutor(2)
+LOCAL = threading.local()
+CACHE = cachetools.TTLCache(10, ttl=50)
+
+
+def nap(seconds: float) -> float:
+    time.sleep(seconds)
+    return seconds
+
+
+def test_threads_run_concurrently_and_can_be_joined() -> None:
+    def body():
+        lines = queue.Queue()
+        threads = [threading.Thread(target=lambda n=n: lines.put(nap(n))) for n in (2, 1)]
+        threads.append(threading.Timer(1.5, lambda: lines.put(threading.current_thread() is threads[2])))
+        for thread in threads:
+            thread.start()
+        threads[0].join(0.5)
+        was_alive = threads[0].is_alive()
+        taken = [lines.get() for _ in threads]
+        threads[0].join()
+        return was_alive, taken, threads[0].is_alive(), time.monotonic()
+
+    assert inside(body) == (True, [1, True, 2], False, 5.0)
+
+
+def test_a_pool_limits_its_threads_and_passes_on_exceptions() -> None:
+    def body():
+        with ThreadPoolExecutor(2) as pool:
+            return list(pool.map(nap, [1] * 6)), type(pool.submit(nap, -1).exception()), time.monotonic()
+
+    assert inside(body) == ([1] * 6, ValueError, 6.0)
+
+
+def test_the_order_of_finished_futures_is_a_function_of_the_seed() -> None:
+    def body():
+        with ThreadPoolExecutor(8) as pool:
+            futures = [pool.submit(lambda: nap(random.random())) for _ in range(30)]
+        return [future.result() for future in as_completed(futures)]
+
+    assert inside(body) == inside(body) != inside(body, seed=8)
+
+
+def test_an_exception_in_a_thread_goes_to_the_excepthook(monkeypatch) -> None:
+    seen = []
+    monkeypatch.setattr(threading, "excepthook", lambda raised: seen.append(raised.exc_type))
+    inside(lambda: threading.Thread(target=nap, args=[-1]).start())
+    assert seen == [ValueError]
+
+
+@cachetools.func.ttl_cache(ttl=50)
+def cached_time() -> float:
+    return time.monotonic()
+
+
+class Work(RegisteredServer):
+    lock = threading.Lock()
+
+    def __init__(self) -> None:
+        self.cache = cachetools.TTLCache(10, ttl=50)
+        self.ticks = 0
+        threading.Thread(target=self._tick, daemon=True).start()
+
+    def _tick(self) -> None:
+        while True:
+            self.ticks += nap(1)
+
+    def count(self, payload) -> int:
+        return self.ticks
+
+    def pooled(self, payload) -> list[int]:
+        def keep(number: int) -> int:
+            LOCAL.number = number
+            nap(1)
+            return LOCAL.number
+
+        return list(POOL.map(keep, range(4)))
+
+    async def awaited(self, payload) -> float:
+        began, loop = time.monotonic(), asyncio.get_running_loop()
+        with ThreadPoolExecutor(1) as pool:
+            await asyncio.gather(*(loop.run_in_executor(pool, nap, 1) for _ in range(3)))
+        return time.monotonic() - began
+
+    def locked(self, payload) -> float:
+        with self.lock:
+            return nap(5)
+
+    def caches(self, payload) -> list[float]:
+        now = time.monotonic()
+        return [self.cache.setdefault("at", now), CACHE.setdefault("at", now), cached_time()]
+
+
+def test_a_thread_of_the_constructor_runs_until_the_process_dies() -> None:
+    with simulate(Work, name="work") as sim:
+        sim.run(5.5)
+        assert sim.client().call("work.count", b"", returns=int) == 5
+        sim.restart("work[0]")
+        sim.run(2.5)
+        assert sim.client().call("work.count", b"", returns=int) == 2
+
+
+def test_a_module_level_pool_works_in_every_process_and_run() -> None:
+    """Its threads have their own thread-local data."""
+    for _ in range(2):
+        with simulate(Work, name="work") as sim:
+            for _ in range(2):
+                assert sim.client().call("work.pooled", b"", returns=list[int]) == [0, 1, 2, 3]
+                sim.restart("work[0]")
+
+
+def test_run_in_executor_respects_the_size_of_the_pool() -> None:
+    with simulate(Work, name="work") as sim:
+        assert sim.client().call("work.awaited", b"", returns=float) == pytest.approx(3)
+
+
+def test_a_shared_lock_is_free_after_its_holder_was_killed() -> None:
+    """Real processes would each have their own."""
+    with simulate(Work, name="work") as sim:
+        sim.at(2, lambda: sim.restart("work[0]"))
+        sim.client().call("work.locked", b"", timeout=30)
+
+
+def test_caches_that_bound_the_clock_at_import_expire_in_simulated_time() -> None:
+    """In the server object, at module level, and in a decorator."""
+    with simulate(Work, name="work") as sim:
+        client, seen = sim.client(), []
+        for _ in range(3):
+            seen.append([round(at) for at in client.call("work.caches", b"", returns=list[float])])
+            sim.run(30)
+    assert seen == [[0] * 3, [0] * 3, [60] * 3]
