@@ -1,6 +1,6 @@
-"""What a change must pass, by name; `pip install nox && nox` on a fresh machine runs the lot that CI judges.
+"""The checks that a change must pass. `pip install nox && nox` runs those that CI runs.
 
-`nox --no-venv -s NAME` uses the tools of the environment that is active, and installs nothing.
+`nox --no-venv -s NAME` uses the tools in the active environment and installs nothing.
 """
 
 from __future__ import annotations
@@ -36,9 +36,9 @@ def types(session: nox.Session) -> None:
 
 @nox.session
 def imports(session: nox.Session) -> None:
-    """The layers of ARCHITECTURE.md."""
+    """Check that imports follow the layers in ARCHITECTURE.md."""
     prepare(session)
-    session.run("lint-imports", "--no-cache")  # its cache misses a module that appears under an old import
+    session.run("lint-imports", "--no-cache")  # the cache misses newly added modules
 
 
 @nox.session
@@ -49,28 +49,28 @@ def tests(session: nox.Session) -> None:
 
 @nox.session
 def conformance(session: nox.Session) -> None:
-    """The ports' suites on both worlds, in processes and in containers."""
+    """Run the port conformance suites against the simulator, real processes and containers."""
     prepare(session)
     session.run("pytest", "tests/conformance", "tests/cluster", *session.posargs)
 
 
 @nox.session
 def audit(session: nox.Session) -> None:
-    """What PALM depends on has no known holes. Skipped where the package index has no data on them."""
+    """Check the dependencies for known vulnerabilities. Skipped if the package index has no vulnerability data."""
     if session.venv_backend != "none":
         session.install("pip-audit")
-    # pip-audit takes an index that has no such data for one that knows of no holes. So it first has to find an old one.
+    # pip-audit reports success if the index has no vulnerability data, so first check that it finds a known one.
     known = Path(session.create_tmp(), "known.txt")
     known.write_text("jinja2==2.11.2\n")
     ask = ("pip-audit", "--no-deps", "--disable-pip", "--requirement", str(known))
     if "Fix Versions" not in str(session.run(*ask, silent=True, success_codes=[0, 1])):
-        session.skip("the package index tells of no holes, not even of one in jinja2 2.11.2: ours are unknown")
+        session.skip("the package index has no vulnerability data, not even for jinja2 2.11.2")
     session.run("pip-audit", "--strict", ".", *session.posargs)
 
 
 @nox.session
 def site(session: nox.Session) -> None:
-    """The manual as a web site, in build/site."""
+    """Build the manual as a web site in build/site."""
     if session.venv_backend != "none":
         session.install("sphinx", "myst-parser", "furo")
     session.run("sphinx-build", "--fail-on-warning", "--conf-dir", "docs", ".", "build/site", *session.posargs)
@@ -78,14 +78,14 @@ def site(session: nox.Session) -> None:
 
 @nox.session
 def bench(session: nox.Session) -> None:
-    """Each workload at a size that only shows that it runs; figures come from `python -m bench NAME`."""
+    """Run each benchmark as a smoke test. For measurements, use `python -m bench NAME`."""
     prepare(session)
     session.run("python", "-m", "bench", "--smoke", *session.posargs)
 
 
 @nox.session
 def sweep(session: nox.Session) -> None:
-    """Every scenario under many seeds, and all that name a planted bug with it: what a night is for."""
+    """Nightly: run every scenario with many seeds and the determinism guard, and check all planted bugs."""
     prepare(session)
     files = [str(path) for path in sorted(Path("scenarios").rglob("*.yaml"))]
     session.run("palm", "simulate", *files, "--seeds", SWEEP_SEEDS, "--keep-going", *session.posargs)
@@ -97,7 +97,7 @@ def sweep(session: nox.Session) -> None:
 
 @nox.session
 def whole(session: nox.Session) -> None:
-    """Long tests, drawn clusters under drawn faults (`-- 20000`: that many), hostile bytes, 90 s of chaos in etcd."""
+    """Run the long tests, generated clusters with faults (`-- N` cases), malformed input and 90 s of etcd chaos."""
     prepare(session)
     cases = session.posargs[0] if session.posargs else SYSTEM_CASES
     session.run("pytest", "-m", "long")
@@ -110,8 +110,11 @@ def whole(session: nox.Session) -> None:
 
 @nox.session
 def fuzz(session: nox.Session) -> None:
-    """Bytes that no peer would send, for each reader of PALM's, guided by the code that they reach: ten minutes each
-    (`-- wire records --seconds 60`: these two, a minute each). What takes a new way goes into `tests/fuzz/corpus`."""
+    """Run coverage-guided fuzzing on each parser, for ten minutes each.
+
+    `-- wire records --seconds 60` runs those two for a minute each. Inputs that reach new code are saved in
+    `tests/fuzz/corpus`.
+    """
     prepare(session)
     if session.venv_backend != "none":
         session.install("atheris>=3")
@@ -120,8 +123,11 @@ def fuzz(session: nox.Session) -> None:
 
 @nox.session
 def mutants(session: nox.Session) -> None:
-    """Small changes to each file of `core` and `runtime` that tests in one process should notice (`--mutants 5`: five
-    in each; `--mutate palm/core/peers/links.py`: only there; `--mutant-seed 7`: others)."""
+    """Run mutation testing on `core` and `runtime`, using the in-process tests.
+
+    `--mutants 5` makes five mutants per file, `--mutate palm/core/peers/links.py` selects one file, and `--mutant-seed
+    7` picks other mutants.
+    """
     prepare(session)
     quick = ("tests/core", "tests/runtime", "tests/wire", "tests/sim", "tests/scenarios/test_sweep.py")
     in_the_simulator = map(str, Path("tests/conformance").glob("test_*_sim.py"))
@@ -131,6 +137,6 @@ def mutants(session: nox.Session) -> None:
 
 @nox.session
 def soak(session: nox.Session) -> None:
-    """Real processes on hosts of their own, a fault every few seconds, 30 minutes long (`-- 3`: 3). As root."""
+    """Run real processes on separate hosts for 30 minutes (`-- 3`: 3), with a fault every few seconds. Needs root."""
     prepare(session)
     session.run("python", "-m", "tests.hosts.soak", *session.posargs)

@@ -1,7 +1,7 @@
-"""Run scenarios in both worlds, and write down how far the simulator is off: checks and quantiles as a Markdown table.
+"""Run scenarios in the simulator and on real processes, and tabulate the differences in checks and latency.
 
-`python tools/compare_worlds.py FILE..` runs them one after another, each by `palm simulate --compare`, and writes
-docs/internals/real-processes.md. Figures between its two marks are made, never typed.
+`python tools/compare_worlds.py FILE...` runs `palm simulate --compare` on each file and rewrites the table between the
+two markers in docs/internals/real-processes.md. Do not edit that table by hand.
 """
 
 from __future__ import annotations
@@ -26,12 +26,12 @@ SCENARIOS = (
     *("ends/deadline.yaml", "poison/first-stage.yaml", "network/resets.yaml", "network/partition-and-heal.yaml"),
     *("restart/upgrade.yaml", "registry/change-leader.yaml", "registry/disk-full.yaml", "store/minority.yaml"),
 )
-"""Every kind of server, and every kind of fault."""
+"""The default scenarios, which cover every kind of server and every kind of fault."""
 QUANTILES = ("p50", "p90", "p99")
 
 
 def compared(words: str) -> dict[str, Any]:
-    """What `--compare` says of one scenario; its own words in `error` where it says nothing."""
+    """Return the output of `--compare` for one scenario, or its stderr under the key `error` if there is none."""
     file, *options = words.split()
     command = [sys.executable, "-m", "palm", "simulate", f"scenarios/{file}", "--compare", "--json", *options]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
@@ -41,7 +41,7 @@ def compared(words: str) -> dict[str, Any]:
 
 
 def row(found: dict[str, Any]) -> str:
-    """One scenario as a line of the table."""
+    """Format one scenario as a table row."""
     if "error" in found:
         return f"| {found['name']} | did not run: {found['error']} | | | | |"
     if found["impossible"]:
@@ -50,7 +50,7 @@ def row(found: dict[str, Any]) -> str:
 
 
 def checks(found: dict[str, Any]) -> str:
-    """How many agree, and which do not."""
+    """Say how many checks agree, and list those that do not."""
     ours = found["simulated"]["verdicts"]
     apart = [
         f"{one['check']}: simulated {sim}, real {one['verdict']}"
@@ -61,7 +61,7 @@ def checks(found: dict[str, Any]) -> str:
 
 
 def quantiles(found: dict[str, Any]) -> list[str]:
-    """Of the first job's messages in flight: those that met no fault where there are such, else all."""
+    """Format the first job's latency quantiles, for messages outside faults if there are any, otherwise for all."""
     figures = {one["what"]: one for one in found["figures"]}
     job = next(name for name in figures if ": in flight" in name).split(":")[0]
     calm = f"{job}: in flight, outside the faults"
@@ -74,7 +74,7 @@ def jobs(found: dict[str, Any]) -> str:
 
 
 def cell(figure: dict[str, Any]) -> str:
-    """The simulator's figure, the real one, and how far the first is off."""
+    """Format the simulated value, the real value and the relative error."""
     if figure["sim"] is None or figure["real"] is None:
         return "–"
     off = "" if figure["off"] is None else f" ({figure['off']:+.0%})"
@@ -87,9 +87,9 @@ def short(ms: float) -> str:
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("scenario", nargs="*", help="below scenarios/, with options; default: the list in this file")
-    parser.add_argument("--out", type=Path, default=PAGE, help="the page whose figures are replaced")
-    parser.add_argument("--at-once", type=int, default=1, help="how many run beside each other (default: 1)")
+    parser.add_argument("scenario", nargs="*", help="path under scenarios/, with options (default: a built-in list)")
+    parser.add_argument("--out", type=Path, default=PAGE, help="page whose table is replaced")
+    parser.add_argument("--at-once", type=int, default=1, help="number of scenarios to run in parallel (default: 1)")
     args = parser.parse_args()
     rows, loads = [], [os.getloadavg()[0]]
     with ThreadPoolExecutor(args.at_once) as pool:

@@ -1,9 +1,9 @@
 #!/usr/bin/env bash
-# Set PALM up in .venv and run its demo: the README's first command. Arguments go to `palm demo`.
+# Install PALM in .venv and run its demo. Arguments are passed to `palm demo`.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 [ -x .venv/bin/pip ] || {
-  echo "Installing PALM and what it needs into .venv: this once takes a minute" >&2
+  echo "Installing PALM and its dependencies into .venv; the first run takes about a minute" >&2
   python3 -m venv .venv
 }
 .venv/bin/pip install --quiet --disable-pip-version-check --editable .

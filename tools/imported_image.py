@@ -1,7 +1,6 @@
-"""A container image from files of this machine, where none can be pulled: a tar stream piped into `docker import`.
+"""Builds a container image from local files by piping a tar stream into `docker import`, so nothing is pulled.
 
-An image is named by what is in it, so it is made once and found from then on. This file knows nothing of what the
-images are for.
+Images are tagged with a hash of their content, so each one is built only once.
 """
 
 from __future__ import annotations
@@ -17,7 +16,7 @@ LABEL = "palm.cluster.test-image"
 
 
 def content_hash(parts: Iterable[bytes]) -> str:
-    """Sixteen hex digits of all `parts`, order and borders included."""
+    """Return a 16-digit hex hash of `parts` that depends on their order and boundaries."""
     digest = hashlib.blake2b(digest_size=8)
     for part in parts:
         digest.update(len(part).to_bytes(8, "big"))
@@ -31,17 +30,17 @@ def exists(tag: str) -> bool:
 
 
 def make(tag: str, files: Mapping[str, Path | bytes], changes: Sequence[str]) -> None:
-    """Import `files` as `tag`, and remove older images of its name that no container uses.
+    """Import `files` as the image `tag`, and remove unused older images with the same name.
 
-    `files` is the path in the image to a file of this machine, or to the bytes themselves; `changes` are Dockerfile
-    lines (ENV, ENTRYPOINT, CMD, WORKDIR).
+    `files` maps each path in the image to a local file or to its content. `changes` are Dockerfile lines (ENV,
+    ENTRYPOINT, CMD, WORKDIR).
     """
     repository = tag.partition(":")[0]
     command = ["docker", "import"]
     for change in [f"LABEL {LABEL}={repository}", *changes]:
         command += ["--change", change]
     importing = subprocess.Popen([*command, "-", tag], stdin=subprocess.PIPE, stdout=subprocess.DEVNULL)
-    assert importing.stdin is not None, "asked for as a pipe"
+    assert importing.stdin is not None, "it was started with a pipe"
     with importing.stdin as stream, tarfile.open(fileobj=stream, mode="w|", bufsize=1 << 20) as tar:
         _add_all(tar, files)
     if importing.wait() != 0:
@@ -60,7 +59,7 @@ def _add_all(tar: tarfile.TarFile, files: Mapping[str, Path | bytes]) -> None:
             info.size, info.mode = len(source), 0o644
             tar.addfile(info, io.BytesIO(source))
         else:
-            # Links are followed: what they point to lies elsewhere in the image, or not at all.
+            # Follow symbolic links, since their targets may be missing or elsewhere in the image.
             info = tar.gettarinfo(source.resolve(), name)
             info.type, info.linkname, info.uid, info.gid = tarfile.REGTYPE, "", 0, 0
             info.size = source.stat().st_size

@@ -1,7 +1,7 @@
-"""Make (once) an image that the Dockerfile can begin with where python:slim cannot be pulled; print its tag.
+"""Build a base image for the Dockerfile, for machines that cannot pull python:slim, and print its tag.
 
-It has this machine's Python with pip, a shell, and what pip needs to reach the package index that this machine uses.
-What PALM requires is in it, too, as it is installed here: pip would take a minute for that.
+The image contains this machine's Python with pip, a shell, and the settings that pip needs to reach this machine's
+package index. It also contains PALM's installed dependencies, which saves a minute of installation.
 """
 
 from __future__ import annotations
@@ -23,11 +23,11 @@ from packaging.requirements import Requirement
 
 DISTRIBUTION = "palm-cluster"
 EXTRA = "gateway"
-"""The Dockerfile asks for it."""
+"""The extra that the Dockerfile installs."""
 HOME = "/usr/local"
-# The linker's last default place, so no cache and no LD_LIBRARY_PATH is needed.
+# The dynamic linker searches here by default, so neither a cache nor LD_LIBRARY_PATH is needed.
 LIBRARIES = "/usr/lib"
-# Not needed by a server, and half of the size.
+# A server does not need these, and they are half of the size.
 SKIPPED = {
     "__pycache__",
     "ensurepip",
@@ -44,17 +44,17 @@ SKIPPED = {
 
 PROGRAMS = ("sh", "install")
 FOR_WHEELS = ("libdl.so.2", "libgcc_s.so.1", "libm.so.6", "libpthread.so.0", "librt.so.1", "libstdc++.so.6")
-"""What wheels for Linux may take for granted (PEP 600)."""
+"""The system libraries that manylinux wheels may rely on (PEP 600)."""
 CERTIFICATES = "/etc/ssl/certs/ca-certificates.crt"
 CHANGES = [f"ENV PATH={HOME}/bin:/bin", f"ENV PYTHONHOME={HOME}", f"ENV PIP_CERT={CERTIFICATES}"]
 IS_DEBIANS = "deb_system" in sysconfig.get_scheme_names()
-"""This Python keeps packages where Debian does, and leaves them to apt unless it is told otherwise."""
+"""Whether this is Debian's Python, which has its own package layout and by default leaves installation to apt."""
 if IS_DEBIANS:
     CHANGES += ["ENV DEB_PYTHON_INSTALL_LAYOUT=deb", "ENV PIP_BREAK_SYSTEM_PACKAGES=1"]
 
 
 def interpreter() -> Path:
-    """The real executable behind this virtual environment."""
+    """Return the real Python executable behind this virtual environment."""
     return Path(getattr(sys, "_base_executable", sys.executable)).resolve()
 
 
@@ -67,7 +67,7 @@ def standard_library() -> Iterator[tuple[str, Path]]:
 
 
 def required_distributions() -> dict[str, metadata.Distribution]:
-    """All that PALM requires here, and pip."""
+    """Return PALM's installed dependencies, including transitive ones, and pip."""
     found: dict[str, metadata.Distribution] = {}
     waiting = [(DISTRIBUTION, EXTRA), ("pip", "")]
     while waiting:
@@ -80,7 +80,7 @@ def required_distributions() -> dict[str, metadata.Distribution]:
             requirement = Requirement(line)
             if requirement.marker is None or requirement.marker.evaluate({"extra": extra}):
                 waiting.append((requirement.name, ""))
-    del found[DISTRIBUTION]  # the Dockerfile brings it
+    del found[DISTRIBUTION]  # the Dockerfile installs PALM itself
     return found
 
 
@@ -92,7 +92,7 @@ def packages(site: str) -> Iterator[tuple[str, Path]]:
 
 
 def with_bytecode(files: Iterable[tuple[str, Path]]) -> Iterator[tuple[str, Path]]:
-    """The user of a container can write none, and each process would compile all that it imports."""
+    """Add the compiled bytecode. The container's user cannot write it, so every process would otherwise recompile."""
     for inside, path in files:
         yield inside, path
         if path.suffix == ".py" and (compiled := Path(cache_from_source(str(path)))).exists():
@@ -100,7 +100,7 @@ def with_bytecode(files: Iterable[tuple[str, Path]]) -> Iterator[tuple[str, Path
 
 
 def shared_libraries(binaries: list[Path], inside: set[Path]) -> dict[str, Path]:
-    """What `binaries` need beyond each other: the loader at its own path, the rest in one folder."""
+    """Return the other libraries that `binaries` need: the loader at its usual path, and the rest in one directory."""
     listed = subprocess.run(["ldd", *binaries], capture_output=True, text=True, check=False).stdout
     needed: dict[str, Path] = {}
     for name, target in re.findall(r"^\s+(\S+) (?:=> (/\S+) )?\(0x", listed, re.MULTILINE):

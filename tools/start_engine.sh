@@ -1,13 +1,13 @@
 #!/usr/bin/env bash
-# Make `docker info` answer: nothing to do where it does, else start dockerd as this user (root) in the background.
-# Its pid goes to the file named by the first argument, so that whoever had it started can end it.
+# Start dockerd in the background (as root) unless `docker info` already works. Its PID is written to the file given as
+# the first argument, so that the caller can stop it.
 set -euo pipefail
 pid_file=${1:?usage: start_engine.sh PID_FILE}
 
 if docker info >/dev/null 2>&1; then
   exit 0
 fi
-# A dockerd that was killed leaves its pid behind, and the next one would not start beside it.
+# A killed dockerd leaves its PID file behind, which would prevent the next one from starting.
 if ! ps -o stat= -C dockerd | grep -qv '^Z'; then
   rm -f /var/run/docker.pid /var/run/docker/containerd/containerd.pid
 fi

@@ -1,1 +1,1 @@
-"""Tools that use many simulated runs: sweeps, the determinism guard, plans, calibration, shrinking and scores."""
+"""Tools built on many simulated runs: seed sweeps, the determinism guard, planning, calibration, shrinking, scoring."""

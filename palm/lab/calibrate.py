@@ -1,9 +1,9 @@
-"""From the recording of a real run to what the simulator needs to be like it: delays of links, times and processor time
-of handlings, and what PALM itself costs.
+"""Derives simulator parameters from a recording of a real run: link delays, service and CPU times, and PALM's overhead.
 
-A handling's time is taken apart: what its thread computed becomes `cpu.handling`, what it waited for anything but a
-processor becomes `service`, and what it waited for a processor is left out, as the simulator makes that by itself.
-PALM's own cost is what a process computed beside its handlings, shared out over the frames and messages it carried.
+The duration of each function call is split in three. Its thread's CPU time becomes `cpu.handling`, and time spent
+blocked becomes `service`. Time spent waiting for a CPU is discarded, because the simulator models that itself. PALM's
+overhead is the CPU time that a process used outside function calls, attributed to the frames and messages that it
+handled.
 """
 
 from __future__ import annotations
@@ -23,15 +23,18 @@ from palm.scenario.document import quoted
 from palm.scenario.units import show_duration
 
 MIN_SAMPLES = 50
-"""With fewer handlings or frames than this, nothing can be said about a 99th percentile."""
+"""The minimum number of calls or frames needed to estimate a 99th percentile."""
 _DIGITS = 4
 _LINE = 116
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Cost:
-    """PALM's own processor time (ns), and how well it is known: for each process, the share of one core that it used
-    beside handlings while it was busy, and the share that the fit gives."""
+    """PALM's own CPU time (ns) per frame, message and call.
+
+    `used` shows the quality of the fit. For each process, it has the measured and the fitted share of a core spent on
+    that overhead while the process was busy.
+    """
 
     frame: int
     message: int
@@ -41,8 +44,7 @@ class Cost:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ServerFit:
-    """The fits of one server. `handling` None: the processor time of its functions cannot be told from PALM's own,
-    which contains it."""
+    """The fits for one server. `handling` is None if its functions' CPU time cannot be separated from `cost`."""
 
     service: Fitted
     handling: Fitted | None
@@ -51,7 +53,7 @@ class ServerFit:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Calibrated:
-    """All that was fitted. `local`: delays between processes of one host. `links`: delays between hosts."""
+    """The result of a calibration. `local` is the delay within one host, and `links` the delay between hosts."""
 
     local: Fitted | None
     links: Fitted | None
@@ -59,24 +61,24 @@ class Calibrated:
     servers: dict[str, ServerFit]
     clients: Cost | None
     seconds: float
-    """Time from the first handling to the last."""
+    """The time from the first function call to the last."""
 
 
 def calibrate(processes: Sequence[ProcessRecord]) -> Calibrated:
-    """Raises BadRecord if the recording holds too little."""
+    """Fit all parameters to the recorded processes. Raises BadRecord if the recording has too little data."""
     by_server: dict[str, list[ProcessRecord]] = {}
     for process in processes:
         by_server.setdefault(process.server, []).append(process)
     clients = by_server.pop("", [])
     handled = {name: sum(len(one.handled) for one in group) for name, group in by_server.items()}
     if not by_server:
-        raise BadRecord("the recording is of clients only: record the servers too, with `palm run --record FILE`")
+        raise BadRecord("the recording contains only clients: record the servers too, with `palm run --record FILE`")
     for name, count in handled.items():
         if count < MIN_SAMPLES:
             raise BadRecord(
                 f"{count} messages of server {name!r} were handled while it was recorded: "
                 f"at least {MIN_SAMPLES} are needed "
-                "(some hundreds are better)"
+                "(several hundred are better)"
             )
     took = list(delays(processes))
     cores = {process.cores for process in processes}
@@ -114,13 +116,13 @@ def _known(group: Sequence[ProcessRecord]) -> Iterator[Handled]:
 
 @dataclass(frozen=True, slots=True)
 class _Row:
-    """A period in which a process carried messages."""
+    """One sampling interval in which a process handled messages."""
 
     lasted: int
     spent: float
-    """Processor time beside handlings."""
+    """The CPU time used outside function calls."""
     carried: tuple[float, float, float]
-    """Number of frames, messages and handlings."""
+    """The number of frames, messages and function calls."""
 
 
 def _cost(group: Sequence[ProcessRecord]) -> Cost:
@@ -138,7 +140,7 @@ def _cost(group: Sequence[ProcessRecord]) -> Cost:
 
 def _busy(process: ProcessRecord) -> Iterator[_Row]:
     moments = [one.at for one in process.used]
-    ended, ran = [0] * len(moments), [0] * len(moments)  # since the moment before
+    ended, ran = [0] * len(moments), [0] * len(moments)  # per interval, indexed by its end
     for one in process.handled:
         at = bisect_left(moments, one.at + one.took)
         if at < len(moments):
@@ -151,12 +153,12 @@ def _busy(process: ProcessRecord) -> Iterator[_Row]:
             yield _Row(after.at - before.at, spent, carried)
 
 
-# -- in words ---------------------------------------------------------------------------------------------------------
+# -- output -----------------------------------------------------------------------------------------------------------
 
 
 def as_yaml(found: Calibrated) -> str:
-    """A file that a scenario can include: `calibration: FILE`."""
-    lines = [f"# Fitted by `palm calibrate` to {found.seconds:.1f} s of a real run; how well, stands at the end."]
+    """Format the result as a file that a scenario can include with `calibration: FILE`."""
+    lines = [f"# Fitted by `palm calibrate` to {found.seconds:.1f} s of a real run; a report on the fit is at the end."]
     lines.append(f"palm: {VERSION}")
     links = [("local", found.local), ('"* <-> *"', found.links)]
     if any(fitted is not None for _, fitted in links):
@@ -171,15 +173,15 @@ def as_yaml(found: Calibrated) -> str:
         lines.append(f"  {quoted(name)}:")
         lines += _wrapped(f"    service: {written(server.service.best.distribution, _time)}")
         handling = "" if server.handling is None else f"handling: {written(server.handling.best.distribution, _time)}, "
-        lines += _wrapped(f"    cpu: {{{handling}{_cost_words(server.cost)}}}")
+        lines += _wrapped(f"    cpu: {{{handling}{_cost_text(server.cost)}}}")
     if found.clients is not None:
-        lines.append(f"clients: {{cpu: {{{_cost_words(found.clients)}}}}}")
+        lines.append(f"clients: {{cpu: {{{_cost_text(found.clients)}}}}}")
     lines += ["#", *(f"# {line}".rstrip() for line in report(found))]
     return "\n".join(lines) + "\n"
 
 
 def report(found: Calibrated) -> Iterator[str]:
-    """A table for people that shows how good the fits are."""
+    """Yield the lines of a table that shows the quality of the fits."""
     yield f"{'':<24}{'n':>8}  {'p50':>9} {'p90':>9} {'p99':>9} {'max':>9}   distance"
     for what, fitted in _all(found):
         measured = (fitted.measured(share) for share in QUANTILES)
@@ -188,11 +190,11 @@ def report(found: Calibrated) -> Iterator[str]:
             mark = "*" if one is fitted.best else " "
             quantiles = " ".join(f"{_ms(one.at(share)):>9}" for share in QUANTILES)
             yield f"{f'  {mark} {one.kind}':<24}{'':>8}  {quantiles}   {one.ks:.3f}"
-    yield "distance: Kolmogorov-Smirnov, from 0 to 1; * is taken. PALM's own processor time, as a part of one core:"
+    yield "distance: Kolmogorov-Smirnov, from 0 to 1; * is the chosen fit. PALM's own CPU time, in % of one core:"
     for what, cost in [*((name, server.cost) for name, server in found.servers.items()), ("clients", found.clients)]:
         if cost is not None:
             pairs = ", ".join(f"{used:.1%} (fitted {fitted:.1%})" for used, fitted in cost.used)
-            yield f"  {what}: {_cost_words(cost)}; by process: {pairs or 'nothing was seen'}"
+            yield f"  {what}: {_cost_text(cost)}; by process: {pairs or 'no data'}"
 
 
 def _all(found: Calibrated) -> Iterator[tuple[str, Fitted]]:
@@ -209,19 +211,19 @@ def _ms(ns: int) -> str:
     return f"{ns / 1e6:.3f}"
 
 
-def _cost_words(cost: Cost) -> str:
+def _cost_text(cost: Cost) -> str:
     handover = f"handover: {_time(cost.handover)}, " if cost.handover else ""
     return f"{handover}frame: {_time(cost.frame)}, message: {_time(cost.message)}"
 
 
 def _time(ns: int) -> str:
-    """The time, with as many digits as a measurement has."""
+    """Format a duration, rounded to four significant digits."""
     more = max(0, len(str(ns)) - _DIGITS)
     return show_duration(round(ns, -more))
 
 
 def _wrapped(line: str) -> Iterator[str]:
-    """Break a long flow mapping into several lines that YAML reads as one."""
+    """Wrap a long YAML flow mapping over several lines."""
     indent = " " * (len(line) - len(line.lstrip()) + 4)
     while len(line) > _LINE:
         at = line.rindex(", ", 0, _LINE) + 1

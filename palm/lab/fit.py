@@ -1,8 +1,8 @@
-"""Fits the distributions of `draws` to measured times, and costs to measured processor time. Pure mathematics.
+"""Fits the distributions of `palm.sim.draws` to measured times, and linear costs to measured CPU time.
 
-A fit is found by its moments, which for these shapes is the way of maximum likelihood or next to it, and judged by the
-Kolmogorov-Smirnov distance: the greatest difference between the two distribution functions. The least distance wins;
-where even that is large, or the 99th percentile is wrong, the measured quantiles themselves are taken.
+Each distribution is fitted by the method of moments, which for these families is at or near maximum likelihood. Fits
+are ranked by their Kolmogorov-Smirnov distance, the largest difference between the two cumulative distributions. If
+even the best distance is large, or the 99th percentile is wrong, the measured quantiles are used directly.
 """
 
 from __future__ import annotations
@@ -19,17 +19,18 @@ from typing import Callable, Iterable, Iterator, Sequence
 from palm.sim.draws import Distribution, Empirical, Fixed, LogNormal, Mix, Normal, Uniform
 
 KS_GOOD = 0.06
-"""A parametric shape is used only if its Kolmogorov-Smirnov distance is at most this."""
+"""A parametric distribution is used only if its Kolmogorov-Smirnov distance is at most this."""
 P99_GOOD = 0.1
-"""Nor may its 99th percentile be off by more than this share, unless chance explains it."""
+"""The largest accepted relative error of the 99th percentile, beyond sampling error."""
 _KS_BY_CHANCE = 1.36
 _P99_BY_CHANCE = 3.0
-"""What samples of the very same shape come to in 19 of 20 cases, and deviations of a rank: both over the square root of
-their number."""
+"""Allowances for sampling error, both divided by the square root of the sample size: the KS critical value at the 95 %
+level, and the number of standard deviations of a rank.
+"""
 SAME = 0.02
-"""Times that differ by no more than this share, from the first to the 99th percentile, count as constant."""
+"""Times count as constant if the 1st and the 99th percentile differ by at most this fraction."""
 BODY, TAIL = 34, 11
-"""Points of an empirical fit: every third percentile up to the 99th, and each tenth of one above it."""
+"""The number of points in an empirical fit: every third percentile up to the 99th, and every 0.1 above it."""
 QUANTILES = (0.5, 0.9, 0.99, 1.0)
 """The quantiles that reports show."""
 
@@ -40,8 +41,11 @@ _RIDGE_LEAST = 1e-5
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Fit:
-    """One shape, compared with the measured times. `likelihood`: the mean log-likelihood of a sample (nats), if the
-    shape has a density. `ks`: the Kolmogorov-Smirnov distance, from 0 to 1."""
+    """One candidate distribution and how well it fits.
+
+    `ks` is the Kolmogorov-Smirnov distance, from 0 to 1. `likelihood` is the mean log-likelihood per sample (nats), or
+    None if the distribution has no density.
+    """
 
     kind: str
     distribution: Distribution
@@ -49,16 +53,16 @@ class Fit:
     likelihood: float | None
 
     def at(self, share: float) -> int:
-        """The quantile for this share (ns)."""
+        """Return the quantile (ns) at `share`, from 0 to 1."""
         return self.distribution.sample(min(share, 1.0 - 1e-9))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Fitted:
-    """All shapes that were tried, the chosen one first, and the measured times."""
+    """The measured times and all candidate fits, with the chosen one first."""
 
     samples: Sequence[int]
-    """In ascending order."""
+    """The measured times, in ascending order."""
     fits: tuple[Fit, ...]
 
     @property
@@ -70,12 +74,12 @@ class Fitted:
 
 
 def quantile(ascending: Sequence[int], share: float) -> int:
-    """The quantile by the nearest rank."""
+    """Return a quantile by the nearest-rank method."""
     return ascending[min(len(ascending) - 1, max(0, -int(-share * len(ascending) // 1) - 1))]
 
 
 def fit(samples: Iterable[int]) -> Fitted:
-    """Raises ValueError if there are no samples."""
+    """Fit all candidate distributions and choose one. Raises ValueError if there are no samples."""
     ascending = array("q", sorted(samples))
     if not ascending:
         raise ValueError("nothing was measured")
@@ -118,7 +122,7 @@ def _candidates(ascending: Sequence[int]) -> list[tuple[str, Distribution]]:
 
 
 def _as_measured(ascending: Sequence[int]) -> Distribution:
-    """An empirical distribution: straight lines between measured quantiles, which are closer together in the tail."""
+    """Return an empirical distribution that interpolates linearly between quantiles, with finer steps in the tail."""
     body, tail = _points(ascending, 0.0, 0.99, BODY), _points(ascending, 0.99, 1.0, TAIL)
     return Mix(((99.0, Empirical(tuple(body))), (1.0, Empirical(tuple(tail)))))
 
@@ -142,19 +146,19 @@ def _judged(kind: str, shape: Distribution, ascending: Sequence[int]) -> Fit:
 
 
 def ks_distance(ascending: Sequence[int], cdf: Callable[[float], float]) -> float:
-    """The greatest difference between the measured distribution function and `cdf`, at and just before each step."""
+    """Return the largest difference between the empirical CDF and `cdf`, evaluated at and just before each step."""
     count, worst, index = len(ascending), 0.0, 0
     while index < count:
         value = ascending[index]
         after = bisect_right(ascending, value, index)
-        # Just before the step a continuous shape has the value of the step, and one that jumps there, its own.
+        # Evaluating at value - 0.5 gives the left limit for both continuous and discrete distributions.
         worst = max(worst, abs(cdf(value) - after / count), abs(cdf(value - 0.5) - index / count))
         index = after
     return worst
 
 
 def cdf_of(shape: Distribution) -> Callable[[float], float]:
-    """The distribution function: the share of times up to a given one (ns)."""
+    """Return the cumulative distribution function, which takes a time in ns."""
     match shape:
         case Fixed(value=value):
             return lambda x: float(x >= value)
@@ -178,7 +182,7 @@ def _bell(x: float, deviation: float) -> float:
 
 
 def _between(points: tuple[int, ...], x: float) -> float:
-    """Interpolate between the points, as `Empirical` does."""
+    """Evaluate the CDF of an `Empirical` distribution with these points."""
     last = len(points) - 1
     if last == 0 or x < points[0]:
         return float(x >= points[0]) if last == 0 else 0.0
@@ -207,11 +211,11 @@ def _likelihood(shape: Distribution, ascending: Sequence[int]) -> float | None:
 
 
 def shares(rows: Sequence[tuple[float, Sequence[float]]]) -> tuple[float, ...]:
-    """From rows (spent, counts of several things): what one of each thing costs, none below 0, by least squares.
+    """Estimate the cost of each kind of item from rows of (total cost, item counts), by non-negative least squares.
 
-    Where things go up and down together, the little that tells them apart is noise. So each is held back a little from
-    explaining all (ridge regression), by as much as the best fit leaves unexplained: what cannot be told apart is
-    shared alike, and what can is left as it is. Every set of things is tried, so they should be few.
+    If counts are collinear, only noise distinguishes them. So ridge regression is used, with a penalty proportional to
+    the unexplained variance: indistinguishable items share the cost evenly, and the others are barely affected. Every
+    subset of the kinds is tried, so there should be few.
     """
     things, all_spent = len(rows[0][1]) if rows else 0, sum(spent * spent for spent, _ in rows)
     if not all_spent:
@@ -246,7 +250,7 @@ def _residual(rows: Sequence[tuple[float, Sequence[float]]], costs: Sequence[flo
 
 
 def _solved(matrix: list[list[float]], right: list[float]) -> list[float]:
-    """Gauss. What is held back on the diagonal keeps every pivot away from 0."""
+    """Solve by Gaussian elimination. No pivoting is needed, because the ridge term keeps the diagonal away from 0."""
     size = len(right)
     rows = [[*row, one] for row, one in zip(matrix, right, strict=True)]
     for i in range(size):
@@ -267,9 +271,11 @@ GROWTH_LEAST = 0.1
 
 
 def knee(points: Sequence[tuple[float, float]]) -> float | None:
-    """Where a growing curve bends most, as "Kneedle" has it (Satopaa et al., 2011): at the point furthest above the
-    straight line from the first to the last, with each axis from 0 to 1. `points` are (x, y) by ascending x; None: it
-    grows all the way alike, or hardly at all."""
+    """Return the x at which a rising curve levels off, by the Kneedle method (Satopaa et al., 2011).
+
+    With both axes normalized, it is the point furthest above the line from the first point to the last. `points` are
+    (x, y) in ascending order of x. Returns None if the curve is nearly linear or nearly flat.
+    """
     if len(points) < 3:
         return None
     xs, ys = [x for x, _ in points], [y for _, y in points]

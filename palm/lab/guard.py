@@ -1,10 +1,10 @@
-"""The determinism guard: one seed, two processes that have as little in common as possible, and one trace.
+"""The determinism guard: runs one seed in two deliberately different processes and compares their traces.
 
-The processes differ in PYTHONHASHSEED (so in the order of sets), in where their objects lie (so in `id()`), in their
-time zone, by a second in when they begin, and in their past: the second one has run the scenario before, so a library
-that draws, counts or keeps something by itself is elsewhere. When what they wrote differs, the first event that does is
-found by bisection, and both run again to look at that event closely: where it comes from, and which step of user code
-was the first to do something else.
+The processes differ in PYTHONHASHSEED (and so in set order), in memory addresses (and so in `id()`), in time zone, and
+by a second in start time. The second one has also run the scenario before, which exposes libraries that keep random
+state, counters or caches. If the traces differ, the first differing event is found by bisection. Both processes then
+run again with detailed tracing, to find the origin of that event and the first line of user code that behaved
+differently.
 """
 
 from __future__ import annotations
@@ -32,19 +32,19 @@ class Difference:
     """The first difference between two runs of one seed."""
 
     event: int
-    """Number of equal events before it."""
+    """The number of identical events before the difference."""
     one: str
-    """The event in the first run, in words."""
+    """A description of the event in the first run."""
     other: str
     where: str
-    """File and line of the first step that differs, or the stack where the event came from."""
+    """The file and line of the first differing step, or the stack that produced the event."""
     step: str
-    """What differs in this step, in words. Empty if only the event is known."""
+    """A description of what differs in that step. Empty if only the event is known."""
     advice: str
 
     def lines(self) -> list[str]:
-        """The difference for people."""
-        shown = [f"after {self.event} events that are the same", f"  one    {self.one}", f"  other  {self.other}"]
+        """Format the difference as lines of text."""
+        shown = [f"after {self.event} identical events", f"  one    {self.one}", f"  other  {self.other}"]
         for number, place in enumerate(self.where.splitlines()):
             shown.append(f"  {'where' if number == 0 else '     '}  {place}")
         if self.step:
@@ -54,7 +54,7 @@ class Difference:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Guarded:
-    """The guard's result for one seed. `difference` is None if both runs were equal."""
+    """The guard's result for one seed. `difference` is None if the runs were identical."""
 
     seed: int
     trace_hashes: tuple[str, str]
@@ -63,13 +63,15 @@ class Guarded:
 
 
 def guard(path: str | Path, seed: int) -> Guarded:
-    """Run one seed of a scenario file in two processes. Raises HarnessError if one of them fails before the run."""
+    """Run one seed of a scenario file in two processes and compare them. Raises HarnessError if they cannot run it."""
     with Guard() as one:
         return one.compare(path, seed)
 
 
 class Guard:
-    """Two processes that are used for many runs, as to start them takes longer than a short run."""
+    """A pair of processes that can be reused for many comparisons, since starting them takes longer than a short
+    run.
+    """
 
     def __init__(self) -> None:
         self._witnesses = _Witnesses()
@@ -82,7 +84,7 @@ class Guard:
         self._witnesses.__exit__(*error)
 
     def compare(self, path: str | Path, seed: int) -> Guarded:
-        """As `guard`."""
+        """Like `guard`, but using this object's processes."""
         files = self._witnesses.ask("lines", path, seed)
         told = self._witnesses.told()
         lines = [file.read_text(encoding="utf-8").splitlines() for file in files]
@@ -104,8 +106,7 @@ class Guard:
 
 
 class _Witnesses:
-    """Two processes of `palm.lab.witness`, the second started a second later. Both get the same runs, and answer in the
-    same order."""
+    """Two `palm.lab.witness` processes, started one second apart. Both get the same requests and answer in order."""
 
     def __init__(self) -> None:
         self._kept = tempfile.TemporaryDirectory(prefix="palm-guard-")
@@ -115,8 +116,8 @@ class _Witnesses:
     def __enter__(self) -> Self:
         for number, world in enumerate(_WORLDS):
             if number:
-                time.sleep(1.0)  # not a wait for anything: a real clock is to show another second
-            with self._errors(number).open("w") as errors:  # user code may write more than a pipe holds
+                time.sleep(1.0)  # makes the real clocks differ by a second
+            with self._errors(number).open("w") as errors:  # a pipe could fill up with user output
                 process = subprocess.Popen(
                     [sys.executable, "-m", "palm.lab.witness", *(["--used"] if number else [])],
                     env={**os.environ, **world, "PYTHONPATH": os.pathsep.join(filter(None, sys.path))},
@@ -135,20 +136,21 @@ class _Witnesses:
         self._kept.cleanup()
 
     def ask(self, name: str, path: str | Path, seed: int, event: int = -1, calls: Sequence[int] = ()) -> list[Path]:
-        """Let both run it. Returns the files that will hold their lines once `told` has returned their answers."""
+        """Request a run from both. Return their trace files, which are complete once `told` has returned."""
         files = [self._folder / f"{name}.{number}" for number in range(len(_WORLDS))]
         for process, file in zip(self._running, files, strict=True):
-            assert process.stdin is not None, "it was asked for"
+            assert process.stdin is not None, "it was started with a pipe"
             try:
                 process.stdin.write(json.dumps([str(path), seed, str(file), event, *calls]) + "\n")
                 process.stdin.flush()
             except BrokenPipeError:
-                pass  # `told` says why
+                pass  # `told` reports the failure
         return files
 
     def told(self) -> list[dict[str, Any]]:
-        """The answers of both to the first run that was not answered yet. Raises HarnessError if one does not
-        answer."""
+        """Wait for both answers to the oldest outstanding request. Raises HarnessError if a process fails or times
+        out.
+        """
         late = threading.Event()
 
         def give_up() -> None:
@@ -161,7 +163,7 @@ class _Witnesses:
         try:
             told = []
             for number, process in enumerate(self._running):
-                assert process.stdout is not None, "it was asked for"
+                assert process.stdout is not None, "it was started with a pipe"
                 line = process.stdout.readline()
                 if not line:
                     if late.is_set():
@@ -178,8 +180,10 @@ class _Witnesses:
 
 
 def _first_difference(one: Sequence[str], other: Sequence[str]) -> int | None:
-    """Found by bisection: each line begins with a hash of all lines before it, so after the first difference all lines
-    differ."""
+    """Return the index of the first differing line, or None if the traces are identical.
+
+    Bisection works because each line starts with a running hash, so all lines after the first difference differ too.
+    """
     low, high = 0, min(len(one), len(other))
     if one[:high][-1:] == other[:high][-1:]:
         return None if len(one) == len(other) else high
@@ -193,7 +197,7 @@ def _first_difference(one: Sequence[str], other: Sequence[str]) -> int | None:
 
 
 def _calls(lines: Sequence[str], event: int) -> list[int]:
-    """The calls of user code that were running at the difference. One of them may be the cause."""
+    """Return the user code calls that were in progress at the differing event. One of them may be the cause."""
     open_: dict[int, None] = {}
     for line in lines[: event + 1]:
         record = json.loads(line.partition(" ")[2])
@@ -224,9 +228,9 @@ def _difference(event: int, lines: list[list[str]], close: list[dict[str, Any]])
 
 
 _ADVICE = (
-    "it comes from the order of a set, from id() or hash(), from a clock or chance that the simulator cannot reach "
-    "(a C extension), or from what a library keeps from one run to the next: sort the set or use a dict, name things "
-    "instead of using their id, ask time and random, and seed a library's own generator in the function"
+    "likely causes are set order, id() or hash(), a clock or random source that the simulator cannot intercept "
+    "(in a C extension), or state that a library keeps between runs: sort the set or use a dict, use names "
+    "instead of id(), use the time and random modules, and seed a library's own generator inside the function"
 )
 
 
@@ -237,11 +241,11 @@ def _where(step: list[Any]) -> str:
 
 def _step(one: list[Any], other: list[Any]) -> str:
     if one[:2] != other[:2]:
-        return f"the one run goes on at line {one[1]} of {Path(one[0]).name}, the other at line {other[1]}"
+        return f"one run continues at line {one[1]} of {Path(one[0]).name}, the other at line {other[1]}"
     for name in dict.fromkeys([*one[2], *other[2]]):
-        values = [changed.get(name, "as it was") for changed in (one[2], other[2])]
+        values = [changed.get(name, "unchanged") for changed in (one[2], other[2])]
         if values[0] != values[1]:
-            return f"{name} is {values[0]} in the one run, {values[1]} in the other"
+            return f"{name} is {values[0]} in one run, {values[1]} in the other"
     return ""
 
 
@@ -259,6 +263,6 @@ def _words(line: list[str]) -> str:
 
 
 def _place(line: list[str]) -> str:
-    """File and line of the user's function that gave this result. Empty for events of the network."""
+    """Return the file and line of the user's function that produced this event, or "" for a network event."""
     record = json.loads(line[0].partition(" ")[2]) if line else {}
     return str(record.get("where", ""))

@@ -1,7 +1,7 @@
-"""Mutations: changes in the syntax tree of one of PALM's functions.
+"""Mutations: small changes to the syntax tree of one of PALM's functions, used to plant bugs.
 
-A mutation finds its place by the attributes, functions and constants that the code mentions. So comments, layout, local
-variables and the code around it may change.
+A mutation locates its target by the attributes, functions and constants that the code mentions. So it survives changes
+to comments, layout, local variables and the surrounding code.
 """
 
 from __future__ import annotations
@@ -17,13 +17,13 @@ from typing import Any, TypeAlias, TypeVar
 
 Function: TypeAlias = ast.FunctionDef | ast.AsyncFunctionDef
 Mutation: TypeAlias = Callable[[Function], None]
-"""Changes the function in place. Raises ValueError if it finds nothing to change."""
+"""Modifies a function's syntax tree in place. Raises ValueError if it finds nothing to change."""
 
 Node = TypeVar("Node", bound=ast.AST)
 
 
 def without(*names: str) -> Mutation:
-    """Leave out the statements that mention all of `names`."""
+    """Remove the statements that mention all of `names`."""
 
     def mutate(function: Function) -> None:
         _exchange(function, _innermost(function, _nodes(function, ast.stmt), names), lambda old: ast.Pass())
@@ -32,7 +32,7 @@ def without(*names: str) -> Mutation:
 
 
 def never(*names: str) -> Mutation:
-    """Make the conditions that mention all of `names` false. One side of an `and` or `or` is a condition, too."""
+    """Make the conditions that mention all of `names` false. An operand of `and` or `or` counts as a condition."""
 
     def mutate(function: Function) -> None:
         tests = [one.test for one in ast.walk(function) if isinstance(one, ast.If | ast.While | ast.IfExp)]
@@ -44,7 +44,7 @@ def never(*names: str) -> Mutation:
 
 
 def instead(name: str, expression: str) -> Mutation:
-    """Replace what the function reads or calls as `name` by `expression`, where `{}` stands for the original."""
+    """Replace each read or call of `name` with `expression`, in which `{}` stands for the original."""
 
     def mutate(function: Function) -> None:
         read = [one for one in _nodes(function, ast.expr) if isinstance(getattr(one, "ctx", None), ast.Load)]
@@ -56,7 +56,7 @@ def instead(name: str, expression: str) -> Mutation:
 
 
 def result(expression: str) -> Mutation:
-    """Make the function return `expression`, where `{}` stands for its original result."""
+    """Make the function return `expression`, in which `{}` stands for the original return value."""
 
     def mutate(function: Function) -> None:
         values = [one.value for one in _nodes(function, ast.Return) if one.value is not None]
@@ -66,7 +66,7 @@ def result(expression: str) -> Mutation:
 
 
 def first(code: str) -> Mutation:
-    """Run `code` at the beginning of the function."""
+    """Insert `code` at the beginning of the function."""
 
     def mutate(function: Function) -> None:
         function.body[:0] = ast.parse(code).body
@@ -75,7 +75,7 @@ def first(code: str) -> Mutation:
 
 
 def caught(error: str, code: str) -> Mutation:
-    """Where the function catches `error`, only run `code`."""
+    """Replace the body of the function's `except error` handlers with `code`."""
 
     def mutate(function: Function) -> None:
         handlers = [one for one in _nodes(function, ast.ExceptHandler) if one.type and ast.unparse(one.type) == error]
@@ -85,9 +85,11 @@ def caught(error: str, code: str) -> Mutation:
 
 
 def mutant(where: str, mutation: Mutation) -> tuple[FunctionType, CodeType]:
-    """The function at `where` ("module:Class.function"), and its code with the mutation. To give the function this code
-    changes it for everybody; calls that run already go on with the old code. Raises ValueError if the mutation finds
-    nothing to change."""
+    """Return the function at `where` ("module:Class.function") and its mutated code object.
+
+    Assigning the code to the function affects all future calls, but not those in progress. Raises ValueError if the
+    mutation finds nothing to change.
+    """
     name, _, path = where.partition(":")
     module = import_module(name)
     found: Any = module
@@ -95,12 +97,12 @@ def mutant(where: str, mutation: Mutation) -> tuple[FunctionType, CodeType]:
         found = inspect.getattr_static(found, part, None)
     function = inspect.unwrap(getattr(found, "fget", None) or getattr(found, "__func__", found))
     if not isinstance(function, FunctionType):
-        raise ValueError(f"{where} is no function")
+        raise ValueError(f"{where} is not a function")
     old = function.__code__
     tree = ast.parse(inspect.getsource(module))
     nodes = [one for one in ast.walk(tree) if isinstance(one, Function) and _begins(one) == _place(old)]
     if not nodes:
-        raise ValueError(f"{old.co_filename} is not what was imported")
+        raise ValueError(f"{old.co_filename} has changed since it was imported")
     try:
         mutation(nodes[0])
     except ValueError as error:
@@ -129,7 +131,7 @@ def _codes(code: CodeType) -> Iterator[CodeType]:
 
 
 def _read_by(code: CodeType) -> set[str]:
-    """The global names that the code reads."""
+    """Return the global names that the code reads."""
     return {one.argval for each in _codes(code) for one in dis.get_instructions(each) if one.opname == "LOAD_GLOBAL"}
 
 
@@ -138,13 +140,13 @@ def _nodes(tree: ast.AST, kind: type[Node]) -> list[Node]:
 
 
 def _bound(tree: ast.AST) -> set[str]:
-    """Parameters and local variables."""
+    """Return the names of parameters and local variables."""
     stored = {one.id for one in _nodes(tree, ast.Name) if isinstance(one.ctx, ast.Store)}
     return stored | {one.arg for one in _nodes(tree, ast.arg)}
 
 
 def _innermost(function: Function, nodes: Iterable[ast.AST], names: Iterable[str]) -> list[ast.AST]:
-    """The innermost nodes that mention all of the names. Local variables do not count."""
+    """Return the innermost nodes that mention all of `names`, ignoring local variables."""
     own = _bound(function)
 
     def mentions(node: ast.AST) -> set[str]:

@@ -1,7 +1,6 @@
-"""Shows what a cluster would do with more of something: runs one scenario with several values for one of its numbers.
+"""Capacity planning: runs one scenario with several values of one parameter.
 
-Each value gives one point: how many messages were delivered per second, from the first that was sent to the last that
-arrived, and how long each of them took.
+Each value gives one point, with the throughput (from the first message sent to the last delivered) and the latency.
 """
 
 from __future__ import annotations
@@ -29,7 +28,7 @@ _MOST = {"workers": 1_024, "instances": 10_000, "window": 1_000_000, "rate": 10_
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Vary:
-    """A number of the scenario, and the values for it. `of`: the server or the job that has the number."""
+    """The parameter to vary and its values. `of` names the server or job that it belongs to."""
 
     key: str
     of: str
@@ -38,7 +37,7 @@ class Vary:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Trial:
-    """One run of a plan."""
+    """One run of a plan: one value with one seed."""
 
     path: str
     key: str
@@ -46,12 +45,12 @@ class Trial:
     value: int
     seed: int
     job: str
-    """The job whose messages count. Empty: all jobs."""
+    """The job to measure, or empty for all jobs."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PlanPoint:
-    """The results for one value: medians over all seeds. Times in ns."""
+    """The results for one value, as medians over all seeds. Times are in ns."""
 
     value: int
     throughput: float
@@ -60,31 +59,31 @@ class PlanPoint:
     p99: int
     delivered: int
     asked: int
-    """Number of messages in the jobs. If fewer were delivered, the figures are for a part of the load."""
+    """The number of messages in the jobs. If fewer were delivered, the results cover only part of the load."""
     verdict: Verdict
-    """The worst verdict of its runs."""
+    """The worst verdict among the runs."""
 
     @property
     def is_whole(self) -> bool:
-        """All messages were delivered, and every check held."""
+        """Whether all messages were delivered and all checks held."""
         return self.delivered >= self.asked and self.verdict is Verdict.HOLDS
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Plan:
-    """The points, by ascending value."""
+    """The results of a plan, in ascending order of value."""
 
     vary: Vary
     points: tuple[PlanPoint, ...]
 
     @property
     def knee(self) -> int | None:
-        """The value beyond which throughput grows much less. None: it grows all the way, or not at all."""
+        """The value beyond which throughput levels off, or None if it keeps growing or does not grow at all."""
         at = knee([(float(point.value), point.throughput) for point in self.points])
         return None if at is None else round(at)
 
 
-# -- what is varied ---------------------------------------------------------------------------------------------------
+# -- parameters -------------------------------------------------------------------------------------------------------
 
 
 def parse_vary(text: str, scenario: Scenario, file: str) -> Vary:
@@ -107,8 +106,8 @@ def parse_vary(text: str, scenario: Scenario, file: str) -> Vary:
         raise ScenarioError(f"{file}: --vary: expected a {what} of this scenario, found {of!r:.100}{hint}")
     if key == "workers" and scenario.world.servers[of].run.parallel is None:
         raise ScenarioError(
-            f"{file}: --vary: expected {of}.instances: whether {of} is a parallel server, and has one process more to "
-            "lead, is seen from its bases; one of them is not in that file"
+            f"{file}: --vary: expected {of}.instances: a base class of {of} is not in its file, so it is unknown "
+            "whether it is a parallel server, which needs an extra process as leader"
         )
     return Vary(key=key, of=of, values=_values(values.strip(), key, file))
 
@@ -130,11 +129,11 @@ def _values(text: str, key: str, file: str) -> tuple[int, ...]:
             f"{file}: --vary: {key}: expected 1..16, 1..16:5 or 1,2,4,8 (whole numbers from 1), found {text!r:.100}"
         ) from error
     if not found:
-        raise ScenarioError(f"{file}: --vary: {key}: {text} holds no value: the first is after the last")
+        raise ScenarioError(f"{file}: --vary: {key}: the range {text} is empty: its start is after its end")
     if len(found) > VALUES_MAX:
         raise ScenarioError(
-            f"{file}: --vary: {key}: {text} holds {len(found)} values, {VALUES_MAX} are the most: "
-            f"take a step, as {text}:{-(-len(found) // VALUES_MAX)}"
+            f"{file}: --vary: {key}: {text} has {len(found)} values, but the limit is {VALUES_MAX}: "
+            f"add a step, as in {text}:{-(-len(found) // VALUES_MAX)}"
         )
     if max(found) > _MOST[key]:
         raise ScenarioError(f"{file}: --vary: {key}: expected at most {_MOST[key]}, found {max(found)}")
@@ -149,7 +148,7 @@ def _whole(text: str) -> int:
 
 
 def varied(scenario: Scenario, key: str, of: str, value: int) -> Scenario:
-    """The scenario with this value for the number."""
+    """Return a copy of the scenario with the parameter set to `value`."""
     if key in OF_SERVERS:
         workers, instances = (value, None) if key == "workers" else (None, value)
         server = replace(scenario.world.servers[of], workers=workers, instances=instances)
@@ -166,11 +165,11 @@ def _windowed(value: int) -> Callable[[JobBlock], JobBlock]:
     return lambda job: replace(job, window=value, rate=None)
 
 
-# -- the runs ---------------------------------------------------------------------------------------------------------
+# -- runs -------------------------------------------------------------------------------------------------------------
 
 
 def plan(path: str, vary: Vary, seeds: Sequence[int], *, job: str = "", jobs: int = 1) -> Iterator[PlanPoint]:
-    """The points, by ascending value, each as soon as it is known. Raises HarnessError or ScenarioError."""
+    """Yield the points in ascending order of value as they are computed. Raises HarnessError or ScenarioError."""
     trials = [
         Trial(path=path, key=vary.key, of=vary.of, value=value, seed=seed, job=job)
         for value in vary.values
@@ -185,7 +184,7 @@ def plan(path: str, vary: Vary, seeds: Sequence[int], *, job: str = "", jobs: in
 
 
 def run_trial(trial: Trial) -> PlanPoint:
-    """Run it in this process."""
+    """Run one trial in this process."""
     scenario = varied(load(trial.path), trial.key, trial.of, trial.value)
     result = run(scenario, trial.seed)
     asked = sum(one.messages.count * one.clients for one in scenario.load if trial.job in ("", one.id))
@@ -193,11 +192,11 @@ def run_trial(trial: Trial) -> PlanPoint:
 
 
 _CAME = (EntryKind.DELIVERED, EntryKind.ABSORBED)
-"""Events that end a message. A message of a reduction has ended when a partial result contains it."""
+"""The events that complete a message. In a reduction, that is when a partial result absorbs it."""
 
 
 def measured(history: History, value: int, job: str, verdict: Verdict, asked: int) -> PlanPoint:
-    """The figures of one run. Raises HarnessError if no message was delivered."""
+    """Compute the throughput and latency of one run. Raises HarnessError if no message was delivered."""
     sent: dict[tuple[str, int], int] = {}
     took: list[int] = []
     first: int | None = None
@@ -214,7 +213,7 @@ def measured(history: History, value: int, job: str, verdict: Verdict, asked: in
     if not took or first is None:
         raise HarnessError(
             f"at {value} no message was delivered in {history.end_ns / S:g} s of simulated time "
-            "(raise clock.limit, or see why with `palm simulate`)"
+            "(raise clock.limit, or investigate with `palm simulate`)"
         )
     took.sort()
     return PlanPoint(

@@ -1,4 +1,4 @@
-"""Draws a plan as an SVG file: throughput above, latency below, over the value that was varied."""
+"""Draws a plan as an SVG chart: throughput in the upper panel and latency in the lower, against the varied value."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _LABELS_MOST = 12
 
 
 def as_svg(plan: Plan, title: str) -> str:
-    """The whole file."""
+    """Return the complete SVG document."""
     points, vary = plan.points, plan.vary
     xs = [point.value for point in points]
     x_of = _scale(min(xs), max(xs), _LEFT + 16, WIDTH - _RIGHT - 16)
@@ -46,10 +46,10 @@ def as_svg(plan: Plan, title: str) -> str:
         where = f'x="{at + shift:.1f}" y="{_TOP + _PANEL - 8:.1f}" text-anchor="{side}"'
         parts.append(f'<text {where} fill="{_RED}">knee: {knee}</text>')
     parts += _panel("messages/s", _TOP, x_of, xs, [("delivered", _BLUE, rates)])
-    parts += _panel("ms under way", lower, x_of, xs, [("p50", _GREEN, p50), ("p99", _ORANGE, p99)])
+    parts += _panel("latency (ms)", lower, x_of, xs, [("p50", _GREEN, p50), ("p99", _ORANGE, p99)])
     for point in points:
         if not point.is_whole:
-            what = "cut off" if point.verdict is Verdict.HOLDS else point.verdict.value
+            what = "incomplete" if point.verdict is Verdict.HOLDS else point.verdict.value
             parts.append(
                 f'<text x="{x_of(point.value):.1f}" y="{lower + _PANEL + 34:.1f}" text-anchor="middle" fill="{_RED}">'
                 f"{what}</text>"
@@ -70,7 +70,7 @@ def _panel(
     xs: Sequence[int],
     lines: Sequence[tuple[str, str, Sequence[float]]],
 ) -> Iterator[str]:
-    """One chart: the grid, which begins at 0, and each line with its name."""
+    """Yield the elements of one panel: a grid that starts at 0, and each line with its legend."""
     step = _round_step(max(max(ys) for _, _, ys in lines) / _TICKS)
     highest = step * max(1, ceil(max(max(ys) for _, _, ys in lines) / step))
     y_of = _scale(0, highest, top + _PANEL, top)
@@ -94,14 +94,14 @@ def _panel(
 
 
 def _scale(low: float, high: float, at_low: float, at_high: float) -> Callable[[float], float]:
-    """A linear scale. A single value is in the middle."""
+    """Return a linear scale. If `low` equals `high`, it maps everything to the middle."""
     if high == low:
         return lambda value: (at_low + at_high) / 2
     return lambda value: at_low + (value - low) / (high - low) * (at_high - at_low)
 
 
 def _round_step(least: float) -> float:
-    """The next of 1, 2, 5, 10, 20, 50 ... that is not smaller."""
+    """Round up to the next of 1, 2, 5, 10, 20, 50, ..."""
     if least <= 0:
         return 1.0
     power = 10.0 ** floor(log10(least))

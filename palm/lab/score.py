@@ -1,7 +1,7 @@
-"""Scores the scenarios: plants each bug, and runs the scenarios that must find it.
+"""Mutation testing for scenarios: plants each bug and runs the scenarios that are expected to detect it.
 
-Each run has a process of its own, as the bug is in the process's code. A run that does not end, or uses up the memory,
-is stopped from outside. This counts as found, too.
+Each run has its own process, because a planted bug changes the process's code. A run that hangs or exhausts its memory
+is killed, which also counts as detecting the bug.
 """
 
 from __future__ import annotations
@@ -23,11 +23,12 @@ from palm.scenario.run.simulation import run
 from palm.scenario.scenario import load
 
 RUN_LIMIT_S = 60
-"""Limit for the processor time of one run. Wall time would find bugs on a busy machine. The longest run without a bug
-takes a few seconds."""
+"""The CPU time limit for one run. A wall-clock limit would give false detections on a busy machine. The longest run
+without a bug takes a few seconds.
+"""
 
 WAIT_LIMIT_S = 1800.0
-"""Limit for the wall time of a run that only waits."""
+"""The wall-clock limit, for a run that hangs without using the CPU."""
 
 MEMORY_LIMIT = 2 << 30
 
@@ -35,14 +36,14 @@ CONTROL = "nothing planted"
 
 
 class Case(NamedTuple):
-    """One scenario file, by its path below the scenarios' directory, and a seed."""
+    """A scenario file, relative to the scenario directory, and a seed."""
 
     file: str
     seed: int
 
 
 class RunAnswer(NamedTuple):
-    """The result of one run. `how`: a verdict, or that it did not run. `what`: the checks that broke."""
+    """The result of one run. `how` is the verdict, or "no run". `what` names the broken checks or the error."""
 
     how: Literal["holds", "broken", "inconclusive", "no run"]
     what: str
@@ -62,7 +63,7 @@ class BugScore:
 
     @property
     def by(self) -> dict[str, str]:
-        """The scenarios that found it, each with its first result."""
+        """The scenarios that detected the bug, each with its first result."""
         first: dict[str, str] = {}
         for case in self.found:
             first.setdefault(case.file, self.answers[case].what)
@@ -70,10 +71,10 @@ class BugScore:
 
 
 def score(root: Path, *, seeds: int, jobs: int, bugs: Sequence[Planted]) -> Generator[BugScore, None, None]:
-    """A `BugScore` for each bug, in their order, and at last one for all these cases without a bug.
+    """Yield a `BugScore` for each bug in order, and finally one for a control run of all cases without a bug.
 
-    `root` is the scenarios' directory. Each file runs with the given number of seeds: first those in the file, then 0,
-    1, ... Raises ScenarioError if a scenario does not exist, and HarnessError if a bug cannot be planted.
+    `root` is the scenario directory. Each file runs with `seeds` seeds: its pinned ones first, then 0, 1, ... Raises
+    ScenarioError if a scenario does not exist, and HarnessError if a bug cannot be planted.
     """
     rows = [
         BugScore(bug.name, [case for file in bug.caught_by for case in _cases(root, f"{file}.yaml", seeds)])
@@ -107,7 +108,7 @@ def _cases(root: Path, file: str, seeds: int) -> list[Case]:
 
 
 class _Run:
-    """One case with one bug, in a process of its own."""
+    """One case with one bug, running in its own process."""
 
     def __init__(self, root: Path, name: str, case: Case) -> None:
         context = multiprocessing.get_context("forkserver")
@@ -120,15 +121,15 @@ class _Run:
         self._until = monotonic() + WAIT_LIMIT_S
 
     def answer(self) -> RunAnswer:
-        """Wait for the result. Raises HarnessError if it could not run at all."""
+        """Wait for the result. Raises HarnessError if the case could not be run."""
         try:
             answer: RunAnswer = self.end.recv()
         except EOFError:
             self._process.join()
             code = self._process.exitcode
-            said = f"the process ended with exit code {code}"
+            said = f"the process exited with code {code}"
             if code == -signal.SIGXCPU:
-                said = f"did not end within {RUN_LIMIT_S} s of processor time"
+                said = f"did not end within {RUN_LIMIT_S} s of CPU time"
             answer = RunAnswer("broken", said)
         self.stop()
         if answer.how == "no run":
@@ -148,11 +149,11 @@ class _Run:
 
 
 def _run_case(end: Connection, path: str, name: str, seed: int) -> None:
-    """Runs in the child process."""
+    """Run one case with one bug. This is the child process's entry point."""
     try:
         resource.setrlimit(resource.RLIMIT_AS, (MEMORY_LIMIT, MEMORY_LIMIT))
     except (OSError, ValueError):
-        pass  # macOS has none that a process can keep
+        pass  # macOS does not support this limit
     resource.setrlimit(resource.RLIMIT_CPU, (RUN_LIMIT_S, resource.RLIM_INFINITY))
     bug = next((one for one in PLANTED if one.name == name), None)
     try:

@@ -1,7 +1,7 @@
-"""Many runs: scenario files and seeds, in one process or in several.
+"""Runs many combinations of scenario files and seeds, in one or more processes.
 
-Runs share nothing, so twice as many processes on as many cores are twice as fast. Processes are spawned, and only get
-paths and numbers: each reads the scenarios itself.
+Runs share nothing, so throughput scales linearly with cores. Worker processes are spawned and receive only paths and
+seeds; each loads the scenarios itself.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ R = TypeVar("R")
 
 HARNESS_FAILED = 3
 AHEAD = 2
-"""Runs that wait for each process. So none is idle, and little is lost if the sweep stops early."""
+"""The number of runs queued per process: enough to keep it busy, but little to waste if the sweep stops early."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,7 +40,7 @@ class SweepTask:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SweepOutcome:
-    """The outcome of one task. `result` comes without its history. None: the run failed with `error`."""
+    """The outcome of one task. `result` has its history removed, and is None if the run failed with `error`."""
 
     task: SweepTask
     result: Result | None
@@ -53,7 +53,7 @@ class SweepOutcome:
 
 
 def derived_seeds(base: str, scenario: str, seeds: Iterable[int]) -> list[int]:
-    """Seeds that follow from a commit. So each change is tried with new seeds, and the same ones can be had again."""
+    """Derive seeds from `base`, usually a commit hash. Each commit then gets new seeds, and they are reproducible."""
     return [
         int.from_bytes(blake2b(f"{base}/{scenario}/{seed}".encode(), digest_size=8).digest(), "big") >> 1
         for seed in seeds
@@ -61,7 +61,7 @@ def derived_seeds(base: str, scenario: str, seeds: Iterable[int]) -> list[int]:
 
 
 def run_task(task: SweepTask) -> SweepOutcome:
-    """Run it in this process. An error of the harness is an outcome, not an exception."""
+    """Run one task in this process. A harness error is returned as an outcome and not raised."""
     try:
         scenario = _loaded(task.path)
         result = run(scenario, task.seed)
@@ -79,9 +79,9 @@ def _loaded(path: str) -> Scenario:
 
 
 def end_with_parent() -> None:
-    """End this process when its parent has ended, in whatever way."""
+    """Make this pool worker exit when its parent does, for whatever reason."""
     parent = multiprocessing.parent_process()
-    assert parent is not None, "only processes of a pool are told this"
+    assert parent is not None, "called only in pool workers"
 
     def watch() -> None:
         parent.join()
@@ -91,14 +91,12 @@ def end_with_parent() -> None:
 
 
 def sweep(tasks: Iterable[SweepTask], jobs: int) -> Generator[SweepOutcome, None, None]:
-    """The outcomes, in the order of the tasks. To stop the sweep, close the iterator. Raises HarnessError if a process
-    of the sweep dies."""
+    """Yield the outcomes in task order. Close the generator to stop early. Raises HarnessError if a worker dies."""
     yield from spread(run_task, tasks, jobs)
 
 
 def spread(function: Callable[[T], R], tasks: Iterable[T], jobs: int) -> Generator[R, None, None]:
-    """Call `function` for each task, in this number of processes. Returns the results in order. The function must
-    belong to a module."""
+    """Call `function` for each task in `jobs` processes, and yield the results in order. It must be picklable."""
     if jobs <= 1:
         yield from map(function, tasks)
         return

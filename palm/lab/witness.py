@@ -1,8 +1,8 @@
-"""One of the two processes of `palm.lab.guard`: runs scenarios and writes down everything that could differ.
+"""One of the two processes of `palm.lab.guard`. It runs scenarios and logs everything that could differ between runs.
 
-Each line of what it writes is an event of the trace, or a result that user code gave, and begins with a hash of all
-lines up to it; so two such files can be bisected. Asked to, it also looks closely: at where one event comes from, and
-at each step of chosen calls of user code, with what the step changed.
+Each log line is a trace event or a result of user code, and starts with a running hash so that two logs can be
+bisected. On request, it also captures the stack that produced one event, and every line executed in selected calls of
+user code, with the variables that it changed.
 """
 
 from __future__ import annotations
@@ -25,9 +25,9 @@ from palm.scenario.scenario import load
 from palm.sim.user_code.blame import is_users
 
 STEPS_MOST = 20_000
-"""Limit for the steps of user code that are written. A later difference is shown without its line."""
+"""The maximum number of traced lines of user code. A later difference is reported without its line."""
 TRACES = 1_000
-"""After this many events, a run has left behind nearly all that it will."""
+"""The length of the warm-up run, in events. By then a run has had nearly all of its side effects on the process."""
 _HASH_CHARS = 16
 _SHOWN = 200
 _DEEP, _WIDE = 3, 50
@@ -35,8 +35,11 @@ _DEEP, _WIDE = 3, 50
 
 @dataclass(slots=True)
 class Look:
-    """What to write in detail. `event`: the number of the line whose stack is wanted. `calls`: numbers of the calls of
-    user code whose steps are wanted."""
+    """A request for detailed tracing, and its results.
+
+    `event` is the index of the log line whose stack is wanted. `calls` are the numbers of the user code calls to trace
+    line by line.
+    """
 
     event: int = -1
     calls: frozenset[int] = frozenset()
@@ -45,7 +48,7 @@ class Look:
 
 
 class Witness:
-    """Writes the lines of one run. `wrap` is applied to every function of every server."""
+    """Writes the log of one run. `wrap` is applied to every function of every server."""
 
     def __init__(self, write: Callable[[str], object], look: Look) -> None:
         self._write = write
@@ -63,7 +66,7 @@ class Witness:
         self._lines += 1
 
     def wrap(self, instance: str, function: Function) -> Function:
-        """The function, with each call and each result written to the file."""
+        """Wrap the function so that each call and each result is logged."""
         begin = functools.partial(self._begin, instance, function)
         say = functools.partial(self._said, instance, function)
 
@@ -88,7 +91,7 @@ class Witness:
             return later
 
         @functools.wraps(function)
-        def now(*payloads: bytes) -> Any:  # a reducer's function takes two
+        def now(*payloads: bytes) -> Any:  # a reduce function takes two
             call = begin(payloads[0] if len(payloads) == 1 else payloads)
             with _Steps(self._look, call):
                 result = function(*payloads)
@@ -116,9 +119,9 @@ class Witness:
 
 
 class _Steps:
-    """Writes the steps of user code while a call that is looked at runs: where, and what it changed.
+    """Traces each line of user code, and the variables that it changes, during a selected call.
 
-    A call that waits lets others run meanwhile; their steps come between, in the same order in both processes.
+    If the call blocks, lines of other calls are interleaved, in the same order in both processes.
     """
 
     def __init__(self, look: Look, call: int) -> None:
@@ -164,8 +167,7 @@ def _values(frame: FrameType) -> dict[str, str]:
 
 
 def plain(value: Any, deep: int = _DEEP) -> str:
-    """The value as text that is the same in every process if the value is: without addresses, and with sets in
-    order."""
+    """Format a value identically in every process: without memory addresses, and with sets sorted."""
     if value is None or isinstance(value, bool | int | float | complex | str | bytes | bytearray):
         shown = repr(value)
         return shown if len(shown) <= _SHOWN else f"{shown[:_SHOWN]}... ({len(shown)} characters)"
@@ -185,7 +187,7 @@ def _all(brackets: str, shown: Iterable[str], value: Any) -> str:
 
 
 def testify(path: str, seed: int, out: IO[str], look: Look) -> dict[str, Any]:
-    """Run it. Returns what the guard needs beside the lines."""
+    """Run one seed and write its log to `out`. Return the summary that the guard needs."""
     from palm.scenario.run.simulation import run
 
     witness = Witness(out.write, look)
@@ -201,12 +203,13 @@ def testify(path: str, seed: int, out: IO[str], look: Look) -> dict[str, Any]:
 
 
 class _Enough(HarnessError):
-    """Ends a run that has gone on for long enough."""
+    """Raised to end the warm-up run."""
 
 
 def leave_traces(path: str, seed: int) -> None:
-    """Run the beginning of a scenario only for its effects on this process: libraries are loaded, and have drawn,
-    counted or kept something. Its outcome is ignored."""
+    """Run the start of a scenario as a warm-up, so that libraries are loaded and accumulate state. Ignore the
+    outcome.
+    """
     left = TRACES
 
     def count(line: str) -> None:
@@ -224,10 +227,10 @@ def leave_traces(path: str, seed: int) -> None:
 
 
 def main() -> None:
-    """Read a run, and what to write in detail, from each line of stdin. Print a line of JSON when it has ended."""
+    """Read one request per line from stdin, and print one line of JSON when each run has finished."""
     told_to = os.fdopen(os.dup(1), "w")
     silent = os.open(os.devnull, os.O_WRONLY)
-    os.dup2(silent, 1)  # user code may print
+    os.dup2(silent, 1)  # discard what user code prints
     run_before: set[str] = set()
     for line in sys.stdin:
         path, seed, out_path, event, *calls = json.loads(line)

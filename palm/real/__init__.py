@@ -1,6 +1,7 @@
-"""Scenarios on real processes: the same file, faults, jobs and checks as in the simulator, on ZeroMQ and etcd.
+"""Runs scenarios on real processes, with ZeroMQ and etcd, using the same files, faults and checks as the simulator.
 
-One process directs: `run` begins there, and has a `testbed`, whose parts are `life`, `collector`, `registered` and
-`etcd_faults`. Each of the others begins in `process` and becomes a `server` or a `client`, with an `agent` that has the
-`faults` done there. `orders`, `channel` and `outbox` are what they say to each other.
+One process, the *director*, coordinates a run. It starts in `run` and owns a `testbed`, which is built from `life`,
+`collector`, `registered` and `etcd_faults`. Every other process starts in `process` and becomes a `server` or a
+`client`, with an `agent` that injects its local `faults`. `orders`, `channel` and `outbox` implement the communication
+between them.
 """

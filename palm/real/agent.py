@@ -1,5 +1,4 @@
-"""The part that servers and clients of a real run share: their hosts obey a script, and each process obeys the director
-and reports to it."""
+"""The code shared by the servers and clients of a real run: it follows the director's commands and reports back."""
 
 from __future__ import annotations
 
@@ -28,7 +27,11 @@ from palm.sim.history import EntryKind
 
 
 class Agent:
-    """Carries out the director's orders in one process. The owner adds its directories to `directories`."""
+    """The director's representative inside one process.
+
+    It builds hosts with fault injection, executes commands, and reports events. The owner adds its registry views to
+    `directories`, so that they are reported too.
+    """
 
     def __init__(
         self, orders: Orders, scenario: Scenario, seed: int, channel: Channel, main_thread: MainThread
@@ -49,7 +52,7 @@ class Agent:
         self._views: list[dict[str, list[Peer]]] = []
 
     def host(self, peer: Peer, *, name: str = "", port: int = 0) -> RealHost:
-        """Make a host. `name`: the client, if there are several. `port`: where a server listens; 0: on any port."""
+        """Create a host. `name` identifies the client if there are several. `port` is a server's port, or 0 for any."""
         orders, faults = self.orders, self.faults
         name = name or orders.name
         label = f"{name}/{orders.life}"
@@ -100,18 +103,18 @@ class Agent:
             self.outbox.add(EntryKind.WATCH_EVENT, server=orders.server, instance=orders.name, detail=str(len(changes)))
 
     def seen_by(self, instrument: Instrument) -> Instrument:
-        """The instrument, with the recording if one is made."""
+        """Return the instrument, combined with the recorder if this run is being recorded."""
         return instrument if self._tape is None else Both(instrument, RecordedSteps(self._tape))
 
     def obey(self, word: str, what: Any) -> None:
-        """Carry out one order."""
+        """Execute one command from the director."""
         if word == "places":
             self._places.update(what)
         else:
             self.faults.obey(word, what)
 
     async def serve(self, obey: Callable[[str, Any], None], begin: Coroutine[Any, Any, None]) -> None:
-        """Report that this process is ready, begin when told to, and carry out orders until the director has gone."""
+        """Report readiness, run `begin` on the director's signal, and execute commands until the channel closes."""
         flusher = asyncio.create_task(self._flush())
         if self._tape is not None:
             self._tape.start()
@@ -134,7 +137,7 @@ class Agent:
             self._say_failed(error)
 
     def _say_failed(self, bug: BaseException) -> None:
-        """Report an error of PALM's own. The run has no result then."""
+        """Report an internal error in PALM, which invalidates the run."""
         self.channel.say(failed=f"{self.orders.name}: {type(bug).__name__}: {bug}")
 
     async def _flush(self) -> None:
@@ -143,7 +146,7 @@ class Agent:
             self.flush()
 
     def flush(self) -> None:
-        """Report what is new."""
+        """Report everything that has changed since the last flush."""
         if self._told:
             told, self._told = self._told, {}
             self.channel.say(told=told)

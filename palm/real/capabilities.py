@@ -1,7 +1,7 @@
-"""Checks whether real processes can do what a scenario asks for.
+"""Checks whether a scenario can run on real processes.
 
-If not, this is said before anything starts, with what to do about each step, and the run is inconclusive. Nothing is
-left out silently.
+If it cannot, each unsupported step is reported with a remedy before anything starts, and the run is inconclusive. No
+step is skipped silently.
 """
 
 from __future__ import annotations
@@ -18,28 +18,27 @@ from palm.scenario.script import Step, When
 from palm.sim.history import EntryKind
 
 ON_PEERS = Reset
-"""Faults of connections to peers. A proxy stands before each peer."""
+"""The faults that need a proxy in front of each peer."""
 ON_REGISTRY = actions.OnConnections | Unsure
-"""Faults of connections to the registry. A proxy stands before each member of etcd."""
+"""The faults that need a proxy in front of each etcd member."""
 UNSEEN = {
-    EntryKind.CUT_SHORT.value: "a real disk tells nobody",
-    EntryKind.SUSPENDED.value: "no process is",
-    EntryKind.RESUMED.value: "no process is",
+    EntryKind.CUT_SHORT.value: "a real disk does not report",
+    EntryKind.SUSPENDED.value: "does not happen to real processes",
+    EntryKind.RESUMED.value: "does not happen to real processes",
 }
-"""Events that only the simulator sees."""
+"""Events that only the simulator can observe, with the reason."""
 SEVERAL = 3
-"""Faults for a registry with several members, whose leader can change, or which can lose its quorum."""
+"""The number of etcd members to start if the script changes the leader or breaks the quorum."""
 
 
 @dataclass(frozen=True, slots=True)
 class Needs:
-    """What processes must have for the steps of a script. Without such steps it is left out, so that it costs
-    nothing."""
+    """The fault injection that a script needs. Anything that it does not need is left out, to avoid the overhead."""
 
     proxies_to_peers: bool
     proxies_to_registry: bool
     skewed: bool
-    """The process has a clock and a speed of its own."""
+    """Whether processes need an adjustable clock and speed."""
     members: int
 
 
@@ -56,7 +55,7 @@ def needs(scenario: Scenario) -> Needs:
 
 
 def impossible(scenario: Scenario) -> list[str]:
-    """What real processes cannot do, why, and what to do about it: a line for each step."""
+    """Return one line for each step that real processes cannot perform, with the reason and a remedy."""
     programs = [name for name, server in scenario.world.servers.items() if server.run.command]
     return [
         f"step {step.id}: {step.do}: {why}" for step in scenario.script if (why := _why_not(step, programs)) is not None
@@ -64,47 +63,45 @@ def impossible(scenario: Scenario) -> list[str]:
 
 
 def notes(scenario: Scenario) -> list[str]:
-    """Differences to the scenario file that are no faults."""
+    """Return the registry settings in which the real run differs from the scenario file."""
     registry, members = scenario.world.registry, needs(scenario).members
     said = []
     if members > registry.members:
-        said.append(f"world.registry.members: {members}, not {registry.members}: the script needs a leader to change")
+        said.append(f"world.registry.members: {members}, not {registry.members}: the script needs a leader change")
     if registry.watch.progress_ns is not None:
-        said.append("world.registry.watch.progress: etcd has its own time for that")
+        said.append("world.registry.watch.progress: a real etcd uses its own interval")
     if registry.watch.overtakes:
-        said.append("world.registry.watch.overtakes: it is as that etcd is")
+        said.append("world.registry.watch.overtakes: this depends on the installed etcd")
     if registry.auth is not None:
-        said.append("world.registry.auth: the etcd of a run wants no password")
+        said.append("world.registry.auth: the etcd of a real run has no authentication")
     return said
 
 
 def _why_not(step: Step, programs: list[str]) -> str | None:
-    """`programs`: the servers that are in another language."""
+    """Return why the step is unsupported, or None. `programs` are the servers written in other languages."""
     action = step.action
     if isinstance(action, Upgrade) and action.to.command:
-        return f"{action.to.class_name} is in another language; run the file with --world sim"
+        return f"{action.to.class_name} is written in another language; run the file with --world sim"
     if isinstance(action, Point) and programs and (action.server or programs[0]) in programs:
         return (
-            f"a mark in another language, as {programs[0]} may have it, is heard of when its code has gone on; run the "
+            f"{programs[0]} is written in another language, so its marks are reported too late to act on; run the "
             "file with --world sim"
         )
     if isinstance(step.trigger, When) and step.trigger.event in UNSEEN:
-        return f"it waits for {step.trigger.event}, which {UNSEEN[step.trigger.event]}; run the file with --world sim"
+        return f"it waits for {step.trigger.event}, which {UNSEEN[step.trigger.event]}; use --world sim"
     if isinstance(step.trigger, When) and step.trigger.event == "committing":
-        return "a commit is over before anybody hears of it; wait for another event, or run the file with --world sim"
+        return "a real commit finishes before it is reported; wait for another event, or use --world sim"
     if isinstance(action, actions.OnLink | Heal | Reset) and action.link is not None:
         ends = [members_meant(end) for end in (action.link.src, action.link.dst)]
         if all(ends) or any(end is not None and end.is_one for end in ends):
             return (
-                "shim and proxies stand before the registry as a whole, and not between its members; say `registry`, "
+                "link faults apply to the registry as a whole, not to single members; write `registry`, "
                 "or run the file with --world sim"
             )
     if isinstance(action, Refuse):
-        return "the etcd of a run wants no password; run the file with --world sim, or take the step out"
+        return "the etcd of a real run has no authentication; run the file with --world sim, or remove the step"
     if isinstance(action, Crash) and action.memory != "lost":
-        return (
-            "a process that is killed keeps no memory; `freeze` stops one that does, or run the file with --world sim"
-        )
+        return "a killed process cannot keep its memory; use `freeze` instead, or run the file with --world sim"
     return None
 
 

@@ -1,4 +1,4 @@
-"""Connects the director of a run with its processes: JSON lines on a socket pair."""
+"""The connection between the director of a run and one of its processes: JSON lines over a socket pair."""
 
 from __future__ import annotations
 
@@ -8,11 +8,11 @@ import socket
 from typing import Any, AsyncIterator
 
 LINE_MAX = 64 * 1024 * 1024
-"""Room for all entries of some milliseconds, or for all results of a job."""
+"""Large enough for one flush of events, or for all results of a job."""
 
 
 class Channel:
-    """One end. `say` never waits. To receive, iterate; this stops when the other end has gone."""
+    """One end of the connection. `say` never blocks. Iterate to receive, until the other end closes."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self._reader = reader
@@ -20,20 +20,20 @@ class Channel:
 
     @classmethod
     async def on(cls, end: socket.socket) -> Channel:
-        """Use one end of a `socket.socketpair`, which the channel then owns."""
+        """Wrap one end of a `socket.socketpair`, taking ownership of it."""
         return cls(*await asyncio.open_unix_connection(sock=end, limit=LINE_MAX))
 
     def say(self, **words: Any) -> None:
-        """Send one object. It is lost if the other end has gone."""
+        """Send one JSON object. It is discarded if the other end has closed."""
         if not self._writer.is_closing():
             self._writer.write(json.dumps(words).encode() + b"\n")
 
     async def flush(self) -> None:
-        """Wait until the kernel has everything that was said."""
+        """Wait until everything that was sent has been passed to the kernel."""
         try:
             await self._writer.drain()
         except OSError:
-            pass  # nobody listens any more
+            pass  # the other end has closed
 
     async def __aiter__(self) -> AsyncIterator[dict[str, Any]]:
         while True:
@@ -42,7 +42,7 @@ class Channel:
             except OSError:
                 return
             if not line.endswith(b"\n"):
-                return  # the end, or half a line of one that was killed
+                return  # end of stream, or a partial line from a killed process
             yield json.loads(line)
 
     def close(self) -> None:

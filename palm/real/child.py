@@ -1,4 +1,4 @@
-"""`python -m palm.real.child FD...`: a child process of a server in a real run, for `process=True`."""
+"""`python -m palm.real.child FD...`: the child process for `process=True` functions in a real run."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from palm.sim.user_code.server_files import as_script
 
 
 class Settings(NamedTuple):
-    """What a child process needs to know from its instance."""
+    """The configuration that an instance passes to its child process."""
 
     file: str
     class_name: str
@@ -40,7 +40,7 @@ class Settings(NamedTuple):
     seed: int
     label: str
     points: tuple[tuple[int, Point], ...]
-    """Faults at marks in its functions, each with the pipe for its tokens."""
+    """The faults to inject at marks in user code, each with the descriptor of its token pipe."""
 
 
 def start_child(settings: Settings, duty: ChildConfig, parent: Parent) -> ChildProcess:
@@ -50,20 +50,22 @@ def start_child(settings: Settings, duty: ChildConfig, parent: Parent) -> ChildP
 
 
 def class_of(file: str, class_name: str) -> Callable[[], object]:
-    """Load the server class from its file, as `multiprocessing` loads the main file in a spawned process: code under
-    `__main__` does not run, and further processes of this kind can unpickle its classes."""
+    """Load the server class from its file, in the way that `multiprocessing` loads the main module after a spawn.
+
+    The file's `if __name__ == "__main__"` block does not run, and spawned processes can unpickle its classes.
+    """
     path = Path(file)
     spec = importlib.util.spec_from_file_location("__mp_main__", path)
     assert spec is not None and spec.loader is not None, "the loader has found the file"
     module = importlib.util.module_from_spec(spec)
     sys.modules["__main__"] = sys.modules["__mp_main__"] = module
-    sys.path.insert(0, str(path.parent))  # as when it is run: what it imports may stand beside it
-    module.__spec__ = None  # it is found by its file, unless it belongs to a package
+    sys.path.insert(0, str(path.parent))  # as for a script, so that it can import sibling modules
+    module.__spec__ = None  # identify it by its file, unless it belongs to a package
     enter_package(module, file, path.read_bytes())
     try:
         with as_script(path):
             spec.loader.exec_module(module)
-    except Exception as error:  # whatever a user's file raises is shown as one error
+    except Exception as error:  # any exception from the user's file becomes one error
         raise ScenarioError(f"{path} does not load: {type(error).__name__}: {error}") from error
     found: Callable[[], object] = getattr(module, class_name)
     return found

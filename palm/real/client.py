@@ -1,4 +1,4 @@
-"""The clients of one host in a real run, with their jobs and their operations on stores."""
+"""Runs the clients of one host in a real run, with their jobs and store operations."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from palm.sim.recorder import ClientInstrument
 
 
 class ClientProcess:
-    """All clients of a host. Each has its own engine."""
+    """All clients of one host, each with its own engine."""
 
     def __init__(self, agent: Agent) -> None:
         self._agent = agent

@@ -1,9 +1,9 @@
 """The clocks of a run on real processes.
 
-`RealClock` is the run's own: CLOCK_MONOTONIC, which all processes of one machine share, from the moment at which the
-run began. It runs what the simulator's kernel runs there: rules of the network, jobs and scripts. `HostClock` is what
-one process takes for its clocks, as the host port lets it: a script may have it run fast or slow, and set its wall
-clock. PALM knows no other clock; user code that asks the machine by itself sees the machine's.
+`RealClock` measures the time since the run began on CLOCK_MONOTONIC, which all processes on a machine share. It drives
+network rules, jobs and scripts, as the kernel does in the simulator. `HostClock` is the time that one process sees
+through its host: a script can make it drift, or make its wall clock jump. PALM uses no other clock, but user code that
+reads the system clock directly is not affected.
 """
 
 from __future__ import annotations
@@ -18,14 +18,14 @@ MILLION = 1_000_000
 
 
 class Untold:
-    """Stands for the trace, which a real run does not have, as the order of its frames is different each time."""
+    """A placeholder for the simulator's trace. A real run has none, because its frame order is not reproducible."""
 
     def record(self, src: str, dst: str, fate: str, *parts: bytes) -> None:
-        """Does nothing."""
+        """Do nothing."""
 
 
 class RealClock:
-    """`palm.sim.kernel.Clock` on the running event loop."""
+    """Implements `palm.sim.kernel.Clock` on the running event loop."""
 
     def __init__(self, seed: int) -> None:
         self.seed = seed
@@ -44,14 +44,13 @@ class RealClock:
 
 
 class HostClock:
-    """A monotonic clock that runs `ppm` millionths too fast (below 0: too slow), and does not jump when this changes;
-    and a wall clock that can jump."""
+    """A monotonic clock with adjustable drift, and a wall clock that can jump. Changing the drift causes no jump."""
 
     def __init__(self) -> None:
         self._since = self._local = time.monotonic_ns()
         self._ppm = 0
         self.wall_offset = 0
-        """How far the wall clock was set forward (ns)."""
+        """How far the wall clock has been set forward (ns)."""
 
     def wall(self) -> int:
         return time.time_ns() + self.wall_offset
@@ -61,21 +60,21 @@ class HostClock:
         return self._local + passed + passed * self._ppm // MILLION
 
     def drift(self, ppm: int) -> None:
-        """Run this many millionths too fast from now on."""
+        """Run fast by `ppm` parts per million from now on, or slow if it is negative."""
         self._local, self._since, self._ppm = self.now(), time.monotonic_ns(), ppm
 
     def drift_more(self, ppm: int) -> None:
-        """Run this many millionths faster than until now."""
+        """Add `ppm` parts per million to the current drift."""
         self.drift(self._ppm + ppm)
 
     def moment(self, local: int) -> int:
-        """The time of CLOCK_MONOTONIC at which this clock will show `local`, if its speed does not change."""
+        """Return the CLOCK_MONOTONIC time at which this clock will read `local`, at its current drift."""
         ahead = local - self._local
         return self._since - (-ahead * MILLION // (MILLION + self._ppm))
 
 
 class HostTimer:
-    """Waits for a moment of a `HostClock`, also if that clock changes its speed meanwhile."""
+    """A timer on a `HostClock`. It never fires early, even if the clock is slowed down in the meantime."""
 
     def __init__(
         self, clock: HostClock, loop: asyncio.AbstractEventLoop, when: int, callback: Callable[[], None]

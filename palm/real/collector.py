@@ -1,5 +1,4 @@
-"""Collects the reports of all processes in a real run: one event ledger, how often each fault had an effect, and how
-jobs ended. It knows processes by their peer ids only."""
+"""Merges the reports of all processes in a real run: events, the effects of faults, and the outcomes of jobs."""
 
 from __future__ import annotations
 
@@ -15,17 +14,19 @@ from palm.sim.recorder import Recorder
 
 
 class Collector:
+    """Accumulates the reports of all processes, which it knows only by their peer IDs."""
+
     def __init__(self, recorder: Recorder) -> None:
         self.rules: dict[str, Rule] = {}
-        """By step: the rules that processes apply to themselves. Whoever asks for a rule adds it."""
+        """The network rule of each step, added by the code that installs it. Processes apply rules themselves."""
         self.touched: dict[str, int] = {}
-        """By step, except rules: how often it had an effect."""
+        """For each step other than a rule, the number of times that it had an effect."""
         self.ended: set[str] = set()
-        """Jobs that have ended, by the names of their parts."""
+        """The names of the job parts that have finished."""
         self.cancelled: dict[str, int] = {}
-        """By job: number of messages that had not ended."""
+        """For each cancelled job, the number of messages that were still incomplete."""
         self.nested: set[str] = set()
-        """Servers whose functions call others. The shim does not see these functions' clients."""
+        """Servers whose functions call other servers. The shim does not intercept those calls."""
         self.ledgers: dict[str, Ledger] = {}
         self.received: dict[str, list[Received]] = {}
         self._recorder = recorder
@@ -35,7 +36,7 @@ class Collector:
 
     @property
     def operations(self) -> dict[str, list[Operation]]:
-        """What clients have reported about each use of a store."""
+        """The store operations that clients have reported, by store workload."""
         found: dict[str, list[Operation]] = {}
         for told in self._operations.values():
             for use, operation in told:
@@ -43,11 +44,11 @@ class Collector:
         return found
 
     def callers(self, job: str) -> set[Peer]:
-        """The peers that run this job."""
+        """Return the peers that run this job."""
         return {read(one).client for one, part in self._jobs.items() if is_of(part, job)}
 
     def hear(self, peer: Peer, word: str, what: Any) -> None:
-        """Take one report of a process."""
+        """Handle one report from a process."""
         match word:
             case "entries":
                 for row in what:

@@ -1,5 +1,4 @@
-"""Compares the simulator with real processes: the results of one scenario in both worlds, check by check and quantile
-by quantile. It only reads two histories."""
+"""Compares the simulated and the real run of one scenario, by checks, latency quantiles and event counts."""
 
 from __future__ import annotations
 
@@ -26,7 +25,7 @@ OUTSIDE = "outside the faults"
 
 @dataclass(frozen=True, slots=True)
 class Pair:
-    """One figure in both worlds, in ms or as a count. None: this world does not have it."""
+    """One measurement from both runs, in ms or as a count. A value is None if that run has no data for it."""
 
     what: str
     sim: float | None
@@ -35,7 +34,7 @@ class Pair:
 
     @property
     def off(self) -> float | None:
-        """The error of the simulator's figure as a share of the real one. Below 0: it is too small."""
+        """The simulator's relative error. It is negative if the simulated value is too small."""
         if self.sim is None or not self.real:
             return None
         return self.sim / self.real - 1.0
@@ -44,17 +43,20 @@ class Pair:
 def checks_side_by_side(
     sim: Sequence[CheckResult], real: Sequence[CheckResult]
 ) -> list[tuple[str, CheckResult, CheckResult]]:
-    """The results of each check in both worlds."""
+    """Pair up the results of each check from both runs."""
     return [(ours.check, ours, theirs) for ours, theirs in zip(sim, real, strict=True)]
 
 
 def figures(scenario: Scenario, sim: History, real: History) -> Iterator[Pair]:
-    """How long messages were under way in each job, all of them and those without a fault; how long each server worked
-    on a message; how long each job took; and how often some events happened."""
+    """Yield the measurements to compare.
+
+    They are each job's latency (overall and outside faults) and duration, each server's handling time, and the counts
+    of selected events.
+    """
     for job in scenario.load:
         ours, theirs = _in_flight(sim, job.id), _in_flight(real, job.id)
         yield from _quantiles(f"{job.id}: in flight", _times(ours), _times(theirs))
-        calm = _times(_unharmed(sim, ours)), _times(_unharmed(real, theirs))
+        calm = _times(_outside_faults(sim, ours)), _times(_outside_faults(real, theirs))
         yield from _quantiles(f"{job.id}: in flight, {OUTSIDE}", *calm)
         yield Pair(f"{job.id}: from first to last", _span(sim, job.id), _span(real, job.id))
     for server in scenario.world.servers:
@@ -67,7 +69,7 @@ def figures(scenario: Scenario, sim: History, real: History) -> Iterator[Pair]:
 
 
 def _in_flight(history: History, job: str) -> list[Interval]:
-    """Times from the sending of each message to its delivery."""
+    """Return the interval from sending to delivery for each message."""
     sent: dict[tuple[str, int], int] = {}
     spans = []
     for entry in history.entries:
@@ -79,7 +81,7 @@ def _in_flight(history: History, job: str) -> list[Interval]:
     return spans
 
 
-def _unharmed(history: History, spans: list[Interval]) -> list[Interval]:
+def _outside_faults(history: History, spans: list[Interval]) -> list[Interval]:
     faults = [interval for intervals in history.active.values() for interval in intervals]
     return [span for span in spans if not any(span.start <= fault.end and fault.start <= span.end for fault in faults)]
 
@@ -94,7 +96,7 @@ def _span(history: History, job: str) -> float | None:
 
 
 def _handling(history: History, server: str) -> list[int]:
-    """Times from the start of user code to its answer."""
+    """Return the time from the start of user code to the response, for each message."""
     began: dict[tuple[str, str, int], int] = {}
     times = []
     for entry in history.entries:

@@ -1,7 +1,7 @@
-"""An etcd whose members are containers, for machines with a container engine but without `etcd`. It can have the same
-faults, as the engine can kill, pause and start.
+"""Runs etcd members in containers, for machines that have a container engine but no `etcd` binary.
 
-Needs `testcontainers`. The user chooses the image.
+The engine can kill, pause and start containers, so the same faults are supported. This needs `testcontainers` and an
+image that the user chooses.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from testcontainers.core.container import DockerContainer
     from testcontainers.core.network import Network
 
-# The reaper is an image that would have to be pulled; a run removes its containers itself.
+# Disable the reaper, whose image would have to be pulled. A run removes its own containers.
 os.environ.setdefault("TESTCONTAINERS_RYUK_DISABLED", "true")
 
 IMAGE = "PALM_ETCD_IMAGE"
@@ -25,13 +25,15 @@ _CLIENT, _PEER = 2379, 2380
 
 
 def contained_etcd(count: int) -> RealEtcd:
-    """An etcd with this number of containers on a network of their own, on ports of the loopback interface. Raises
-    HarnessError if the image, the engine or `testcontainers` is missing."""
+    """Create an etcd cluster of `count` containers on a private network, published on loopback ports.
+
+    Raises HarnessError if the image, the container engine or `testcontainers` is missing.
+    """
     image = os.environ.get(IMAGE)
     if not image:
         raise HarnessError(
-            f"--etcd containers needs an image whose entry point is etcd: name one by {IMAGE} (PALM's own sources "
-            "make one: python tools/make_etcd_image.py)"
+            f"--etcd containers needs an image whose entry point is etcd: set {IMAGE} to its name (to build one "
+            "from PALM's sources: python tools/make_etcd_image.py)"
         )
     try:
         from docker.errors import DockerException
@@ -53,11 +55,13 @@ def contained_etcd(count: int) -> RealEtcd:
             stack.callback(member.remove)
     except (DockerException, OSError) as error:
         stack.close()
-        raise HarnessError(f"--etcd containers needs an engine that answers, and has {image}: {error}") from error
+        raise HarnessError(f"--etcd containers needs a running container engine that has {image}: {error}") from error
     return RealEtcd(members, quick=False, close=stack.close)
 
 
 class ContainedMember:
+    """An `EtcdMember` that runs in a container."""
+
     def __init__(self, image: str, network: Network, name: str, port: int, initial: str) -> None:
         self.endpoint = f"127.0.0.1:{port}"
         self._is_made = False
@@ -75,8 +79,8 @@ class ContainedMember:
                 "--logger=zap",
             ]
         )
-        # testcontainers' own method would listen on every address of the machine.
-        ports: dict[str, object] = self._container.ports  # type: ignore[assignment]  # the engine's client takes pairs
+        # Set the port mapping directly, because testcontainers' method would publish it on all interfaces.
+        ports: dict[str, object] = self._container.ports  # type: ignore[assignment]  # the Docker client accepts pairs
         ports[f"{_CLIENT}/tcp"] = ("127.0.0.1", port)
 
     @property
@@ -93,11 +97,11 @@ class ContainedMember:
                 self._container.start()
                 self._is_made = True
         except (DockerException, OSError) as error:
-            raise HarnessError(f"the engine did not start an etcd at {self.endpoint}: {error}") from error
+            raise HarnessError(f"the container engine could not start etcd at {self.endpoint}: {error}") from error
 
     def kill(self) -> None:
         if self.is_up:
-            self.thaw()  # an engine kills nothing that is paused
+            self.thaw()  # a paused container cannot be killed
             wrapped = self._container.get_wrapped_container()
             wrapped.kill()
             wrapped.wait()
@@ -113,7 +117,7 @@ class ContainedMember:
             self._is_frozen = False
 
     def save(self) -> None:
-        raise HarnessError("the data of an etcd in a container are not saved: run the file without --etcd containers")
+        raise HarnessError("cannot save the data of a containerized etcd: run the file without --etcd containers")
 
     def lose(self) -> None:
         self.remove()
@@ -121,7 +125,7 @@ class ContainedMember:
 
     def last_words(self) -> str:
         if not self._is_made:
-            return "it was not made"
+            return "the container was not created"
         logs: bytes = self._container.get_wrapped_container().logs(tail=5)
         return logs.decode(errors="replace")[-300:].strip()
 

@@ -1,6 +1,6 @@
-"""The disk of a server's store, which is real, and full if a script says so.
+"""The real disk of a server's store, which a script can make appear full.
 
-The kernel's limit for the size of a process's files (RLIMIT_FSIZE) makes it full, so that no other process is affected.
+A full disk is simulated with the process's file size limit (RLIMIT_FSIZE), so other processes are not affected.
 """
 
 from __future__ import annotations
@@ -13,16 +13,16 @@ from palm.net.storage import LmdbStorage
 from palm.ports.storage import Changes, Storage
 
 META_BYTES = 8_192
-"""LMDB's two pages that say where the newest tree begins; a commit writes at least one behind them."""
+"""The size of LMDB's two meta pages. Every commit writes at least one page beyond them."""
 REFUSED = "a commit refused"
-"""The name under which refused commits are counted, as the disk does not know which step has filled it."""
+"""The name under which failed commits are counted, since the disk does not know which step filled it."""
 
 
 class CountedDisk:
-    """Counts commits: `given` is called for each, and `refused` for each that the disk has refused."""
+    """Wraps `LmdbStorage`, calling `given` for every commit and `refused` for every one that fails."""
 
     def __init__(self, base: str, server: str, *, given: Callable[[], None], refused: Callable[[], None]) -> None:
-        """Raises StorageError."""
+        """Open the storage. Raises StorageError."""
         self._given = given
         self._inner: Storage = LmdbStorage(base, server)
         self._refused = refused
@@ -44,11 +44,11 @@ class CountedDisk:
 
 
 def fill(pid: int, full: bool) -> None:
-    """Forbid this process to write more to its store, or allow it again. Does nothing if the process has ended."""
+    """Make the process's store writes fail, or succeed again. Does nothing if the process has exited."""
     if sys.platform != "linux":
-        return  # nowhere else does a scenario run on real processes
+        return  # real runs are supported only on Linux
     try:
         _, hard = resource.prlimit(pid, resource.RLIMIT_FSIZE)
         resource.prlimit(pid, resource.RLIMIT_FSIZE, (META_BYTES if full else hard, hard))
     except ProcessLookupError:
-        pass  # it has ended, and its next life is told by itself
+        pass  # it has exited; the limit is applied again when it restarts

@@ -1,5 +1,4 @@
-"""The faults of the registry in a real run: members crash, freeze and return, history and leases are lost, and writes
-are refused. Slow ones run beside everything else."""
+"""Injects registry faults in a real run: crashed or frozen members, lost history or leases, and rejected writes."""
 
 from __future__ import annotations
 
@@ -25,8 +24,11 @@ from palm.wire.record import instances_prefix
 
 
 class EtcdFaults:
-    """`failures` returns how many calls to the registry have failed so far. `fail` is called if a fault could not be
-    made. `doubts`: by step, how many answers may still be lost."""
+    """Performs a script's registry faults on a real etcd. Slow operations run in the background.
+
+    `failures` returns the number of registry calls that have failed so far. `fail` is called if a fault cannot be
+    injected. `doubts` holds, for each step, the tokens for responses that are still to be lost.
+    """
 
     def __init__(
         self,
@@ -41,17 +43,17 @@ class EtcdFaults:
         self._fail = fail
         self._doubts = doubts
         self._members: dict[str, int] = {}
-        """By step for a single member: which one. -1 while it is being looked for."""
+        """The member that each single-member step applies to, or -1 while it is being determined."""
         self._tasks: set[asyncio.Task[None]] = set()
         self._last: asyncio.Task[None] | None = None
         self._administrator = asyncio.Lock()
-        """A thread that does one thing after another."""
+        """Serializes administrative operations."""
 
     @property
     def members(self) -> int:
         return len(self._etcd.endpoints)
 
-    # -- all of it ----------------------------------------------------------------------------------------------------
+    # -- the whole cluster --------------------------------------------------------------------------------------------
 
     def stop(self) -> Done:
         touched = self._failures_from_now()
@@ -81,18 +83,20 @@ class EtcdFaults:
         return Done(self._failures_from_now(), (self._take_writes,))
 
     def lose_answers(self, step: str, writes: int, applied: Applied) -> Done:
-        """The process that writes next takes a token, and makes the fault itself."""
+        """Hand out tokens. The next process that writes takes one and injects the fault itself."""
         doubts = self._doubts[step]
         doubts.give(writes)
         return Done(lambda: doubts.taken, (doubts.take_back,))
 
     def refuse_users(self) -> Done:
-        raise HarnessError("the etcd of a run wants no password")
+        raise HarnessError("the etcd of a real run has no authentication")
 
     def administer(self, step: str, work: Work) -> Done:
         keys, touched = KeyPair(), set[Peer]()
         host = NetHost("administrator", ZmqTransport(keys.peer, keys=keys), EtcdRegistry(self._etcd.settings))
-        asyncio.get_running_loop().set_exception_handler(None)  # the host's is for a loop of its own
+        asyncio.get_running_loop().set_exception_handler(
+            None
+        )  # undo the handler that NetHost installed on the shared loop
 
         async def do() -> None:
             async with self._administrator:
@@ -102,12 +106,12 @@ class EtcdFaults:
         return Done(lambda: len(touched))
 
     def expire(self, who: Collection[Peer]) -> Done:
-        """End the leases of these instances."""
+        """Revoke the leases of these instances."""
         ended: list[Peer] = []
         self._soon(self._expire(who, ended))
         return Done(lambda: len(ended))
 
-    # -- all of it, or one member -------------------------------------------------------------------------------------
+    # -- the whole cluster or one member ------------------------------------------------------------------------------
 
     def crash(self, step: str, who: Target) -> Done:
         if self._is_member(who):
@@ -133,7 +137,7 @@ class EtcdFaults:
         return Done(touched, (Undo(self._have, self._etcd.thaw),))
 
     async def aclose(self) -> None:
-        """Cancel all that has not happened yet."""
+        """Cancel all pending operations."""
         for task in tuple(self._tasks):
             task.cancel()
             await asyncio.gather(task, return_exceptions=True)
@@ -143,11 +147,11 @@ class EtcdFaults:
         return lambda: self._failures() - before
 
     def _is_member(self, who: Target) -> bool:
-        """Whether the step is for a single member."""
+        """Whether the step targets a single member."""
         return who.step in self._members if isinstance(who, SameAs) else isinstance(who, TheRegistry) and who.is_one
 
     def _on_member(self, step: str, who: Target, do: Callable[[int], None]) -> Callable[[], int]:
-        """Call `do` for the step's member. Returns the number of members, once it is done."""
+        """Call `do` for the step's member. Return a function that gives 1 once that has happened, and 0 before."""
 
         async def find_and_do() -> None:
             match who:
@@ -186,14 +190,14 @@ class EtcdFaults:
         self._soon(self._etcd.take_writes())
 
     def _have(self, happen: Callable[[], None]) -> None:
-        """Do something to etcd, at once or in the thread."""
+        """Run an operation on etcd: immediately if it is quick, and otherwise on a thread."""
         if self._etcd.quick:
             happen()
         else:
             self._slowly(happen)
 
     def _slowly(self, *happen: Callable[[], None]) -> None:
-        """Run these in a thread, one after another, after all that still waits."""
+        """Run the operations in order on a thread, after those that are already queued."""
         for each in happen:
             self._last = self._soon(self._after(self._last, each))
 
@@ -211,4 +215,4 @@ class EtcdFaults:
     def _did(self, task: asyncio.Task[None]) -> None:
         self._tasks.discard(task)
         if not task.cancelled() and (error := task.exception()) is not None:
-            self._fail(f"a fault of the registry could not be made: {error}")
+            self._fail(f"could not inject a registry fault: {error}")

@@ -1,7 +1,7 @@
-"""The faults that a process makes for itself when the director names a step: rules on its links, broken connections,
-wrong clocks, slow user code.
+"""The faults that a process injects into itself: link rules, broken connections, clock errors and slow user code.
 
-It counts the effects of each step, and knows neither servers nor clients.
+The director names the step to begin or end, and this module counts each step's effects. It is the same for servers and
+clients.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from palm.sim.registry.server import PLACE as REGISTRY
 
 
 class ThisProcess:
-    """`palm.scenario.primitives.ProcessFaults`."""
+    """Implements `palm.scenario.primitives.ProcessFaults` for the current process."""
 
     def __init__(self) -> None:
         self.clock = HostClock()
@@ -42,13 +42,16 @@ class ThisProcess:
         return Done(lambda: self._refused - before, (partial(setattr, self, "_is_reader", False),))
 
     def may_write(self) -> bool:
-        """Called before each write to the registry."""
+        """Whether registry writes are currently allowed. It is called before each one, and counts refusals."""
         self._refused += self._is_reader
         return not self._is_reader
 
 
 class Faults:
-    """`network`, `process` and the proxies are for building the process. None: no step needs it."""
+    """The fault state of one process.
+
+    Hosts are built from `network`, `process` and the proxies. The latter two are None if no step needs them.
+    """
 
     def __init__(self, orders: Orders, scenario: Scenario, clock: RealClock) -> None:
         needed = needs(scenario)
@@ -65,17 +68,17 @@ class Faults:
             if isinstance(action, Unsure)
         ]
         self._counts: dict[str, int] = {}
-        """By step that has ended, or has no end: number of its effects here."""
+        """The number of effects in this process of each step that has ended or has no duration."""
         self._begun: dict[str, Done] = {}
-        """Steps whose faults are active in this process."""
+        """The steps whose faults are active in this process."""
         self._undo: dict[str, Undos] = {}
-        """By the same steps: what ends the fault."""
+        """The actions that end each active step."""
 
     def obey(self, word: str, step: str) -> None:
         action = self.steps[step]
         match word:
             case "lay":
-                assert isinstance(action, actions.OnLink), "the director lays rules for such steps only"
+                assert isinstance(action, actions.OnLink), "the director installs rules only for link steps"
                 self.rules[step] = self.network.lay(action.link, action.rule(), step)
             case "lift":
                 self.network.lift(self.rules[step])
@@ -99,11 +102,11 @@ class Faults:
 
     @property
     def touched(self) -> dict[str, int]:
-        """By step, except rules: number of its effects here so far."""
+        """The number of effects in this process so far, for each step other than a rule."""
         return self._counts | {step: done.touched() for step, done in self._begun.items()}
 
     def doubt(self) -> Callable[[], None] | None:
-        """How the next write, or its answer, is lost, if a script says so and no other process has taken this fault."""
+        """Return a function that drops the next write or its response, if this process gets a token for that fault."""
         proxies = self.to_registry
         for fd, applied, key in self._doubts:
             if proxies is not None and take(fd):
@@ -118,6 +121,6 @@ def _network(scenario: Scenario, clock: RealClock) -> Network:
         network.add_host(name, host.zone or "")
     network.add_host(REGISTRY)
     for link in scenario.links:
-        if link.between != LOCAL:  # within a host it takes as long as it takes
+        if link.between != LOCAL:  # no delay is added within a host
             network.link(link.between, link.link())
     return network

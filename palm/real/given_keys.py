@@ -1,7 +1,7 @@
-"""Keys that the director gives to the processes of a real run.
+"""Key pairs that the director generates for the processes of a real run.
 
-A peer id follows from the key, and the director must know all ids before the processes start. The keys are worthless
-outside of the run, and are sent on the channel between the two.
+Peer IDs are derived from keys, and the director must know all IDs before the processes start. The keys are sent over
+the control channel and are useless outside the run.
 """
 
 from __future__ import annotations
@@ -13,6 +13,8 @@ from palm.net.zmq.keys import KeyPair, peer_of
 
 
 class GivenKeys(KeyPair):
+    """A `KeyPair` built from an existing secret key."""
+
     __slots__ = ()
 
     def __init__(self, secret: str) -> None:

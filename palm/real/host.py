@@ -1,7 +1,7 @@
-"""A real host whose user code takes as long as a scenario says.
+"""A real host whose user code takes as long as the scenario specifies.
 
-Each message has a service time, which includes what the function itself takes, as in `palm.sim.user_code.executor`. A
-script can change the host's clock and speed.
+Each message has a service time that includes the function's own run time, as in `palm.sim.user_code.executor`. A script
+can change the host's clock and speed.
 """
 
 from __future__ import annotations
@@ -26,11 +26,11 @@ from palm.sim.host import Slowdown
 from palm.sim.user_code.executor import was_run
 
 BUSY_DRAW = 1 << 62
-"""Added to an ordinal for separate random numbers, so that service times do not depend on them."""
+"""A bit set in an ordinal to get an independent random number, so that slowdowns do not change service times."""
 
 
 class Slowdowns:
-    """What slows down the user code of a process at present."""
+    """The slowdowns that currently apply to a process's user code."""
 
     def __init__(self) -> None:
         self._busy: list[Slowdown] = []
@@ -41,7 +41,7 @@ class Slowdowns:
         return Done(lambda: busy.bitten, (partial(self._busy.remove, busy),))
 
     def extra(self, draw: float) -> int:
-        """Additional time for a call (ns). May be called from any thread."""
+        """Return the additional time for one call (ns). Thread-safe."""
         extra = 0
         for busy in list(self._busy):
             busy.bitten += 1
@@ -50,8 +50,11 @@ class Slowdowns:
 
 
 class RealHost(NetHost):
-    """`label` keys the random numbers: the instance and its life. `clock` None: the machine's own clock, without extra
-    cost. `pace` None: nothing ever slows the host down."""
+    """A `NetHost` with simulated service times and an adjustable clock.
+
+    `label` names the instance and its incarnation, and seeds the random numbers. Without `clock`, the system clock is
+    used with no overhead. Without `pace`, the host is never slowed down.
+    """
 
     transport: GuardedTransport
 
@@ -106,7 +109,7 @@ class RealHost(NetHost):
 
 
 class Service:
-    """The service time of a message: processor time and other time, beside its function."""
+    """Adds the scenario's service time to each call, partly as CPU work and partly as sleep."""
 
     def __init__(self, service: Distribution, burnt: Distribution, key: DrawKey, pace: Slowdowns | None = None) -> None:
         self._service = service
@@ -116,7 +119,7 @@ class Service:
         self._ordinal = count(1)
 
     def take(self, took: int) -> None:
-        """Wait for the rest of the service time, after the function has run for this long (ns)."""
+        """Spend the rest of the service time, given that the function itself ran for `took` ns."""
         pause_s = self.draw_s(took)
         self.burn()
         time.sleep(pause_s)
@@ -129,7 +132,7 @@ class Service:
         return service / 1e9
 
     def burn(self) -> None:
-        """Use the processor for as long as the scenario says."""
+        """Busy-loop for the CPU time that the scenario specifies."""
         if self._burnt != ZERO:
             until = time.thread_time_ns() + self._burnt.sample(self._key.unit(next(self._ordinal)))
             while time.thread_time_ns() < until:
@@ -137,7 +140,7 @@ class Service:
 
 
 class ServedExecutor:
-    """A ThreadExecutor whose items use the processor, and then sleep, after they have run."""
+    """A `ThreadExecutor` that spends the scenario's service time after each item."""
 
     def __init__(
         self,
@@ -147,7 +150,7 @@ class ServedExecutor:
         tape: Tape | None = None,
         main: MainThread | None = None,
     ) -> None:
-        inner = ThreadExecutor(loop, name, inline=False, main=main)  # a sleep on the event loop would stop the host
+        inner = ThreadExecutor(loop, name, inline=False, main=main)  # never inline: sleeping would block the event loop
         self._inner: Executor = inner if tape is None else RecordedExecutor(inner, tape)
         self._service = service
 

@@ -1,5 +1,4 @@
-"""The places and processes of a real run, as its director sees them. A place can have several lives, each of which is a
-process."""
+"""The director's view of the instances in a real run, and of the successive processes of each."""
 
 from __future__ import annotations
 
@@ -24,13 +23,13 @@ ANSWER_S = 10.0
 
 @dataclass(eq=False, slots=True)
 class Place:
-    """One place of a server, through all its lives. `server` is empty for a client."""
+    """One instance slot of a server, which persists across restarts. `server` is empty for a client."""
 
     server: str
     index: int
     place: str
     upgraded: tuple[str, str] | None = None
-    """File and class for its next lives, if they are no longer those of the scenario."""
+    """The file and class that future processes run, if an upgrade has replaced those in the scenario."""
     disk_is_full: bool = False
     life: Life | None = None
     lives: int = 0
@@ -54,7 +53,7 @@ class Place:
 
 
 class Life:
-    """One process, which is what `orders` say."""
+    """One process of a slot, configured by `orders`, and the director's channel to it."""
 
     def __init__(self, place: Place, orders: Orders, processes: ForkServer, log: Path) -> None:
         self.place = place
@@ -69,14 +68,14 @@ class Life:
         self.leaves = False
         self.frozen = False
         self.then: Callable[[], None] | None = None
-        """Called when the process has ended in good order."""
+        """Called when the process has exited cleanly."""
         self.ready = asyncio.Event()
         self.went_ns: int | None = None
-        """When the process was told to begin, by CLOCK_MONOTONIC."""
+        """The start time (CLOCK_MONOTONIC) that the process was given, or None if it has not been told to begin."""
         self.failures = 0
-        """Number of its failed calls to the registry."""
+        """The number of its registry calls that have failed."""
         self.views: list[dict[str, list[str]]] = []
-        """By server: the instances that it knows. One for each client or instance in the process."""
+        """The instances that it knows of, by server. There is one view for each client or instance in the process."""
         self.answers: asyncio.Queue[list[str]] = asyncio.Queue()
         self.listener: asyncio.Task[None] | None = None
         self._log = log
@@ -86,15 +85,15 @@ class Life:
             self.channel.say(**words)
 
     async def ask(self, word: str, what: object) -> list[str]:
-        """Raises HarnessError if there is no answer."""
+        """Send a query and return the answer. Raises HarnessError on timeout."""
         self.say(**{word: what})
         try:
             return await asyncio.wait_for(self.answers.get(), ANSWER_S)
         except TimeoutError:
-            raise HarnessError(f"{self.place.name} did not say what it has {word} within {ANSWER_S:g} s") from None
+            raise HarnessError(f"{self.place.name} did not answer the query {word!r} within {ANSWER_S:g} s") from None
 
     def go(self, start_ns: int) -> None:
-        """Let it begin, as soon as it is ready."""
+        """Tell the process to begin as soon as it is ready."""
         self.went_ns = start_ns
         if self.ready.is_set():
             self.say(go=start_ns)
@@ -108,8 +107,8 @@ class Life:
         self.frozen = False
 
     def note(self, kind: EntryKind, recorder: Recorder) -> None:
-        """Write to the ledger what happened to it."""
+        """Record an event about this process in the run's history."""
         recorder.add(kind, server=self.place.server, instance=self.place.name, detail=self.peer)
 
     def last_words(self) -> str:
-        return self._log.read_text(errors="replace")[-600:].strip() or "it said nothing"
+        return self._log.read_text(errors="replace")[-600:].strip() or "no output"

@@ -1,5 +1,4 @@
-"""What the director tells each process: which run this is, and what the process is. All else is in the scenario, which
-each process reads itself."""
+"""The configuration that the director sends to each process. Everything else comes from the scenario file."""
 
 from __future__ import annotations
 
@@ -14,7 +13,7 @@ from palm.scenario.scenario import Scenario
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Start:
-    """What all processes of a run share."""
+    """The settings shared by all processes of a run."""
 
     file: str
     scale: float
@@ -24,26 +23,25 @@ class Start:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Orders:
-    """What one process is: `server` and `index`, or neither for a client. `life` counts its restarts."""
+    """The identity of one process: `server` and `index`, or neither for a client. `life` counts its restarts."""
 
     peers: list[str]
-    """One peer id for a server. For the clients of a host, one for each, in the order of the file; `client_of` names
-    them."""
+    """One peer ID for a server, or one for each client of a host, in file order (see `client_of`)."""
     secrets: list[str] = field(repr=False)
-    """The secret key for each peer id."""
+    """The secret key of each peer ID."""
     place: str
     etcd: list[str]
     folder: str
-    """For data that survive the process."""
+    """The directory for data that outlives the process."""
     tokens: dict[str, int]
-    """By step: the pipe that limits how often it may still happen."""
+    """For each step that needs one, the descriptor of the pipe that limits how often it happens."""
     server: str = ""
     index: int = 0
     life: int = 0
     upgraded: list[str]
-    """File and class to run, if they are not those of the scenario's `run`."""
+    """The file and class to run instead of those in the scenario's `run`, if any."""
     record: str = ""
-    """The file for its recording."""
+    """The file to record to, if any."""
 
     @property
     def name(self) -> str:
@@ -52,7 +50,7 @@ class Orders:
 
 @dataclass(frozen=True, slots=True)
 class ClientAt:
-    """One client of a host, with its parts of jobs, or with the name of its use of a store."""
+    """One client of a host, with its job parts. A client that only uses a store has no parts."""
 
     name: str
     start_ns: int
@@ -60,7 +58,7 @@ class ClientAt:
 
 
 def clients_at(scenario: Scenario, place: str) -> list[ClientAt]:
-    """The clients of a host, in the order of the file."""
+    """Return the clients of a host, in file order."""
     clients: dict[tuple[str, str, int], list[tuple[JobBlock, str]]] = {}
     for job in scenario.load:
         if job.client == place:
@@ -73,6 +71,6 @@ def clients_at(scenario: Scenario, place: str) -> list[ClientAt]:
 
 
 def places_of_clients(scenario: Scenario) -> list[str]:
-    """The hosts that have clients."""
+    """Return the hosts that have clients."""
     stores = [place for use in scenario.stores for place in (*use.clients, *use.readers)]
     return list(dict.fromkeys([job.client for job in scenario.load] + stores))

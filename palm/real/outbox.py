@@ -1,5 +1,4 @@
-"""The event ledger of one process in a real run. Its entries are gathered for some milliseconds, and then sent to the
-director."""
+"""The event log of one process in a real run. Entries are batched for a few milliseconds and sent to the director."""
 
 from __future__ import annotations
 
@@ -15,11 +14,13 @@ from palm.sim.network import Rule
 from palm.sim.recorder import Recorder
 
 FLUSH_S = 0.01
-"""A killed process may lose so much of its ledger. Clients, whose entries decide the checks, are not killed."""
+"""A killed process can lose this much of its log. The checks rely on the entries of clients, which are not killed."""
 
 
 class Outbox(Recorder):
-    """A Recorder whose entries are sent by `flush`. Other threads may write; `flush` belongs to the event loop."""
+    """A `Recorder` that sends its entries to the director. Any thread may add entries; `flush` runs on the event
+    loop.
+    """
 
     def __init__(self, clock: Clock, channel: Channel) -> None:
         super().__init__(clock)
@@ -28,15 +29,14 @@ class Outbox(Recorder):
         self._failures = 0
 
     def name_of(self, job: JobId) -> str:
-        """Jobs of other processes are named by their ids, which the director replaces by the scenario's names."""
+        """Name a job. Jobs of other processes are named by ID, which the director maps to the scenario's name."""
         return self.jobs.get(job) or written(job)
 
     def flush(self, rules: Mapping[str, Rule], touched: Mapping[str, int], failures: int) -> None:
-        """Send what is new: entries, the number of effects of each rule and step, and the number of failed calls to the
-        registry."""
+        """Send the new entries, and the counts of fault effects and failed registry calls if they have changed."""
         words: dict[str, object] = {}
         if count := len(self.entries):
-            # Others append meanwhile: what is taken is what was counted.
+            # Other threads keep appending, so remove only what was counted.
             words["entries"] = [_row(entry) for entry in self.entries[:count]]
             del self.entries[:count]
         bitten = {name: rule.bitten for name, rule in rules.items()} | dict(touched)
@@ -49,36 +49,36 @@ class Outbox(Recorder):
 
 
 def written(job: JobId) -> str:
-    """A job's id as text."""
+    """Format a job ID as text."""
     return f"{job.client}/{job.incarnation}/{job.number}"
 
 
 def read(text: str) -> JobId:
-    """The id from the text of `written`."""
+    """Parse the output of `written`."""
     client, incarnation, number = text.split("/")
     return JobId(Peer(client), int(incarnation), int(number))
 
 
 def registration_of(change: WatchEvent) -> str:
-    """The id of a registration: the instance, and the revision that created its record."""
+    """Return an ID for a registration, made of the peer ID and the revision that created its record."""
     record = change.record
     return f"{record.key.rpartition('/')[2]}@{record.create_revision}"
 
 
 def entry_of(row: list[object]) -> Entry:
-    """The entry from a list that `flush` has sent."""
+    """Rebuild an entry from the list that `flush` sent."""
     at, kind, *rest = row
     return Entry(at, EntryKind(kind), *rest)  # type: ignore[arg-type]  # written by `_row`
 
 
 def row_of(operation: Operation) -> list[object]:
-    """A client's operation on a store, as a list for sending."""
+    """Convert a client's store operation to a JSON-compatible list."""
     row: list[object] = list(operation)
     return [{"hex": one.hex()} if isinstance(one, bytes) else one for one in row]
 
 
 def operation_of(row: list[Any]) -> Operation:
-    """The operation from the list of `row_of`."""
+    """Rebuild an operation from the output of `row_of`."""
     values: list[Any] = [bytes.fromhex(one["hex"]) if isinstance(one, dict) else one for one in row]
     return Operation(*values)
 

@@ -1,6 +1,6 @@
-"""Faults at marks in user code: the function fails, the process dies, or it waits.
+"""Injects faults at marks in user code: the function raises or pauses, or the process dies.
 
-A pipe of tokens limits how often this happens in all processes together.
+A pipe of tokens limits how often this happens across all processes.
 """
 
 from __future__ import annotations
@@ -15,8 +15,11 @@ from palm.sim.history import Entry, EntryKind
 
 
 class Points:
-    """`reached` is called when user code comes to a mark, on its thread; an exception from it reaches the user's code.
-    `die` ends the process, and is called on the event loop's thread, which `submit` reaches."""
+    """The faults that are armed at marks.
+
+    `reached` is called on the thread of the user code that reaches a mark, and its exceptions propagate into that code.
+    `die` kills the process. It must run on the event loop's thread, where `submit` schedules it.
+    """
 
     def __init__(
         self,
@@ -44,5 +47,5 @@ class Points:
             self._die()
         else:
             self._submit(self._die)
-        while True:  # nothing more of this code happens
+        while True:  # the user's code must not continue
             time.sleep(1)

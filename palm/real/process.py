@@ -1,8 +1,8 @@
-"""One process of a real run: an instance of a server, or the client of a host with all its jobs.
+"""The entry point of one process in a real run: a server instance, or the clients of one host.
 
-`python -m palm.real.process START FD` is the fork server of a run. START is a JSON object that names the run; the fork
-server reads the scenario itself. Each child is told over a channel what it is, reports that it is ready, and begins
-when the director says so.
+`python -m palm.real.process START FD` is the run's fork server. START is a JSON object that identifies the run; the
+fork server reads the scenario file itself. Each child receives its orders over a channel, reports that it is ready, and
+begins on the director's signal.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ def main(text: str, requests: str) -> None:
     forks.guard(lambda: None)
     main_thread = MainThread()
     main_thread.run(lambda: _main(scenario, start.seed, socket.socket(fileno=channel), main_thread), _loop)
-    os._exit(0)  # threads of user code that still sleep are not waited for
+    os._exit(0)  # do not wait for user code threads that are still sleeping
 
 
 async def _main(scenario: Scenario, seed: int, end: socket.socket, main_thread: MainThread) -> int:
@@ -66,11 +66,11 @@ async def _main(scenario: Scenario, seed: int, end: socket.socket, main_thread: 
 async def _orders(channel: Channel) -> Orders:
     async for words in channel:
         return Orders(**words["be"])
-    os._exit(0)  # the director is gone
+    os._exit(0)  # the director has exited
 
 
 def _loop() -> asyncio.AbstractEventLoop:
-    # epoll waits in whole milliseconds, which is longer than most links take; select in microseconds.
+    # epoll has millisecond resolution, which is coarser than most link delays. select has microseconds.
     return asyncio.SelectorEventLoop(selectors.SelectSelector())
 
 

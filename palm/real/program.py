@@ -1,7 +1,7 @@
-"""A program in another language as a server of a real run.
+"""Runs a program written in another language as a server in a real run.
 
-It is given one call at a time, so that its instance knows when each message begins: scenarios wait for that, and checks
-look at it.
+The program gets one call at a time, so that its instance knows when each message starts. Scenario triggers and checks
+depend on that event.
 """
 
 from __future__ import annotations
@@ -25,12 +25,12 @@ from palm.server.other_languages import server_class
 
 
 class Program:
-    """What an instance runs. BadRequest says why the program serves nothing."""
+    """A server program in another language. Raises BadRequest if it does not offer a valid server."""
 
     def __init__(self, command: Sequence[str]) -> None:
         self._command = command
         self._begun: list[StartedWorker] = [begun(command, os.environ)]
-        """The process that has said what there is. It can do the first work."""
+        """The process that reported the server's functions. It is reused as the first worker."""
         self.make = server_class(self._begun[0].offers)
 
     def start(self, inside: ProcessContext, service: Service, duty: ChildConfig, parent: Parent) -> Child:
@@ -40,22 +40,24 @@ class Program:
 
 class _Call(NamedTuple):
     messages: list[ChildMessages]
-    """Each is one message."""
+    """One entry per message."""
     is_batch: bool
 
 
 class OneByOne:
-    """A `Child` that hands its calls to another one, whose `Parent` it is. `take` spends the time that the scenario
-    gives to each call, which took so long (ns) by itself; it may block."""
+    """A `Child` that passes calls one at a time to another child, acting as that child's `Parent`.
+
+    `take` receives each call's own duration (ns) and spends the rest of the scenario's service time. It may block.
+    """
 
     def __init__(self, start: Callable[[Parent], Child], take: Callable[[int], None], parent: Parent) -> None:
         self._take = take
         self._parent = parent
         self._function = ""
         self._calls: deque[_Call] = deque()
-        """Those that have not begun."""
+        """The calls that have not started."""
         self._outcomes: list[Any] = []
-        """Of the present one."""
+        """The outcomes of the current call."""
         self._has_died = False
         self._child = start(self)
         self.name = self._child.name
@@ -94,7 +96,7 @@ class OneByOne:
             self._parent.ended(outcomes, took, over=False)
             self._next()
         else:
-            self._parent.ended(outcomes, took, over=True)  # which may give the next ones at once
+            self._parent.ended(outcomes, took, over=True)  # may call `give` again immediately
 
     # -- Parent -------------------------------------------------------------------------------------------------------
 
@@ -103,10 +105,10 @@ class OneByOne:
         self._parent.ready()
 
     def begun(self, header: Header, sequence: int, attempt: int) -> None:
-        """Only Python's children say so."""
+        """Do nothing; only Python children report this."""
 
     def yielded(self, header: Header, sequence: int, place: int, result: bytes) -> None:
-        """Only Python's children say so."""
+        """Do nothing; only Python children report this."""
 
     def ended(self, outcomes: Sequence[Any], took: int, *, over: bool) -> None:
         self._outcomes += outcomes

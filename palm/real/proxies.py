@@ -1,8 +1,7 @@
-"""The proxies of one process: one for each peer on another host that it dials, and two for each etcd member, as
-requests and watches have their own.
+"""The TCP proxies of one process: one per dialed peer on another host, and two per etcd member (requests and watches).
 
-They run in the process that dials, as only this one knows whose connection it is. So each connection can be broken at
-exactly one place.
+They run in the dialing process, because only it knows which peer a connection belongs to. So each connection can be
+broken in exactly one place.
 """
 
 from __future__ import annotations
@@ -21,11 +20,13 @@ from palm.sim.registry.server import PLACE as REGISTRY
 
 _TCP = "tcp://"
 BREAK_S = 0.5
-"""Time between a lost answer and the end of its connection. By then the request was surely carried out."""
+"""The delay between dropping a response and resetting its connection. By then the request has certainly been
+executed.
+"""
 
 
 class Proxies:
-    """The connection faults of the process at `place`. Belongs to the running event loop."""
+    """Injects connection faults for the process on host `place`. Use it on the running event loop."""
 
     def __init__(self, place: str, network: Network) -> None:
         self._place = place
@@ -36,10 +37,10 @@ class Proxies:
         self._closing: set[asyncio.Task[None]] = set()
         self._lag_s = 0.0
 
-    # -- where to connect instead -------------------------------------------------------------------------------------
+    # -- proxy addresses ----------------------------------------------------------------------------------------------
 
     def to_peer(self, peer: Peer, place: str, address: Address) -> Address:
-        """The address to dial instead. It is the same for one peer and address, until `leave`."""
+        """Return the proxy address to dial instead of `address`. It stays the same until `leave`."""
         if place == self._place or not address.startswith(_TCP):
             return address
         plain, key = without_key(address)
@@ -49,14 +50,16 @@ class Proxies:
         return with_key(_TCP + known[1].endpoint, key)
 
     def leave(self, peer: Peer, but: Address = "") -> None:
-        """The peer is no longer dialed, except at this address."""
+        """Close the proxies to a peer, except the one for the address `but`."""
         for key in [key for key in self._to_peers if key[0] == peer and key[1] != but]:
             task = asyncio.ensure_future(self._to_peers.pop(key)[1].aclose())
             self._closing.add(task)
             task.add_done_callback(self._closing.discard)
 
     def to_registry(self, settings: EtcdSettings) -> tuple[EtcdSettings, EtcdSettings]:
-        """The endpoints for requests and for watches. They are separate, so that each can have faults of its own."""
+        """Return proxied settings for requests and for watches. They are separate so that they can fail
+        independently.
+        """
         asked = [_started(target) for target in settings.targets]
         watched = [_started(target) for target in settings.targets]
         for proxy in watched:
@@ -72,7 +75,7 @@ class Proxies:
             await proxy.aclose()
         await asyncio.gather(*self._closing)
 
-    # -- what a script does -------------------------------------------------------------------------------------------
+    # -- faults -------------------------------------------------------------------------------------------------------
 
     def reset(self, link: Ends) -> Done:
         broken = 0
@@ -100,12 +103,12 @@ class Proxies:
         return sum(proxy.late_bytes for proxy in self._watched)
 
     def lose_answers(self) -> None:
-        """Present connections to the registry lose all answers, and break a little later than the next one."""
+        """Drop all responses on the current registry connections, and reset each shortly after its next response."""
         for proxy in self._asked:
             proxy.hold_answers(break_after_s=BREAK_S)
 
     def lose_requests(self) -> None:
-        """Present connections to the registry lose all requests, and break a little later than the next one."""
+        """Drop all requests on the current registry connections, and reset each shortly after its next request."""
         for proxy in self._asked:
             proxy.hold_requests(break_after_s=BREAK_S)
 

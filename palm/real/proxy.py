@@ -1,8 +1,7 @@
-"""A TCP proxy on loopback that misbehaves on demand: resets, refuses, stalls one way or both, is late or slow. It knows
-bytes and connections only; it stands between a process and its peer, or its etcd, where a scenario is about
-connections.
+"""A loopback TCP proxy that injects faults: it can reset, refuse, stall, delay or throttle connections.
 
-What it cannot do is take one message from a stream: that is the shim's (`palm.real.shim`).
+It is placed between a process and a peer or etcd when a scenario has connection faults. It sees only bytes; faults on
+single messages are injected by `palm.real.shim`.
 """
 
 from __future__ import annotations
@@ -14,13 +13,16 @@ from collections import deque
 from typing import cast
 
 WAITING_MAX_BYTES = 1 << 20
-"""One direction keeps this much and then stops reading, as with a full TCP window."""
+"""Each direction buffers this much and then stops reading, like a full TCP window."""
 BACKLOG = 1024
 
 
 class Proxy:
-    """Forwards to `target` (host:port). Clients connect to `endpoint`, which exists at once; those that come before
-    `start` wait. After `start` it belongs to that event loop."""
+    """Forwards connections from `endpoint` to `target` (host:port).
+
+    `endpoint` is bound immediately, and connections made before `start` wait in the backlog. After `start`, use the
+    proxy only on that event loop.
+    """
 
     def __init__(self, target: str) -> None:
         self._host, _, port = target.rpartition(":")
@@ -34,7 +36,7 @@ class Proxy:
         self._limit: int | None = None
         self.lag_s = 0.0
         self.rate: int | None = None
-        """Limit for each direction of each connection, in bytes per second. None: no limit."""
+        """The bandwidth limit for each direction of each connection, in bytes per second, or None."""
         self.connections = 0
         self.bytes_to_client = 0
         self.bytes_to_server = 0
@@ -54,7 +56,7 @@ class Proxy:
         return len(self._open)
 
     def cut(self, *, refuse: bool = False) -> int:
-        """Reset all connections, and with `refuse` also each new one until `resume`. Returns how many were reset."""
+        """Reset all connections and return their number. With `refuse`, also reset new ones until `resume`."""
         self._refusing = refuse
         broken = list(self._open)
         for connection in broken:
@@ -62,54 +64,57 @@ class Proxy:
         return len(broken)
 
     def stall(self, *, new_too: bool = True) -> None:
-        """Carry nothing any more, without a reset. `new_too` False: only for present connections, and without an
-        end."""
+        """Stop forwarding without closing connections.
+
+        If `new_too` is false, only the current connections stall, and they stall permanently.
+        """
         self._stalled = new_too
         for connection in list(self._open):
             connection.to_server.shut(for_ever=not new_too)
             connection.to_client.shut(for_ever=not new_too)
 
     def hold_answers(self, *, break_after_s: float | None = None) -> None:
-        """Present connections carry nothing to the client any more. What the client sends still arrives. With
-        `break_after_s`, each is reset this long after the first answer that was held back."""
+        """Stop forwarding to the client on the current connections. Data from the client still reaches the server.
+
+        With `break_after_s`, reset each connection that long after its first held response.
+        """
         for connection in list(self._open):
             connection.break_after_s = break_after_s
             connection.to_client.shut(for_ever=True)
 
     def hold_requests(self, *, break_after_s: float) -> None:
-        """Present connections carry nothing to the server any more. Each is reset this long after the first request
-        that was held back."""
+        """Stop forwarding to the server on the current connections, and reset each one after its first held request."""
         for connection in list(self._open):
             connection.break_after_s = break_after_s
             connection.to_server.shut(for_ever=True)
 
     def lag(self, seconds: float) -> None:
-        """Delay all bytes to the client. 0 ends this, and delayed bytes are carried at once."""
+        """Delay all data to the client by `seconds`. With 0, stop delaying and forward delayed data immediately."""
         self.lag_s = seconds
         for connection in list(self._open):
             connection.to_client.look()
 
     def resume(self) -> None:
-        """End `cut(refuse=True)` and `stall()`. Bytes that waited are carried now."""
+        """Undo `cut(refuse=True)` and `stall()`, and forward the buffered data."""
         self._refusing = self._stalled = False
         for connection in list(self._open):
             connection.open()
 
     def limit(self, size_bytes: int | None) -> None:
-        """Reset each connection after this many bytes to the client. Each begins to count now. None: no limit."""
+        """Reset each connection once it has carried `size_bytes` to the client. None removes the limit."""
         self._limit = size_bytes
 
     async def aclose(self) -> None:
-        """May be called before `start`."""
+        """Close the proxy and all its connections. This may be called before `start`."""
         if self._server is None:
             self._listener.close()
             return
         server = await self._server
         server.close()
         self.cut(refuse=True)
-        await asyncio.sleep(0)  # transports that were aborted tell their protocols in the loop's next round
+        await asyncio.sleep(0)  # aborted transports notify their protocols in the next iteration
 
-    # -- for its connections ------------------------------------------------------------------------------------------
+    # -- called by connections ----------------------------------------------------------------------------------------
 
     def _came(self, connection: _Connection) -> None:
         self.connections += 1
@@ -127,7 +132,7 @@ class Proxy:
         try:
             await self._loop.create_connection(lambda: connection.to_client, self._host, self._port)
         except OSError:
-            connection.reset()  # nobody is there: the client hears of it as of any other end
+            connection.reset()  # the target is down; the client sees an ordinary reset
             return
         connection.join()
 
@@ -146,7 +151,7 @@ class _Connection:
         self.break_after_s: float | None = None
 
     def join(self) -> None:
-        """Both ends are connected."""
+        """Link the two directions, once both ends are connected."""
         self.to_server.sink, self.to_client.sink = self.to_client.source, self.to_server.source
         self.to_server.look()
         self.to_client.look()
@@ -159,20 +164,20 @@ class _Connection:
         return self.to_client if way is self.to_server else self.to_server
 
     def held(self) -> None:
-        """Something has come in a direction that is stalled."""
+        """Handle data that has arrived in a stalled direction."""
         if self.break_after_s is not None:
             self.proxy._loop.call_later(self.break_after_s, self.reset)
             self.break_after_s = None
 
     def close(self) -> None:
-        """Both directions have ended in good order."""
+        """Close the connection after both directions have ended normally."""
         self.proxy._went(self)
         for way in (self.to_server, self.to_client):
             if way.source is not None:
                 way.source.close()
 
     def reset(self) -> None:
-        """Reset both ends. Data on their way are lost. Does nothing after the end."""
+        """Reset both ends and discard buffered data. Does nothing if the connection is already closed."""
         self.proxy._went(self)
         if self.dialing is not None and self.dialing is not asyncio.current_task():
             self.dialing.cancel()
@@ -186,8 +191,10 @@ class _Connection:
 
 
 class _Way(asyncio.Protocol):
-    """One direction: the asyncio protocol of the end that it reads from. Data are carried at once, or wait for their
-    time."""
+    """One direction of a connection, as the asyncio protocol of the socket that it reads from.
+
+    It forwards data immediately, or buffers it until it is due.
+    """
 
     def __init__(self, connection: _Connection, *, to_client: bool) -> None:
         self.source: asyncio.Transport | None = None
@@ -195,7 +202,7 @@ class _Way(asyncio.Protocol):
         self.opened = asyncio.Event()
         self.opened.set()
         self.lost = False
-        """The end that it reads from has closed."""
+        """Whether the socket that it reads from has closed."""
         self._connection = connection
         self._to_client = to_client
         self._for_ever = False
@@ -208,7 +215,7 @@ class _Way(asyncio.Protocol):
         self._timer: asyncio.TimerHandle | None = None
         self._busy_until = 0.0
 
-    # -- what a script does -------------------------------------------------------------------------------------------
+    # -- faults -------------------------------------------------------------------------------------------------------
 
     def shut(self, *, for_ever: bool = False) -> None:
         self.opened.clear()
@@ -227,7 +234,7 @@ class _Way(asyncio.Protocol):
     # -- asyncio.Protocol ---------------------------------------------------------------------------------------------
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self.source = cast(asyncio.Transport, transport)  # asyncio's own for a stream
+        self.source = cast(asyncio.Transport, transport)  # always true for a stream
         if not self._to_client:
             self._connection.proxy._came(self._connection)
 
@@ -255,7 +262,7 @@ class _Way(asyncio.Protocol):
     def eof_received(self) -> bool:
         self._ended = True
         self.look()
-        return True  # the other way may go on
+        return True  # keep the other direction open
 
     def connection_lost(self, error: Exception | None) -> None:
         self.lost = True
@@ -272,10 +279,10 @@ class _Way(asyncio.Protocol):
         if other.source is not None and not other.lost and not other._is_full:
             other.source.resume_reading()
 
-    # -- onward -------------------------------------------------------------------------------------------------------
+    # -- forwarding ---------------------------------------------------------------------------------------------------
 
     def look(self) -> None:
-        """Carry what is due."""
+        """Forward the buffered data that is due."""
         proxy = self._connection.proxy
         if self._timer is not None:
             self._timer.cancel()
@@ -298,19 +305,19 @@ class _Way(asyncio.Protocol):
             self.source.resume_reading()
 
     def _tell_end(self, sink: asyncio.Transport) -> None:
-        """Pass on the end of one direction, after its last data. When both have ended, the connection is closed."""
+        """Forward the EOF after the last data. Close the connection once both directions have ended."""
         if not self._has_told and not sink.is_closing():
             self._has_told = True
             try:
                 sink.write_eof()
             except OSError:
-                self._connection.reset()  # that end is gone already, and its protocol not told yet
+                self._connection.reset()  # that end has already closed, but its protocol has not been notified yet
                 return
             if self._connection.other(self)._has_told:
                 self._connection.close()
 
     def _carry(self, data: bytes) -> None:
-        assert self.sink is not None, "looked at before"
+        assert self.sink is not None, "the caller has checked"
         proxy, limit = self._connection.proxy, self._connection.proxy._limit
         self._carried += len(data)
         if self._to_client:

@@ -1,4 +1,4 @@
-"""Watches who is registered in a real run, without any faults, and checks that all processes see the same."""
+"""Watches the registry in a real run, bypassing all faults, and checks that every process's view agrees with it."""
 
 from __future__ import annotations
 
@@ -22,7 +22,10 @@ PREFIX = instances_prefix("palm")
 
 
 class Registered:
-    """`lives` are all processes that there ever were. Each is there before its record can be."""
+    """Records registrations and lease expiries, and whether the views of all processes have converged.
+
+    `lives` holds every process of the run. Each is added to it before it can register.
+    """
 
     def __init__(self, clock: RealClock, recorder: Recorder, lives: Mapping[Peer, Life]) -> None:
         self._clock = clock
@@ -30,12 +33,12 @@ class Registered:
         self._lives = lives
         self._there: dict[str, set[str]] = {}
         self._told: dict[str, int] = {}
-        """By registration: when the first process heard of it."""
+        """For each registration, when the first process saw it."""
         self._registrations: dict[Entry, str] = {}
         self._watching: asyncio.Task[None] | None = None
 
     async def watch(self, settings: EtcdSettings) -> None:
-        """Start to watch. Call it before any process can register."""
+        """Start watching. Call this before any process can register."""
         registry = EtcdRegistry(settings)
         empty = await registry.get(PREFIX)
         self._watching = asyncio.create_task(self._watch(registry, empty.revision))
@@ -46,25 +49,24 @@ class Registered:
             await asyncio.gather(self._watching, return_exceptions=True)
 
     def hear(self, told: Mapping[str, int]) -> None:
-        """A process has heard of these registrations."""
+        """Record when a process saw these registrations."""
         for registration, at in told.items():
             self._told[registration] = min(at, self._told.get(registration, at))
 
     def in_time(self, entry: Entry) -> Entry:
-        """The time of a registration is the one at which the first watcher heard of it, which may be another
-        process."""
+        """Backdate a registration entry to when the first watcher saw it, which may have been another process."""
         told = self._told.get(self._registrations.get(entry, ""), entry.at)
         return entry if told >= entry.at else entry._replace(at=told)
 
     def compare_views(self, before: str | None = None) -> None:
-        """From now on, note each time at which all views begin or cease to agree with the registry."""
+        """Periodically compare all views with the registry, and record when they converge or diverge."""
         behind = self._behind()
         if before is None or bool(behind) != bool(before):
             self._recorder.add(EntryKind.DIVERGED if behind else EntryKind.CONVERGED, detail=behind)
         self._clock.call_at(self._clock.now + COMPARE_INTERVAL_NS, partial(self.compare_views, behind))
 
     def _behind(self) -> str:
-        """A running process whose view differs from the registry, in words, or ""."""
+        """Describe a running process whose view differs from the registry, or return "" if there is none."""
         for life in self._lives.values():
             if life.is_up and not life.frozen:
                 for view in life.views:
@@ -85,7 +87,7 @@ class Registered:
             await registry.aclose()
 
     def _note(self, change: WatchEvent, life: Life) -> None:
-        """Note a change of a record. A deleted record means that its lease ran out, unless the instance is leaving."""
+        """Record a change to an instance's record. A deletion is a lease expiry, unless the instance is draining."""
         there = self._there.setdefault(life.place.server, set())
         if change.kind is ChangeKind.DELETE:
             there.discard(life.peer)

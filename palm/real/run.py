@@ -1,4 +1,4 @@
-"""Runs a scenario on real processes, and judges the result with the same script, jobs and checks as the simulator."""
+"""Runs a scenario on real processes and evaluates it, using the same script, jobs and checks as the simulator."""
 
 from __future__ import annotations
 
@@ -32,8 +32,11 @@ LOOK_AT_CHECKS_S = 0.5
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RealResult:
-    """The result of one run. `impossible`: why it did not run, a line for each step that real processes cannot do.
-    `skipped`: differences to the file that are no faults. `refused`: instances that did not start, and why."""
+    """The result of one run.
+
+    `impossible` lists the steps that real processes cannot perform; if there are any, nothing ran. `skipped` lists
+    other differences from the file. `refused` lists the instances that did not start, with the reasons.
+    """
 
     scenario: str
     seed: int
@@ -57,13 +60,13 @@ def run_real(
     make_etcd: Callable[[Path, int], RealEtcd] = local_etcd,
     record: str = "",
 ) -> RealResult:
-    """Run `scenario`, which `file` contains. Raises ScenarioError, or HarnessError if the run itself fails.
+    """Run `scenario`, which was loaded from `file`. Raises ScenarioError, or HarnessError if the run itself fails.
 
-    `command` starts the fork server, as `palm.real.process` does. `make_etcd` gets a folder and the number of members.
-    `record`: a file for `palm calibrate`.
+    `command` starts the fork server (see `palm.real.process`). `make_etcd` is called with a directory and the number of
+    members. `record` names a file to record to, for `palm calibrate`.
     """
     if not kernel_can():
-        raise ScenarioError("only Linux runs scenarios on real processes: leave out --world real, or use a container")
+        raise ScenarioError("scenarios on real processes need Linux: omit --world real, or use a container")
     small = scaled(plain(scenario, seed), scale)
     if cannot := impossible(small):
         return _not_begun(small, seed, cannot)
@@ -139,7 +142,7 @@ async def _run_phases(scenario: Scenario, testbed: RealTestbed, script: Script[P
     while not is_over() and now.now < clock.limit_ns:
         await asyncio.sleep(LOOK_S)
     await asyncio.sleep(max(0, min(TAIL, clock.limit_ns - now.now)) / NS)
-    # What may take its time is waited for no longer than it takes.
+    # Wait for the `eventually` checks, but stop as soon as they hold.
     active = script.intervals()
     until = min(clock.limit_ns, max(judged_until(scenario, active), min(calm_at(active), now.now + SETTLE_NS)))
     while now.now < until and not await _has_come(scenario, testbed, script):
@@ -147,7 +150,7 @@ async def _run_phases(scenario: Scenario, testbed: RealTestbed, script: Script[P
 
 
 async def _has_come(scenario: Scenario, testbed: RealTestbed, script: Script[Place]) -> bool:
-    """Whether all expected events have come, and nothing is left open."""
+    """Whether all expected events have occurred and no state is left over."""
     testbed.check()
     if await testbed.left_open():
         return False
@@ -159,7 +162,7 @@ async def _has_come(scenario: Scenario, testbed: RealTestbed, script: Script[Pla
 def _history(scenario: Scenario, testbed: RealTestbed, script: Script[Place], left_open: list[str]) -> History:
     jobs = {part for job in scenario.load for part in job.parts}
     return History(
-        # Processes write to pipes of their own: what they saw is put in the order in which it was.
+        # Each process reports over its own channel, so sort the entries by time.
         entries=tuple(
             entry if entry.job in jobs else entry._replace(job="")
             for entry in sorted(map(testbed.registered.in_time, testbed.recorder.entries), key=lambda entry: entry.at)
@@ -179,6 +182,6 @@ def _history(scenario: Scenario, testbed: RealTestbed, script: Script[Place], le
 
 def _beyond(testbed: RealTestbed) -> list[str]:
     return [
-        f"links and faults for clients inside of functions of {name}: the shim is around the process's own"
+        f"links and faults for calls made by functions of {name}: they apply only to the server's own traffic"
         for name in sorted(testbed.collector.nested)
     ]

@@ -1,7 +1,7 @@
-"""A scenario made smaller, so that it runs on real processes in seconds: fewer messages, a shorter script.
+"""Scales a scenario down, with fewer messages and a shorter script, so that it runs on real processes in seconds.
 
-Rates, leases, service times and what is expected stay as they are, so a fault that must outlast a lease bounds how
-small a scenario can be made: its sightings say so.
+Rates, leases, service times and expectations are unchanged. So a fault that must outlast a lease limits how far a
+scenario can be scaled; beyond that, its expected events do not occur.
 """
 
 from __future__ import annotations
@@ -17,23 +17,25 @@ from palm.scenario.script import After, At, Step, Trigger, When
 
 
 def prepared(file: str, scale: float, seed: int) -> Scenario:
-    """The scenario in the file, after `plain` and `scaled`. It is the same in every process of a run."""
+    """Load a scenario and apply `plain` and `scaled`. Every process of a run gets the same result."""
     return scaled(plain(load(file), seed), scale)
 
 
 def plain(scenario: Scenario, seed: int) -> Scenario:
-    """Replace the chaos block by the faults that it draws for this seed."""
+    """Replace the chaos block with the faults that it generates for this seed."""
     return replace(with_chaos(scenario, seed)[0], chaos=None)
 
 
 def scaled(scenario: Scenario, factor: float) -> Scenario:
-    """Multiply the number of messages by `factor`, and also the script's times, counts and durations. Raises
-    ScenarioError if the expected results are those of all messages."""
+    """Multiply the number of messages, and the script's times, counts and durations, by `factor`.
+
+    Raises ScenarioError if the scenario lists the expected results of all messages.
+    """
     if factor == 1:
         return scenario
     expect = scenario.expect
     if any(isinstance(check, ExpectedResults) for check in [*expect.always, *expect.eventually, *expect.finally_]):
-        raise ScenarioError(f"{scenario.name}: its expected results are those of all messages: run it without --scale")
+        raise ScenarioError(f"{scenario.name}: it lists the expected results of all messages: run it without --scale")
     return replace(
         scenario,
         load=tuple(

@@ -1,4 +1,4 @@
-"""One server instance in a real run: the user's class on a host that obeys a script."""
+"""One server instance in a real run: the user's class, on a host with fault injection."""
 
 from __future__ import annotations
 
@@ -35,10 +35,12 @@ from palm.sim.recorder import ServerInstrument
 
 
 class ServerProcess:
+    """Runs one server instance and executes the director's commands for it."""
+
     _loop: asyncio.AbstractEventLoop
 
     def __init__(self, agent: Agent) -> None:
-        """Must run on the main thread, as it loads the server's file."""
+        """Load the server's file. This must run on the main thread."""
         self._agent = agent
         orders = agent.orders
         self._block = agent.scenario.world.servers[orders.server]
@@ -92,7 +94,7 @@ class ServerProcess:
         try:
             await serving.start()
         except RegistryError as error:
-            # A supervisor would start it again; the director does.
+            # The director restarts the process, as a supervisor would.
             await self._end(again=str(error))
         except (NameTaken, StartFailed) as error:
             await self._end(refused=str(error))
@@ -125,16 +127,16 @@ class ServerProcess:
         agent, points = self._agent, self._points()
         if points:
             reached = Points(points, submit=self._loop.call_soon_threadsafe, die=self._die).reached
-            # What a child process tells of comes without a message at hand: there it has had its effect.
+            # Marks reported by a child process have no current message. The child has already injected their faults.
             agent.outbox.notice = lambda entry: None if CURRENT.get() is None else reached(entry)
 
     def _die(self) -> None:
-        """End as by kill -9, but save the ledger first."""
+        """Flush the event log, then kill this process with SIGKILL."""
         self._agent.flush()
         os.kill(os.getpid(), signal.SIGKILL)
 
     def _nested(self, name: str) -> ClientWorld:
-        submit = self._loop.call_soon_threadsafe  # from user code, so on whatever thread that runs
+        submit = self._loop.call_soon_threadsafe  # called by user code, on any thread
         submit(lambda: self._agent.channel.say(nested=self._agent.orders.server))
         world = NetWorld(self._agent.settings, cluster="palm", name=name, log=lambda text: None)
         self._nested_worlds.append(world)
@@ -164,7 +166,7 @@ class ServerProcess:
         while self._serving is None or not (
             self._serving.registration is not None and self._serving.registration.registrations
         ):
-            await asyncio.sleep(0.05)  # told to stop while it starts: it does so when it serves
+            await asyncio.sleep(0.05)  # if it is still starting, drain once it has registered
         await self._serving.drain()
         await self._serving.aclose()
         await self._end()

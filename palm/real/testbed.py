@@ -1,7 +1,7 @@
-"""The testbed of a real run: processes on this machine, and all that a script may do to them.
+"""The testbed of a real run: local processes, and the faults that a script can inject into them.
 
-Faults of processes are signals (SIGKILL, SIGSTOP, SIGCONT). Faults of links are rules that each process applies to
-itself. Faults of the registry are those of a real etcd. All events go to one ledger.
+Process faults are signals (SIGKILL, SIGSTOP, SIGCONT). Link faults are rules that each process applies to its own
+traffic. Registry faults act on a real etcd. All events are collected in one history.
 """
 
 from __future__ import annotations
@@ -43,12 +43,15 @@ from palm.sim.network import Action, Ends, Rule
 from palm.sim.recorder import Recorder
 
 COMMAND = (sys.executable, "-P", "-m", "palm.real.process")
-"""Starts the fork server of a run. Its two arguments are appended."""
+"""The command that starts a run's fork server. Two arguments are appended."""
 START_S = 60.0
 
 
 class RealTestbed:
-    """The `palm.scenario.run.testbed.Testbed` for one run. `open` starts the processes, and `go` lets them begin."""
+    """Implements `palm.scenario.run.testbed.Testbed` with real processes.
+
+    `open` starts the processes, `go` begins the run, and `close` must always be called afterwards.
+    """
 
     def __init__(
         self,
@@ -70,17 +73,17 @@ class RealTestbed:
         }
         self.sizes = {name: len(group) for name, group in self.instances.items()}
         self.refused: list[str] = []
-        """Instances that did not start, and why."""
+        """The instances that did not start, with the reasons."""
         self._clients = [Place("", 0, place) for place in places_of_clients(scenario)]
         self._failed = ""
-        """The error that makes the run worthless."""
+        """The first error that invalidates the run, if any."""
         self._scenario = scenario
         self._folder = folder
         self._record = record and os.path.abspath(record)
         self._lives: dict[Peer, Life] = {}
         self._places: dict[Peer, str] = {}
         self._standing: dict[str, None] = {}
-        """Steps that processes which start later must be told, too."""
+        """Active steps that must also be applied to processes that start later."""
         self._tokens = {step.id: Tokens() for step in scenario.script if isinstance(step.action, Point | Unsure)}
         start = Start(file=os.path.abspath(file), scale=scale, seed=seed, parent=os.getpid())
         inherited = [tokens.fd for tokens in self._tokens.values()]
@@ -94,12 +97,12 @@ class RealTestbed:
         )
         self.registered = Registered(self.clock, self.recorder, self._lives)
 
-    # -- the whole ----------------------------------------------------------------------------------------------------
+    # -- lifecycle ----------------------------------------------------------------------------------------------------
 
     async def open(self) -> None:
         """Start etcd and every process, and wait until all are ready."""
         if self._etcd.quick:
-            self._etcd.up()  # here: the members end with the thread that started them
+            self._etcd.up()  # on this thread, since members die with the thread that started them
         else:
             await asyncio.to_thread(self._etcd.up)
         for place in [*self._clients, *(one for group in self.instances.values() for one in group)]:
@@ -125,7 +128,7 @@ class RealTestbed:
         self.registered.compare_views()
 
     def check(self) -> None:
-        """Raise HarnessError if a process had an error of PALM's own."""
+        """Raise HarnessError if any process has reported an internal error."""
         if self._failed:
             raise HarnessError(self._failed)
 
@@ -133,7 +136,7 @@ class RealTestbed:
         self._failed = self._failed or why
 
     async def left_open(self) -> list[str]:
-        """What is still kept for jobs that have ended, in words. After this, all ledgers and results are here."""
+        """Describe any state that is still held for finished jobs. This also collects all final counts and results."""
         living = [life for life in self._lives.values() if life.is_up]
         still_open = [job for life in living for job in await life.ask("open", True)]
         return [words for life in living for words in await life.ask("held", still_open)]
@@ -156,7 +159,7 @@ class RealTestbed:
         for tokens in self._tokens.values():
             tokens.close()
 
-    # -- Stage --------------------------------------------------------------------------------------------------------
+    # -- actions of the script ----------------------------------------------------------------------------------------
 
     def leader(self, server: str) -> list[Place]:
         for entry in reversed(self.recorder.entries):
@@ -178,7 +181,7 @@ class RealTestbed:
             life.is_up = False
             life.process.kill()
             if self._scenario.world.servers[instance.server].memory == "durable":
-                life.process.wait()  # its disk is the next life's once it is gone
+                life.process.wait()  # the next process needs its disk lock
             life.note(EntryKind.CRASHED, self.recorder)
 
     def drain(self, instance: Place) -> None:
@@ -193,7 +196,7 @@ class RealTestbed:
         return instance.life.thaw
 
     def lay(self, ends: Ends, action: Action, name: str) -> Rule:
-        """Tell every process to apply the rule of this step. Each finds it in the scenario."""
+        """Tell every process to apply this step's rule, which each one looks up in the scenario."""
         rule = self.collector.rules[name] = Rule(name=name, ends=ends, action=action)
         _tell(self._lives.values(), lay=name)
         return rule
@@ -204,7 +207,7 @@ class RealTestbed:
             _tell(self._lives.values(), lift=rule.name)
 
     def suspend(self, instance: Place) -> None:
-        raise HarnessError("a process that is killed keeps no memory")
+        raise HarnessError("a killed process cannot keep its memory")
 
     def upgrade(self, who: Sequence[Place], to: Run) -> None:
         for place in who:
@@ -242,7 +245,7 @@ class RealTestbed:
         return self._have_begin(step, self._lives.values())
 
     def _have_begin(self, step: str, lives: Collection[Life]) -> Done:
-        """Tell these processes to begin a step, and also those that start in `lives` before the step ends."""
+        """Tell these processes to begin a step. On undo, everything that is in `lives` by then is told to end it."""
 
         def undo() -> None:
             self._standing.pop(step, None)
@@ -252,12 +255,12 @@ class RealTestbed:
         return Done(lambda: self.collector.touched.get(step, 0), (undo,))
 
     def heard(self, entry: Entry) -> None:
-        """The code runs in another process, so nothing can be done on its stack."""
+        """Do nothing. The user code runs in another process, so no fault can be injected into its stack from here."""
 
-    # -- who there is -------------------------------------------------------------------------------------------------
+    # -- processes ----------------------------------------------------------------------------------------------------
 
     def _upgrade(self, place: Place, to: tuple[str, str]) -> None:
-        """Stop it in good order. Its next lives run this class, and the first begins at once."""
+        """Drain the instance and restart it with another class, which all its later processes run too."""
         place.upgraded = to
         if not place.is_up:
             self.start(place)
@@ -267,7 +270,7 @@ class RealTestbed:
             self.drain(place)
 
     def scale(self, server: str, to: int) -> int:
-        """Returns how many instances were started or stopped."""
+        """Scale a server to `to` instances. Return the number of instances that were started or stopped."""
         places, before = self.instances[server], self.sizes[server]
         for index in range(before, to):
             if index == len(places):
@@ -281,7 +284,7 @@ class RealTestbed:
         return abs(to - before)
 
     def _have_live(self, place: Place) -> Life:
-        """Make a process, and tell it what it is. It begins when it is told to."""
+        """Fork a process and send its orders. It waits for `go` before it begins."""
         secrets = [new_secret() for _ in ([place] if place.server else clients_at(self._scenario, place.place))]
         peers = [GivenKeys(secret).peer for secret in secrets]
         orders = Orders(
@@ -302,7 +305,7 @@ class RealTestbed:
         place.lives += 1
         where = dict.fromkeys(peers, place.place)
         self._places |= where
-        _tell(self._lives.values(), places=where)  # before it can be heard of by anybody
+        _tell(self._lives.values(), places=where)  # before anyone can see it in the registry
         life.listener = asyncio.create_task(self._listen(life))
         return life
 
@@ -330,7 +333,7 @@ class RealTestbed:
             if code == 0 and life.then is not None:
                 life.then()
         else:
-            self._fail(f"{life.place.name} ended: {life.last_words()}")
+            self._fail(f"{life.place.name} exited: {life.last_words()}")
 
     def _heard(self, life: Life, word: str, what: Any) -> None:
         match word:
@@ -347,7 +350,7 @@ class RealTestbed:
             case "leaves":
                 life.leaves = True
             case "again":
-                # Once it has ended, however long that takes: until then it is up.
+                # Restart only after it has exited, however long that takes. Until then it counts as up.
                 life.then = partial(self._start_again, life.place)
             case "refused":
                 self.refused.append(f"{life.place.name}: {what}")

@@ -1,7 +1,7 @@
-"""Limits how often something happens in all processes of a run together: a pipe with one byte for each time.
+"""A counting semaphore shared by all processes of a run, implemented as a pipe with one byte per token.
 
-Whoever reads a byte may do it once. The kernel decides this without asking the director, even in the middle of user
-code or of a write.
+A process that reads a byte may inject the fault once. This needs no round trip to the director, so it works in the
+middle of user code or of a write.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ import termios
 
 
 class Tokens:
-    """The director's end. Processes inherit `fd`."""
+    """The director's end of the pipe. Child processes inherit `fd`."""
 
     def __init__(self) -> None:
         self.fd, self._give = os.pipe()
@@ -26,12 +26,12 @@ class Tokens:
 
     @property
     def taken(self) -> int:
-        """Number of tokens that were taken."""
+        """The number of tokens that have been taken."""
         left = struct.unpack("i", fcntl.ioctl(self.fd, termios.FIONREAD, b"\0" * 4))[0]
         return self._given - int(left)
 
     def take_back(self) -> None:
-        """Remove the tokens that nobody took."""
+        """Withdraw the tokens that have not been taken."""
         while taken := _read(self.fd, 4096):
             self._given -= len(taken)
 
@@ -41,7 +41,7 @@ class Tokens:
 
 
 def take(fd: int) -> bool:
-    """Take a token: whether there was one. For the processes. May be called from any thread, and never waits."""
+    """Take a token and return whether there was one. Thread-safe and non-blocking."""
     return bool(_read(fd, 1))
 
 

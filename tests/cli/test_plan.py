@@ -71,7 +71,7 @@ def test_a_plan_whose_runs_are_cut_off_says_so(file: Path, capsys: pytest.Captur
     ("arguments", "said"),
     [
         (["--vary", "worker=1..2"], "--vary: expected one of workers"),
-        (["--vary", "workers=2..1"], "holds no value"),
+        (["--vary", "workers=2..1"], "is empty"),
         (["--vary", "workers=1", "--job", "mein"], "--job: expected a job of this scenario, found 'mein'"),
         (["--vary", "workers=1", "--svg", "no/such/folder.svg"], "no/such/folder.svg: No such file or directory"),
     ],
@@ -114,7 +114,7 @@ def test_calibrate_writes_a_fragment_and_says_how_well_it_fits(
         (b"", "the recording is empty"),
         (b"\x00\xff\n", "run.jsonl:1: expected a recording (record/1)"),
         (b'{"process":"1@m","palm":"record/0"}\n', "found 'record/0': record it again"),
-        (b'{"process":"1@m","palm":"record/1"}\n', "clients only"),
+        (b'{"process":"1@m","palm":"record/1"}\n', "only clients"),
     ],
 )
 def test_what_is_no_recording_is_one_line(

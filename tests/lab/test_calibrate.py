@@ -162,7 +162,7 @@ def test_what_is_written_is_what_was_fitted(tmp_path: Path, shape: Distribution)
 def test_too_little_is_refused_with_what_is_missing() -> None:
     """Servers, or messages."""
     processes = recording()
-    with pytest.raises(BadRecord, match="clients only: record the servers too"):
+    with pytest.raises(BadRecord, match="only clients: record the servers too"):
         calibrate(processes[2:])
     del processes[1].handled[49:]
     with pytest.raises(BadRecord, match="49 messages of server 'work' were handled .* at least 50 are needed"):

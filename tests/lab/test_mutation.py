@@ -81,7 +81,7 @@ def test_properties_and_what_is_wrapped_can_be_mutated() -> None:
         (
             "core.delivery.dedup:DedupTable.took",
             first("pass"),
-            "palm.core.delivery.dedup:DedupTable.took is no function",
+            "palm.core.delivery.dedup:DedupTable.took is not a function",
         ),
         ("core.delivery.dedup:DedupTable.take", without("frobnicate"), "nothing mentions frobnicate there"),
         ("core.delivery.dedup:DedupTable.take", without("sequence"), "nothing mentions sequence there"),

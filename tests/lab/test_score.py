@@ -45,7 +45,7 @@ def test_a_run_is_judged_by_what_it_computes_and_not_by_how_long_that_takes(monk
     """Beside other work a sound one may need any time; one that spins is stopped all the same."""
     monkeypatch.setattr(score_module, "_run_case", _spin)
     [row, _] = score(ROOT, seeds=1, jobs=1, bugs=[NOWHERE])
-    assert [answer.what for answer in row.answers.values()] == ["did not end within 60 s of processor time"]
+    assert [answer.what for answer in row.answers.values()] == ["did not end within 60 s of CPU time"]
 
 
 def _spin(*given: object) -> None:
@@ -62,7 +62,7 @@ def test_a_process_that_dies_counts_as_found(monkeypatch: pytest.MonkeyPatch) ->
     """And says how it ended."""
     monkeypatch.setattr(score_module, "_run_case", _die)
     [row, _] = score(ROOT, seeds=1, jobs=1, bugs=[NOWHERE])
-    assert [answer.what for answer in row.answers.values()] == ["the process ended with exit code 7"]
+    assert [answer.what for answer in row.answers.values()] == ["the process exited with code 7"]
 
 
 def _die(*given: object) -> None:

@@ -49,7 +49,7 @@ def parsed(members: int = 1) -> Scenario:
 def test_a_script_needs_no_more_than_what_is_done_in_it() -> None:
     """Clocks of their own for a jump; three members where a quorum is to be lost; no proxies for a cut."""
     assert needs(parsed()) == Needs(proxies_to_peers=False, proxies_to_registry=False, skewed=True, members=3)
-    assert notes(parsed()) == ["world.registry.members: 3, not 1: the script needs a leader to change"]
+    assert notes(parsed()) == ["world.registry.members: 3, not 1: the script needs a leader change"]
     assert notes(parsed(members=5)) == [] and impossible(parsed()) == []
 
 
@@ -59,7 +59,7 @@ def test_what_real_processes_cannot_do_ends_a_run_before_it_begins() -> None:
     kept = Step(id="kept", trigger=At(at_ns=1), action=Refuse(for_ns=1), do="registry.refuse", line=1)
     result = run_real(replace(scenario, script=(*scenario.script, kept)), "small.yaml", 7)
     assert result.verdict is Verdict.INCONCLUSIVE and result.checks == () and result.history.entries == ()
-    why = "the etcd of a run wants no password; run the file with --world sim, or take the step out"
+    why = "the etcd of a real run has no authentication; run the file with --world sim, or remove the step"
     assert result.impossible == (f"step kept: registry.refuse: {why}",)
 
 
@@ -94,14 +94,14 @@ def test_a_step_that_waits_for_what_real_processes_never_show_is_refused() -> No
     scenario = parsed()
     waits = replace(scenario.script[0], id="waits", trigger=When(event="cut-short", server="clean"))
     [said] = impossible(replace(scenario, script=(waits,)))
-    assert said.startswith("step waits: jump-clock: it waits for cut-short, which a real disk tells nobody; run")
+    assert said.startswith("step waits: jump-clock: it waits for cut-short, which a real disk does not report; use")
 
 
 @pytest.mark.parametrize(
     ("file", "steps", "said"),
     [
-        ("registered/suspended", ["lid"], "a process that is killed keeps no memory; `freeze` stops one that does"),
-        ("store/disks", ["first", "second", "third"], "a commit is over before anybody hears of it"),
+        ("registered/suspended", ["lid"], "a killed process cannot keep its memory; use `freeze` instead"),
+        ("store/disks", ["first", "second", "third"], "a real commit finishes before it is reported"),
         ("store/disk-full", [], ""),
         ("restart/schemas", [], ""),
         ("butterfly/workers", [], ""),

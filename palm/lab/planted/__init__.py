@@ -1,7 +1,7 @@
-"""Planted bugs: typical mistakes of distributed systems, each put into one function of PALM, in memory.
+"""Planted bugs: typical distributed-systems mistakes, each injected into one of PALM's functions in memory.
 
-They show what scenarios, checks and tests are worth. `palm simulate --score` (`palm.lab.score`) and PALM's own tests
-use this table.
+They show whether the scenarios, checks and tests can detect real bugs. `palm simulate --score` (`palm.lab.score`) and
+PALM's own tests use this table.
 """
 
 from __future__ import annotations
@@ -17,6 +17,6 @@ PLANTED = (*messages.BUGS, *leaders.BUGS, *results.BUGS, *registry.BUGS, *stores
 
 
 def planted(name: str) -> AbstractContextManager[None]:
-    """Within the block, PALM has the bug with this name."""
+    """Return a context manager that plants the named bug for the duration of the block."""
     [bug] = [bug for bug in PLANTED if bug.name == name]
     return bug.in_place()

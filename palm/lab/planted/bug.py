@@ -1,4 +1,4 @@
-"""A planted bug, and how it is put in place."""
+"""The definition of a planted bug, and how it is applied."""
 
 from __future__ import annotations
 
@@ -12,21 +12,23 @@ from palm.lab.mutation import Mutation, mutant
 
 @dataclass(frozen=True, slots=True)
 class Planted:
-    """A bug: the function `where` ("module:Class.function" below `palm`) and its mutation. `breaks` says what goes
-    wrong."""
+    """A bug made by applying `mutation` to the function `where` ("module:Class.function", relative to `palm`).
+
+    `breaks` describes the resulting misbehaviour.
+    """
 
     name: str
     where: str
     mutation: Mutation
     breaks: str
     caught_by: Mapping[str, str] = field(default_factory=dict)
-    """The scenarios that must find the bug, by their path below the scenarios' directory, each with the check that
-    breaks, or with the error of the run. The first is the quickest, which CI runs. A bug without a scenario has a
-    test."""
+    """The scenarios that must detect the bug, by path relative to the scenario directory, each with the check that
+    fails or the run's error. The first is the fastest, and CI runs it. A bug without a scenario is covered by a test.
+    """
 
     @contextmanager
     def in_place(self) -> Iterator[None]:
-        """Within the block, PALM has this bug. Raises ValueError if the mutation finds nothing to change."""
+        """Plant the bug for the duration of the block. Raises ValueError if the mutation finds nothing to change."""
         try:
             function, code = mutant(f"palm.{self.where}", self.mutation)
         except ValueError as error:
