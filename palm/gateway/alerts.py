@@ -16,6 +16,9 @@ LOST_SERVER_SHOWN_S = 900.0
 """How long a server that nobody waits for is shown as lost. It may have been stopped on purpose."""
 
 ERROR_SHOWN_S = 60.0
+MIN_ERRORS_PER_S = 0.5
+"""Below this rate there are too few errors for a percentage."""
+
 STALLED_AFTER_S = 60
 """A job with no known cause is a problem only after this long, because some functions are simply slow."""
 
@@ -115,9 +118,9 @@ def _failing_functions(observation: Observation, totals: ClusterTotals, jobs: Se
         counts = totals.activity.totals.of.get(stage)
         if error.ago_s < ERROR_SHOWN_S and stage not in retrying and counts is not None and counts.failed:
             rate = rates[stage]
-            share = rate.errors / rate.rate if rate.errors and rate.rate else 0.0
+            share = rate.errors / rate.rate if rate.rate and rate.errors and rate.errors >= MIN_ERRORS_PER_S else 0.0
             title = f"{stage} fails for {max(share, 0.01):.0%} of its messages" if share else f"{stage} failed recently"
-            advice = "Read the traceback, and fix the function or its input."
+            advice = f"Read the {'traceback' if error.traceback else 'logs'}, and fix the function or its input."
             yield Alert("critical" if share >= 0.5 else "warning", title, f"Last error: {error.text}", advice, "errors")
 
 

@@ -1,6 +1,7 @@
 // One function per section of the page. Each turns the latest snapshot (see live.py) into elements.
 
 const LISTED = 8;  // rows shown before "Show all"
+const ROLE_NAMES = {keeper: "store primary", alone: "leader and worker"};
 const view = {
   snapshot: null, hour: {}, mayOperate: false,
   expanded: new Set(), pending: new Set(), payloads: new Map(), cpu: new Map(),
@@ -134,7 +135,7 @@ function serverView(name, instances, backlog) {
   const summary = Object.entries(states).map(([state, count]) => `${number(count)} ${state}`).join(", ");
   const rows = listed(key, [...instances].sort((a, b) => urgency(a) - urgency(b))).map(one => h("tr", {"data-key": one.id},
     h(`td.state.${tone(one)}`, one.state),
-    h("td", `${one.id.slice(0, 8)} on ${one.host}`, h("span.note.wide", ` · pid ${one.pid}${one.role ? ` · ${one.role}` : ""}`),
+    h("td", `${one.id.slice(0, 8)} on ${one.host}`, h("span.note.wide", ` · pid ${one.pid}${one.role ? ` · ${ROLE_NAMES[one.role] ?? one.role}` : ""}`),
       one.detail && h(one.broken ? "p.note.bad" : "p.note", one.detail)),
     h("td.number.wide", number(one.in_flight)), h("td.number.wide", rate(one.rate)),
     h("td.number", cpuText(one.id)), h("td.number", size(one.memory_bytes)),

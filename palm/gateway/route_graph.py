@@ -38,7 +38,11 @@ def route_graph(observation: Observation, totals: ClusterTotals, jobs: Sequence[
         for first in (stages_in(route)[0] for route in sorted(called)):
             if caller is not None and caller != first:
                 edges.setdefault((caller, first), "call")
-    bottlenecks = {_bottleneck(stages_in(route), rates, instances, backlog) for route in routes}
+    slowest = {_bottleneck(stages_in(route), rates, instances, backlog) for route in routes}
+    calls = [edge for edge, kind in edges.items() if kind == "call"]
+    # A function on its own is trivially the slowest of its route, which is not worth a mark.
+    connected = {stage for edge in edges for stage in edge}
+    bottlenecks = {_follow_calls(stage, calls, rates) for stage in slowest if stage in connected}
     retrying = retrying_functions(observation.instances)
     columns = _columns(stages, list(edges))
     nodes = [
@@ -46,7 +50,7 @@ def route_graph(observation: Observation, totals: ClusterTotals, jobs: Sequence[
             "id": str(stage),
             "column": columns[stage],
             "instances": instances[stage.server],
-            "backlog": backlog.get(stage.server, 0),
+            "backlog": _backlog_of(stage, stages, jobs, backlog),
             "retrying": stage in retrying,
             "bottleneck": stage in bottlenecks,
         }
@@ -68,6 +72,26 @@ def _bottleneck(
     busiest = max(stages, key=lambda stage: _running(rates.get(stage)) / instances[stage.server])
     is_saturated = _running(rates.get(busiest)) / instances[busiest.server] >= 0.8
     return busiest if is_saturated and backlog.get(busiest.server) else None
+
+
+def _follow_calls(stage: Stage, calls: list[tuple[Stage, Stage]], rates: Mapping[Stage, FunctionRate]) -> Stage:
+    """If a function spends most of its time waiting for a nested call, the function that it calls is to blame."""
+    for _ in calls:  # bounded, because calls may form a cycle
+        times = {
+            callee: _queued(rates.get(callee)) + _running(rates.get(callee)) for one, callee in calls if one == stage
+        }
+        callee = max(times, key=times.__getitem__, default=None)
+        if callee is None or times[callee] <= _running(rates.get(stage)) / 2:
+            break
+        stage = callee
+    return stage
+
+
+def _backlog_of(stage: Stage, stages: list[Stage], jobs: Sequence[RunningJob], backlog: Mapping[str, int]) -> int:
+    """Clients report their backlog by server. If several of its functions are in use, their jobs tell them apart."""
+    if sum(other.server == stage.server for other in stages) == 1:
+        return backlog.get(stage.server, 0)
+    return sum(one.job.backlog for one in jobs if stage in stages_in(one.job.route))
 
 
 def _queued(rate: FunctionRate | None) -> float:

@@ -233,7 +233,7 @@ class Cluster:
             host.crash()
             return
         peer = host.transport.peer
-        inside = ProcessContext(lambda name: self.client_world(f"{instance.name}/{name}", host))
+        inside = ProcessContext(lambda name: self.client_world(f"{instance.name}/{name}", host, spec.name))
         instance.host = host
         instance.leaves = False
         self._lives[peer] = instance
@@ -279,7 +279,7 @@ class Cluster:
 
         def make() -> tuple[object, ChildServer]:
             server = _made(instance.make or spec.make, UserSurroundings(child, "init"))
-            inside = ProcessContext(lambda name: self.client_world(f"{child.name}/{name}", child))
+            inside = ProcessContext(lambda name: self.client_world(f"{child.name}/{name}", child, spec.name))
             inside.server, inside.marks = spec.name, at_hand(parent.marked)
             bind(server, inside)
             self.on_context(inside)
@@ -402,9 +402,9 @@ class Cluster:
 
     # -- clients ------------------------------------------------------------------------------------------------------
 
-    def client_world(self, name: str, within: Host) -> ClientWorld:
-        """The world for a client in the process `within`."""
-        return SimWorld(self, name, within.place, within)
+    def client_world(self, name: str, within: Host, server: str) -> ClientWorld:
+        """The world for a client in the process `within`, which belongs to `server`."""
+        return SimWorld(self, name, within.place, within, server)
 
     def membership(self, host: Host) -> Membership | None:
         """What a client on this host knows about the cluster's members."""

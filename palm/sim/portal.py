@@ -13,6 +13,7 @@ from typing import Callable, ContextManager, Iterable, Iterator, Protocol
 from palm.errors import PalmError
 from palm.ports.host import Executor, Signal
 from palm.runtime.client.engine import ClientEngine
+from palm.runtime.client.reporter import Reporter
 from palm.runtime.client.world import Feed, Offer
 from palm.runtime.security.membership import Membership
 from palm.sim.host import Host
@@ -38,10 +39,13 @@ class ClientCluster(Protocol):
 
 class SimWorld:
     """The world of one client process. `name`: its name in the simulation. `place`: the network's host that it runs on.
-    `within`: the process that it belongs to, if it has none of its own."""
+    `within`: the process that it belongs to, if it has none of its own, and `server`: the server that runs there."""
 
-    def __init__(self, cluster: ClientCluster, name: str, place: str, within: Host | None = None) -> None:
+    def __init__(
+        self, cluster: ClientCluster, name: str, place: str, within: Host | None = None, server: str = ""
+    ) -> None:
         self.name = name
+        self._server = server
         self.warn: Callable[[str], None] | None = None
         self._within = within
         self._cluster = cluster
@@ -79,6 +83,7 @@ class SimWorld:
                 ready(None, error)
             else:
                 self._cluster.connecting.discard(self.name)
+                Reporter(engine, self._server)
                 ready(engine, None)
 
         host.spawn(start(), "start")

@@ -1,8 +1,9 @@
-"""The gateway's page in a browser, beside a real cluster."""
+"""The dashboard in a browser, with a real cluster."""
 
 from __future__ import annotations
 
 import os
+import re
 import threading
 import time
 import urllib.error
@@ -15,14 +16,16 @@ import msgspec
 import pytest
 from playwright.sync_api import Browser, Page, expect
 
+from palm import Client
 from palm.client.dead_letters import DeadLetter, DeadLetterStore
 from palm.core.message import FunctionCounts, Instance, Peer, Pong
+from palm.errors import HandlerFailed, JobCancelled
 from palm.gateway.history import Minute
 from palm.gateway.live import snapshot
-from palm.runtime.client.activity import Activity
-from palm.runtime.client.running_jobs import RunningJob
+from palm.runtime.client.cluster_totals import ClusterTotals
+from palm.runtime.client.observer import ClientView, Observation
 from palm.runtime.client.survey import InstanceStatus
-from palm.wire.client_record import JobRecord
+from palm.wire.client_record import ClientRecord, JobRecord
 from tests.gateway.conftest import Served, gateway
 from tests.support.cluster import cluster
 
@@ -44,7 +47,7 @@ def served(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Served]:
 
 @pytest.fixture
 def opened(browser: Browser) -> Iterator[Open]:
-    """Opens the page; fails at the end if its script raised, or if it asked anybody but its gateway."""
+    """Opens the page. The test fails if its script raised, or if it sent a request anywhere but to its gateway."""
     wrong: list[str] = []
     contexts = []
 
@@ -63,8 +66,8 @@ def opened(browser: Browser) -> Iterator[Open]:
     assert wrong == []
 
 
-def test_it_shows_who_is_busy_in_what_as_it_happens(opened: Open, served: Served) -> None:
-    """Without being loaded again."""
+def test_page_shows_a_busy_instance_live(opened: Open, served: Served) -> None:
+    """It updates without a reload."""
     shown = opened(served.url)
     expect(shown.locator("#servers")).to_contain_text("1 instance: 1 idle", timeout=20_000)
     url = f"{served.url}/call/letters.nap"
@@ -76,16 +79,16 @@ def test_it_shows_who_is_busy_in_what_as_it_happens(opened: Open, served: Served
     expect(shown.locator("#servers")).to_contain_text("1 instance: 1 idle", timeout=20_000)
 
 
-def test_the_last_hour_is_that_of_the_gateway_before_it(
+def test_last_hour_includes_the_previous_gateway(
     opened: Open, served: Served, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    """Of all functions, and of one that does nothing now; errors have a line of their own."""
+    """There is a chart for all functions and one for each, even if it is idle now. Errors have their own line."""
     monkeypatch.setenv("PALM_DLQ", str(tmp_path))
     minute = int(time.time() // 60) - 5
     hour = {minute + number: Minute(60.0, {"letters.odd": (600, 300 * number)}) for number in range(2)}
     (tmp_path / "hour-palm.json").write_bytes(msgspec.json.encode(hour))
     shown = opened(gateway(served.cluster).url)
-    expect(shown.locator("#hour")).to_contain_text("1,200 messages, 300 errors; at most 10 messages/s", timeout=20_000)
+    expect(shown.locator("#hour")).to_contain_text("1,200 messages, 300 errors; peak 10 messages/s", timeout=20_000)
     expect(shown.locator("#functions")).to_contain_text("letters.odd")
     for lines in ("#hour", "#functions tr:has-text('letters.odd')"):
         expect(shown.locator(f"{lines} path.ended")).to_have_count(1)
@@ -96,92 +99,129 @@ def test_the_last_hour_is_that_of_the_gateway_before_it(
 
 
 def test_dead_letters_are_text(opened: Open, served: Served) -> None:
-    """With their evidence, and their payload once somebody opens one."""
+    """Their evidence and payload are never interpreted as HTML."""
     shown = opened(served.url)
-    shown.locator("#letters summary").first.click(timeout=20_000)
-    expect(shown.locator("#letters pre").first).to_have_text(f"{EVIL}\\xff")
-    expect(shown.locator("#letters")).to_contain_text(f"three instances died with it {EVIL}")
+    shown.locator("#dead-letters summary").first.click(timeout=20_000)
+    expect(shown.locator("#dead-letters pre").first).to_have_text(f"{EVIL}\\xff")
+    expect(shown.locator("#dead-letters")).to_contain_text(f"three instances died with it {EVIL}")
     assert shown.evaluate("window.pwned") is None
 
 
 def test_dead_letters_are_replayed_and_purged(opened: Open, served: Served) -> None:
-    """What was delivered is gone, as is what somebody wants no more. What fails again stays."""
+    """Delivered and purged letters are removed. One that fails again stays."""
     store = DeadLetterStore(os.environ["PALM_DLQ"], "palm")
     routes = ("letters.shout", "letters.odd", "letters.echo")
     store.keep("client", 1, [DeadLetter(0, b"harbour", [route], "") for route in routes])
     shown = opened(served.url)
     shown.on("dialog", lambda dialog: dialog.accept())
     for route, button, said in (
-        ("letters.shout", "Replay", "delivered to letters.shout: HARBOUR"),
-        ("letters.odd", "Replay", "not delivered: letters.odd raised"),
-        ("letters.echo", "Purge", "removed"),
+        ("letters.shout", "Replay", "Delivered to letters.shout: HARBOUR"),
+        ("letters.odd", "Replay", "Replay failed: letters.odd raised"),
+        ("letters.echo", "Purge", "Deleted the dead letter"),
     ):
-        letter = shown.locator("#letters details", has_text=route)
+        letter = shown.locator("#dead-letters details", has_text=route)
         letter.locator("summary").click(timeout=20_000)
         letter.get_by_role("button", name=button).click()
-        expect(shown.locator("#letter-said")).to_contain_text(said, timeout=20_000)
+        expect(shown.locator("#notice")).to_contain_text(said, timeout=20_000)
     assert [one.letter.route for one in store.headings()] == [["letters.die"], ["letters.odd"]]
-    expect(shown.locator("#letters details")).to_have_count(2, timeout=20_000)
+    expect(shown.locator("#dead-letters details")).to_have_count(2, timeout=20_000)
 
 
-def test_the_last_error_of_a_function_names_file_and_line(opened: Open, served: Served) -> None:
-    """And is text."""
+def test_last_error_has_its_location_and_traceback(opened: Open, served: Served) -> None:
+    """Both are shown as text."""
     with pytest.raises(urllib.error.HTTPError):
         urllib.request.urlopen(f"{served.url}/call/letters.odd", EVIL.encode(), timeout=20)
     shown = opened(served.url)
     expect(shown.locator("#errors")).to_contain_text("letters.py, line ", timeout=20_000)
-    expect(shown.locator("#errors")).to_contain_text(EVIL)
+    shown.locator("#errors summary").first.click()
+    expect(shown.locator("#errors pre").first).to_be_visible()
+    expect(shown.locator("#errors pre").first).to_contain_text(re.compile(f"Traceback.*{re.escape(EVIL)}", re.DOTALL))
     assert shown.evaluate("window.pwned") is None
 
 
-def test_it_asks_for_the_token(opened: Open, served: Served, tmp_path: Path) -> None:
-    """A wrong one is said to be wrong."""
+def test_page_asks_for_a_token(opened: Open, served: Served, tmp_path: Path) -> None:
+    """A wrong token is reported, and a read token shows no buttons."""
     (tmp_path / "token").write_text(TOKEN)
-    shown = opened(gateway(served.cluster, "--token-file", str(tmp_path / "token")).url)
+    shown = opened(gateway(served.cluster, "--read-token-file", str(tmp_path / "token")).url)
     for given, said in (("wrong", "the token is wrong"), (TOKEN, "live")):
         shown.get_by_label("token").fill(given, timeout=20_000)
         shown.get_by_role("button", name="Open").click()
         expect(shown.locator("#live")).to_have_text(said, timeout=20_000)
+    expect(shown.locator("#servers")).to_contain_text("letters")
+    expect(shown.get_by_role("button", name="Drain")).to_have_count(0)
 
 
-def standings(count: int) -> Iterator[InstanceStatus]:
+def statuses(count: int) -> Iterator[InstanceStatus]:
     for number in range(count):
-        instance = Instance(
-            server=f"server{number // 200}", peer=Peer(f"{number:020x}"), address="", functions=(), host="host" * 20
-        )
+        peer, server = Peer(f"{number:020x}"), f"server{number // 200}"
+        instance = Instance(server=server, peer=peer, address="", functions=(), host="host" * 20, term=1)
         pong = Pong(1, in_flight=number % 3, busy_us=2_000_000 * (number == 7), busy_in="render")
         yield InstanceStatus(instance, pong, functions=(FunctionCounts("f" * 128, 9, 1, 1, 9, 9, (0, 9)),))
 
 
 @pytest.mark.parametrize("count", [1, 50, 1000])
 @pytest.mark.parametrize(("width", "scheme"), [(1280, "light"), (390, "dark")])
-def test_it_fits_any_number_of_instances(opened: Open, served: Served, count: int, width: int, scheme: str) -> None:
-    """What needs a look comes first, all are there on demand, and no page is wider than its window."""
+def test_page_fits_any_number_of_instances(opened: Open, served: Served, count: int, width: int, scheme: str) -> None:
+    """Busy instances come first, all are listed on request, and the page is never wider than its window."""
     shown = opened(served.url, width, scheme)
     expect(shown.locator("#live")).to_have_text("live", timeout=20_000)
-    activity = Activity()
+    route = "server0.f -> " * 99 + "server0.g"
+    jobs = [JobRecord(number, route, 7, "w" * 999, 90, 3, 4, total=20) for number in range(min(count, 200))]
+    client = ClientView(ClientRecord(EVIL, "host", jobs), 0.0, None)
+    observation, totals = Observation(list(statuses(count)), {Peer("x"): client}), ClusterTotals()
     for now_s in (0.0, 1.0):
-        activity.record(standings(count), now_s)
-    job = RunningJob(Peer("x"), EVIL, "host", JobRecord(1, "server0.f -> " * 99, 7, "w" * 999, 90, 3, 4))
-    said = snapshot(list(standings(count)), activity) | {"jobs": [job.as_dict()] * (jobs := min(count, 200))}
-    # In one go, as the next event of the real cluster may come at any time.
+        totals.record(observation, now_s)
+    # A single script, because the next event of the real cluster may arrive at any time.
     seen = shown.evaluate(
-        """said => {
-            palmGateway.show(said);
-            const button = document.querySelector("#servers button");
-            const first = document.querySelector("#servers tbody tr");
+        """snapshot => {
+            palmGateway.show(snapshot);
             const jobs = document.querySelector("#jobs");
-            const seen = {width: document.documentElement.scrollWidth, first: first.textContent, jobs: jobs.innerText,
-                listed: jobs.querySelectorAll("tr").length};
-            if (button) button.click();
-            document.querySelector("#all-jobs").click();
-            seen.all = jobs.querySelectorAll("tr").length;
+            const seen = {width: document.documentElement.scrollWidth, jobs: jobs.innerText,
+                first: document.querySelector("#servers tbody tr").textContent,
+                done: jobs.querySelector(".bar .done").getAttribute("width"),
+                listed: jobs.querySelectorAll("tbody tr").length};
+            document.querySelector("#servers .more")?.click();
+            jobs.querySelector(".more")?.click();
+            seen.all = jobs.querySelectorAll("tbody tr").length;
             seen.rows = document.querySelector("#servers tbody").rows.length;
             return seen;
         }""",
-        said,
+        snapshot(observation, totals),
     )
-    assert seen["width"] <= width and EVIL in seen["jobs"] and "3 of 4 messages ended so far" in seen["jobs"]
-    assert (seen["listed"], seen["all"]) == (min(jobs, 8), jobs)
+    assert seen["width"] <= width and EVIL in seen["jobs"] and "3 of 20 messages ended" in seen["jobs"]
+    assert (seen["done"], seen["listed"], seen["all"]) == ("15%", min(len(jobs), 8), len(jobs))
     assert seen["rows"] == min(count, 200)
     assert ("in render for 2.0 s" in seen["first"]) == (count > 7)
+
+
+def test_operator_reads_logs_drains_an_instance_and_cancels_a_job(opened: Open, served: Served) -> None:
+    """The drained server's absence becomes the first problem, on the first screen, and holds up the job."""
+    spare = served.cluster.serve("--name", "spare")
+    shown = opened(served.url)
+    shown.on("dialog", lambda dialog: dialog.accept())
+    with Client(served.cluster.endpoint, name="nightly") as client:
+        with pytest.raises(HandlerFailed):
+            client.call("spare.odd", EVIL.encode())
+        results = client.submit(client.job([b"0.05"] * 20_000, "spare.nap", window=8))
+        next(results)
+        server = shown.locator("#servers section[data-key=spare]")
+        expect(server).to_contain_text(re.compile(r"\d+%\s*\d+ MiB"), timeout=20_000)
+        server.get_by_role("button", name="Logs").click()
+        expect(shown.locator("#log-lines")).to_contain_text(EVIL, timeout=20_000)
+        shown.get_by_role("button", name="Close").click()
+
+        server.get_by_role("button", name="Drain").click()
+        assert spare.wait(60) == 0
+        problem = shown.locator(".problem").first
+        expect(problem).to_contain_text("Server spare has no instance", timeout=20_000)
+        expect(problem).to_be_in_viewport()
+        job = shown.locator("#jobs tr", has_text="nightly")
+        expect(job).to_contain_text("no live instance of spare", timeout=20_000)
+        expect(job).to_contain_text("of 20,000 messages ended")
+        expect(shown.locator("#routes [data-stage='spare.nap']")).to_contain_text("no instance")
+
+        job.get_by_role("button", name="Cancel").click()
+        expect(shown.locator("#notice")).to_have_text("Cancelled the job to spare.nap.", timeout=30_000)
+        with pytest.raises(JobCancelled):
+            list(results)
+    assert shown.evaluate("window.pwned") is None

@@ -13,10 +13,9 @@ from palm.core.route import Stage, parse_route
 from palm.errors import BadRequest, JobCancelled
 from palm.runtime.client.cancelling import cancel_job
 from palm.runtime.client.observer import observe
-from palm.runtime.client.reporter import Reporter
 from palm.runtime.client.route_text import edges_in, route_text, stages_in
 from palm.runtime.client.running_jobs import RunningJob
-from palm.testing import Simulation, simulate
+from palm.testing import simulate
 
 
 class Naps(RegisteredServer):
@@ -29,12 +28,6 @@ class Naps(RegisteredServer):
         raise ConnectionError("the database is down")
 
 
-def reporting_client(sim: Simulation) -> Client:
-    client = sim.client()
-    Reporter(client.connect())
-    return client
-
-
 def registry_revision(client: Client) -> int:
     return client.operate(lambda engine: engine.host.registry.get("/palm/")).revision
 
@@ -42,7 +35,7 @@ def registry_revision(client: Client) -> int:
 def test_stalled_jobs_are_listed_with_what_they_wait_for() -> None:
     """The longest stalled come first, and a job disappears when it ends."""
     with simulate(Naps, name="naps", seed=1) as sim:
-        first, later, observer = reporting_client(sim), reporting_client(sim), sim.client()
+        first, later, observer = sim.client(), sim.client(), sim.client()
         assert first.call("naps.nap", b"0") == b"0"
         sim.run(20)
         assert observer.running_jobs() == [], "a client that has finished its calls waits for nothing"
@@ -65,7 +58,7 @@ def test_stalled_jobs_are_listed_with_what_they_wait_for() -> None:
 def test_progress_is_measured_against_the_length_of_the_source() -> None:
     """The time remaining follows from the recent rate."""
     with simulate(Naps, name="naps", seed=1) as sim:
-        client, observer = reporting_client(sim), sim.client()
+        client, observer = sim.client(), sim.client()
         job = client.job([b"0.5", b"not a number"] * 1000, "naps.nap", window=8, errors="skip")
         client.submit(job)
         sim.run(60)
@@ -79,7 +72,7 @@ def test_progress_is_measured_against_the_length_of_the_source() -> None:
 
 def test_a_generator_has_no_total_and_no_estimate() -> None:
     with simulate(Naps, name="naps", seed=1) as sim:
-        client, observer = reporting_client(sim), sim.client()
+        client, observer = sim.client(), sim.client()
         results = client.submit(client.job((b"1" for _ in range(30)), "naps.nap", window=5))
         for _ in range(8):
             next(results)
@@ -91,7 +84,8 @@ def test_a_generator_has_no_total_and_no_estimate() -> None:
 
 def test_a_busy_client_writes_nothing_to_the_registry() -> None:
     with simulate(Naps, name="naps", seed=1) as sim:
-        client, observer = reporting_client(sim), sim.client()
+        client, observer = sim.client(), sim.client()
+        client.connect()
         sim.run(5)
         before = registry_revision(observer)
         job = client.job([b"1", b"1", b"7"] * 20, "naps.nap")
@@ -105,7 +99,7 @@ def test_a_busy_client_writes_nothing_to_the_registry() -> None:
 def test_a_client_without_links_writes_its_job_once() -> None:
     """Its server has no instance, so it has to use the registry. Readers extrapolate the times."""
     with simulate(Naps, name="naps", seed=1) as sim:
-        client, observer = reporting_client(sim), sim.client()
+        client, observer = sim.client(), sim.client()
         results = client.submit(client.job([b""], "nobody.f"))
         sim.run(10)
         before = registry_revision(observer)
@@ -117,15 +111,15 @@ def test_a_client_without_links_writes_its_job_once() -> None:
 
 def test_backlog_is_counted_for_a_server_without_instances_until_it_is_worked_off() -> None:
     with simulate(Naps, name="naps", seed=1) as sim:
-        client, observer = reporting_client(sim), sim.client()
+        client, observer = sim.client(), sim.client()
         results = client.submit(client.job(iter([b"0"] * 3), "late.nap"))
         sim.run(4)
         assert observer.operate(observe).backlog() == {"late": 1}, "a generator of unknown length counts as one"
-        more = client.submit(client.job([b"0"] * 5000, ["late.nap", "naps.nap"]))
+        more = client.submit(client.job([b"0"] * 500, ["late.nap", "naps.nap"]))
         sim.run(2)
-        assert observer.operate(observe).backlog() == {"late": 5001, "naps": 5000}
+        assert observer.operate(observe).backlog() == {"late": 501, "naps": 500}
         sim.serve(Naps, name="late")
-        assert (len(list(results)), len(list(more))) == (3, 5000)
+        assert (len(list(results)), len(list(more))) == (3, 500)
         sim.run(2)
         assert observer.operate(observe).backlog() == {}
 
@@ -137,7 +131,7 @@ def test_a_job_with_a_reduction_is_listed_once() -> None:
 
     with simulate(Naps, name="naps", seed=1) as sim:
         sim.serve(Last, name="last")
-        client, observer = reporting_client(sim), sim.client()
+        client, observer = sim.client(), sim.client()
         results = client.submit(client.job([b"1", b"12"], ["naps.nap", "last.of", "naps.nap"]))
         sim.run(21)
         [running] = observer.running_jobs()
@@ -147,7 +141,7 @@ def test_a_job_with_a_reduction_is_listed_once() -> None:
 
 def test_only_unanswered_calls_are_listed() -> None:
     with simulate(Naps, name="naps", seed=1) as sim:
-        client, observer = reporting_client(sim), sim.client()
+        client, observer = sim.client(), sim.client()
         engine, seen = observer.connect(), list[RunningJob]()
         for _ in range(3):
             client.call("naps.nap", b"0")
@@ -165,7 +159,7 @@ def test_only_unanswered_calls_are_listed() -> None:
 
 def test_a_function_that_keeps_retrying_is_named_with_its_error() -> None:
     with simulate(Naps, name="naps", seed=1) as sim:
-        client, observer = reporting_client(sim), sim.client()
+        client, observer = sim.client(), sim.client()
         results = client.submit(client.job([b"0"], ["naps.nap", "naps.query"]))
         for pause_s in (8, 300):  # by then the pauses between tries last a minute
             sim.run(pause_s)
@@ -179,7 +173,7 @@ def test_a_function_that_keeps_retrying_is_named_with_its_error() -> None:
 def test_a_cancelled_job_ends_with_an_error(route: str) -> None:
     """Even with errors="skip" it does not look complete, and the client's other job continues."""
     with simulate(Naps, name="naps", seed=1) as sim:
-        client, operator = reporting_client(sim), sim.client()
+        client, operator = sim.client(), sim.client()
         results = client.submit(client.job([b"1"] * 100, route, errors="skip"))
         sim.run(3)
         other = client.submit(client.job([b""], "absent.f"))

@@ -9,13 +9,16 @@ import pytest
 
 import palm
 from palm import RegisteredServer
-from palm.errors import AuthRefused, BadRequest, Forbidden, MessageFailed, PalmError
+from palm.errors import AuthRefused, BadRequest, Forbidden, JobCancelled, MessageFailed, PalmError
+from palm.runtime.client.cancelling import cancel_job
 from palm.runtime.client.engine import ClientEngine
-from palm.runtime.client.reporter import Reporter
+from palm.runtime.client.observer import observe
+from palm.runtime.client.survey import recent_logs
 from palm.runtime.security.secure_mode import open_again, secure, security
 from palm.sim.registry.client import RegistrySettings
 from palm.sim.registry.server import PASSWORD, USER
 from palm.testing.simulate import Simulation
+from palm.wire.monitoring import CancelJob, encode_monitoring
 from palm.wire.record import client_key, kind_key
 from palm.wire.secure_record import MemberRecord, secure_key
 
@@ -77,10 +80,37 @@ def test_a_function_that_names_its_callers_runs_for_nobody_else(sim: Simulation)
     assert any("a secret" in error for error in errors[operator]) and errors[client] == {""}, "it is of the log"
 
 
+def test_only_operators_cancel_jobs_and_read_tracebacks(sim: Simulation) -> None:
+    """The instance enforces it, whatever the requesting client checks."""
+    operator, client, owner = sim.client(), sim.client(), sim.client()
+    operator.operate(partial(secure, patience=PATIENCE))
+    assert client.operate(stand_with_clients)
+    assert list(owner.map([b"x"] * 50, "echo.fail", errors="skip")) == []  # enough for both instances to log an error
+    waiting = owner.submit(owner.job([b""], "nobody.f"))
+    sim.run(8)
+    seen = {one: one.operate(observe) for one in (operator, client)}
+    tracebacks = {
+        one: str([status.report.functions for status in seen[one].instances if status.report]) for one in seen
+    }
+    assert "a secret" in tracebacks[operator] and "a secret" not in tracebacks[client]
+    [job] = seen[client].jobs()
+    relay = seen[client].clients[job.client].relay
+    assert relay is not None
+    assert operator.operate(partial(recent_logs, peer=relay, count=10))
+    assert client.operate(partial(recent_logs, peer=relay, count=10)) == []
+
+    with pytest.raises(BadRequest, match="only operators may cancel jobs"):
+        client.operate(partial(cancel_job, job_id=job.id))
+    client.connect().host.transport.send(relay, encode_monitoring(CancelJob(job.client, job.job.number)))
+    sim.run(2)
+    operator.operate(partial(cancel_job, job_id=job.id))  # raises if the job is gone already
+    with pytest.raises(JobCancelled):
+        list(waiting)
+
+
 def test_jobs_of_all_members_are_listed(sim: Simulation) -> None:
     """Also of operators, whose records have a place of their own."""
     operator = sim.client()
-    Reporter(operator.connect())
     operator.operate(partial(secure, patience=PATIENCE))
     waiting = operator.submit(operator.job([b""], "nobody.f"))
     sim.run(8)

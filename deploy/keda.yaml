@@ -1,0 +1,25 @@
+# Scales the Deployment `shout` of kubernetes.yaml on its backlog, down to zero pods. Needs KEDA (https://keda.sh) and a
+# Prometheus that scrapes the gateway. Remove `replicas` from the Deployment, then: kubectl apply -f keda.yaml
+apiVersion: keda.sh/v1alpha1
+kind: ScaledObject
+metadata:
+  name: shout
+spec:
+  scaleTargetRef:
+    name: shout
+  minReplicaCount: 0 # use 1 or more if callers cannot wait for a pod to start, or if the server keeps a store in memory
+  maxReplicaCount: 20
+  pollingInterval: 10
+  cooldownPeriod: 300 # seconds without messages before the last pod is removed
+  triggers:
+    - type: prometheus
+      metadata:
+        serverAddress: http://prometheus:9090
+        # Messages that wait for the server or are in it. The second line keeps one pod while short calls come and go
+        # between scrapes. The last line gives 0 for a server that the gateway has not seen, but no value without a gateway.
+        query: |
+          (max(palm_backlog_messages{server="shout"}) + (sum(max by (function) (palm_messages_in_flight{server="shout"})) or vector(0))
+            + (max(rate(palm_messages_total{server="shout"}[1m]) > bool 0) or vector(0)))
+          or 0 * max(palm_registry_up)
+        threshold: "100" # messages per pod: about as many as one pod handles in the time that you are willing to wait
+        ignoreNullValues: "false" # keep the current number of pods if there is no value

@@ -1,0 +1,113 @@
+# Alert rules for a PALM cluster. After changing them, run: promtool test rules alerts_test.yml
+#
+# Every gateway reports the whole cluster, so the rules combine gateways with `max`, never with `sum`.
+groups:
+  - name: palm
+    rules:
+      - alert: PalmGatewayDown
+        expr: absent(palm_registry_up)
+        for: 2m
+        labels: { severity: critical }
+        annotations:
+          summary: No PALM gateway answers, so no other PALM alert can fire.
+          description: Check that `palm gateway` is running and that Prometheus has its read token.
+
+      - alert: PalmRegistryDown
+        expr: max(palm_registry_up) == 0
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: The gateway cannot read etcd.
+          description: Connected servers and clients keep working, but new ones cannot start. Check etcd.
+
+      - alert: PalmServerDown
+        expr: |
+          max by (server) (palm_instances{state=~"idle|working|busy"}) == 0
+          and max by (server) (max_over_time(palm_backlog_messages[1m])) > 0
+        for: 2m
+        labels: { severity: critical }
+        annotations:
+          summary: Messages are waiting for server {{ $labels.server }}, which has no working instance.
+          description: Read the log of its last instance, and start it again.
+
+      # Remove this rule, or exclude the server, if you scale a server to zero.
+      - alert: PalmServerLost
+        expr: |
+          max by (server) (palm_instances) == 0
+          and max by (server) (max_over_time(palm_instances[1h])) > 0
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: Server {{ $labels.server }} has lost its last instance.
+          description: Start it again, unless it was stopped on purpose.
+
+      - alert: PalmInstanceNotWorking
+        expr: max by (server, state) (palm_instances{state!~"idle|working|busy|draining"}) > 0
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: An instance of {{ $labels.server }} is in state "{{ $labels.state }}".
+          description: "`palm ps` shows which instance it is, and why."
+
+      - alert: PalmFunctionFailing
+        expr: |
+          max by (server, function) (rate(palm_messages_failed_total[5m]))
+          / max by (server, function) (rate(palm_messages_total[5m])) > 0.05
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.server }}.{{ $labels.function }} fails for {{ $value | humanizePercentage }} of its messages."
+          description: The dashboard shows the latest traceback.
+
+      - alert: PalmFunctionRetrying
+        expr: |
+          max by (server, function) (rate(palm_messages_retried_total[5m]))
+          > 0.2 * max by (server, function) (rate(palm_messages_total[5m]))
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.server }}.{{ $labels.function }} keeps retrying."
+          description: Check the service that it depends on. `palm why` names the error.
+
+      - alert: PalmMessagesExpiring
+        expr: |
+          max by (route) (rate(palm_messages_expired_total[5m]))
+          > 0.05 * max by (route) (rate(palm_messages_delivered_total[5m]))
+        for: 2m
+        labels: { severity: critical }
+        annotations:
+          summary: Messages to {{ $labels.route }} are missing their deadline.
+          description: Add instances of the bottleneck that the dashboard marks, or send less.
+
+      # The second line catches a route whose first message becomes a dead letter, where `increase` sees nothing.
+      - alert: PalmDeadLetters
+        expr: |
+          max by (route) (increase(palm_messages_dead_lettered_total[15m])) > 0
+          or max by (route) (palm_messages_dead_lettered_total > 0 unless palm_messages_dead_lettered_total offset 15m)
+        labels: { severity: warning }
+        annotations:
+          summary: Messages to {{ $labels.route }} have become dead letters.
+          description: Run `palm dlq` on the machine that sent them.
+
+      - alert: PalmJobStalled
+        expr: max by (route) (palm_job_stalled_seconds) > 600
+        labels: { severity: warning }
+        annotations:
+          summary: A job to {{ $labels.route }} has made no progress for {{ $value | humanizeDuration }}.
+          description: "`palm why` shows the cause."
+
+      - alert: PalmBacklogGrowing
+        expr: max by (server) (palm_backlog_messages > 1000 and deriv(palm_backlog_messages[10m]) > 0)
+        for: 30m
+        labels: { severity: warning }
+        annotations:
+          summary: The backlog of server {{ $labels.server }} has been growing for half an hour.
+          description: Add instances of the bottleneck that the dashboard marks.
+
+      - alert: PalmRegistryNearlyFull
+        expr: max(palm_registry_size_bytes / (palm_registry_quota_bytes > 0)) > 0.8
+        for: 5m
+        labels: { severity: critical }
+        annotations:
+          summary: etcd has used {{ $value | humanizePercentage }} of its storage quota.
+          description: A full etcd stops new servers and clients from starting. Compact and defragment it.

@@ -1,0 +1,173 @@
+"""The dashboard's data for simulated incidents: problems, and the route graph."""
+
+from __future__ import annotations
+
+import time
+from typing import Any
+
+import palm
+from palm import RegisteredServer
+from palm.core.message import Instance, Peer
+from palm.gateway.alerts import LOST_SERVER_SHOWN_S
+from palm.gateway.live import snapshot
+from palm.runtime.client.cluster_totals import ClusterTotals
+from palm.runtime.client.observer import Observation, Observer
+from palm.runtime.client.survey import InstanceStatus
+from palm.testing import Simulation, simulate
+
+
+class Steps(RegisteredServer):
+    def quick(self, message: bytes) -> bytes:
+        time.sleep(0.01)
+        return message
+
+    def slow(self, message: bytes) -> bytes:
+        time.sleep(0.2)
+        return message
+
+    def endless(self, message: bytes) -> None:
+        time.sleep(1000)
+
+    def fail(self, message: bytes) -> bytes:
+        time.sleep(0.1)
+        raise KeyError("no such customer")
+
+    def forward(self, route: bytes) -> Any:
+        """Call the first stage of a comma-separated list with the rest of it."""
+        stage, _, rest = route.partition(b",")
+        return self.call(stage.decode(), rest, timeout=500)
+
+    @palm.function(retries=100, backoff=2)
+    def query(self, message: bytes) -> bytes:
+        raise ConnectionError("the database is down")
+
+
+class Dashboard:
+    """Servers `a`, `b` and `c`, a client, and what a gateway would show of them."""
+
+    def __init__(self, sim: Simulation) -> None:
+        for name in "bc":
+            sim.serve(Steps, name=name)
+        sim.run(1)
+        self._sim, self._gateway, self._client = sim, sim.client(), sim.client()
+        self._observer, self._totals = Observer(self._gateway.connect()), ClusterTotals()
+        self._jobs: list[palm.Job] = []
+        self.after(0)
+
+    def start(self, payloads: list[bytes], route: Any, **options: Any) -> None:
+        self._jobs.append(self._client.job(payloads, route, errors="skip", **options))
+        self._client.submit(self._jobs[-1])
+
+    def after(self, seconds: float) -> dict[str, Any]:
+        self._sim.run(seconds)
+        observation = self._gateway.operate(lambda engine: self._observer.observe())
+        self._totals.record(observation, self._sim.now)
+        return snapshot(observation, self._totals)
+
+    def __enter__(self) -> Dashboard:
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        for job in self._jobs:
+            job.cancel()
+
+
+def titles(page: dict[str, Any]) -> list[tuple[str, str]]:
+    return [(problem["severity"], problem["title"]) for problem in page["problems"]]
+
+
+def bottlenecks(page: dict[str, Any]) -> list[str]:
+    return [node["id"] for node in page["graph"]["nodes"] if node["bottleneck"]]
+
+
+def test_a_busy_pipeline_is_no_problem_and_its_slowest_stage_is_marked() -> None:
+    with simulate(Steps, name="a", seed=1) as sim, Dashboard(sim) as dashboard:
+        dashboard.start([b""] * 2000, ["a.quick", "b.slow", "c.quick"], window=50)
+        dashboard.after(8)
+        page = dashboard.after(11)
+    assert titles(page) == [] and bottlenecks(page) == ["b.slow"]
+    assert [(node["id"], node["column"]) for node in page["graph"]["nodes"]] == [
+        ("a.quick", 0),
+        ("b.slow", 1),
+        ("c.quick", 2),
+    ]
+
+
+def test_a_slow_nested_call_is_the_bottleneck_of_its_caller() -> None:
+    with simulate(Steps, name="a", seed=1) as sim, Dashboard(sim) as dashboard:
+        dashboard.start([b"b.slow"] * 500, "a.forward", window=50)
+        page = dashboard.after(10)
+    assert page["graph"]["edges"] == [{"from": "a.forward", "to": "b.slow", "kind": "call"}]
+    assert bottlenecks(page) == ["b.slow"]
+
+
+def test_a_lost_server_comes_first_with_what_waits_for_it() -> None:
+    with simulate(Steps, name="a", seed=1) as sim, Dashboard(sim) as dashboard:
+        dashboard.start([b""] * 500, "c.fail")
+        sim.crash("b[0]")
+        sim.run(6)
+        for _ in range(2):
+            dashboard.start([b""] * 100, ["a.quick", "b.quick"])
+        page = dashboard.after(8)
+    assert titles(page) == [
+        ("critical", "Server b has no instance"),
+        ("critical", "c.fail fails for 100% of its messages"),
+    ]
+    assert page["problems"][0]["cause"].endswith("Waiting for it: 2 jobs and 200 messages.") and page["missing"] == [
+        "b"
+    ]
+    assert 'raise KeyError("no such customer")' in page["errors"][0]["traceback"]
+
+
+def test_nested_calls_are_followed_to_the_function_that_keeps_retrying() -> None:
+    with simulate(Steps, name="a", seed=1) as sim, Dashboard(sim) as dashboard:
+        dashboard.start([b"b.forward,c.query"], "a.forward")
+        page = dashboard.after(10)
+    [job] = [one for one in page["jobs"] if one["route"] == "a.forward"]
+    assert job["cause"].startswith(
+        "a is waiting for a nested call to b.forward: b is waiting for a nested call to c.query: c.query keeps retrying"
+    )
+    assert titles(page) == [("critical", "c.query keeps retrying")]
+    assert page["problems"][0]["cause"].endswith("ConnectionError: the database is down")
+
+
+def test_a_cycle_of_nested_calls_is_named_as_a_possible_deadlock() -> None:
+    with simulate(Steps, name="a", seed=1) as sim, Dashboard(sim) as dashboard:
+        dashboard.start([b"b.forward,a.quick"], "a.forward")
+        page = dashboard.after(10)
+    assert page["jobs"] and all(one["cause"].endswith("may be a deadlock") for one in page["jobs"])
+
+
+def test_a_slow_function_becomes_a_problem_after_a_minute() -> None:
+    with simulate(Steps, name="a", seed=1) as sim, Dashboard(sim) as dashboard:
+        dashboard.start([b""], "a.endless")
+        assert titles(dashboard.after(20)) == []
+        [problem] = dashboard.after(45)["problems"]
+    assert problem["title"].startswith("1 job to a.endless: no progress for 6") and "in endless" in problem["cause"]
+
+
+def test_expiring_messages_are_a_problem_until_they_stop() -> None:
+    with simulate(Steps, name="a", seed=1) as sim, Dashboard(sim) as dashboard:
+        dashboard.start([b""] * 50, "a.slow", deadline=1)
+        assert titles(dashboard.after(15)) == [("critical", "Messages to a.slow are expiring")]
+        assert titles(dashboard.after(65)) == []
+
+
+def test_a_frozen_instance_and_an_unavailable_registry_are_both_shown() -> None:
+    with simulate(Steps, name="a", seed=1) as sim, Dashboard(sim) as dashboard:
+        sim.registry_down(30)
+        sim.freeze("a[0]", 30)
+        assert titles(dashboard.after(5)) == [
+            ("critical", "The registry is unavailable"),
+            ("critical", "Server a: 1 of 1 instance not working"),
+        ]
+
+
+def test_a_server_that_nobody_waits_for_is_a_warning_for_a_while() -> None:
+    """It may have been stopped on purpose."""
+    totals, empty = ClusterTotals(), Observation([], {})
+    totals.record(Observation([InstanceStatus(Instance(server="a", peer=Peer("1"), address="", functions=()))], {}), 0)
+    totals.record(empty, LOST_SERVER_SHOWN_S)
+    assert titles(snapshot(empty, totals)) == [("warning", "Server a has no instance")]
+    totals.record(empty, LOST_SERVER_SHOWN_S + 1)
+    assert titles(snapshot(empty, totals)) == []
