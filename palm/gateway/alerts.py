@@ -25,6 +25,7 @@ STALLED_AFTER_S = 60
 ADVICE_BY_STATE = {
     "stuck": "Find the call with `py-spy dump --pid {pid}` on {host}, or restart the process.",
     "unreachable": "Check that process {pid} is running on {host}, and that the gateway can reach its port.",
+    "unhealthy": "Fix that cause. The instance takes messages again as soon as it recovers.",
     "refuses": "Check that the instance and the gateway use compatible releases and the same namespace.",
 }
 

@@ -214,6 +214,7 @@ def test_operator_reads_logs_drains_an_instance_and_cancels_a_job(opened: Open, 
         assert spare.wait(60) == 0
         problem = shown.locator(".problem").first
         expect(problem).to_contain_text("Server spare has no instance", timeout=20_000)
+        shown.evaluate("scrollTo(0, 0)")
         expect(problem).to_be_in_viewport()
         job = shown.locator("#jobs tr", has_text="nightly")
         expect(job).to_contain_text("no live instance of spare", timeout=20_000)
