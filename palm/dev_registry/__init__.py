@@ -1,1 +1,1 @@
-"""The registry that the first `palm run` serves where there is no etcd."""
+"""The development registry, which the first `palm run` on a machine starts if there is no etcd."""

@@ -1,8 +1,8 @@
-"""The embedded registry: the rules of `palm.fake_etcd` behind etcd's own v3 API, for development and for tests.
+"""The development registry: `palm.fake_etcd` served through etcd's v3 gRPC API, for development and tests.
 
-One process, one member, nothing on disk: what it holds ends with it. Any etcd client can talk to it (KV, Lease and
-Watch, and what clients ask beside: Status, MemberList, Alarm, and Auth as when it is off); a method that is missing
-answers UNIMPLEMENTED. All state is touched on the event loop only, so one request is one step of the `Etcd`.
+It is a single in-memory member, so its data is lost when it exits. Any etcd client can use it. It supports KV, Lease
+and Watch, plus Status, MemberList, Alarm, and Auth as if authentication were disabled; other methods return
+UNIMPLEMENTED. All state is accessed on the event loop, so each request is atomic.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from contextlib import contextmanager
 from secrets import randbits
 from typing import Any, Protocol, TypeVar
 
-# grpc writes its own lines about a taken port; we say it once, ourselves. It reads this when it is imported.
+# Silence gRPC's own logging about a port in use, which is reported below. gRPC reads this variable on import.
 os.environ.setdefault("GRPC_VERBOSITY", "NONE")
 
 import grpc
@@ -36,25 +36,25 @@ Context = grpc.aio.ServicerContext[Any, Any]
 MEMBER_ID = 1
 RAFT_TERM = 1
 VERSION = "3.5.0+palm"
-"""Of the API that is served; etcd's own tools want to read a version."""
+"""The API version to report. etcd's tools require one."""
 VERSION_IN_TURN = f"{VERSION}.run"
-"""Of a registry that the next `palm run` serves when this process ends."""
+"""The version reported by a registry that another `palm run` will take over when this process exits."""
 
 QUOTA_BYTES = 256 * 2**20
-"""Writes are refused while keys, values and their history take more memory than this."""
+"""Writes are rejected while keys, values and their history use more memory than this."""
 HISTORY_BYTES = 16 * 2**20
-"""The history is compacted each time this much has been written, which keeps between one and two such amounts."""
+"""The history is compacted each time this much has been written, so one to two times this amount is retained."""
 
-CUT_OFF_S = 1.0
-"""How long calls may take to end once they are cut off."""
+CANCEL_TIMEOUT_S = 1.0
+"""How long cancelled calls may take to finish at shutdown."""
 
 _NANOSECONDS = 1_000_000_000
 
 _OPTIONS = (
-    ("grpc.so_reuseport", 0),  # else two registries on one port both start, and each gets some of the calls
+    ("grpc.so_reuseport", 0),  # otherwise two registries could share a port and split the calls
     ("grpc.max_receive_message_length", MAX_REQUEST_BYTES + FRAME_OVERHEAD_BYTES),
     ("grpc.max_send_message_length", -1),
-    # etcd bears a ping each five seconds; grpc's own default ends the connection of a client that keeps it alive so.
+    # etcd allows a keepalive ping every five seconds, whereas gRPC's default would disconnect such a client.
     ("grpc.http2.min_ping_interval_without_data_ms", 5_000),
     ("grpc.http2.min_recv_ping_interval_without_data_ms", 5_000),
     ("grpc.keepalive_permit_without_calls", 1),
@@ -67,14 +67,14 @@ class Response(Protocol):
 
 
 class EmbeddedRegistry:
-    """One registry on one port. `start` it once, on the event loop that is to serve it."""
+    """An in-process registry server. Call `start` once, on the event loop that will serve it."""
 
     def __init__(self, *, in_turn: bool = False) -> None:
         self._version = VERSION_IN_TURN if in_turn else VERSION
-        # Who watched its predecessor sees that it is another store.
+        # A new cluster ID tells the clients of a previous registry that this is a different store.
         self._cluster_id = randbits(63)
-        # Revisions below any predecessor's: so all see that what it knew is lost, and who leads here first does not
-        # replace stores by an empty one.
+        # Start below the revisions of any previous registry. Clients then detect that data was lost, and the first
+        # leader elected here does not replace a server's store with an empty one.
         began_ms = time.time_ns() // 1_000_000
         self._etcd = Etcd(first_revision=2**42 - began_ms, quota_bytes=QUOTA_BYTES)
         self._next_compaction = (self._etcd.revision, HISTORY_BYTES)
@@ -88,31 +88,33 @@ class EmbeddedRegistry:
         self._url = ""
 
     async def start(self, host: str = "127.0.0.1", port: int = 2379) -> int:
-        """Serve; the port, which the system chooses when `port` is 0. Raises OSError when the address cannot be had."""
+        """Start serving and return the port, which the system chooses if `port` is 0. Raises OSError if binding
+        fails.
+        """
         assert self._server is None, "a registry is started once"
         server = grpc.aio.server(options=_OPTIONS)
         server.add_generic_rpc_handlers(self._handlers())
         try:
             bound = server.add_insecure_port(f"[{host}]:{port}" if ":" in host else f"{host}:{port}")
         except RuntimeError as cause:
-            raise _why_not(host, port) from cause
+            raise _bind_error(host, port) from cause
         await server.start()
         self._server = server
         self._url = f"http://{host}:{bound}"
         return int(bound)
 
     async def aclose(self) -> None:
-        """Cut all calls off and free the port. Idempotent."""
+        """Cancel all calls and release the port. Idempotent."""
         server, self._server = self._server, None
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
         if server is not None:
             await server.stop(None)
-        if self._streams:  # grpc cancels them a moment later; where the loop does, it prints a traceback for each
-            await asyncio.wait(self._streams, timeout=CUT_OFF_S)
+        if self._streams:  # let gRPC cancel them; if the loop did, it would print tracebacks
+            await asyncio.wait(self._streams, timeout=CANCEL_TIMEOUT_S)
 
-    # -- single questions ----------------------------------------------------------------------------------------------
+    # -- unary calls --------------------------------------------------------------------------------------------------
 
     def _answer(self, call: Call, request: Any) -> Any:
         with self._step() as now:
@@ -145,7 +147,7 @@ class EmbeddedRegistry:
             yield self._answer(CALLS[wire.LEASE_KEEP_ALIVE.path], request)
 
     def _note_stream(self) -> None:
-        """The task at hand serves a call that lasts."""
+        """Register the current task as serving a streaming call."""
         task = asyncio.current_task()
         assert task is not None
         self._streams.add(task)
@@ -160,7 +162,7 @@ class EmbeddedRegistry:
         try:
             async with asyncio.TaskGroup() as tasks:
                 tasks.create_task(self._read_watch_requests(stream, requests))
-                # Writing waits for a slow reader. Meanwhile nothing is queued here: the store's history is the queue.
+                # Writing blocks on a slow reader. Nothing is queued meanwhile: the store's history is the queue.
                 while await wake.wait():
                     wake.clear()
                     for answer in self._etcd.watch_take(stream):
@@ -181,7 +183,7 @@ class EmbeddedRegistry:
                     case "progress_request":
                         self._etcd.progress(stream, now)
 
-    # -- what clients ask beside ---------------------------------------------------------------------------------------
+    # -- maintenance and cluster calls --------------------------------------------------------------------------------
 
     async def _status(self, _request: wire.StatusRequest, _context: Context) -> wire.StatusResponse:
         revision = self._etcd.revision
@@ -210,11 +212,11 @@ class EmbeddedRegistry:
         """Report no alarms. `etcdctl` 3.5 asks for them before it calls a member healthy."""
         return self._signed(wire.AlarmResponse(header=convert.header(self._etcd.revision)))
 
-    # -- the frame -----------------------------------------------------------------------------------------------------
+    # -- shared plumbing ----------------------------------------------------------------------------------------------
 
     @contextmanager
     def _step(self) -> Iterator[int]:
-        """The time for one step of the etcd; afterwards, who has something to hear is woken, and the timer is right."""
+        """Yield the time for one operation. Afterwards, wake the streams that have responses and reset the timer."""
         try:
             yield time.monotonic_ns()
         finally:
@@ -247,7 +249,7 @@ class EmbeddedRegistry:
         return response
 
     def _handlers(self) -> tuple[grpc.GenericRpcHandler[Any, Any], ...]:
-        """One generic handler for each of etcd's services."""
+        """Return one generic handler for each of etcd's services."""
         behaviours: dict[str, Callable[..., Any]] = {path: self._unary(call) for path, call in CALLS.items()} | {
             wire.STATUS.path: self._status,
             wire.MEMBER_LIST.path: self._member_list,
@@ -267,7 +269,7 @@ class EmbeddedRegistry:
 
 
 async def serve(host: str, port: int, ready: Callable[[int], None], *, in_turn: bool = False) -> None:
-    """Serve until cancelled; `ready(port)` is called once calls are answered. Raises OSError as `start` does."""
+    """Serve until cancelled, calling `ready(port)` once requests are accepted. Raises OSError if binding fails."""
     registry = EmbeddedRegistry(in_turn=in_turn)
     try:
         ready(await registry.start(host, port))
@@ -276,8 +278,8 @@ async def serve(host: str, port: int, ready: Callable[[int], None], *, in_turn: 
         await registry.aclose()
 
 
-def _why_not(host: str, port: int) -> OSError:
-    """grpc does not say why it could not bind; the system does, when it is asked again."""
+def _bind_error(host: str, port: int) -> OSError:
+    """Find out why binding failed. gRPC does not say, so bind again with a plain socket."""
     try:
         family, kind, protocol, _, address = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0]
         with socket.socket(family, kind, protocol) as probe:
@@ -287,7 +289,8 @@ def _why_not(host: str, port: int) -> OSError:
     except OSError as cause:
         if cause.errno == errno.EADDRINUSE:
             return OSError(
-                errno.EADDRINUSE, f"port {port} on {host} is taken: stop what has it, or give another --port"
+                errno.EADDRINUSE,
+                f"port {port} on {host} is in use: stop the process that uses it, or give another --port",
             )
         return OSError(cause.errno, f"cannot listen on {host}:{port}: {cause.strerror}")
-    return OSError(errno.EADDRINUSE, f"port {port} on {host} could not be had a moment ago, and is free now: try again")
+    return OSError(errno.EADDRINUSE, f"port {port} on {host} was in use a moment ago but is free now: try again")

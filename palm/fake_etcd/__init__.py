@@ -1,1 +1,1 @@
-"""etcd in memory: keys, leases, transactions, watches and users."""
+"""An in-memory implementation of etcd: keys, leases, transactions, watches and users."""

@@ -1,4 +1,4 @@
-"""etcd's calls with one question and one answer: for each, the message in, one step of an `Etcd`, the message out."""
+"""etcd's unary methods. Each one converts a protobuf request, calls an `Etcd` and converts the response."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ from palm.fake_etcd.member import Etcd
 from palm.wire import etcd as wire
 
 Call = Callable[[Etcd, Any, int], Any]
-"""`call(etcd, request, now)`: the response, its header holding the revision only. Raises `EtcdRefused`.
+"""`call(etcd, request, now)` returns the response, with only the revision in its header, or raises `EtcdRefused`.
 
-Any: the request and response types are those of the method under which `CALLS` has it.
+The request and response types depend on the method.
 """
 
 
@@ -79,4 +79,4 @@ CALLS: dict[str, Call] = {
     wire.LEASE_TIME_TO_LIVE.path: _lease_time_to_live,
     wire.LEASE_LEASES.path: _lease_leases,
 }
-"""By path. A renewal is here too: its stream is a row of single questions."""
+"""The handlers by gRPC path. LeaseKeepAlive is included, because its stream is a series of independent requests."""

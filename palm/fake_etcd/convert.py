@@ -1,4 +1,4 @@
-"""etcd's messages into the values of `palm.fake_etcd`, and its answers back. Knows neither grpc nor the store."""
+"""Converts between etcd's protobuf messages and the dataclasses in `palm.fake_etcd.values`."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ def delete_request(message: wire.DeleteRangeRequest) -> v.DeleteRequest:
 
 
 def txn_request(message: wire.TxnRequest) -> v.TxnRequest:
-    """Raises `EtcdRefused` for an operation that says nothing, as etcd does."""
+    """Convert a transaction. Like etcd, raise `EtcdRefused` for an empty operation."""
     return v.TxnRequest(
         compare=tuple(map(_compare, message.compare)),
         success=tuple(map(_operation, message.success)),
@@ -125,7 +125,7 @@ def watch_request(message: wire.WatchCreateRequest) -> v.WatchRequest:
 
 
 def header(revision: int) -> wire.ResponseHeader:
-    """With nothing but the revision, as it stands inside of transactions; who answers a client adds who it is."""
+    """Return a header with only the revision, as used inside transactions. The server adds its IDs to the outermost."""
     return wire.ResponseHeader(revision=revision)
 
 

@@ -1,7 +1,7 @@
-"""One etcd, without network, disk or clock: store, lessor and watchers behind etcd's own requests.
+"""One etcd member as a state machine, without network, disk or clock.
 
-Whoever drives it (the simulated registry, the embedded one) passes the time in and carries the answers out. It knows
-etcd's rules for one healthy member; lost quorums, slow disks and lost answers are made by the driver around it.
+Its driver (the simulated registry or the development registry) passes in the time and delivers the responses. It
+implements the behaviour of one healthy member; the driver adds lost quorums, slow disks and lost responses.
 """
 
 from __future__ import annotations
@@ -16,7 +16,9 @@ from palm.fake_etcd.txn import MAX_OPERATIONS, MAX_REQUEST_BYTES, check_request,
 from palm.fake_etcd.watch import PROGRESS_INTERVAL_NS, Hub
 
 FRAME_OVERHEAD_BYTES = 512 << 10
-"""What a gRPC message may have beside the request in it; watch answers are cut in fragments at the sum, as in etcd."""
+"""How much larger than the request limit a gRPC message may be. As in etcd, watch responses are fragmented at the
+sum.
+"""
 
 DEFAULT_QUOTA_BYTES = 2 * 2**30
 """The default of etcd's `--quota-backend-bytes`."""
@@ -27,14 +29,14 @@ Backup = tuple[KeySpace, Lessor]
 class Etcd:
     """A linearizable key-value store with leases and watches.
 
-    Every method takes `now` (ns, never going back) and first lets the leases end that are due; so answers are right
-    however late `tick` comes, and `tick` at `deadline` is only needed for watchers to hear of an expiry in time.
-    Methods raise `EtcdRefused`, and then nothing has changed beyond those expiries. An answer's `revision` is that of
-    etcd's header.
+    Most methods take `now` (ns, monotonic) and first expire the leases that are due. So responses are correct however
+    late `tick` is called; calling it at `deadline` only matters for notifying watchers promptly. If a method raises
+    `EtcdRefused`, nothing has changed apart from those expiries. A response's `revision` is that of etcd's response
+    header.
 
-    Watches belong to streams: `watch_open` a stream, then `watch_create` on it. After any call, `ready()` names the
-    streams that have something to say and `watch_take` says it. A stream that is taken from late is not queued for: it
-    gets the history it missed, several revisions in one answer, or learns that it was compacted.
+    Watches belong to streams: open one with `watch_open`, then call `watch_create` on it. After any call, `ready()`
+    lists the streams with pending responses, and `watch_take` returns them. Events are not queued per stream. A slow
+    reader gets the history that it missed, several revisions per response, or is told that it has been compacted.
     """
 
     def __init__(
@@ -47,7 +49,7 @@ class Etcd:
         max_operations: int = MAX_OPERATIONS,
         quota_bytes: int = DEFAULT_QUOTA_BYTES,
     ) -> None:
-        """An empty etcd at that revision, which has run for long. Times are in ns."""
+        """Create an empty etcd at `first_revision`, as if it had been running for a long time. Times are in ns."""
         self._store = KeySpace(first_revision)
         self._lessor = Lessor(first=first_lease(0), min_ttl_s=min_lease_ttl_s)
         self._hub_of = partial(
@@ -61,63 +63,64 @@ class Etcd:
 
     @property
     def revision(self) -> int:
-        """The newest revision; 1 when nothing was ever written."""
+        """The current revision, which is 1 if nothing has been written."""
         return self._store.revision
 
     @property
     def compact_revision(self) -> int:
-        """The oldest revision that can be read; -1 when there was no compaction."""
+        """The oldest readable revision, or -1 if nothing has been compacted."""
         return self._store.compact_revision
 
     @property
     def size_bytes(self) -> int:
-        """Roughly what keys and values take, history included."""
+        """The approximate size of all keys and values, including their history."""
         return self._store.size_bytes
 
     def backup(self) -> Backup:
-        """All keys and leases as they are now."""
+        """Return a copy of all keys and leases."""
         return deepcopy((self._store, self._lessor))
 
     def lose_data(self, backup: Backup | None, now: int) -> None:
-        """It holds what is in the backup, or nothing; nobody watches it any more. No lease's id is given twice, as etcd
-        draws them."""
+        """Replace the data with `backup`, or with nothing, and drop all watches. As in etcd, lease IDs are not
+        reused.
+        """
         self.tick(now)
         store, lessor = (KeySpace(), Lessor(first=0)) if backup is None else deepcopy(backup)
         lessor.numbers_like(self._lessor)
         self._store, self._lessor, self._hub = store, lessor, self._hub_of(store)
 
     def started(self, wall_ms: int) -> None:
-        """Its process started at that time, by its wall clock."""
+        """Record that the process started at this wall-clock time, which determines new lease IDs."""
         self._lessor.number_from(first_lease(wall_ms))
 
     # -- keys ----------------------------------------------------------------------------------------------------------
 
     def range(self, request: v.RangeRequest, now: int) -> v.RangeAnswer:
-        """Read a range of keys, in ascending order of keys unless sorted otherwise."""
+        """Read a range of keys, in ascending key order unless the request specifies another."""
         answer = self._run(request, now)
         assert isinstance(answer, v.RangeAnswer)
         return answer
 
     def put(self, request: v.PutRequest, now: int) -> v.PutAnswer:
-        """Write one key; it moves to `request.lease`, or to none."""
+        """Write one key, and attach it to `request.lease` or to no lease."""
         answer = self._run(request, now)
         assert isinstance(answer, v.PutAnswer)
         return answer
 
     def delete_range(self, request: v.DeleteRequest, now: int) -> v.DeleteAnswer:
-        """Delete a range of keys in one revision; no new revision when there were none."""
+        """Delete a range of keys in one revision. If there are none, no revision is created."""
         answer = self._run(request, now)
         assert isinstance(answer, v.DeleteAnswer)
         return answer
 
     def txn(self, request: v.TxnRequest, now: int) -> v.TxnAnswer:
-        """Run one of two branches in one revision; no new revision when the branch wrote nothing."""
+        """Run one of the two branches in one revision. If it writes nothing, no revision is created."""
         answer = self._run(request, now)
         assert isinstance(answer, v.TxnAnswer)
         return answer
 
     def compact(self, revision: int, now: int) -> v.CompactAnswer:
-        """Forget what was overwritten or deleted before `revision`; reads and watches from there on still work."""
+        """Discard the history before `revision`. Reads and watches from that revision onward still work."""
         self.tick(now)
         self._store.compact(revision)
         return v.CompactAnswer(revision=self._store.revision)
@@ -134,24 +137,24 @@ class Etcd:
     # -- leases --------------------------------------------------------------------------------------------------------
 
     def lease_grant(self, ttl_s: int, now: int, *, id: int = 0) -> v.LeaseAnswer:
-        """A new lease; `id` 0: etcd chooses. The granted ttl is at least the least ttl (2 s)."""
+        """Create a lease. An `id` of 0 lets etcd choose. The TTL is raised to the minimum (2 s) if necessary."""
         self.tick(now)
         granted_id, granted_ttl_s = self._lessor.grant(ttl_s, now, id=id)
         return v.LeaseAnswer(revision=self._store.revision, id=granted_id, ttl_s=granted_ttl_s)
 
     def lease_keep_alive(self, id: int, now: int) -> v.LeaseAnswer:
-        """Start the ttl anew. A lease that is gone is no refusal: the answer has `ttl_s` 0."""
+        """Renew a lease. If it no longer exists, the response has `ttl_s` 0; this is not an error."""
         self.tick(now)
         return v.LeaseAnswer(revision=self._store.revision, id=id, ttl_s=self._lessor.renew(id, now))
 
     def lease_revoke(self, id: int, now: int) -> v.RevokeAnswer:
-        """End a lease and delete its keys in one revision."""
+        """Revoke a lease and delete its keys in one revision."""
         self.tick(now)
         self._end(id)
         return v.RevokeAnswer(revision=self._store.revision)
 
     def lease_ttl(self, id: int, now: int, *, keys: bool = False) -> v.TtlAnswer:
-        """How long a lease has, and which keys hang on it."""
+        """Return a lease's remaining time, and optionally its keys."""
         self.tick(now)
         lease = self._lessor.find(id)
         if lease is None:
@@ -165,17 +168,19 @@ class Etcd:
         )
 
     def leases(self, now: int) -> v.LeasesAnswer:
-        """All living leases."""
+        """List all live leases."""
         self.tick(now)
         return v.LeasesAnswer(revision=self._store.revision, ids=self._lessor.ids())
 
     def demote(self) -> None:
-        """There is no leader: leases stop ending until `promote`. Nothing else changes here; refusing requests that
-        need a leader is the driver's business."""
+        """Stop expiring leases until `promote`, because there is no leader.
+
+        Rejecting the requests that need a leader is up to the driver.
+        """
         self._lessor.demote()
 
     def promote(self, now: int, extend: int = 0) -> None:
-        """A leader was elected: each lease gets its whole ttl anew, and `extend` ns beside it, as etcd does."""
+        """Handle a leader election. As in etcd, each lease gets its full TTL again, plus `extend` ns."""
         self._lessor.promote(now, extend)
 
     def _end(self, id: int) -> None:
@@ -189,47 +194,49 @@ class Etcd:
     # -- watches -------------------------------------------------------------------------------------------------------
 
     def watch_open(self, now: int) -> int:
-        """A new stream, as opened by one call of etcd's Watch; its number is never used again."""
+        """Open a stream, like one call of etcd's Watch method, and return its number. Numbers are never reused."""
         return self._hub.open(now)
 
     def watch_create(self, stream: int, request: v.WatchRequest, now: int) -> int:
-        """Watch a range on that stream; the watch id, or -1 when the stream will say `canceled` with a reason. The
-        stream says `created`, and then its events."""
+        """Watch a range on this stream, which then reports `created` followed by the events.
+
+        Returns the watch ID, or -1 if the request is invalid. The stream then reports `canceled` with the reason.
+        """
         self.tick(now)
         return self._hub.create(stream, request)
 
     def watch_cancel(self, stream: int, watch_id: int, now: int) -> None:
-        """End one watch; the stream says `canceled`. Nothing is said about a watch that does not exist."""
+        """Cancel one watch, which the stream confirms with `canceled`. An unknown ID is ignored."""
         self.tick(now)
         self._hub.cancel(stream, watch_id)
 
     def progress(self, stream: int, now: int) -> None:
-        """Ask how far the stream has come: it says so, with watch id -1, after all that it has to say."""
+        """Request a progress notification. It has watch ID -1 and follows all pending responses."""
         self.tick(now)
         self._hub.request_progress(stream)
 
     def watch_take(self, stream: int) -> list[v.WatchAnswer]:
-        """What the stream has to say, oldest first; each thing once."""
+        """Remove and return the stream's pending responses, oldest first."""
         return self._hub.take(stream)
 
     def watch_close(self, stream: int) -> None:
-        """Forget the stream and its watches. Idempotent."""
+        """Close the stream and its watches. Idempotent."""
         self._hub.close(stream)
 
     def ready(self) -> list[int]:
-        """The streams that have something to say, in the order in which they were opened."""
+        """Return the streams that have pending responses, in the order they were opened."""
         return self._hub.ready()
 
     # -- time ----------------------------------------------------------------------------------------------------------
 
     @property
     def deadline(self) -> int | None:
-        """When `tick` has something to do; None: never, as things stand. It may move either way after any call."""
+        """When `tick` next has work to do, or None. Any call may move it earlier or later."""
         due = [when for when in (self._lessor.next_expiry, self._hub.deadline) if when is not None]
         return min(due, default=None)
 
     def tick(self, now: int) -> None:
-        """Let the leases end that are due, each in a revision of its own, and send the progress that is due."""
+        """Expire the leases that are due, each in its own revision, and send due progress notifications."""
         for id in self._lessor.due(now):
             self._end(id)
         self._hub.tick(now)

@@ -1,8 +1,8 @@
-"""Keys and their history: etcd's multi-version store.
+"""etcd's multi-version (MVCC) key store.
 
-Every change has a revision; all changes between `begin` and `end` share one. A key's past is readable at any revision
-that was not compacted, and the changes themselves are kept in order for watchers. It knows nothing of leases (a lease
-is one number of a key), guards or requests.
+Every change has a revision, and all changes between `begin` and `end` share one. A key can be read at any revision that
+has not been compacted, and the changes are kept in order for watchers. Leases are opaque numbers here; guards and
+requests are handled elsewhere.
 """
 
 from __future__ import annotations
@@ -16,10 +16,12 @@ _OVERHEAD_BYTES = 64
 
 
 class KeySpace:
+    """All versions of all keys, and the log of changes by revision."""
+
     def __init__(self, revision: int = 1) -> None:
-        """Empty, at that revision; what may have been before it is compacted."""
+        """Create an empty store at `revision`, with all earlier revisions compacted."""
         self.revision = revision
-        """Of the last finished change; a fresh etcd is at 1."""
+        """The revision of the last completed change. A new etcd starts at 1."""
         self.compact_revision = revision if revision > 1 else -1
         self.size_bytes = 0
         self._keys: list[bytes] = []
@@ -32,35 +34,38 @@ class KeySpace:
 
     @property
     def visible_revision(self) -> int:
-        """What a read between `begin` and `end` says it was made at: one more, once something has changed."""
+        """The revision that reads report. Between `begin` and `end`, it is one higher once something has changed."""
         return self.revision + bool(self._open)
 
     def check_revision(self, revision: int) -> None:
-        """Raise `EtcdRefused` when `revision` cannot be read: it is to come, or is compacted. 0 or less: newest."""
+        """Raise `EtcdRefused` if `revision` is in the future or has been compacted. 0 or less means the current one."""
         if revision > self.visible_revision:
             raise EtcdRefused(Refusal.FUTURE_REVISION)
         if 0 < revision < self.compact_revision:
             raise EtcdRefused(Refusal.COMPACTED)
 
     def read(self, key: bytes, range_end: bytes = b"", revision: int = 0) -> list[KeyValue]:
-        """The living keys of a range, ascending, as they were at `revision` (0 or less: now); own changes are seen."""
+        """Return the keys in a range at `revision`, in ascending order.
+
+        0 or less means the current revision, including any uncommitted changes.
+        """
         self.check_revision(revision)
         at = revision if revision > 0 else self.visible_revision
         found = (self._at(name, at) for name in self._names(key, range_end))
         return [kv for kv in found if kv is not None]
 
     def get(self, key: bytes) -> KeyValue | None:
-        """One key as it is now; None when it does not exist."""
+        """Return the current version of one key, or None if it does not exist."""
         return self._at(key, self.visible_revision) if key in self._versions else None
 
     def changes(self, start: int, end: int) -> Iterator[tuple[int, Sequence[KeyValue]]]:
-        """Each finished revision from `start` up to and including `end` with its changes in order, none compacted."""
+        """Yield each completed revision from `start` to `end` inclusive, with its changes. None may be compacted."""
         assert start >= self._log_start, f"revision {start} was compacted; history starts at {self._log_start}"
         for revision in range(start, min(end, self.revision) + 1):
             yield revision, self._log[revision - self._log_start]
 
     def before(self, kv: KeyValue) -> KeyValue | None:
-        """The key as it was at the revision before that of `kv`; None when it did not exist, or that is compacted."""
+        """Return the key's version just before `kv`, or None if it did not exist or that revision is compacted."""
         revision = kv.mod_revision - 1
         if revision < self.compact_revision:
             return None
@@ -83,10 +88,10 @@ class KeySpace:
             newest = versions[place - 1]
         return None if newest.deleted else newest
 
-    # -- changing ------------------------------------------------------------------------------------------------------
+    # -- writing ------------------------------------------------------------------------------------------------------
 
     def begin(self) -> None:
-        """What follows, until `end`, is one revision."""
+        """Start a revision. All changes until `end` belong to it."""
         assert self._open is None, "a change is already open"
         self._open = []
 
@@ -106,14 +111,14 @@ class KeySpace:
         return kv
 
     def delete(self, key: bytes) -> KeyValue | None:
-        """Delete one key; what it was, or None when it did not exist."""
+        """Delete one key and return its last version, or None if it did not exist."""
         old = self.get(key)
         if old is not None:
             self._append(KeyValue(key=key, mod_revision=self.revision + 1))
         return old
 
     def end(self) -> bool:
-        """Finish the revision; False when nothing changed, and there is no new revision then."""
+        """Finish the revision. If nothing changed, create no revision and return False."""
         assert self._open is not None, "no change is open"
         changes, self._open = tuple(self._open), None
         if changes:
@@ -132,10 +137,10 @@ class KeySpace:
         self._open.append(kv)
         self.size_bytes += _size(kv)
 
-    # -- forgetting ----------------------------------------------------------------------------------------------------
+    # -- compaction ---------------------------------------------------------------------------------------------------
 
     def compact(self, revision: int) -> None:
-        """Forget what cannot be seen at `revision` or later; the changes of `revision` itself are kept for watchers."""
+        """Discard versions that are not visible at `revision` or later. Its own changes are kept for watchers."""
         if revision <= self.compact_revision:
             raise EtcdRefused(Refusal.COMPACTED)
         if revision > self.revision:

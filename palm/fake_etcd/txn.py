@@ -1,8 +1,8 @@
-"""How etcd runs a request on its store: which are refused, what a guard means, what each operation answers.
+"""Validates and executes etcd's requests: reads, puts, deletes and transactions.
 
-A request is checked twice, as in etcd: for its form, before anything is known of the store (`check_request`), and
-against the state from which it starts (inside `run`). After both it cannot fail, so a transaction never stops in the
-middle. A single put, read or delete is run as a transaction of one.
+As in etcd, a request is checked twice: statically (`check_request`), and against the state in which it starts (in
+`run`). After that it cannot fail, so a transaction never stops halfway. A single put, read or delete runs as a
+transaction with one operation.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ from palm.fake_etcd.values import (
 
 MAX_OPERATIONS = 128
 MAX_REQUEST_BYTES = 1_572_864
-_OPERATION_OVERHEAD_BYTES = 24  # etcd counts the encoded request; what is not key or value comes to about this
+_OPERATION_OVERHEAD_BYTES = 24  # approximate encoding overhead, which etcd counts too
 
 _SORT_KEY: dict[SortTarget, Callable[[KeyValue], bytes | int]] = {
     "key": lambda kv: kv.key,
@@ -46,11 +46,11 @@ _SORT_KEY: dict[SortTarget, Callable[[KeyValue], bytes | int]] = {
 }
 
 
-# -- the form ----------------------------------------------------------------------------------------------------------
+# -- static checks ----------------------------------------------------------------------------------------------------
 
 
 def check_request(request: Operation, *, max_bytes: int, max_operations: int) -> None:
-    """Raise `EtcdRefused` for a request that no state of the store could make good."""
+    """Raise `EtcdRefused` if the request is invalid regardless of the store's state."""
     _check_form(request, max_operations)
     if isinstance(request, TxnRequest):
         _check_overlap(request.success)
@@ -82,10 +82,10 @@ _Span = tuple[bytes, bytes]
 
 
 def _check_overlap(operations: Sequence[Operation]) -> tuple[set[bytes], list[_Span]]:
-    """Refuse a branch that may put a key twice, or put one that it deletes; what it may put, and what it may delete.
+    """Reject a branch that may put a key twice, or put a key that it deletes. Return its possible puts and deletes.
 
-    The two branches of a nested transaction exclude each other. A delete in a later nested transaction of what an
-    earlier one put is let through, as etcd lets it.
+    The two branches of a nested transaction are mutually exclusive. Like etcd, this allows a nested transaction to
+    delete what an earlier one has put.
     """
     deletes = [(op.key, op.range_end) for op in operations if isinstance(op, DeleteRequest)]
     puts: set[bytes] = set()
@@ -105,7 +105,7 @@ def _check_overlap(operations: Sequence[Operation]) -> tuple[set[bytes], list[_S
 
 
 def _hits(spans: Sequence[_Span], key: bytes) -> bool:
-    # etcd takes a range_end of b"\0" for a key here, so a delete "to the end" meets no put (seen: 3.4.23, 3.5.1).
+    # etcd (3.4.23, 3.5.1) treats a range_end of NUL as an ordinary key here, so an open-ended delete overlaps no put.
     return any(first <= key < end if end else key == first for first, end in spans)
 
 
@@ -126,11 +126,11 @@ def _guard_size(value: int | bytes) -> int:
     return len(value) if isinstance(value, bytes) else 8
 
 
-# -- the run -----------------------------------------------------------------------------------------------------------
+# -- execution --------------------------------------------------------------------------------------------------------
 
 
 def run(store: KeySpace, lessor: Lessor, request: Operation) -> OperationAnswer:
-    """Do all of a checked request in at most one revision, or raise `EtcdRefused` with nothing done."""
+    """Execute a checked request in at most one revision, or raise `EtcdRefused` without changing anything."""
     path = _Path(store, request)
     emptied_from: list[bytes] = []
     for operation in path.operations():
@@ -139,7 +139,7 @@ def run(store: KeySpace, lessor: Lessor, request: Operation) -> OperationAnswer:
         if isinstance(operation, PutRequest):
             _check_put(store, lessor, operation, single=operation is request)
             if _keeps_some(operation) and any(first <= operation.key for first in emptied_from):
-                raise EtcdRefused(Refusal.KEY_NOT_FOUND)  # the real ones find that out in the middle, and panic
+                raise EtcdRefused(Refusal.KEY_NOT_FOUND)  # a real etcd notices this halfway through, and panics
     for read in path.operations():
         if isinstance(read, RangeRequest):
             store.check_revision(read.revision)
@@ -152,7 +152,7 @@ def run(store: KeySpace, lessor: Lessor, request: Operation) -> OperationAnswer:
 
 
 class _Path:
-    """Which branch each transaction takes, decided before any of them changes anything."""
+    """The branch that each nested transaction takes. All guards are evaluated before anything is changed."""
 
     def __init__(self, store: KeySpace, request: Operation) -> None:
         self._store = store
@@ -162,7 +162,7 @@ class _Path:
             self._decide(request)
 
     def _decide(self, txn: TxnRequest) -> None:
-        # By identity: one and the same nested request may stand in two places, with one fate.
+        # Keyed by identity: the same nested request may appear twice, and then takes the same branch.
         self._holds[id(txn)] = all(_holds(self._store, guard) for guard in txn.compare)
         for operation in self.branch(txn):
             if isinstance(operation, TxnRequest):
@@ -175,7 +175,7 @@ class _Path:
         return txn.success if self.holds(txn) else txn.failure
 
     def operations(self) -> Iterator[Operation]:
-        """Reads, puts and deletes that will run, in order."""
+        """Yield the reads, puts and deletes that will run, in order."""
         return self._walk(self._request)
 
     def _walk(self, operation: Operation) -> Iterator[Operation]:
@@ -214,7 +214,7 @@ def _ordered(operator: CompareOperator, difference: int) -> bool:
 def _check_put(store: KeySpace, lessor: Lessor, put: PutRequest, *, single: bool) -> None:
     no_key = _keeps_some(put) and store.get(put.key) is None
     no_lease = put.lease != 0 and lessor.find(put.lease) is None
-    # etcd looks for the key first inside a transaction, and for the lease first outside of one.
+    # etcd checks the key first inside a transaction, and the lease first outside one.
     if no_lease and (single or not no_key):
         raise EtcdRefused(Refusal.LEASE_NOT_FOUND)
     if no_key:
@@ -277,8 +277,8 @@ class _Runner:
         if request.count_only:
             return RangeAnswer(revision=revision, count=count)
         if request.limit > 0 and request.sort_order == "none" and not _bounded(request):
-            # One more than asked for tells whether there is more. It is cut before a sort whose order is not given,
-            # which is etcd's way (and of little use to anybody).
+            # Fetch one extra key to detect whether there are more. Like etcd, truncate before sorting if no sort order
+            # is given, although that is rarely useful.
             found = found[: request.limit + 1]
         kvs = [kv for kv in found if _within(request, kv)]
         if request.sort_order != "none" or request.sort_target != "key":

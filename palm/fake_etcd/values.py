@@ -1,8 +1,8 @@
-"""What is said to etcd and what it answers, as plain values: the fields of its v3 API without protobuf.
+"""The requests and responses of etcd's v3 API as plain dataclasses, without protobuf.
 
-Names and meanings are etcd's. A key range is `key` and `range_end` as on the wire: an empty `range_end` means the one
-key, `b"\\0"` means every key from `key` on, anything else is the first key that is not in the range. Revisions and
-versions are ints, leases are ints with 0 for none.
+Names and meanings are etcd's. A key range is given by `key` and `range_end`, as on the wire: an empty `range_end` means
+the single key, `FROM_KEY` means all keys from `key` onward, and anything else is an exclusive upper bound. Revisions,
+versions and lease IDs are ints; a lease ID of 0 means none.
 """
 
 from __future__ import annotations
@@ -15,11 +15,11 @@ from typing import Literal
 from palm.errors import RegistryRefused
 
 FROM_KEY = b"\0"
-"""As a `range_end`: no upper bound."""
+"""A `range_end` that means no upper bound."""
 
 
 class Refusal(Enum):
-    """Every way in which etcd says no: the gRPC status name and the text that its clients match on."""
+    """etcd's errors, each with its gRPC status name and the message that clients match on."""
 
     EMPTY_KEY = ("INVALID_ARGUMENT", "etcdserver: key is not provided")
     KEY_NOT_FOUND = ("INVALID_ARGUMENT", "etcdserver: key not found")
@@ -42,7 +42,7 @@ class Refusal(Enum):
 
 
 class EtcdRefused(RegistryRefused):
-    """etcd said no, and nothing changed. `refusal` says which no it was."""
+    """etcd rejected the request, and nothing changed. `refusal` identifies the error."""
 
     def __init__(self, refusal: Refusal) -> None:
         self.code, text = refusal.value
@@ -77,7 +77,7 @@ CompareOperator = Literal["=", "!=", ">", "<"]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RangeRequest:
-    """Read keys. `revision` 0 or less: the newest; `limit` 0: all; the four bounds on revisions: 0 is no bound."""
+    """Reads keys. A `revision` of 0 or less means the current one. A `limit` or revision bound of 0 means none."""
 
     key: bytes
     range_end: bytes = b""
@@ -95,9 +95,10 @@ class RangeRequest:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RangeAnswer:
-    """`count` is of the whole range, whatever `limit` and the revision bounds left; `more`: `limit` cut something off.
+    """The keys that were read.
 
-    `revision` is the store's, not the one that was asked for.
+    `count` is the size of the whole range, ignoring `limit` and the revision bounds. `more` is true if `limit`
+    truncated the result. `revision` is the store's current revision, not the requested one.
     """
 
     revision: int
@@ -120,7 +121,7 @@ class PutRequest:
 class PutAnswer:
     revision: int
     prev_kv: KeyValue | None = None
-    """None: not asked for, or there was none."""
+    """The previous version, or None if it was not requested or the key did not exist."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -139,8 +140,10 @@ class DeleteAnswer:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Compare:
-    """A guard. It holds when it holds for every key of the range; for no key at all, as if for a key of all zeros,
-    except that a `value` guard then never holds."""
+    """A transaction guard, which must hold for every key in its range.
+
+    An empty range is compared like a key whose fields are all zero, except that a `value` guard then always fails.
+    """
 
     key: bytes
     range_end: bytes = b""
@@ -151,7 +154,7 @@ class Compare:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TxnRequest:
-    """All of `compare` hold: run `success`, else `failure`. Nested guards, too, see the state before all of it."""
+    """Runs `success` if all of `compare` hold, otherwise `failure`. Nested guards also see the initial state."""
 
     compare: Sequence[Compare] = ()
     success: Sequence[Operation] = ()
@@ -160,7 +163,7 @@ class TxnRequest:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TxnAnswer:
-    """One answer for each operation of the branch that ran. A nested answer has `revision` 0, as etcd's has."""
+    """One response per operation of the branch that ran. As in etcd, a nested response has `revision` 0."""
 
     revision: int
     succeeded: bool
@@ -181,7 +184,7 @@ class CompactAnswer:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LeaseAnswer:
-    """`ttl_s` is what was granted or granted anew; 0 in the answer to a renewal: the lease is gone."""
+    """A granted or renewed lease. After a renewal, a `ttl_s` of 0 means that the lease no longer exists."""
 
     revision: int
     id: int
@@ -195,7 +198,7 @@ class RevokeAnswer:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TtlAnswer:
-    """`ttl_s`: whole seconds left, rounded down; -1: no such lease. `keys` ascend, and are empty unless asked for."""
+    """A lease's status. `ttl_s` is rounded down, or -1 if it does not exist. `keys` are sorted, if requested."""
 
     revision: int
     id: int
@@ -206,7 +209,7 @@ class TtlAnswer:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LeasesAnswer:
-    """Living leases, the one that ends first first."""
+    """The live leases, in order of expiry."""
 
     revision: int
     ids: tuple[int, ...]
@@ -217,7 +220,7 @@ class LeasesAnswer:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Event:
-    """A put, or a delete when `kv.deleted` (then `kv` has only key and mod_revision)."""
+    """A put, or a delete if `kv.deleted` is true. For a delete, `kv` has only the key and `mod_revision`."""
 
     kv: KeyValue
     prev_kv: KeyValue | None = None
@@ -225,7 +228,9 @@ class Event:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class WatchRequest:
-    """`start_revision` 0: from now on. An empty key means from the very first. `watch_id` 0: etcd chooses."""
+    """Creates a watch. `start_revision` 0 means from now, `watch_id` 0 lets etcd choose, and an empty key is the
+    lowest.
+    """
 
     key: bytes
     range_end: bytes = b""
@@ -240,12 +245,12 @@ class WatchRequest:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class WatchAnswer:
-    """One message of a watch stream.
+    """One message on a watch stream.
 
-    With events: one or more whole revisions in order, unless `fragment` says that more of this answer follows.
-    Without: `created`, `canceled` (by request, or with `compact_revision` because history is gone, or with
-    `cancel_reason` because the request was bad), or else progress: every event up to `revision` has been sent.
-    `watch_id` is -1 in the answer to a progress request.
+    If it has events, they cover one or more whole revisions in order, unless `fragment` says that more follow.
+    Otherwise it is `created`, `canceled` (on request, with `compact_revision` if the history is gone, or with
+    `cancel_reason` if the request was invalid), or a progress notification: all events up to `revision` have been sent.
+    `watch_id` is -1 in the response to a progress request.
     """
 
     revision: int

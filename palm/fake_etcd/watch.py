@@ -1,9 +1,8 @@
-"""Watches: who is to hear of which change, from which revision on.
+"""etcd's watches: which changes each watcher receives, and from which revision.
 
-A watch has no queue. It is either *even* (all that concerns it has been taken) or *behind* from some revision on, and
-then its events are read from the store's history at the time when its stream is taken from. So what is replayed and
-what is live take one path, memory is bounded by the history, and a reader that is slower than a compaction learns of
-it, as from etcd.
+A watch has no queue. It is either up to date, or behind from some revision, in which case its events are read from the
+store's history when its stream is next read. So replayed and live events take the same path, memory is bounded by the
+history, and a reader that falls behind a compaction is told so, as by etcd.
 """
 
 from __future__ import annotations
@@ -16,10 +15,10 @@ from palm.fake_etcd.store import KeySpace
 from palm.fake_etcd.values import FROM_KEY, Event, KeyValue, WatchAnswer, WatchRequest
 
 PROGRESS_INTERVAL_NS = 600_000_000_000
-"""How often a quiet watch with `progress_notify` hears how far it is: etcd's ten minutes."""
+"""How often an idle watch with `progress_notify` gets a progress notification. etcd's default is ten minutes."""
 
 MAX_REVISIONS = 1000
-"""How many revisions one answer holds at most, when a watch is that far behind."""
+"""Maximum number of revisions in one response."""
 
 _EVENT_OVERHEAD_BYTES = 48
 
@@ -31,11 +30,11 @@ class _Watch:
     range_end: bytes
     request: WatchRequest
     start: int
-    """Changes before this revision are not of interest."""
+    """The first revision to report."""
     behind_from: int | None = None
-    """The first revision that may hold something not yet taken; None: even."""
+    """The first revision that may have unread events, or None if the watch is up to date."""
     quiet: bool = False
-    """Nothing was said since the last progress interval began."""
+    """Whether nothing has been sent since the current progress interval began."""
 
     def wants(self, kv: KeyValue) -> bool:
         if kv.mod_revision < self.start or (self.request.no_delete if kv.deleted else self.request.no_put):
@@ -48,8 +47,8 @@ class _Stream:
     next_progress_at: int
     watches: dict[int, _Watch] = field(default_factory=dict)
     compacted: set[int] = field(default_factory=set)
-    """Watches that ended by compaction: their ids are taken until they are cancelled by request, too."""
-    said: deque[WatchAnswer] = field(default_factory=deque)
+    """Watches that were ended by compaction. Their IDs stay reserved until the client cancels them too."""
+    pending: deque[WatchAnswer] = field(default_factory=deque)
     progress_requests: int = 0
     next_id: int = 0
 
@@ -58,14 +57,15 @@ class _Stream:
 
 
 class Hub:
-    """All streams of one member, and what each has to say."""
+    """All watch streams of one member, and their pending responses."""
 
     def __init__(self, store: KeySpace, *, progress_interval: int, max_answer_bytes: int) -> None:
         self._store = store
         self._progress_interval = progress_interval
         self._max_answer_bytes = max_answer_bytes
         self._streams: dict[int, _Stream] = {}
-        # Found by what they watch, as thousands may watch one range; and those few that want to hear of progress.
+        # Watches are indexed by range, since thousands may share one. The few that want progress are indexed
+        # separately.
         self._by_range: dict[tuple[bytes, bytes], dict[tuple[int, int], _Watch]] = {}
         self._notified: dict[int, _Stream] = {}
         self._ticked_at = 0
@@ -73,7 +73,7 @@ class Hub:
         self._opened = 0
         self._seen_revision = store.revision
 
-    # -- what readers ask ----------------------------------------------------------------------------------------------
+    # -- requests -----------------------------------------------------------------------------------------------------
 
     def open(self, now: int) -> int:
         self._opened += 1
@@ -99,7 +99,7 @@ class Hub:
         elif request.watch_id and stream.knows(request.watch_id):
             reason = "mvcc: duplicate watch ID provided on the WatchStream"
         if reason:
-            stream.said.append(
+            stream.pending.append(
                 WatchAnswer(revision=revision, watch_id=-1, created=True, canceled=True, cancel_reason=reason)
             )
             return -1
@@ -112,9 +112,9 @@ class Hub:
         if request.progress_notify and number not in self._notified:
             self._notified[number] = stream
             late = self._ticked_at - stream.next_progress_at
-            if late >= 0:  # the intervals in which nobody wanted to hear of it are over
+            if late >= 0:  # skip the intervals in which no watch wanted progress
                 stream.next_progress_at += (late // self._progress_interval + 1) * self._progress_interval
-        stream.said.append(WatchAnswer(revision=revision, watch_id=id, created=True))
+        stream.pending.append(WatchAnswer(revision=revision, watch_id=id, created=True))
         return id
 
     def cancel(self, number: int, id: int) -> None:
@@ -125,7 +125,7 @@ class Hub:
         if watch is not None:
             self._forget(number, watch)
         stream.compacted.discard(id)
-        stream.said.append(WatchAnswer(revision=self._store.revision, watch_id=id, canceled=True))
+        stream.pending.append(WatchAnswer(revision=self._store.revision, watch_id=id, canceled=True))
         self._ready.add(number)
 
     def request_progress(self, number: int) -> None:
@@ -139,21 +139,21 @@ class Hub:
         stream.next_id += 1
         return stream.next_id - 1
 
-    # -- what happens --------------------------------------------------------------------------------------------------
+    # -- changes and time ---------------------------------------------------------------------------------------------
 
     def committed(self) -> None:
-        """The store may have new revisions: find whom they concern."""
+        """Mark the watches that are affected by any new revisions of the store."""
         first, last = self._seen_revision + 1, self._store.revision
         self._seen_revision = last
         for revision, changes in self._store.changes(first, last) if last >= first else ():
             for (first_key, range_end), watches in self._by_range.items():
                 for kv in changes:
-                    # Most ranges fall out at the comparison: no call for those.
+                    # The inline comparison rejects most ranges without a function call.
                     if kv.key >= first_key and _is_within(kv.key, first_key, range_end):
-                        self._look_at(watches, revision, changes)
+                        self._mark_behind(watches, revision, changes)
                         break
 
-    def _look_at(self, watches: dict[tuple[int, int], _Watch], revision: int, changes: Sequence[KeyValue]) -> None:
+    def _mark_behind(self, watches: dict[tuple[int, int], _Watch], revision: int, changes: Sequence[KeyValue]) -> None:
         for (number, _), watch in watches.items():
             if watch.behind_from is None and any(map(watch.wants, changes)):
                 watch.behind_from = revision
@@ -161,11 +161,11 @@ class Hub:
 
     @property
     def deadline(self) -> int | None:
-        """When `tick` has progress to send; None when no watch wants it."""
+        """When `tick` next sends progress notifications, or None if no watch wants them."""
         return min((stream.next_progress_at for stream in self._notified.values() if _notified(stream)), default=None)
 
     def tick(self, now: int) -> None:
-        """Tell quiet watches that asked for it how far they are, once an interval."""
+        """Send a progress notification, once per interval, to each idle watch that has asked for them."""
         self._ticked_at = now
         for number, stream in self._notified.items():
             if now < stream.next_progress_at:
@@ -173,11 +173,11 @@ class Hub:
             stream.next_progress_at = now + self._progress_interval
             for watch in _notified(stream):
                 if watch.quiet and watch.behind_from is None:
-                    stream.said.append(WatchAnswer(revision=self._store.revision, watch_id=watch.id))
+                    stream.pending.append(WatchAnswer(revision=self._store.revision, watch_id=watch.id))
                     self._ready.add(number)
                 watch.quiet = True
 
-    # -- what readers hear ---------------------------------------------------------------------------------------------
+    # -- responses ----------------------------------------------------------------------------------------------------
 
     def ready(self) -> list[int]:
         return sorted(self._ready)
@@ -185,8 +185,8 @@ class Hub:
     def take(self, number: int) -> list[WatchAnswer]:
         stream = self._streams[number]
         self._ready.discard(number)
-        answers = list(stream.said)
-        stream.said.clear()
+        answers = list(stream.pending)
+        stream.pending.clear()
         for watch in list(stream.watches.values()):
             if watch.behind_from is None:
                 continue

@@ -275,7 +275,7 @@ def test_taken_port_is_one_clear_line_and_exit_code_1() -> None:
         port = endpoint.rpartition(":")[2]
         done = subprocess.run([*PALM, "registry", "--port", port], capture_output=True, text=True, timeout=TIMEOUT_S)
     assert (done.returncode, done.stdout) == (1, "")
-    said = f"palm registry: port {port} on 127.0.0.1 is taken: stop what has it, or give another --port\n"
+    said = f"palm registry: port {port} on 127.0.0.1 is in use: stop the process that uses it, or give another --port\n"
     assert done.stderr == said
 
 
@@ -294,7 +294,7 @@ async def test_registry_in_this_process_frees_its_port_when_it_is_closed() -> No
     (port,) = free_ports(1)
     first, second, third = EmbeddedRegistry(), EmbeddedRegistry(), EmbeddedRegistry()
     assert await first.start("127.0.0.1", port) == port
-    with pytest.raises(OSError, match=f"port {port} on 127.0.0.1 is taken"):
+    with pytest.raises(OSError, match=f"port {port} on 127.0.0.1 is in use"):
         await second.start("127.0.0.1", port)
     await second.aclose()
     await first.aclose()
