@@ -15,17 +15,19 @@ def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:
     parser = subparsers.add_parser(
         "health",
         help=ABOUT,
-        description=f"{ABOUT}: exit code 0, else 1. It does not ask the registry: an instance serves on without it.",
+        description=f"{ABOUT}. The exit code is 0 if all pass, and 1 otherwise. Without --ready this is a liveness "
+        "probe: it ignores the server's health checks, and does not need the registry.",
     )
-    parser.add_argument("server", nargs="?", type=name, help="the server's name (default: all)")
+    parser.add_argument("server", nargs="?", type=name, help="name of the server (default: all)")
+    parser.add_argument("--ready", action="store_true", help="readiness probe: also require that health checks pass")
     parser.add_argument(
-        "--timeout", type=seconds, default=3.0, metavar="S", help="for each answer (default: %(default)g s)"
+        "--timeout", type=seconds, default=3.0, metavar="S", help="seconds to wait for each answer (default: 3)"
     )
     parser.set_defaults(run=run)
 
 
 def run(args: argparse.Namespace) -> int:
-    """0: there is at least one instance, and all are well."""
+    """Return 0 if there is at least one instance and all of them pass, and 1 otherwise."""
     from palm.process.health import check
 
     found = check(args.server or "", args.timeout)
@@ -34,4 +36,4 @@ def run(args: argparse.Namespace) -> int:
     if not found:
         what = f"instance of {args.server}" if args.server else "server"
         print(f"no {what} serves here (of your user, and with your TMPDIR)")
-    return 0 if found and all(health.is_well for health in found) else 1
+    return 0 if found and all(health.is_ready if args.ready else health.is_alive for health in found) else 1

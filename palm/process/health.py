@@ -1,6 +1,6 @@
-"""Answers `palm health`: each instance on this machine has a socket, which its event loop serves.
+"""The probes of `palm health`: each instance on this machine answers on a Unix socket, from its event loop.
 
-The registry is not asked: instances go on serving while it is away, and must not be restarted for that.
+The registry is not involved. Instances keep serving while it is unavailable, and must not be restarted for that.
 """
 
 from __future__ import annotations
@@ -24,11 +24,22 @@ LIFE_CHARACTERS = 8
 
 
 class Health(NamedTuple):
-    """The state of one instance. `text` is for people."""
+    """The result of probing one instance, with a description for people."""
 
     server: str
-    is_well: bool
+    is_alive: bool
+    is_ready: bool
     text: str
+
+
+class ProbeState(NamedTuple):
+    """What an instance reports about itself. An empty string means that there is no such problem."""
+
+    draining: bool = False
+    not_ready: str = ""
+    """Why it takes no messages at present."""
+    not_alive: str = ""
+    """Why it must be restarted."""
 
 
 def _folder() -> str:
@@ -39,10 +50,10 @@ def _folder() -> str:
 class Checked:
     """Answers for one instance. If there is no place for the socket, the instance serves without it."""
 
-    def __init__(self, server: str, peer: str, is_draining: Callable[[], bool]) -> None:
+    def __init__(self, server: str, peer: str, get_state: Callable[[], ProbeState]) -> None:
         self._server = server
         self._peer = peer
-        self._is_draining = is_draining
+        self._get_state = get_state
         self._listening: asyncio.Server | None = None
 
     @property
@@ -70,7 +81,7 @@ class Checked:
                 os.unlink(self.path)
 
     async def _answer(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        state = {"server": self._server, "instance": self._peer, "draining": self._is_draining()}
+        state = {"server": self._server, "instance": self._peer, **self._get_state()._asdict()}
         with suppress(OSError):
             writer.write(json.dumps(state).encode())
             await writer.drain()
@@ -97,14 +108,18 @@ def _ask(name: str, timeout_s: float) -> Health | None:
         asked.settimeout(timeout_s)
         try:
             asked.connect(path)
-            said = json.loads(asked.recv(4096))
+            said = json.loads(b"".join(iter(lambda: asked.recv(4096), b"")))
         except (ConnectionRefusedError, FileNotFoundError):
             with suppress(OSError):
                 os.unlink(path)  # it was killed
             return None
         except (OSError, ValueError):
-            return Health(server, False, f"{server} {life} does not answer within {timeout_s:g} s")
+            return Health(server, False, False, f"{server} {life} does not answer within {timeout_s:g} s")
     who = f"{said['server']} {said['instance']}"
+    if problem := said.get("not_alive"):  # earlier releases only report "draining"
+        return Health(said["server"], False, False, f"{who} must be restarted: {problem}")
     if said["draining"]:
-        return Health(said["server"], False, f"{who} drains, and takes no messages")
-    return Health(said["server"], True, f"{who} takes messages")
+        return Health(said["server"], False, False, f"{who} drains, and takes no messages")
+    if problem := said.get("not_ready"):
+        return Health(said["server"], True, False, f"{who} is alive but not ready: {problem}")
+    return Health(said["server"], True, True, f"{who} takes messages")

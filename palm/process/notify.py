@@ -8,6 +8,8 @@ import socket
 
 READY = "READY=1"
 STOPPING = "STOPPING=1"
+WATCHDOG_TRIGGER = "WATCHDOG=trigger"
+"""Makes systemd treat the service as hung, whether or not it has `WatchdogSec=`."""
 
 SOCKET = "NOTIFY_SOCKET"
 """The environment variable with the address of the service manager's socket."""

@@ -30,9 +30,9 @@ from palm.process.channel import Healthy, Ready, report_failure, supervisor_chan
 from palm.process.children import equip, max_children, process_context, start_child
 from palm.process.dev_registry import DevRegistry
 from palm.process.endpoints import ip_for_others
-from palm.process.health import Checked
+from palm.process.health import Checked, ProbeState
 from palm.process.namesakes import tell_of_namesakes
-from palm.process.notify import READY, STOPPING, notify
+from palm.process.notify import READY, STOPPING, WATCHDOG_TRIGGER, notify
 from palm.process.options import MISUSED, ServerOptions
 from palm.process.program import ignoring_user_folder
 from palm.process.recycling import wait_for_memory_limit, wait_for_message_limit
@@ -41,6 +41,7 @@ from palm.process.stopping import stop_signal_handler, stop_signals
 from palm.process.takeover import Takeover
 from palm.process.terminal import identify, print_in_background, say, settle
 from palm.process.usage import usage
+from palm.runtime.health import InstanceHealth
 from palm.runtime.security.secure_listener import SecureListener
 from palm.runtime.server_instance import ServerInstance, ServingSettings
 from palm.runtime.user_code.functions import functions_of, hooks_of, listed_by_default
@@ -135,7 +136,7 @@ class _ServerProcess:
         options, stop = self._options, self._stop
         instance, ip = await self._make_instance()
         replacement = self._replacement = Replacement(instance, options, self._takeover, partial(_set, stop))
-        checked = Checked(options.name, instance.host.transport.peer, stop.done)
+        checked = Checked(options.name, instance.host.transport.peer, partial(self._probe, instance))
         try:
             address = await self._start(instance)
             if address is None:
@@ -143,7 +144,7 @@ class _ServerProcess:
                 _end_soon(0, self._takeover.exit)
                 return 0
             await self._announce(instance, address, ip, checked)
-            self._watch_limits(instance, replacement)
+            self._watch(instance, replacement)
             telling = instance.host.spawn(
                 tell_of_namesakes(instance.host.registry, options.namespace, options.name, self._functions), "namesakes"
             )
@@ -249,14 +250,38 @@ class _ServerProcess:
         notify(READY)
         if (supervisor := supervisor_channel()) is not None:
             supervisor.send(Ready(options.name))
+
+    def _probe(self, instance: ServerInstance) -> ProbeState:
+        return ProbeState(self._stop.done(), instance.health.reason, instance.health.hang)
+
+    async def _report_first_health(self, health: InstanceHealth) -> None:
+        """Tell the supervisor once the health checks pass, so that it can drain the worker that this one replaces."""
+        await _until(health, lambda: not health.reason)
+        if (supervisor := supervisor_channel()) is not None:
             supervisor.send(Healthy())
 
-    def _watch_limits(self, instance: ServerInstance, replacement: Replacement) -> None:
+    async def _wait_for_hang(self, health: InstanceHealth) -> str:
+        await _until(health, lambda: bool(health.hang))
+        return health.hang
+
+    async def _report_hang(self, health: InstanceHealth) -> None:
+        await self._wait_for_hang(health)
+        notify(WATCHDOG_TRIGGER)
+
+    def _watch(self, instance: ServerInstance, replacement: Replacement) -> None:
+        """Start watching for the reasons to replace this process."""
         options = self._options
+        replacement.spawn(self._report_first_health(instance.health))
+        if options.replaces_if_hung:
+            replacement.replace_when(partial(self._wait_for_hang, instance.health), is_strict=False)
+        else:
+            replacement.spawn(self._report_hang(instance.health))
         if options.max_messages:
-            replacement.replace_when(wait_for_message_limit(instance.count_handled, options.max_messages))
+            replacement.replace_when(partial(wait_for_message_limit, instance.count_handled, options.max_messages))
         if options.max_memory_bytes:
-            replacement.replace_when(wait_for_memory_limit(lambda: usage().memory_bytes, options.max_memory_bytes))
+            replacement.replace_when(
+                partial(wait_for_memory_limit, lambda: usage().memory_bytes, options.max_memory_bytes)
+            )
 
     async def _drain(self, instance: ServerInstance) -> int:
         options = self._options
@@ -269,6 +294,14 @@ class _ServerProcess:
         code = 0 if drained else 3
         _end_soon(code, self._takeover.exit)
         return code
+
+
+async def _until(health: InstanceHealth, condition: Callable[[], bool]) -> None:
+    changed = asyncio.Event()
+    health.listeners.append(changed.set)
+    while not condition():
+        changed.clear()
+        await changed.wait()
 
 
 def _make_db_folder(db: str) -> None:

@@ -15,6 +15,7 @@ from palm.core.backoff import Backoff
 from palm.core.effect import Retire
 from palm.core.message import RestartStatus
 from palm.process.channel import START_TIMEOUT_S, Message, Replace, Replaced, supervisor_channel
+from palm.process.notify import WATCHDOG_TRIGGER, notify
 from palm.process.options import ServerOptions
 from palm.process.takeover import Takeover
 from palm.process.terminal import say
@@ -77,16 +78,22 @@ class Replacement:
         for task in self._tasks:
             task.cancel()
 
-    def replace_when(self, reason: Awaitable[str], *, is_strict: bool = True) -> None:
+    def replace_when(self, reason: Callable[[], Awaitable[str]], *, is_strict: bool = True) -> None:
         """Replace this process once `reason` has returned, and keep trying if the new code fails to start."""
 
         async def replace() -> None:
-            request, failures = Replace(await reason, is_strict=is_strict), 0
+            request, failures = Replace(await reason(), is_strict=is_strict), 0
+            if self._options.has_fixed_port:  # the old worker has to go first
+                if self._supervisor is None:
+                    notify(WATCHDOG_TRIGGER)
+                else:
+                    self._supervisor.send(request)
+                return
             while await self._request(request):
                 failures += 1
                 await asyncio.sleep(RETRY_BACKOFF.delay_ns(failures) / 1e9)
 
-        self._spawn(replace())
+        self.spawn(replace())
 
     def on_drain_request(self) -> None:
         """Handle `palm drain`. Under a supervisor, the server's last instance first waits for its replacement."""
@@ -94,7 +101,7 @@ class Replacement:
             self.stop()
         elif not self._is_drain_requested:
             self._is_drain_requested = True
-            self._spawn(self._drain_without_gap())
+            self.spawn(self._drain_without_gap())
 
     async def _drain_without_gap(self) -> None:
         instance = self._instance
@@ -135,7 +142,7 @@ class Replacement:
             if self._supervisor is not None:
                 self._supervisor.send(request)
             elif not self._is_stopping:
-                self._spawn(self._take_over(request))
+                self.spawn(self._take_over(request))
         return self._pending
 
     async def _take_over(self, request: Replace) -> None:
@@ -158,7 +165,8 @@ class Replacement:
             self._status = RestartStatus("failed", self._status.request, message.error)
             self._instance.show_restart(self._status)
 
-    def _spawn(self, coroutine: Coroutine[Any, Any, None]) -> None:
+    def spawn(self, coroutine: Coroutine[Any, Any, None]) -> None:
+        """Run a coroutine until `close`."""
         task = self._loop.create_task(coroutine)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)

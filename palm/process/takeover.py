@@ -58,7 +58,8 @@ class Takeover:
     async def replace(self, request: Replace) -> str:
         """Start the replacement. Returns "" once it serves, or the reason why it does not."""
         options = self._options
-        assert options.launch is not None, "an instance without a launch refuses restarts"
+        if options.launch is None:
+            return "its program is not in a file, so it cannot be started again"
         say(f"palm: replacing {options.name} (pid {os.getpid()}): {request.reason}")
         try:
             # Not tethered, because the kernel would take the end of this thread for the death of the parent.

@@ -55,6 +55,8 @@ class InstanceMonitor:
     ) -> None:
         self.usage: Callable[[], tuple[float, int] | None] = lambda: None
         """Returns CPU seconds and resident bytes. Set by real processes only."""
+        self.unhealthy: Callable[[], str] = lambda: ""
+        """Returns the reason why the instance is unhealthy, or ""."""
         self._host = host
         self._stats = stats
         self._ring = ring
@@ -101,7 +103,10 @@ class InstanceMonitor:
         lines = self._ring.query(max(0, min(query.log_lines, MAX_LOG_LINES))) if may_read_logs else []
         logs = [LogEntry(line.at_ms, logging.getLevelName(line.level), _encodable(line.text)) for line in lines]
         functions = self._function_details(now, may_read_logs)
-        return InstanceReport(query.number, self._rejected(), cpu_s, memory_bytes, functions, clients, logs)
+        unhealthy = _encodable(self.unhealthy())
+        if unhealthy and not may_read_logs:  # the reason may quote an exception
+            unhealthy = "only operators may see the reason"
+        return InstanceReport(query.number, self._rejected(), cpu_s, memory_bytes, functions, clients, logs, unhealthy)
 
     def _function_details(self, now: int, with_tracebacks: bool) -> dict[str, FunctionDetails]:
         details: dict[str, FunctionDetails] = {}

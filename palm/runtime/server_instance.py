@@ -21,7 +21,7 @@ from palm.core.effect import (
     SeekClient,
     StepAside,
 )
-from palm.core.event import ClientGone, Deposed, DrainAsked, Occupied, Unable
+from palm.core.event import ClientGone, Deposed, DrainAsked, Occupied
 from palm.core.kinds import Traits, kind_named
 from palm.core.limits import MAX_IN_FLIGHT
 from palm.core.message import Address, Instance, Peer, RestartStatus
@@ -36,6 +36,7 @@ from palm.ports.child import StartChild
 from palm.ports.host import Host
 from palm.ports.storage import Storage
 from palm.runtime.driver import Driver, Instrument
+from palm.runtime.health import CHILDREN, InstanceHealth
 from palm.runtime.instance_monitor import InstanceMonitor
 from palm.runtime.registry.dead_instances import DeadInstances
 from palm.runtime.registry.directory import Directory
@@ -48,6 +49,7 @@ from palm.runtime.store_io import StoreIO
 from palm.runtime.user_code.builtins import BuiltIns
 from palm.runtime.user_code.fold import Reducing
 from palm.runtime.user_code.functions import Function
+from palm.runtime.user_code.health_checks import HealthChecks
 from palm.runtime.user_code.hooks import Hook, Lifecycle
 from palm.runtime.user_code.invoke import Invoker
 from palm.runtime.user_code.options import options_of
@@ -173,6 +175,7 @@ class ServerInstance:
         self._patience = DEREGISTER_TIMEOUT_NS
         """How long the instance may still wait for the registry while it leaves (ns)."""
         most_bytes = settings.max_payload_bytes or traits.max_payload_bytes
+        self.health = InstanceHealth(self.driver.post)
         self._invoker = Invoker(
             host,
             server=name,
@@ -192,6 +195,9 @@ class ServerInstance:
             start_child=start_child,
             warn=self._warn,
         )
+        self._health_checks = HealthChecks(
+            host, self._invoker._executor, lifecycle.health_checks, self.health, functions, self.ring, self._warn
+        )
         if (children := self._invoker.children) is not None:
             children.occupied = lambda function, since: self.driver.post(Occupied(function, since))
             children.unable = self._unable
@@ -208,6 +214,7 @@ class ServerInstance:
             rejected=lambda: self.node.counters.turned_away,
             is_operator=lambda peer: self._rights is None or self._rights.may_read_logs(peer),
         )
+        self.monitor.unhealthy = lambda: self.health.unhealthy
         self.driver.on_monitoring = self.monitor.on_message
         self._inside = inside
         if inside is not None:
@@ -237,6 +244,7 @@ class ServerInstance:
         if self._guarding is not None:
             self._guarding.moved = self._move
             await self._guarding.start()
+        self._health_checks.hold_work()
         address = host.transport.bind()
         self._record = Instance(
             server=self.name,
@@ -282,12 +290,13 @@ class ServerInstance:
             warn=self._warn,
         )
         self.election.start()
+        await self._health_checks.start()
         return address
 
     def _unable(self, why: str) -> None:
         """No child process starts, and why; "" once one has."""
-        apart = frozenset(self._invoker.outcomes.duty.functions if why else ())
-        self.driver.post(Unable(apart, why))
+        reason = why and f"starting a child process (the last one {why})"
+        self.health.report(CHILDREN, self._invoker.outcomes.duty.functions, reason)
         if not why:
             self._invoker.able()
 
@@ -317,6 +326,7 @@ class ServerInstance:
         but not before the next one can have the store.
         """
         self.driver.post(DrainAsked())
+        self._health_checks.stop()
         if self.election is not None:
             self.election.retire()
         if self._record is not None:
@@ -410,6 +420,7 @@ class ServerInstance:
 
     async def aclose(self, linger_s: float = 1.0) -> None:
         """Leave the registry, send what is still to be sent, and release everything."""
+        self._health_checks.stop()
         await self.directory.aclose()
         if self._guarding is not None:
             await self._guarding.membership.aclose()

@@ -76,6 +76,8 @@ class InstanceReport(Struct, tag="status", omit_defaults=True):
     functions: dict[str, FunctionDetails] = {}
     clients: list[RelayedReport] = []
     logs: list[LogEntry] = []
+    unhealthy: str = ""
+    """Why it takes no messages: a health check fails, or a function has not returned after its timeout."""
 
 
 class CancelJob(Struct, tag="cancel"):

@@ -13,7 +13,7 @@ import pytest
 
 from palm import Client
 from palm.net.system.temp_folder import own_folder
-from palm.process.health import Checked
+from palm.process.health import Checked, ProbeState
 from palm.process.stopping import SIGNALS, stop_signals
 from tests.support.cluster import Cluster, Running, cluster, palm, wait_until
 
@@ -117,7 +117,7 @@ def test_a_closed_terminal_is_nothing_to_who_ignores_it_or_has_a_handler(monkeyp
 def test_sockets_have_names_that_the_system_takes(folder: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Those for `palm health` and for servers in other languages, also where TMPDIR is long."""
     monkeypatch.setattr(tempfile, "tempdir", folder)
-    path = Checked("s" * 128, "0" * 22, bool).path
+    path = Checked("s" * 128, "0" * 22, ProbeState).path
     assert len(path) <= 103 and path.startswith(folder if len(folder) < 50 else "/tmp")
     monkeypatch.setattr(tempfile, "tempdir", f"/srv/{'deep/' * 40}")
     with own_folder() as own, socket.socket(socket.AF_UNIX) as listener:

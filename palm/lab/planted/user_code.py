@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from palm.lab.mutation import result
+from palm.lab.mutation import first, result
 from palm.lab.planted.bug import Planted
 
 BUGS = (
@@ -12,5 +12,12 @@ BUGS = (
         result("None"),
         "a generator runs to its end although its job was cancelled",
         {"functions/abandoned-generator": "latency"},
+    ),
+    Planted(
+        "health-check-ignored",
+        "runtime.user_code.health_checks:HealthChecks._on_result",
+        first('reason = ""'),
+        "an instance keeps taking messages while its health check fails",
+        {"functions/health-check": "exactly-once"},
     ),
 )

@@ -29,7 +29,7 @@ async def drain(engine: ClientEngine, server: str, life: str, patience: int) -> 
     they have left. Raises NoSuchServer; BadRequest if `life` fits no instance or several, or if this client may not ask
     for it; RegistryError."""
     check_is_operator(engine, f"drain {server}")
-    chosen = _chosen(await engine.instances(), server, life)
+    chosen = choose_instances(await engine.instances(), server, life)
     engine.directory.follow(server)
     host = engine.host
     begin, said_at = host.now(), 0
@@ -66,7 +66,7 @@ def check_is_operator(engine: ClientEngine, action: str) -> None:
         )
 
 
-def _chosen(instances: list[Instance], server: str, life: str) -> dict[Peer, Instance]:
+def choose_instances(instances: list[Instance], server: str, life: str) -> dict[Peer, Instance]:
     here = {one.peer: one for one in instances if one.server == server}
     if not here:
         known = sorted({one.server for one in instances})

@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from palm.core.message import Instance, Leave, Peer
 from palm.errors import BadRequest, RegistryError
-from palm.runtime.client.draining import _chosen as choose_instances
+from palm.runtime.client.draining import check_is_operator, choose_instances
 from palm.runtime.client.engine import ClientEngine
 from palm.wire.control import encode_control
 from palm.wire.record import decode_instance, instances_prefix
@@ -40,8 +40,7 @@ async def restart(
 
     Raises NoSuchServer, RegistryError, or BadRequest if an instance cannot be restarted. Nothing has changed then.
     """
-    if engine.membership is not None and engine.membership.state == "on" and not engine.operates:
-        raise BadRequest(f"only operators may restart {server}: the cluster is secure (see palm secure roles)")
+    check_is_operator(engine, f"restart {server}")
     chosen = [one for one in choose_instances(await engine.instances(), server, prefix).values() if not one.draining]
     if not chosen:
         raise BadRequest(f"nothing to restart: {server} is draining")

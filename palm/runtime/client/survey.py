@@ -19,7 +19,7 @@ BUSY_US = 1_000_000
 """An instance is shown as busy once a single function call has run for this long."""
 
 HEALTHY_STATES = ("idle", "working", "busy", "draining")
-BROKEN_STATES = ("stuck", "unreachable", "refuses")
+BROKEN_STATES = ("unhealthy", "stuck", "unreachable", "refuses")
 
 
 class InstanceStatus(NamedTuple):
@@ -47,13 +47,15 @@ class InstanceStatus(NamedTuple):
 
     @property
     def state(self) -> str:
-        """One of idle, working, busy, draining, stuck, unreachable and refuses."""
+        """One of idle, working, busy, draining, unhealthy, stuck, unreachable and refuses."""
         if self.refused:
             return "refuses"
         if self.pong is None:
             return "stuck" if self.is_linked else "unreachable"
         if self.pong.draining:
             return "draining"
+        if self.report is not None and self.report.unhealthy:
+            return "unhealthy"
         if self.pong.busy_us >= BUSY_US:
             return "busy"
         return "working" if self.pong.in_flight else "idle"
@@ -73,6 +75,8 @@ class InstanceStatus(NamedTuple):
         """An explanation of the state, or an empty string if none is needed."""
         if self.state == "refuses":
             return self.refused
+        if self.state == "unhealthy" and self.report is not None:
+            return self.report.unhealthy
         if self.state == "stuck":
             return (
                 f"its process is alive but has been silent for {self.silent_s:.1f} s: user code holds the GIL "

@@ -3,16 +3,21 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable
+from collections.abc import Callable, Collection, Sequence
+from functools import partial
 from typing import Any, NamedTuple, TypeVar, overload
 
 from palm.errors import BadRequest
 from palm.observe.log_ring import RING, LogRing
 from palm.ports.host import Executor, Host, Timer
+from palm.runtime.health import InstanceHealth
+from palm.runtime.user_code.envelope import CURRENT
 from palm.runtime.user_code.options import nanoseconds
 
 _ATTRIBUTE = "_palm_health_check"
 _LABEL = "_health_check"
+
+POLL_INTERVAL_NS = 1_000_000
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -95,7 +100,58 @@ def health_checks_of(server: object) -> tuple[HealthCheck, ...]:
     return checks
 
 
-class HealthCheckRunner:
+class HealthChecks:
+    """Runs all health checks of an instance, and reports their results to its `InstanceHealth`.
+
+    Until a check has passed for the first time, it counts as failing for all of the instance's `functions`.
+    """
+
+    def __init__(
+        self,
+        host: Host,
+        executor: Executor,
+        checks: Sequence[HealthCheck],
+        health: InstanceHealth,
+        functions: Collection[str],
+        ring: LogRing | None,
+        warn: Callable[[str], None],
+    ) -> None:
+        self._host = host
+        self._health = health
+        self._functions = functions
+        self._warn = warn
+        self._runners = [_Runner(host, executor, one, ring, partial(self._on_result, one.name)) for one in checks]
+        self._is_passing: dict[str, bool | None] = {check.name: None for check in checks}
+        """The latest result of each check, or None before its first."""
+        self._first_timeout_ns = sum(check.timeout_ns for check in checks)
+
+    def hold_work(self) -> None:
+        """Take no messages until the checks have passed. Call it before the instance registers."""
+        for name in self._is_passing:
+            self._health.report(f"check {name}", self._functions, f"health check {name} has not run yet")
+
+    async def start(self) -> None:
+        """Start the checks, and wait for their first results."""
+        for runner in self._runners:
+            runner.start()
+        until = self._host.now() + self._first_timeout_ns
+        while None in self._is_passing.values() and self._host.now() < until:
+            await self._host.sleep(POLL_INTERVAL_NS)
+
+    def stop(self) -> None:
+        for runner in self._runners:
+            runner.stop()
+
+    def _on_result(self, name: str, reason: str) -> None:
+        was_passing, self._is_passing[name] = self._is_passing[name], not reason
+        if reason and was_passing is not False:
+            self._warn(f"this instance is unhealthy and takes no messages: {reason}")
+        elif not reason and was_passing is False:
+            self._warn(f"health check {name} passes again")
+        self._health.report(f"check {name}", self._functions, reason)
+
+
+class _Runner:
     """Runs one check again and again, where the server's functions run. Runs never overlap.
 
     `on_result` gets the reason for each failure, and "" for each success.
@@ -155,18 +211,22 @@ class HealthCheckRunner:
     def _call(self, run: int) -> str:
         # The time counts from here: waiting behind a long function is not a failure.
         self._host.submit(lambda: self._start_timeout(run))
-        RING.set(self._ring)
+        self._enter()
         try:
             return self._reason_for(self._check.method())
         except (Exception, SystemExit) as error:  # any error of the check is its result
             return self._reason_for(error)
 
     async def _call_async(self, _: None) -> str:
-        RING.set(self._ring)
+        self._enter()
         try:
             return self._reason_for(await self._check.method())
         except BaseException as error:  # as above; also CancelledError after the timeout
             return self._reason_for(error)
+
+    def _enter(self) -> None:
+        CURRENT.set(None)  # or the check's calls would inherit the deadline of the last message
+        RING.set(self._ring)
 
     def _reason_for(self, result: object) -> str:
         name = self._check.name

@@ -1,0 +1,63 @@
+"""Collects the reasons why an instance cannot do its work, for its node, its registry record and its probes."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+
+from palm.core.event import Unable
+from palm.core.text.printable import one_line
+
+MAX_REASON_LENGTH = 300
+
+CHILDREN = "children"
+"""The cause for child processes that fail to start."""
+
+
+class InstanceHealth:
+    """The health of one instance.
+
+    Each cause, such as a health check or a function that has timed out, makes some functions unavailable. The instance
+    takes no messages for those, and is not ready. `post` tells its node.
+    """
+
+    def __init__(self, post: Callable[[Unable], None]) -> None:
+        self.hang = ""
+        """Describes a function that has not returned within its grace period. If set, the liveness probe fails."""
+        self.listeners: list[Callable[[], None]] = []
+        """Called after each change of `reason` or `hang`."""
+        self._post = post
+        self._causes: dict[str, Unable] = {}
+
+    @property
+    def reason(self) -> str:
+        """Why the instance is not ready, or "" if it is."""
+        return _join(self._causes.values())
+
+    @property
+    def unhealthy(self) -> str:
+        """Like `reason`, but without child processes that are starting, for which `palm ps` says "busy"."""
+        return _join(one for cause, one in self._causes.items() if cause != CHILDREN)
+
+    def report(self, cause: str, functions: Iterable[str], reason: str) -> None:
+        """Set the state of one cause. An empty `reason` clears it."""
+        before = self._causes.get(cause)
+        if reason:
+            self._causes[cause] = Unable(frozenset(functions), reason)
+        else:
+            self._causes.pop(cause, None)
+        if self._causes.get(cause) != before:
+            self._post(Unable(frozenset().union(*(one.functions for one in self._causes.values())), self.reason))
+            self._notify()
+
+    def report_hang(self, description: str) -> None:
+        if description != self.hang:
+            self.hang = description
+            self._notify()
+
+    def _notify(self) -> None:
+        for listener in self.listeners:
+            listener()
+
+
+def _join(causes: Iterable[Unable]) -> str:
+    return one_line("; ".join(dict.fromkeys(cause.why for cause in causes)))[:MAX_REASON_LENGTH]
