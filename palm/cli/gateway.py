@@ -1,4 +1,4 @@
-"""`palm gateway`: HTTP for a cluster."""
+"""`palm gateway`: serve a cluster's functions and its dashboard over HTTP."""
 
 from __future__ import annotations
 
@@ -18,10 +18,12 @@ from palm.cli.options import (
     endpoints,
     password,
     port,
+    seconds,
 )
 from palm.cli.subcommands import SUBCOMMANDS
 from palm.core.text.printable import one_line
 from palm.errors import PalmError
+from palm.net.system.allocator import share_one_heap
 from palm.process.stopping import stop_signal_handler, stop_signals
 from palm.process.terminal import announce, print_in_background, print_json, say, settle
 
@@ -31,8 +33,10 @@ ABOUT = SUBCOMMANDS["gateway"]
 def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:
     parser = subparsers.add_parser("gateway", help=ABOUT, description=ABOUT)
     parser.add_argument("--host", default="127.0.0.1", help="address to listen on (default: %(default)s)")
-    parser.add_argument("--port", type=port, default=8080, metavar="N", help="0: any free one (default: %(default)s)")
-    parser.add_argument("--grpc-port", type=port, metavar="N", help="serve gRPC, too, at this port; 0: any free one")
+    parser.add_argument(
+        "--port", type=port, default=8080, metavar="N", help="HTTP port; 0 picks a free one (default: %(default)s)"
+    )
+    parser.add_argument("--grpc-port", type=port, metavar="N", help="also serve gRPC on this port; 0 picks a free one")
     parser.add_argument("--token-file", metavar="FILE", help="file with a bearer token that allows everything")
     parser.add_argument(
         "--read-token-file", metavar="FILE", help="file with a token that can only view the dashboard and the metrics"
@@ -49,9 +53,25 @@ def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:
         help="URL at which browsers reach the gateway through a proxy; may be repeated",
     )
     parser.add_argument("--tls-cert", default="", metavar="FILE", help="serve HTTPS with this certificate (PEM)")
-    parser.add_argument("--tls-key", default="", metavar="FILE", help="its key (PEM), where that is another file")
     parser.add_argument(
-        "--behind-proxy", action="store_true", help="serve others without TLS: a proxy in front speaks it with them"
+        "--tls-key", default="", metavar="FILE", help="private key (PEM), if it is not in the certificate's file"
+    )
+    parser.add_argument(
+        "--behind-proxy", action="store_true", help="allow plain HTTP on any address, because a proxy terminates TLS"
+    )
+    parser.add_argument(
+        "--buffer-memory",
+        type=int,
+        default=256,
+        metavar="MIB",
+        help="memory for the payloads of all requests; further requests wait or get 503 (default: %(default)s MiB)",
+    )
+    parser.add_argument(
+        "--drain",
+        type=seconds,
+        default=30.0,
+        metavar="S",
+        help="time from SIGTERM to exit, in which requests may finish (default: %(default)g s)",
     )
     add_wait_option(parser)
     add_registry_options(parser)
@@ -61,9 +81,10 @@ def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:
 
 
 def run(args: argparse.Namespace) -> int:
-    """0: it was told to stop; 1: the address cannot be used; 2: a wrong command line, or aiohttp is missing."""
+    """Return 0 after a stop signal, 1 if the address cannot be used, and 2 for bad arguments or a missing aiohttp."""
     if find_spec("aiohttp") is None:
-        return _refuse("aiohttp is missing: pip install 'palm-cluster[gateway]'", 2)
+        return _fail("aiohttp is missing: pip install 'palm-cluster[gateway]'", 2)
+    share_one_heap()
     set_up_logging(args)
     if args.json_logs:
         print_json()
@@ -71,22 +92,23 @@ def run(args: argparse.Namespace) -> int:
     try:
         asyncio.run(_serve(args))
     except PalmError as error:
-        return _refuse(error, 2)
+        return _fail(error, 2)
     except OSError as error:
-        return _refuse(f"cannot listen on {args.host} port {args.port}: {error.strerror or error}", 1)
+        return _fail(f"cannot listen on {args.host} port {args.port}: {error.strerror or error}", 1)
     finally:
         settle()
     return 0
 
 
-def _refuse(why: object, code: int) -> int:
-    say(f"palm gateway: {one_line(why)}", ERROR)
+def _fail(reason: object, code: int) -> int:
+    say(f"palm gateway: {one_line(reason)}", ERROR)
     return code
 
 
 async def _serve(args: argparse.Namespace) -> None:
     from palm.client.connection import open_world
     from palm.client.dead_letters import default_folder
+    from palm.gateway.memory import MIB, MemoryBudget
     from palm.gateway.remote import RemoteClient
     from palm.gateway.serve import Listening, serve
     from palm.gateway.tokens import Scope
@@ -107,6 +129,7 @@ async def _serve(args: argparse.Namespace) -> None:
         behind_proxy=args.behind_proxy,
         grpc_port=args.grpc_port,
     )
+    memory = MemoryBudget(args.buffer_memory * MIB)
     world = open_world(
         endpoints(args) or None,
         args.namespace,
@@ -121,11 +144,13 @@ async def _serve(args: argparse.Namespace) -> None:
     client = RemoteClient(namespace=args.namespace, ready_timeout=args.wait, dead_letters=default_folder(), world=world)
     stop = asyncio.Event()
 
-    def ready(url: str) -> None:
-        gc.freeze()  # as in a server (palm/process/process.py): else most of a collection goes through modules
+    def on_ready(url: str) -> None:
+        gc.freeze()  # otherwise the garbage collector spends most of its time on modules
         announce(f"palm gateway serves at {url}")
 
-    serving = asyncio.ensure_future(serve(client, args.namespace, listening, stop, ready))
+    serving = asyncio.ensure_future(
+        serve(client, args.namespace, listening, memory, stop=stop, drain_s=args.drain, on_ready=on_ready)
+    )
 
     def drain() -> bool:
         was_set = stop.is_set()
@@ -141,6 +166,6 @@ async def _serve(args: argparse.Namespace) -> None:
     try:
         await serving
     except asyncio.CancelledError:
-        pass  # Ctrl-C once more
+        pass  # a second Ctrl-C
     finally:
         await client.aclose()

@@ -1,1 +1,1 @@
-"""HTTP for a cluster, and a web page that shows it. Needs aiohttp: `pip install 'palm-cluster[gateway]'`."""
+"""The HTTP, WebSocket and gRPC gateway, and its dashboard. Requires `pip install 'palm-cluster[gateway]'`."""

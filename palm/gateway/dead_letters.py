@@ -1,4 +1,4 @@
-"""What can be done with one dead letter of this machine by HTTP: read, replay and purge, as `palm dlq` does."""
+"""The routes that read, replay and purge a dead letter of the gateway's machine, like `palm dlq`."""
 
 from __future__ import annotations
 
@@ -12,58 +12,61 @@ from palm.client.aclient import AsyncClient
 from palm.client.dead_letters import DeadLetterStore, Kept
 from palm.core.route import parse_route
 from palm.errors import DeadLettered
-from palm.gateway import request_params as asked
+from palm.gateway import request_params
 
-SHOWN = 10_000
-"""Bytes of a payload, or of a result."""
+PREVIEW_BYTES = 10_000
+"""How much of a payload or a result is shown."""
 
 
-class Letters:
+class DeadLetterRoutes:
+    """The handlers under `/dead-letters/ID`."""
+
     def __init__(self, store: DeadLetterStore, client: AsyncClient) -> None:
         self._store = store
         self._client = client
 
     async def read(self, request: web.Request) -> web.Response:
-        """`GET /dead-letters/ID`, with the beginning of its payload as text."""
-        one = await self._named(request)
-        return web.json_response(as_dict(one) | {"payload": _text(one.letter.payload)})
+        """`GET /dead-letters/ID`: return the dead letter, with the start of its payload as text."""
+        kept = await self._load(request)
+        return web.json_response(as_dict(kept) | {"payload": _preview(kept.letter.payload)})
 
     async def purge(self, request: web.Request) -> web.Response:
-        """`DELETE /dead-letters/ID`."""
-        one = await self._named(request)
-        await asyncio.to_thread(self._store.remove, [one.id])
+        """`DELETE /dead-letters/ID`: delete the dead letter."""
+        kept = await self._load(request)
+        await asyncio.to_thread(self._store.remove, [kept.id])
         return web.Response(status=204)
 
     async def replay(self, request: web.Request) -> web.Response:
-        """`POST /dead-letters/ID/replay`: send it along its route again, and remove it once it is delivered."""
-        one = await self._named(request)
-        job = self._client.job([one.letter.payload], one.letter.route)
+        """`POST /dead-letters/ID/replay`: send the message again, and delete the dead letter if it succeeds."""
+        kept = await self._load(request)
+        job = self._client.job([kept.letter.payload], kept.letter.route)
         count, first = 0, b""
         try:
-            async with aclosing(self._client.submit(job, timeout=asked.timeout(request))) as results:
+            async with aclosing(self._client.submit(job, timeout=request_params.timeout(request))) as results:
                 async for result in results:
                     first = first if count else result
                     count += 1
         except DeadLettered:
-            await asyncio.to_thread(self._store.remove, [one.id])  # the client has kept it anew, with this failure
+            await asyncio.to_thread(self._store.remove, [kept.id])  # the client has stored it again, under a new id
             raise
-        await asyncio.to_thread(self._store.remove, [one.id])
-        return web.json_response({"results": count, "first": _text(first)})
+        await asyncio.to_thread(self._store.remove, [kept.id])
+        return web.json_response({"results": count, "first": _preview(first)})
 
-    async def _named(self, request: web.Request) -> Kept:
-        [one] = await asyncio.to_thread(self._store.get, [int(request.match_info["id"])])
-        return one
+    async def _load(self, request: web.Request) -> Kept:
+        [kept] = await asyncio.to_thread(self._store.get, [int(request.match_info["id"])])
+        return kept
 
 
-def as_dict(one: Kept) -> dict[str, Any]:
+def as_dict(kept: Kept) -> dict[str, Any]:
+    """Return a dead letter as JSON, without its payload."""
     return {
-        "id": one.id,
-        "at": one.at_s,
-        "route": " → ".join(map(str, parse_route(one.letter.route))),
-        "bytes": one.payload_bytes,
-        "evidence": one.letter.evidence,
+        "id": kept.id,
+        "at": kept.at_s,
+        "route": " → ".join(map(str, parse_route(kept.letter.route))),
+        "bytes": kept.payload_bytes,
+        "evidence": kept.letter.evidence,
     }
 
 
-def _text(payload: bytes) -> str:
-    return payload[:SHOWN].decode(errors="backslashreplace")
+def _preview(payload: bytes) -> str:
+    return payload[:PREVIEW_BYTES].decode(errors="backslashreplace")

@@ -1,4 +1,4 @@
-"""Reads a JSON array piece by piece, and gives each element as soon as it is complete."""
+"""Splits a JSON array that arrives in chunks, and yields each element as soon as it is complete."""
 
 from __future__ import annotations
 
@@ -10,79 +10,97 @@ import msgspec
 
 from palm.errors import BadRequest, PayloadTooLarge
 
-_OUTSIDE = re.compile(rb'["\[\]{},]')
-_IN_TEXT = re.compile(rb'["\\]')
+MAX_DEPTH = 900
+"""How deeply an element may be nested. Python's JSON parsers fail a little beyond this."""
+
+_STRUCTURE = re.compile(rb'["\[\]{},]')
+_STRING_END_OR_ESCAPE = re.compile(rb'["\\]')
 
 
-def elements(chunks: Iterable[bytes], longest: int) -> Iterator[bytes]:
-    """The elements as payloads. A string becomes its text, as functions that take `str` expect it. Everything else
-    stays JSON, byte for byte. Raises BadRequest if the body is no JSON array, and PayloadTooLarge for an element of
-    more than `longest` bytes, each after the elements before."""
-    begun = bytearray()
-    depth = number = 0
-    in_text = is_escaped = has_ended = False
+def elements(chunks: Iterable[bytes], max_bytes: int) -> Iterator[bytes]:
+    """Yield the elements as payloads.
+
+    A string becomes its text, which is what a function with a `str` parameter expects. Any other element stays JSON,
+    byte for byte. Errors are raised as soon as they are seen, after the elements before them.
+
+    Raises:
+        BadRequest: The body is not a JSON array, or an element is nested too deeply.
+        PayloadTooLarge: An element is longer than `max_bytes`.
+    """
+    partial = bytearray()
+    depth = index = 0
+    in_string = is_escaped = has_ended = False
     for chunk in chunks:
-        at = kept = 0
-        while at < len(chunk) and not has_ended:
+        position = start = 0
+        while position < len(chunk) and not has_ended:
             if is_escaped:
-                at, is_escaped = at + 1, False
+                position, is_escaped = position + 1, False
                 continue
-            found = (_IN_TEXT if in_text else _OUTSIDE).search(chunk, at)
+            found = (_STRING_END_OR_ESCAPE if in_string else _STRUCTURE).search(chunk, position)
             if found is None:
                 break
-            at, sign = found.end(), found[0]
-            if in_text:
+            position, sign = found.end(), found[0]
+            if in_string:
                 is_escaped = sign == b"\\"
-                in_text = is_escaped
+                in_string = is_escaped
             elif sign == b'"':
-                in_text = True
+                in_string = True
             elif sign in b"[{":
                 depth += 1
                 if depth == 1:
-                    _check_head(bytes(begun) + chunk[:at])
-                    begun.clear()
-                    kept = at
+                    _check_opening(bytes(partial) + chunk[:position])
+                    partial.clear()
+                    start = position
+                elif depth > MAX_DEPTH + 1:
+                    raise BadRequest(f"element {index} of the array is nested more than {MAX_DEPTH} levels deep")
             elif depth == 0:
-                raise _no_array()
+                raise _not_an_array()
             else:
                 depth -= sign in b"]}"
+                if depth == 0 and sign == b"}":
+                    raise _not_an_array()
                 if depth == 0 or depth == 1 and sign == b",":
                     has_ended = depth == 0
-                    element = bytes(begun) + chunk[kept : found.start()]
-                    begun.clear()
-                    kept = at
-                    if element.strip() or number or not has_ended:  # else the array is empty
-                        yield _payload(element, number, longest)
-                    number += 1
-        begun += chunk[kept:]
-        if has_ended and begun.strip():
-            raise BadRequest("the body goes on after its JSON array")
-        if len(begun) > longest + 2:  # with quotes
-            raise _too_long(number, longest)
+                    element = b"".join((partial, chunk[start : found.start()])).strip()
+                    partial.clear()
+                    start = position
+                    if element or index or not has_ended:  # otherwise the array is empty
+                        element = _payload(element, index, max_bytes)
+                        yield element
+                    index += 1
+        partial += chunk[start:]
+        if has_ended and partial.strip():
+            raise BadRequest("the body continues after its JSON array")
+        if len(partial) > max_bytes + 2:  # a string's quotes do not count
+            raise _too_long(index, max_bytes)
     if not has_ended:
-        raise _no_array() if depth == 0 else BadRequest(f"the JSON array breaks off in element {number}")
+        raise _not_an_array() if depth == 0 else BadRequest(f"the JSON array is truncated in element {index}")
 
 
-def _check_head(head: bytes) -> None:
-    if head.removeprefix(codecs.BOM_UTF8).strip() != b"[":
-        raise _no_array()
+def _check_opening(opening: bytes) -> None:
+    if opening.removeprefix(codecs.BOM_UTF8).strip() != b"[":
+        raise _not_an_array()
 
 
-def _payload(element: bytes, number: int, longest: int) -> bytes:
-    element = element.strip()
+def _payload(element: bytes, index: int, max_bytes: int) -> bytes:
     try:
-        value = msgspec.json.decode(element)
+        if element.startswith(b'"'):
+            element = msgspec.json.decode(element, type=str).encode(errors="surrogatepass")
+        else:
+            # Validate only: as Python objects, a large element would take twenty times its size.
+            msgspec.json.decode(element, type=msgspec.Raw)
+            if not element.isascii():
+                element.decode()
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-        raise BadRequest(f"element {number} of the array is no JSON: {error}") from error
-    payload = value.encode(errors="surrogatepass") if isinstance(value, str) else element
-    if len(payload) > longest:
-        raise _too_long(number, longest)
-    return payload
+        raise BadRequest(f"element {index} of the array is not valid JSON: {error}") from error
+    if len(element) > max_bytes:
+        raise _too_long(index, max_bytes)
+    return element
 
 
-def _too_long(number: int, longest: int) -> PayloadTooLarge:
-    return PayloadTooLarge(f"element {number} of the array is longer than {longest} bytes, and was not sent: split it")
+def _too_long(index: int, max_bytes: int) -> PayloadTooLarge:
+    return PayloadTooLarge(f"element {index} of the array is longer than {max_bytes} bytes and was not sent: split it")
 
 
-def _no_array() -> BadRequest:
-    return BadRequest("the body is no JSON array: send [...], or lines with another Content-Type than application/json")
+def _not_an_array() -> BadRequest:
+    return BadRequest("the body is not a JSON array: send [...], or send lines with Content-Type: text/plain")

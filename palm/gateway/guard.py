@@ -16,7 +16,7 @@ from palm.core.peers.address import is_loopback
 from palm.gateway.problems import refusal
 from palm.gateway.tokens import Scope, Tokens, require_scope
 
-_GRANTED = "palm.scopes"
+_GRANTED = web.RequestKey("scopes", Scope)
 
 PUBLIC_PATHS = frozenset({"/", "/healthz", "/readyz"})
 """Paths that need no token. They show nothing about the cluster, and neither probes nor a browser's first request can
@@ -52,8 +52,7 @@ def access_control(tokens: Tokens, scopes: Mapping[Handler, Scope], public_urls:
 
 def granted_scopes(request: web.Request) -> Scope:
     """Return the scopes of the request's token."""
-    granted: Scope = request[_GRANTED]
-    return granted
+    return request[_GRANTED]
 
 
 def _check_origin(request: web.Request, public_hosts: set[str], has_tokens: bool) -> web.Response | None:

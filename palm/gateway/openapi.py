@@ -1,100 +1,139 @@
-"""The gateway's addresses as OpenAPI 3.1, with the cluster's present functions as examples."""
+"""Describes the gateway's routes in OpenAPI 3.1, completely enough for client generators."""
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Sequence
 from importlib.metadata import version
-from typing import Any, Iterable
+from typing import Any
 
 from palm.gateway.request_params import TIMEOUT
 
-_BYTES: dict[str, Any] = {"application/octet-stream": {}}
-_PROBLEM = {"description": "What went wrong (RFC 9457)", "content": {"application/problem+json": {"schema": {
-    "type": "object",
-    "required": ["type", "title", "status", "detail"],
-    "properties": {
-        "type": {"type": "string"},
-        "title": {"type": "string"},
-        "status": {"type": "integer"},
-        "detail": {"type": "string"},
-        "error": {"type": "string", "description": "PALM's name for it, such as HandlerFailed"},
-        "definite": {"type": "boolean", "description": "false: it may have happened all the same"},
+Json = dict[str, Any]
+
+_STRING = {"type": "string"}
+_BYTES = {"application/octet-stream": {"schema": {"type": "string", "format": "binary"}}}
+_TEXT = {"text/plain": {"schema": _STRING}}
+_OBJECT = {"application/json": {"schema": {"type": "object"}}}
+_OBJECTS = {"application/json": {"schema": {"type": "array", "items": {"type": "object"}}}}
+# With a second media type beside the array, openapi-python-client generates a function that cannot be called.
+_MESSAGES = {
+    "application/json": {
+        "schema": {"type": "array", "items": {}, "description": "With any other media type, each line is a message"}
+    }
+}
+# Generators do not know JSON lines. They use the first type that they do know, and return the body as a string.
+_RESULTS = {"application/x-ndjson": {"schema": {"$ref": "#/components/schemas/Result"}}} | _TEXT
+_PROBLEM = {"$ref": "#/components/schemas/Problem"}
+
+_SCHEMAS = {
+    "Problem": {
+        "type": "object",
+        "description": "An error, as problem details (RFC 9457)",
+        "required": ["type", "title", "status", "detail"],
+        "properties": {
+            "type": _STRING,
+            "title": _STRING,
+            "status": {"type": "integer"},
+            "detail": _STRING,
+            "error": _STRING | {"description": "The name of PALM's exception, such as HandlerFailed"},
+            "definite": {"type": "boolean", "description": "If false, the function may have run"},
+        },
     },
-}}}}  # fmt: skip
-_LETTER = {"name": "id", "in": "path", "required": True, "schema": {"type": "integer"}}
-_RESULT = {
-    "type": "object",
-    "description": "One line: a result, or what became of the message instead",
-    "properties": {
-        "message": {"type": "integer", "description": "its place in the body, from 0"},
-        "text": {"type": "string"},
-        "base64": {"type": "string", "description": "in place of text, for what is not UTF-8"},
-        "error": {"type": "object"},
+    "Result": {
+        "type": "object",
+        "description": "One line of a streamed response: a result or an error",
+        "properties": {
+            "message": {"type": "integer", "description": "The index of the message in the request, from 0"},
+            "text": _STRING,
+            "base64": _STRING | {"description": "Replaces text if the result is not UTF-8"},
+            "error": _PROBLEM,
+        },
     },
 }
 
 
-def openapi(functions: Iterable[str]) -> dict[str, Any]:
-    route = {
-        "name": "route",
-        "in": "path",
-        "required": True,
-        "description": "server.function, or several stages with commas between them",
-        "schema": {"type": "string", "examples": sorted(functions)},
-    }
-    asked = [
-        route,
-        _header(TIMEOUT, "seconds to wait: for the result, or for each next one of a job", {"type": "number"}),
-        _header("traceparent", "the trace that functions and logs see (W3C Trace Context)", {"type": "string"}),
-    ]
-    ordered = {"name": "ordered", "in": "query", "schema": {"type": "boolean", "default": False}}
-    lines = {"text/plain": {}, "application/json": {"schema": {"type": "array"}}}
-    streamed = {"application/x-ndjson": {"schema": _RESULT}, "text/plain": {}}
+def openapi(functions: Iterable[str]) -> Json:
+    """Return the OpenAPI document, with `functions` as examples of a route."""
     return {
         "openapi": "3.1.0",
         "info": {"title": "PALM gateway", "version": version("palm-cluster")},
-        "paths": {
-            "/call/{route}": {"post": _operation("Call a function with one message", _BYTES, asked, _BYTES)},
-            "/job/{route}": {"post": _operation("Stream messages", streamed, [*asked, ordered], lines)},
-            "/stream/{route}": {
-                "post": _operation(
-                    "The results of one message, while its function yields them", streamed, asked, _BYTES
-                )
-            },
-            "/stream": {"get": _operation("A WebSocket for clients in other languages", {})},
-            "/instances": {"get": _operation("Who lives, and how each stands", {"application/json": {}})},
-            "/dead-letters/{id}": {
-                "get": _operation("A dead letter of this machine", {"application/json": {}}, [_LETTER]),
-                "delete": _operation("Remove it", {}, [_LETTER], status="204"),
-            },
-            "/dead-letters/{id}/replay": {
-                "post": _operation(
-                    "Send it again, and remove it if it is delivered", {"application/json": {}}, [_LETTER]
-                )
-            },
-            "/events": {"get": _operation("What the page shows, again and again", {"text/event-stream": {}})},
-            "/metrics": {"get": _operation("The same for Prometheus, with functions", {"text/plain": {}})},
-            "/healthz": {"get": _operation("Whether the gateway runs", {"text/plain": {}})},
-            "/readyz": {"get": _operation("Whether it has found its cluster", {"text/plain": {}})},
-        },
-        "components": {"securitySchemes": {"token": {"type": "http", "scheme": "bearer"}}},
+        "paths": _call_paths(sorted(functions)) | _operator_paths() | _monitoring_paths(),
+        "components": {"schemas": _SCHEMAS, "securitySchemes": {"token": {"type": "http", "scheme": "bearer"}}},
         "security": [{}, {"token": []}],
     }
 
 
-def _header(name: str, description: str, schema: dict[str, Any]) -> dict[str, Any]:
-    return {"name": name, "in": "header", "description": description, "schema": schema}
+def _call_paths(functions: list[str]) -> Json:
+    call = [
+        _parameter(
+            "path",
+            "route",
+            "server.function, or several stages separated by commas",
+            _STRING | {"examples": functions},
+        ),
+        _parameter("header", TIMEOUT, "Seconds to wait for each result", {"type": "number"}),
+        _parameter("header", "traceparent", "The trace that functions and logs see (W3C Trace Context)", _STRING),
+    ]
+    job = [
+        *call,
+        _parameter("query", "ordered", "Return results in message order", {"type": "boolean", "default": False}),
+        _parameter("query", "duplex", "Send results while the body is still being received", {"type": "boolean"}),
+    ]
+    return {
+        "/call/{route}": {"post": _operation("call", "Call a function with one message", _BYTES, call, _BYTES)},
+        "/job/{route}": {
+            "post": _operation("job", "Send many messages and stream the results", _RESULTS, job, _MESSAGES)
+        },
+        "/stream/{route}": {
+            "post": _operation("stream", "Receive results as a function yields them", _RESULTS, call, _BYTES)
+        },
+        "/stream": {"get": _operation("websocket", "Open the WebSocket that client libraries use", None, status="101")},
+    }
+
+
+def _operator_paths() -> Json:
+    letter = [_parameter("path", "id", "The id that `palm dlq` shows", {"type": "integer"})]
+    return {
+        "/dead-letters/{id}": {
+            "get": _operation("get_dead_letter", "Read a dead letter of the gateway's machine", _OBJECT, letter),
+            "delete": _operation("purge_dead_letter", "Delete a dead letter", None, letter, status="204"),
+        },
+        "/dead-letters/{id}/replay": {
+            "post": _operation("replay_dead_letter", "Resend a dead letter, and delete it on success", _OBJECT, letter)
+        },
+    }
+
+
+def _monitoring_paths() -> Json:
+    events = {"text/event-stream": {"schema": _STRING}}
+    return {
+        "/instances": {"get": _operation("list_instances", "List the live instances and their state", _OBJECTS)},
+        "/events": {"get": _operation("events", "Stream the dashboard's data as server-sent events", events)},
+        "/metrics": {"get": _operation("metrics", "Get metrics in the Prometheus format", _TEXT)},
+        "/healthz": {"get": _operation("health", "Check that the gateway is running", _TEXT)},
+        "/readyz": {"get": _operation("ready", "Check that the gateway has found its cluster", _TEXT)},
+    }
+
+
+def _parameter(location: str, name: str, description: str, schema: Json) -> Json:
+    return {"name": name, "in": location, "required": location == "path", "description": description, "schema": schema}
 
 
 def _operation(
+    name: str,
     summary: str,
-    gives: dict[str, Any],
-    parameters: list[Any] | None = None,
-    takes: dict[str, Any] | None = None,
+    response: Json | None,
+    parameters: Sequence[Json] = (),
+    body: Json | None = None,
     status: str = "200",
-) -> dict[str, Any]:
+) -> Json:
     operation = {
+        "operationId": name,
         "summary": summary,
-        "parameters": parameters or [],
-        "responses": {status: {"description": "OK", "content": gives}, "default": _PROBLEM},
+        "parameters": list(parameters),
+        "responses": {
+            status: {"description": "Success"} | ({} if response is None else {"content": response}),
+            "default": {"description": "Error", "content": {"application/problem+json": {"schema": _PROBLEM}}},
+        },
     }
-    return operation if takes is None else operation | {"requestBody": {"required": True, "content": takes}}
+    return operation if body is None else operation | {"requestBody": {"required": True, "content": body}}

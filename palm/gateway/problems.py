@@ -1,11 +1,14 @@
-"""Errors as problem details (RFC 9457), with an HTTP status that tells the client what to do next."""
+"""Turns errors into problem details (RFC 9457), with an HTTP status that tells the client what to do next."""
 
 from __future__ import annotations
 
 import json
 import logging
+import math
+import traceback
+from collections.abc import Mapping
 from http import HTTPStatus
-from typing import Any, Mapping
+from typing import Any
 
 from aiohttp import web
 from aiohttp.typedefs import Handler
@@ -18,16 +21,16 @@ STATUS: Mapping[type[PalmError], int] = {
     errors.Forbidden: 403,
     errors.NoSuchFunction: 404,
     errors.PayloadTooLarge: 413,
-    # The payload was read, and the function's type did not fit it.
+    # The payload arrived, but does not match the function's parameter type.
     errors.MessageFailed: 422,
     errors.StoreRefused: 422,
     errors.HandlerFailed: 500,
-    # Somebody behind us did not do its part; it may have run all the same.
+    # A server or the registry failed. The function may have run.
     errors.DeadLettered: 502,
     errors.FateUnknown: 502,
     errors.RegistryRefused: 502,
     errors.AuthRefused: 502,
-    # Later, or at another gateway, it may work. Servers come and go, so one that is not there is no wrong address.
+    # A retry may succeed. A missing server is not a 404, because it may be restarting.
     errors.NoSuchServer: 503,
     errors.ClientClosed: 503,
     errors.JobCancelled: 503,
@@ -36,58 +39,94 @@ STATUS: Mapping[type[PalmError], int] = {
     errors.DeadlineExpired: 504,
     errors.WaitTimeout: 504,
 }
-"""By exception class; subclasses have the status of the nearest one. All others are 500."""
+"""The HTTP status for each exception class. A subclass inherits it, and all other errors are 500."""
 
-RETRY_S = 1
+DEFAULT_RETRY_AFTER_S = 1.0
+
+INTERNAL_ERROR = "internal error in the gateway: see its log"
 
 log = logging.getLogger("palm.gateway")
 
 
+class RequestRejected(errors.BadRequest):
+    """A bad request for which HTTP has a more specific status than 400."""
+
+    def __init__(self, status: HTTPStatus, text: str, headers: Mapping[str, str] | None = None) -> None:
+        super().__init__(text)
+        self.status = status
+        self.headers = headers
+
+
+class GatewayOverloaded(PalmError):
+    """The gateway has no room for the request at the moment."""
+
+
 def status_of(error: PalmError) -> int:
+    """Return the HTTP status for an error."""
+    if isinstance(error, RequestRejected):
+        return error.status.value
+    if isinstance(error, GatewayOverloaded):
+        return 503
     return next((STATUS[kind] for kind in type(error).__mro__ if kind in STATUS), 500)
 
 
+def retry_after_s(error: PalmError) -> float:
+    """Return how long a client should wait before it retries a request that got status 503."""
+    return DEFAULT_RETRY_AFTER_S
+
+
 def details(error: PalmError) -> dict[str, Any]:
-    """`definite`: it did not happen, and will not happen later. Else it may have happened."""
-    problem = _problem(status_of(error), str(error)) | {"error": type(error).__name__, "definite": error.definite}
+    """Return the problem details for an error. If `definite` is false there, the function may have run."""
+    name = "BadRequest" if isinstance(error, RequestRejected) else type(error).__name__
+    problem = _problem(status_of(error), str(error)) | {"error": name, "definite": error.definite}
     if isinstance(error, HandlerFailed):
         keys = ("kind", "text", "place", "server", "function", "instance", "attempt")
         problem |= {key: getattr(error, key) for key in keys}
     return problem
 
 
-def answer(problem: dict[str, Any], headers: Mapping[str, str] | None = None) -> web.Response:
-    response = web.Response(
-        status=problem["status"],
-        body=json.dumps(problem).encode(),
-        content_type="application/problem+json",
-        headers=headers,
-    )
-    if response.status == 503:
-        response.headers["Retry-After"] = str(RETRY_S)
-    return response
+def release_frames(error: BaseException) -> None:
+    """Free the payloads that a traceback refers to. In a reference cycle, they would outlive their reservation."""
+    traceback.clear_frames(error.__traceback__)
 
 
 def refusal(status: int, detail: str, headers: Mapping[str, str] | None = None) -> web.Response:
-    """The answer to a request that never reached the cluster."""
-    return answer(_problem(status, detail), headers)
+    """Return the error response for a request that did not reach the cluster."""
+    return _response(_problem(status, detail), headers)
 
 
 @web.middleware
-async def in_problems(request: web.Request, handler: Handler) -> web.StreamResponse:
-    """Answer every exception of a handler as a problem."""
+async def report_problems(request: web.Request, handler: Handler) -> web.StreamResponse:
+    """Middleware that turns any exception from a handler into a problem response."""
     try:
         return await handler(request)
     except PalmError as error:
-        return answer(details(error))
+        release_frames(error)
+        headers = error.headers if isinstance(error, RequestRejected) else None
+        response = _response(details(error), headers, retry_after_s(error))
     except web.HTTPException as error:
-        allowed = {"Allow": error.headers["Allow"]} if "Allow" in error.headers else None
-        return refusal(error.status, f"{request.method} {request.path}: {error.text or error.reason}", allowed)
+        headers = {"Allow": error.headers["Allow"]} if "Allow" in error.headers else None
+        response = refusal(error.status, f"{request.method} {request.path}: {error.text or error.reason}", headers)
     except ConnectionError:
-        raise  # nobody is there to be told
-    except Exception:  # a fault of ours: its words are for the log
+        raise  # the client has disconnected
+    except Exception:  # a bug in the gateway: the details are for the log only
         log.exception("%s %s failed", request.method, request.path)
-        return refusal(500, "the gateway failed; its log says why")
+        response = refusal(500, INTERNAL_ERROR)
+    if not request.content.is_eof():
+        response.force_close()  # the client may never send the rest of the body
+    return response
+
+
+def _response(
+    problem: dict[str, Any], headers: Mapping[str, str] | None, retry_s: float = DEFAULT_RETRY_AFTER_S
+) -> web.Response:
+    body = json.dumps(problem).encode()
+    response = web.Response(
+        status=problem["status"], body=body, content_type="application/problem+json", headers=headers
+    )
+    if response.status == HTTPStatus.SERVICE_UNAVAILABLE:
+        response.headers["Retry-After"] = str(max(1, math.ceil(retry_s)))
+    return response
 
 
 def _problem(status: int, detail: str) -> dict[str, Any]:

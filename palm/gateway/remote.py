@@ -1,7 +1,7 @@
-"""Jobs whose source and caller are elsewhere: at a client in another language, which `palm.gateway.stream` hears.
+"""Runs jobs whose source and consumer are a WebSocket client (see `palm.gateway.stream`).
 
-They go through the gateway's own client as any other job does. How much a source may send, and what its caller has
-taken, are messages, so that neither end is ever sent more than it has asked for.
+These jobs go through the gateway's own PALM client like any other. Their demand for payloads and the acknowledgement of
+their results are messages on the WebSocket, so backpressure reaches all the way to the remote program.
 """
 
 from __future__ import annotations
@@ -23,24 +23,28 @@ from palm.core.effect import Deliver
 from palm.core.message import Status
 from palm.core.route import Route
 from palm.errors import BadRequest, FateUnknown, MessageFailed, PalmError
+from palm.gateway.memory import Reservation
 from palm.runtime.client.world import Offer
-from palm.wire.gateway import Begin, Several, demand, outcomes
+from palm.wire.gateway import Begin, Several, encode_demand, encode_outcomes
 
-AT_ONCE = 2_048
-GATHERED_BYTES = 1 << 18
-"""Outcomes in one message."""
+BATCH_OUTCOMES = 2_048
+BATCH_BYTES = 1 << 18
+"""Outcomes are added to a WebSocket message until it reaches either limit."""
 
-MOST_AGAIN = 1 << 16
-"""Messages of a job that were under way at a lost gateway: some windows."""
+MAX_RESENT_MESSAGES = 1 << 16
+"""How many messages of a resumed job may have been in flight at the lost gateway. This is several windows."""
 
 
 class RemoteClient(AsyncClient):
-    """The gateway's, whose engine is on the gateway's own loop."""
+    """An `AsyncClient` that runs on the gateway's event loop, and serves the jobs and calls of remote clients."""
 
-    def open(self, number: int, begin: Begin, say: Callable[[bytes], None]) -> RemoteJob:
-        """Start the job that its caller knows by that number, and hears of by `say`."""
-        if len(begin.again) > MOST_AGAIN:
-            raise BadRequest(f"again has {len(begin.again)} places; at most {MOST_AGAIN} can be under way")
+    async def start_job(
+        self, number: int, begin: Begin, send: Callable[[bytes], None], reservation: Reservation
+    ) -> RemoteJob:
+        """Start the job that the remote client knows as `number`. `send` queues a message for that client."""
+        if len(begin.again) > MAX_RESENT_MESSAGES:
+            raise BadRequest(f"`again` lists {len(begin.again)} messages; at most {MAX_RESENT_MESSAGES} are allowed")
+        window_bytes = await reservation.reserve_window()
         job = self._core.new_runner(
             (),
             begin.route,
@@ -53,22 +57,23 @@ class RemoteClient(AsyncClient):
             session=begin.session,
             kind=RemoteJob,
         )
-        job.remote, job.say, job.again, job.next = number, say, begin.again, begin.next
+        job.remote_number, job.send, job.again, job.next = number, send, begin.again, begin.next
+        job.reservation, job.window_bytes = reservation, window_bytes
         job.results = ResultWait(self._core, job, begin.timeout_s)
         job.was_submitted = True
-        self._core.start(job, job.bell.set, job.feed)
+        self._core.start(job, job.wakeup.set, job.make_feed)
         return job
 
-    async def answer(self, begin: Begin, payload: bytes) -> bytes:
-        """The result of a call. Raises what became of it instead."""
+    async def run_call(self, begin: Begin, payload: bytes) -> bytes:
+        """Return the result of a remote client's call, or raise its error."""
         if not (begin.again or begin.at_most_once):
             return await self.call(
                 begin.route, payload, timeout=begin.timeout_s, deadline=begin.deadline_s, trace=begin.trace
             )
 
         def source() -> Iterator[bytes]:
-            """Read once the route is there, and its functions are known."""
-            assert runner.engine is not None and runner.number is not None, "it was opened"
+            """Runs once the route's servers are found, so the options of their functions are known."""
+            assert runner.engine is not None and runner.number is not None, "the job has started"
             if begin.again and runner.engine.forbids_repeats(runner.number):
                 raise fate_unknown(runner.route, 0)
             yield payload
@@ -77,154 +82,162 @@ class RemoteClient(AsyncClient):
             source(), begin.route, deadline=begin.deadline_s, at_most_once=begin.at_most_once, trace=begin.trace
         )
         runner = runner_of(job)
-        async with aclosing(self.submit(job, timeout=begin.timeout_s)) as coming:
-            results = [result async for result in coming]
+        async with aclosing(self.submit(job, timeout=begin.timeout_s)) as iterator:
+            results = [result async for result in iterator]
         if len(results) != 1:
-            raise MessageFailed(f"call to {runner.route[-1]}: {len(results)} results, and a call has one: use a job")
+            raise MessageFailed(f"call to {runner.route[-1]} gave {len(results)} results instead of one: use a job")
         return results[0]
 
 
 class Feed(NamedTuple):
-    """A `palm.runtime.client.world.Feed`."""
+    """A `palm.runtime.client.world.Feed` made of two callbacks."""
 
     demand: Callable[[int, int], None]
     stop: Callable[[], None] = lambda: None
 
 
 class RemoteJob(JobRunner):
-    remote: int
-    say: Callable[[bytes], None]
+    """A job that gets its payloads from a WebSocket client and sends its outcomes there.
+
+    The job may be the continuation of one that started at another gateway. The client then first resends the messages
+    with the indexes in `again`, and continues at index `next`. Outcomes carry the client's indexes.
+    """
+
+    remote_number: int
+    send: Callable[[bytes], None]
     again: list[int]
     next: int
+    reservation: Reservation
     results: ResultWait
 
     def __init__(self, *args: Any, **options: Any) -> None:
         super().__init__(*args, **options)
-        self.bell = AsyncSignal(asyncio.get_running_loop())
-        self._offer_on: Offer = lambda payloads, withheld: None
+        self.wakeup = AsyncSignal(asyncio.get_running_loop())
+        self._offer_to_engine: Offer = lambda payloads, withheld: None
         self._demanded = self._offered = self._popped = 0
-        self._reduces = self._source_is_over = False
-        self._rests = False
-        """`run` waits for the caller, without a time-out."""
-        self._untaken: deque[tuple[int, int, int]] = deque()
-        """What each message to the caller had, as long as not all of it was taken."""
+        self._reduces = self._client_has_finished = False
+        self._is_paused = False
+        """`run` is waiting for the remote client, without a timeout."""
+        self._unacknowledged: deque[tuple[int, int, int]] = deque()
+        """The result buffer's counts for each batch of outcomes that the client has not acknowledged yet."""
 
-    # -- what its caller says -----------------------------------------------------------------------------------------
+    # -- messages from the client -------------------------------------------------------------------------------------
 
-    def offer(self, payloads: list[bytes], withheld: int, size: int) -> None:
-        """No payload is larger than `size`."""
+    def on_payloads(self, payloads: list[bytes], withheld: int, size_bytes: int) -> None:
+        """Pass payloads to the engine. `size_bytes` is the size of the message that they came in."""
         first = self._offered
         self._offered += len(payloads)
         self._demanded -= withheld
         if self._offered > self._demanded:
-            raise BadRequest(f"job {self.remote}: more payloads came, or were withheld, than were demanded")
+            raise BadRequest(f"job {self.remote_number}: more payloads were sent or withheld than were demanded")
         try:
-            if size > self.max_payload_bytes:
+            if size_bytes > self.max_payload_bytes:
                 for sequence, payload in enumerate(payloads, first):
-                    self.encode(self._place(sequence), payload)
+                    self.encode(self._client_index(sequence), payload)
+            self.reservation.reserve_nowait(size_bytes - self.window_bytes)
         except PalmError as error:
-            self.end(error)
+            self.on_source_end(error)
         else:
-            self._post(lambda: self._offer_on(payloads, withheld))
-            self._look()
+            self._post(lambda: self._offer_to_engine(payloads, withheld))
+            self._resume()
 
-    def end(self, error: PalmError | None = None) -> None:
-        """Its source has no more, or nothing that can be sent."""
-        self._source_is_over = True
+    def on_source_end(self, error: PalmError | None = None) -> None:
+        """End the job's source, because it is exhausted or because `error` rejected a payload."""
+        self._client_has_finished = True
         if not self._demanded:
-            raise BadRequest(f"job {self.remote}: its source ended before anything was demanded")
+            raise BadRequest(f"job {self.remote_number}: its source ended before any payload was demanded")
         self._post(lambda: self._source_ended(error))
 
-    def take(self, messages: int) -> None:
-        """The caller has taken all that was in so many messages more."""
-        if messages > len(self._untaken):
-            raise BadRequest(f"job {self.remote}: more was taken than was sent")
-        taken = [self._untaken.popleft() for _ in range(messages)]
-        self.report(*(sum(column) for column in zip(*taken, strict=True)))
-        self._look()
+    def on_acknowledged(self, batches: int) -> None:
+        """Release the window space of the oldest batches of outcomes, which the client has consumed."""
+        if batches > len(self._unacknowledged):
+            raise BadRequest(f"job {self.remote_number}: more outcomes were acknowledged than were sent")
+        counts = [self._unacknowledged.popleft() for _ in range(batches)]
+        self.report(*(sum(column) for column in zip(*counts, strict=True)))
+        self._resume()
 
-    def _look(self) -> None:
-        """The cluster may be late from now on."""
-        if self._rests:
-            self.bell.set()
+    def _resume(self) -> None:
+        """Wake `run`, so that the job's timeout applies again."""
+        if self._is_paused:
+            self.wakeup.set()
 
-    # -- what its caller hears ----------------------------------------------------------------------------------------
+    # -- messages to the client ---------------------------------------------------------------------------------------
 
     async def run(self) -> None:
-        """Until it is over. Raises why it failed as a whole."""
+        """Send outcomes until the job ends. Raises the error if the job fails as a whole."""
         while True:
             outcome = self.pop()
-            if outcome is None and self._waits_for_caller:
-                self._rests = True
-                await self.bell.wait(None)
-                self._rests = False
+            if outcome is None and self._is_waiting_for_client:
+                self._is_paused = True
+                await self.wakeup.wait(None)
+                self._is_paused = False
                 continue
-            outcome = outcome or await perform(self.results.wait, self.bell)
+            outcome = outcome or await perform(self.results.wait, self.wakeup)
             if outcome is None:
                 break
-            places, values = self._gathered(outcome)
-            self._untaken.append(self.buffer.count())
-            self.say(outcomes(self.remote, places, values))
-            await asyncio.sleep(0)  # others have their turn
+            indexes, values = self._pop_batch(outcome)
+            self._unacknowledged.append(self.buffer.count())
+            self.send(encode_outcomes(self.remote_number, indexes, values))
+            await asyncio.sleep(0)  # lets other connections run
         error = self.results.take_error()
         if error is not None:
             raise error
 
     @property
-    def _waits_for_caller(self) -> bool:
-        """To send more, or to take what there is: however long that takes, the cluster is not late."""
-        waits_for_more = not self._source_is_over if self._reduces else self._offered == self._popped
-        return self.is_ready and not self.has_ended and (bool(self._untaken) or waits_for_more)
+    def _is_waiting_for_client(self) -> bool:
+        """Whether the client has to send payloads or consume results. That time does not count against the timeout."""
+        needs_payloads = not self._client_has_finished if self._reduces else self._offered == self._popped
+        return self.is_ready and not self.has_ended and (bool(self._unacknowledged) or needs_payloads)
 
-    def _gathered(self, first: Outcome) -> tuple[list[int], list[bytes | PalmError]]:
-        """Places of messages, and what became of each."""
+    def _pop_batch(self, first: Outcome) -> tuple[list[int], list[bytes | PalmError]]:
+        """Return the indexes and outcomes of `first` and of the buffered outcomes that fit in one message with it."""
         outcome: Outcome | None = first
-        places: list[int] = []
+        indexes: list[int] = []
         values: list[bytes | PalmError] = []
         size = 0
         while outcome is not None:
-            places.append(outcome[0])
+            indexes.append(outcome[0])
             values.append(outcome[1])
             size += len(outcome[1]) if isinstance(outcome[1], bytes) else 0
-            if len(places) < AT_ONCE and size < GATHERED_BYTES:
-                more, results, more_bytes = self.buffer.pop_results(AT_ONCE - len(places), GATHERED_BYTES - size)
-                places += more
+            if len(indexes) < BATCH_OUTCOMES and size < BATCH_BYTES:
+                more, results, more_bytes = self.buffer.pop_results(BATCH_OUTCOMES - len(indexes), BATCH_BYTES - size)
+                indexes += more
                 values += results
                 size += more_bytes
-            outcome = self.pop() if len(places) < AT_ONCE and size < GATHERED_BYTES else None
-        self._popped += len(places)
-        return places, values
+            outcome = self.pop() if len(indexes) < BATCH_OUTCOMES and size < BATCH_BYTES else None
+        self._popped += len(indexes)
+        return indexes, values
 
     def report_taken(self) -> None:
-        """What was popped is only on its way to the caller."""
+        """Do nothing: popped outcomes count against the window until the client acknowledges them."""
 
-    def _demand(self, count: int, until_bytes: int) -> None:
+    def _send_demand(self, count: int, until_bytes: int) -> None:
         self._demanded += count
-        self.say(demand(self.remote, count, until_bytes, reduces=self._reduces))
+        self.send(encode_demand(self.remote_number, count, until_bytes, reduces=self._reduces))
 
-    def _lose(self, places: list[int]) -> None:
-        self._untaken.append((0, 0, 0))
-        self.say(outcomes(self.remote, places, [fate_unknown(self.route, place) for place in places]))
+    def _send_fate_unknown(self, indexes: list[int]) -> None:
+        self._unacknowledged.append((0, 0, 0))
+        self.send(encode_outcomes(self.remote_number, indexes, [fate_unknown(self.route, index) for index in indexes]))
 
-    # -- what its engine says -----------------------------------------------------------------------------------------
+    # -- calls from the engine ----------------------------------------------------------------------------------------
 
-    def feed(self, offer: Offer, ended: Callable[[BaseException | None], None]) -> Feed:
-        """Asked for once the route is there, and its functions are known."""
-        assert self.engine is not None and self.number is not None, "it was opened"
+    def make_feed(self, offer: Offer, ended: Callable[[BaseException | None], None]) -> Feed:
+        """Return the job's feed. Called once the route's servers are found, so their functions' options are known."""
+        assert self.engine is not None and self.number is not None, "the job has started"
         self._reduces = self.engine.reduces(self.number)
         if self._reduces and (self.again or self.next):
-            refusal = BadRequest(f"{self.route[-1]}: a job with a reduction cannot go on at another gateway")
-            self._post(lambda: ended(refusal))
+            error = BadRequest(f"{self.route[-1]}: a job with a reduction cannot be resumed at another gateway")
+            self._post(lambda: ended(error))
             return Feed(lambda count, until_bytes: None)
         if self.again and self.engine.forbids_repeats(self.number):
             lost, self.again = self.again, []
-            self._lose(lost)
-        self.buffer.next_sequence = self._place(0)
-        self._offer_on = offer
-        return Feed(self._demand)
+            self._send_fate_unknown(lost)
+        self.buffer.next_sequence = self._client_index(0)
+        self._offer_to_engine = offer
+        return Feed(self._send_demand)
 
     def deliver(self, outcomes: Deliver) -> None:
-        """A message ends at one moment, with all its results: else another gateway would give some of them again."""
+        """Buffer outcomes, keeping all results of a message together so that a failover cannot repeat some of them."""
         payloads, statuses = outcomes.payloads, outcomes.statuses
         if statuses is not None and Status.MANY in statuses:
             payloads = [
@@ -234,23 +247,23 @@ class RemoteJob(JobRunner):
             statuses = [Status.OK if status == Status.MANY else status for status in statuses]
         sequences = outcomes.sequences
         if self.again or self.next:
-            sequences = [self._place(one) for one in sequences]
+            sequences = [self._client_index(one) for one in sequences]
         super().deliver(structs.replace(outcomes, sequences=sequences, payloads=payloads, statuses=statuses))
 
-    def _place(self, sequence: int) -> int:
-        """In the job as its caller knows it, which may have begun at another gateway."""
+    def _client_index(self, sequence: int) -> int:
         again = len(self.again)
         return self.again[sequence] if sequence < again else self.next + sequence - again
 
     def _post(self, callback: Callable[[], None]) -> None:
-        assert self._world is not None, "it was opened"
+        assert self._world is not None, "the job has started"
         self._world.submit(callback)
 
 
-def fate_unknown(route: Route, place: int) -> FateUnknown:
+def fate_unknown(route: Route, index: int) -> FateUnknown:
+    """Return the error for a message that was in flight at a lost gateway and must not run twice."""
     error = FateUnknown(
-        f"message {place} to {' -> '.join(map(str, route))}: a gateway was lost, and the job or a function of its "
-        "route is at_most_once, so it may or may not have run"
+        f"message {index} to {' -> '.join(map(str, route))} may or may not have run: its gateway was lost, and the "
+        "job or a function on its route is at_most_once"
     )
-    error.sequence = place
+    error.sequence = index
     return error

@@ -1,8 +1,10 @@
-"""Reads what a request says beside its body: the route, the timeout, and the trace that it belongs to."""
+"""Parses the path, query and headers of a request: the route, the timeout, the trace and the response format."""
 
 from __future__ import annotations
 
 import re
+from http import HTTPStatus
+from typing import NamedTuple
 
 from aiohttp import web
 
@@ -10,11 +12,18 @@ from palm.client.client_core import check_seconds
 from palm.core.route import RouteText
 from palm.errors import BadRequest
 from palm.gateway.guard import granted_scopes
+from palm.gateway.problems import RequestRejected
 from palm.gateway.tokens import require_route
 
 TIMEOUT = "Palm-Timeout"
 
 _TRACEPARENT = re.compile(r"(?!ff)[0-9a-f]{2}-(?!0{32})([0-9a-f]{32})-(?!0{16})[0-9a-f]{16}-[0-9a-f]{2}(?:-.*)?")
+_QUOTED = re.compile(r'"(?:[^"\\]|\\.)*"?')
+_WEIGHT = re.compile(r";\s*q\s*=\s*(\d+\.?\d*|\.\d+)")
+
+_TEXT_RANGES = ("*/*", "text/*", "text/plain")
+_JSON_RANGES = ("*/*", "application/*", "application/json", "application/x-ndjson")
+"""The media ranges that match a response format, from the least specific to the most."""
 
 
 def route(request: web.Request) -> RouteText:
@@ -26,25 +35,58 @@ def route(request: web.Request) -> RouteText:
 
 
 def timeout(request: web.Request) -> float | None:
-    """The timeout in seconds. Raises BadRequest."""
+    """Return the `Palm-Timeout` header in seconds. Raises BadRequest if it is not a positive number."""
     text = request.headers.get(TIMEOUT)
     if text is None:
         return None
     try:
         return check_seconds(TIMEOUT, float(text))
     except ValueError as error:
-        raise BadRequest(f"{TIMEOUT} is {text!r:.80}; a number of seconds above 0 is needed") from error
+        raise BadRequest(f"{TIMEOUT} is {text!r:.80}; it must be a positive number of seconds") from error
 
 
 def trace(request: web.Request) -> bytes:
-    """The trace id of `traceparent` (W3C). A malformed one is ignored, as the specification demands."""
+    """Return the trace id of the W3C `traceparent` header. A malformed one is ignored, as the standard requires."""
     found = _TRACEPARENT.fullmatch(request.headers.get("traceparent", "").strip())
     return bytes.fromhex(found[1]) if found else b""
 
 
 def flag(request: web.Request, name: str) -> bool:
-    """The value of `?name` or `?name=true`. Raises BadRequest if it is neither yes nor no."""
+    """Return a boolean query parameter: `?name` and `?name=true` are True. Raises BadRequest for other words."""
     value = request.query.get(name, "false").lower()
     if value not in ("", "1", "true", "0", "false"):
-        raise BadRequest(f"{name} is {value!r:.80}; it takes true or false")
+        raise BadRequest(f"{name} is {value!r:.80}; it must be true or false")
     return value in ("", "1", "true")
+
+
+def prefers_text(request: web.Request) -> bool:
+    """Return whether `Accept` ranks plain text above JSON lines (RFC 9110, section 12.5.1).
+
+    JSON lines are the default, also if the header lists neither. Raises RequestRejected if it excludes both by `q=0`.
+    """
+    entries = _QUOTED.sub("", ",".join(request.headers.getall("Accept", []))).lower().split(",")
+    text, json = _preference(entries, _TEXT_RANGES), _preference(entries, _JSON_RANGES)
+    if text is not None and text.weight and (json is None or text > json):
+        return True
+    if json is not None and not json.weight:
+        raise RequestRejected(HTTPStatus.NOT_ACCEPTABLE, "Accept allows neither application/x-ndjson nor text/plain")
+    return False
+
+
+class _Preference(NamedTuple):
+    """How much a client wants a format. Among equal weights, the more specific range wins, and then the earlier one."""
+
+    weight: float
+    specificity: int
+    earliness: int
+
+
+def _preference(entries: list[str], ranges: tuple[str, ...]) -> _Preference | None:
+    """Return the preference given by the most specific entry that matches, or None if none does."""
+    names = [entry.partition(";")[0].strip() for entry in entries]
+    for name in reversed(ranges):
+        if name in names:
+            index = names.index(name)
+            weight = _WEIGHT.search(entries[index])
+            return _Preference(min(1.0, float(weight[1])) if weight else 1.0, -name.count("*"), -index)
+    return None

@@ -1,10 +1,11 @@
-"""The gateway's gRPC service: jobs and calls for every language that has gRPC. protos/gateway.proto says what is said.
+"""The gateway's gRPC service, which protos/gateway.proto defines: calls and jobs for any language that has gRPC.
 
-gRPC reads a client no faster than its messages are taken, and so does a job: neither end holds more than a window.
+gRPC's flow control extends a job's backpressure to the client, so neither side buffers more than a window.
 """
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator
 from contextlib import aclosing
 from http import HTTPStatus
@@ -17,8 +18,9 @@ import grpc.aio
 from palm.client.jobs import runner_of
 from palm.core.limits import MAX_PAYLOAD_BYTES
 from palm.errors import BadRequest, MessageFailed, PalmError
-from palm.gateway.job import Numbered
-from palm.gateway.problems import log, status_of
+from palm.gateway.calls import NumberedResults
+from palm.gateway.memory import MIN_BUDGET_BYTES, MemoryBudget, Reservation
+from palm.gateway.problems import log, release_frames, retry_after_s, status_of
 from palm.gateway.remote import RemoteClient
 from palm.gateway.tokens import Scope, Tokens, require_route, require_scope
 from palm.net.system.forks import no_grpc_in_children
@@ -32,36 +34,47 @@ CODE = {
     HTTPStatus.NOT_FOUND: grpc.StatusCode.NOT_FOUND,
     HTTPStatus.REQUEST_ENTITY_TOO_LARGE: grpc.StatusCode.RESOURCE_EXHAUSTED,
     HTTPStatus.UNPROCESSABLE_ENTITY: grpc.StatusCode.INVALID_ARGUMENT,
-    HTTPStatus.INTERNAL_SERVER_ERROR: grpc.StatusCode.UNKNOWN,  # as of a method that raised
+    HTTPStatus.INTERNAL_SERVER_ERROR: grpc.StatusCode.UNKNOWN,  # gRPC's code for a method that raised
     HTTPStatus.BAD_GATEWAY: grpc.StatusCode.INTERNAL,
-    HTTPStatus.SERVICE_UNAVAILABLE: grpc.StatusCode.UNAVAILABLE,  # which clients try again by themselves
+    HTTPStatus.SERVICE_UNAVAILABLE: grpc.StatusCode.UNAVAILABLE,  # the code that retry policies cover
     HTTPStatus.GATEWAY_TIMEOUT: grpc.StatusCode.DEADLINE_EXCEEDED,
 }
 
 MAX_MESSAGE_BYTES = MAX_PAYLOAD_BYTES + (1 << 16)
-"""Of one message: the largest payload, and what stands beside it."""
+"""The limit for one gRPC message: the largest payload, and room for its other fields."""
+
+RECEIVE_SLOT_S = 2.0
+"""How long a slow upload can keep other calls from being received."""
 
 
 class RpcServer:
-    def __init__(self, client: RemoteClient, tokens: Tokens) -> None:
+    """Serves the methods `Call` and `Job`, with the same tokens and memory budget as HTTP."""
+
+    def __init__(self, client: RemoteClient, tokens: Tokens, memory: MemoryBudget) -> None:
         self._client = client
         self._tokens = tokens
+        self._memory = memory
+        self._receive_slots = asyncio.Semaphore(memory.limit_bytes // MIN_BUDGET_BYTES)
         with no_grpc_in_children():
             self._server = grpc.aio.server(
                 options=[
-                    ("grpc.so_reuseport", 0),  # else two gateways on one port both start
+                    ("grpc.so_reuseport", 0),  # otherwise two gateways could share a port unnoticed
                     ("grpc.max_receive_message_length", MAX_MESSAGE_BYTES),
                     ("grpc.max_send_message_length", -1),
+                    # Otherwise gRPC buffers megabytes for each call before its handler asks for a message.
+                    ("grpc.http2.bdp_probe", 0),
+                    ("grpc.http2.lookahead_bytes", 1 << 19),
                 ]
             )
         methods = {
-            "Call": grpc.unary_unary_rpc_method_handler(self._call),
+            # A unary handler would receive the message before the token is checked. On the wire both are the same.
+            "Call": grpc.stream_unary_rpc_method_handler(self._call),
             "Job": grpc.stream_stream_rpc_method_handler(self._job),
         }
         self._server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler(wire.SERVICE, methods),))
 
     async def start(self, host: str, port: int, cert: str, key: str) -> int:
-        """The port. Raises BadRequest where it cannot be had."""
+        """Start listening, and return the port. Raises BadRequest if the port cannot be used."""
         address = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
         try:
             if cert:
@@ -71,61 +84,74 @@ class RpcServer:
             else:
                 bound = self._server.add_insecure_port(address)
         except RuntimeError as error:
-            raise BadRequest(f"gRPC cannot listen at {address}: name a --grpc-port that is free") from error
+            raise BadRequest(f"gRPC cannot listen at {address}: choose a free --grpc-port") from error
         await self._server.start()
         return bound
 
-    async def stop(self, within_s: float) -> None:
-        """Once what runs has ended, or after that time."""
-        await self._server.stop(within_s)
+    async def stop(self, grace_s: float) -> None:
+        """Reject new calls, let the current ones finish for up to `grace_s`, and cancel the rest."""
+        await self._server.stop(grace_s)
 
-    async def _call(self, data: bytes, context: Context) -> bytes:
+    async def _call(self, requests: object, context: Context) -> bytes:
         try:
-            scopes = self._authorize(context)
-            begin, payload = wire.asked(data)
-            if begin is None or payload is None:
-                raise BadRequest("a call has `begin` and a payload")
-            require_route(scopes, begin.route)
-            return wire.result(0, await self._client.answer(begin, payload))
+            return await self._run_call(context)
         except PalmError as error:
             await _abort(context, error)
 
-    async def _job(self, requests: AsyncIterator[bytes], context: Context) -> AsyncIterator[bytes]:
-        try:
-            scopes = self._authorize(context)
-            begin, first = wire.asked(await anext(requests, b""))
-            if begin is None:
-                raise BadRequest("the first message of a job has `begin`")
+    async def _run_call(self, context: Context) -> bytes:
+        scopes = self._authorize(context)
+        with self._memory.reservation() as reservation:
+            await reservation.reserve(0)
+            begin, payload = wire.decode_grpc_message(await self._receive_call(context))
+            if begin is None or payload is None:
+                raise BadRequest("a call must have `begin` and a payload")
             require_route(scopes, begin.route)
+            reservation.reserve_nowait(len(payload))
+            result = await self._client.run_call(begin, payload)
+            reservation.hold_result(len(result))
+            return wire.encode_grpc_result(0, result)
 
-            async def payloads() -> AsyncIterator[bytes]:
-                if first is not None:
-                    yield first
-                async for data in requests:
-                    again, payload = wire.asked(data)
-                    if again is not None or payload is None:
-                        raise BadRequest("all messages of a job but the first have a payload, and no `begin`")
-                    yield payload
+    async def _receive_call(self, context: Context) -> bytes:
+        """Receive a call's message. gRPC reveals its size only afterwards, so few calls may do this at a time."""
+        receiving: asyncio.Task[bytes | None] | None = None
+        try:
+            async with self._receive_slots:
+                receiving = asyncio.create_task(_receive(context))
+                await asyncio.wait([receiving], timeout=RECEIVE_SLOT_S)
+            return await receiving or b""
+        finally:
+            if receiving is not None:
+                receiving.cancel()
 
-            job: Any = self._client.job(
-                payloads(),
-                begin.route,
-                ordered=begin.ordered,
-                errors="yield",
-                deadline=begin.deadline_s,
-                at_most_once=begin.at_most_once,
-                trace=begin.trace,
-                session=begin.session,
-            )
-            runner_of(job).values = Numbered(bytes)
-            async with aclosing(self._client.submit(job, timeout=begin.timeout_s)) as results:
-                async for result in results:
-                    if not isinstance(result, PalmError):
-                        yield wire.result(*result)
-                    elif isinstance(result, MessageFailed) and result.sequence is not None:
-                        yield wire.result(result.sequence, result)
-                    else:
-                        raise result
+    async def _job(self, requests: object, context: Context) -> AsyncIterator[bytes]:
+        try:
+            with self._memory.reservation() as reservation:
+                scopes = self._authorize(context)
+                window_bytes = await reservation.reserve_window()
+                begin, first = wire.decode_grpc_message(await _receive(context) or b"")
+                if begin is None:
+                    raise BadRequest("the first message of a job must have `begin`")
+                require_route(scopes, begin.route)
+                job: Any = self._client.job(
+                    _job_payloads(first, context, reservation),
+                    begin.route,
+                    ordered=begin.ordered,
+                    errors="yield",
+                    deadline=begin.deadline_s,
+                    at_most_once=begin.at_most_once,
+                    trace=begin.trace,
+                    session=begin.session,
+                )
+                runner_of(job).values = NumberedResults(bytes)
+                runner_of(job).window_bytes = window_bytes
+                async with aclosing(self._client.submit(job, timeout=begin.timeout_s)) as results:
+                    async for result in results:
+                        if not isinstance(result, PalmError):
+                            yield wire.encode_grpc_result(*result)
+                        elif isinstance(result, MessageFailed) and result.sequence is not None:
+                            yield wire.encode_grpc_result(result.sequence, result)
+                        else:
+                            raise result
         except PalmError as error:
             await _abort(context, error)
 
@@ -141,9 +167,32 @@ class _Unauthenticated(PalmError):
     pass
 
 
+async def _receive(context: Context) -> bytes | None:
+    """Return the next message, or None at the end. gRPC's request iterator would keep the last one in memory."""
+    data = await context.read()
+    return data if isinstance(data, bytes) else None
+
+
+async def _job_payloads(first: bytes | None, context: Context, reservation: Reservation) -> AsyncIterator[bytes]:
+    if first is not None:
+        await reservation.reserve(len(first))
+        yield first
+    while (data := await _receive(context)) is not None:
+        begin, payload = wire.decode_grpc_message(data)
+        if begin is not None or payload is None:
+            raise BadRequest("each message of a job after the first must have a payload and no `begin`")
+        await reservation.reserve(len(payload))
+        yield payload
+
+
 async def _abort(context: Context, error: PalmError) -> NoReturn:
     if isinstance(error, _Unauthenticated):
         await context.abort(grpc.StatusCode.UNAUTHENTICATED, str(error))
-    log.debug("a gRPC client's job or call failed: %s", error)
-    code = CODE[HTTPStatus(status_of(error))]
-    await context.abort(code, str(error), (("palm-error-bin", wire.error_said(error)),))
+    release_frames(error)
+    log.debug("a gRPC job or call failed: %s", error)
+    text, encoded = wire.encode_trailers(error)
+    trailers: list[tuple[str, str | bytes]] = [("palm-error-bin", encoded)]
+    status = HTTPStatus(status_of(error))
+    if status == HTTPStatus.SERVICE_UNAVAILABLE:
+        trailers.append(("grpc-retry-pushback-ms", str(round(retry_after_s(error) * 1000))))
+    await context.abort(CODE[status], text, tuple(trailers))

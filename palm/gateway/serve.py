@@ -1,31 +1,35 @@
-"""Runs the gateway as a listening process: address, TLS, and an orderly end."""
+"""Runs the gateway: checks its settings, listens for HTTP and gRPC, and drains both at the end."""
 
 from __future__ import annotations
 
 import asyncio
 import re
 import ssl
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Callable
 
 from aiohttp import web
 
 from palm.core.peers.address import is_loopback
 from palm.errors import BadRequest
 from palm.gateway.app import Gateway
+from palm.gateway.body import CHUNK_BYTES
 from palm.gateway.http_log import hide_request_text
+from palm.gateway.memory import MemoryBudget
 from palm.gateway.remote import RemoteClient
 from palm.gateway.rpc import RpcServer
 from palm.gateway.tokens import Scope, Tokens
 
-DRAIN_S = 30.0
-"""How long running requests may take after the gateway was told to stop, as with `palm run`."""
+EXIT_S = 2.0
+"""The part of the drain time that is kept for sending errors, closing connections and exiting."""
+
+CLOSE_S = 0.1
+"""aiohttp waits up to twice this long for connections that are still busy after the drain."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Listening:
-    """Where and how to listen. Checked when it is made: BadRequest says what is missing."""
+    """Where and how the gateway listens. Raises BadRequest if the settings are incomplete or unsafe."""
 
     host: str
     port: int
@@ -34,51 +38,70 @@ class Listening:
     tls_cert: str = ""
     tls_key: str = ""
     behind_proxy: bool = False
-    """Whoever reaches this address is on this host, or a proxy that speaks TLS with all others."""
+    """Only local processes and a proxy that terminates TLS can reach this address."""
     grpc_port: int | None = None
-    """None: without gRPC."""
+    """None disables gRPC."""
 
     def __post_init__(self) -> None:
         if not is_loopback(self.host) and not self.token_files:
             raise BadRequest(
-                f"--host {self.host or repr('')} lets others in: name a file with a token that they have to send "
-                "(--token-file), or leave it at 127.0.0.1"
+                f"--host {self.host or repr('')} accepts connections from other machines, which requires a token: "
+                "add --token-file, or listen on 127.0.0.1"
             )
         for url in self.public_urls:
-            if not re.fullmatch(r"https?://[\w.\[\]:-]+(/.*)?", url):
+            if not re.fullmatch(r"https?://([\w.-]+|\[[\da-fA-F:.]+\])(:\d+)?(/.*)?", url):
                 raise BadRequest(f"--public-url {url!r} is not a URL such as https://palm.example.com")
         if self.tls_key and not self.tls_cert:
-            raise BadRequest("--tls-key is the key of a certificate: name that, too (--tls-cert)")
+            raise BadRequest("--tls-key requires --tls-cert")
         if not (is_loopback(self.host) or self.tls_cert or self.behind_proxy):
             raise BadRequest(
-                f"--host {self.host}: token and messages would travel unencrypted: name a certificate (--tls-cert), or "
-                "say that only a proxy reaches this address, which speaks TLS with the others (--behind-proxy)"
+                f"--host {self.host} would send tokens and messages unencrypted: add --tls-cert, or --behind-proxy "
+                "if only a proxy that terminates TLS can reach this address"
             )
 
-    def tls(self) -> ssl.SSLContext | None:
+    def tls_context(self) -> ssl.SSLContext | None:
         if not self.tls_cert:
             return None
         context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
         try:
             context.load_cert_chain(self.tls_cert, self.tls_key or None)
         except (OSError, ssl.SSLError) as error:
-            raise BadRequest(f"{self.tls_cert} and its key cannot be used: {error}") from error
+            raise BadRequest(f"the certificate {self.tls_cert} or its key cannot be used: {error}") from error
         return context
 
 
 async def serve(
-    client: RemoteClient, namespace: str, listening: Listening, stop: asyncio.Event, is_ready: Callable[[str], None]
+    client: RemoteClient,
+    namespace: str,
+    listening: Listening,
+    memory: MemoryBudget,
+    *,
+    stop: asyncio.Event,
+    drain_s: float,
+    on_ready: Callable[[str], None],
 ) -> None:
-    """Serve until `stop`. `is_ready` is called with the addresses. Raises BadRequest, and OSError if an address cannot
-    be used."""
+    """Serve until `stop` is set, then drain for at most `drain_s`. Cancelling this skips the drain.
+
+    `on_ready` is called with the addresses once the gateway listens.
+
+    Raises:
+        BadRequest: A token file, the certificate or the gRPC port cannot be used.
+        OSError: The HTTP address cannot be used.
+    """
     tokens = Tokens(listening.token_files)
+    tls = listening.tls_context()
     hide_request_text()
-    tls = listening.tls()
-    gateway = Gateway(client, namespace, tokens, listening.public_urls)
-    # A client that goes away cancels its handler, and by that its call or job.
-    runner = web.AppRunner(gateway.app, handler_cancellation=True, access_log=None, shutdown_timeout=DRAIN_S)
+    gateway = Gateway(client, namespace, tokens, memory, listening.public_urls)
+    runner = web.AppRunner(
+        gateway.app,
+        handler_cancellation=True,  # a client that disconnects cancels its call or job
+        auto_decompress=False,
+        read_bufsize=CHUNK_BYTES,
+        access_log=None,
+        shutdown_timeout=CLOSE_S,
+    )
     await runner.setup()
-    rpc = None if listening.grpc_port is None else RpcServer(client, tokens)
+    rpc = None if listening.grpc_port is None else RpcServer(client, tokens, memory)
     try:
         site = web.TCPSite(runner, listening.host, listening.port, ssl_context=tls)
         await site.start()
@@ -88,8 +111,11 @@ async def serve(
         if rpc is not None:
             bound = await rpc.start(host, listening.grpc_port or 0, listening.tls_cert, listening.tls_key)
             url += f" and by gRPC at {name}:{bound}"
-        is_ready(url)
+        on_ready(url)
         await stop.wait()
+        await site.stop()
+        grace_s = max(drain_s - EXIT_S, drain_s / 2)
+        assert runner.server is not None, "the runner is set up"
+        await asyncio.gather(gateway.drain(runner.server, grace_s), *([] if rpc is None else [rpc.stop(grace_s)]))
     finally:
-        gateway.stop()
-        await asyncio.gather(runner.cleanup(), *([] if rpc is None else [rpc.stop(DRAIN_S)]))
+        await asyncio.gather(runner.cleanup(), *([] if rpc is None else [rpc.stop(0)]))

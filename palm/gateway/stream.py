@@ -1,6 +1,7 @@
-"""`GET /stream`: a WebSocket for clients in other languages, with any number of jobs and calls at a time.
+"""`GET /stream`: the WebSocket on which the Java and JavaScript clients run any number of jobs and calls.
 
-protos/gateway.proto says what is said. It is read at all times, as no end sends more than the other has asked for.
+protos/gateway.proto defines the protocol. The gateway never stops reading from the socket, because flow control is part
+of the protocol: neither side sends more than the other has asked for.
 """
 
 from __future__ import annotations
@@ -12,122 +13,171 @@ from aiohttp import WSCloseCode, WSMsgType, web
 from palm.core.limits import MAX_PAYLOAD_BYTES
 from palm.errors import BadFrame, BadRequest, PalmError
 from palm.gateway.guard import granted_scopes
-from palm.gateway.problems import log
+from palm.gateway.memory import SMALL_BYTES, MemoryBudget, Reservation
+from palm.gateway.problems import INTERNAL_ERROR, log, release_frames
 from palm.gateway.remote import RemoteClient, RemoteJob
 from palm.gateway.tokens import Scope, require_route
 from palm.wire import gateway as wire
 
 MAX_MESSAGE_BYTES = 2 * MAX_PAYLOAD_BYTES
-"""Of one message: the largest payload, and others beside it."""
+"""The limit for one WebSocket message, which can hold the largest payload and others with it."""
 
 HEARTBEAT_S = 20.0
-"""A client that does not answer for half of it is gone, and so is a gateway of which a client hears nothing for two."""
+"""The ping interval. A client must answer within half of it; clients give up on a gateway after two silent ones."""
+
+_MAX_CLOSE_REASON_BYTES = 120
 
 
-class Streams:
-    """All connections."""
+class WebSocketRoute:
+    """The handler of `GET /stream`, and its open connections."""
 
-    def __init__(self, client: RemoteClient) -> None:
+    def __init__(self, client: RemoteClient, memory: MemoryBudget) -> None:
         self._client = client
-        self._open: set[Stream] = set()
+        self._memory = memory
+        self._connections: set[Connection] = set()
+        self._is_draining = False
 
     async def serve(self, request: web.Request) -> web.StreamResponse:
+        if self._is_draining:
+            raise web.HTTPServiceUnavailable(text="the gateway is shutting down")
         socket = web.WebSocketResponse(heartbeat=HEARTBEAT_S, max_msg_size=MAX_MESSAGE_BYTES, compress=False)
-        await socket.prepare(request)
-        stream = Stream(socket, self._client, granted_scopes(request))
-        self._open.add(stream)
+        connection = Connection(socket, self._client, self._memory, granted_scopes(request))
+        self._connections.add(connection)
         try:
-            await stream.run()
+            await socket.prepare(request)
+            await connection.run()
         finally:
-            self._open.remove(stream)
+            self._connections.remove(connection)
         return socket
 
-    def leave(self) -> None:
-        """End each connection as soon as nothing runs there: its client goes on with another gateway."""
-        for stream in self._open:
-            stream.leave()
+    def close_when_idle(self) -> None:
+        """Close each connection as soon as it has no job or call. Its client then fails over to another gateway."""
+        self._is_draining = True
+        for connection in self._connections:
+            connection.close_when_idle()
+
+    def close_now(self) -> None:
+        """Close all connections. Clients resume their unfinished jobs at another gateway."""
+        for connection in self._connections:
+            connection.close()
 
 
-class Stream:
-    def __init__(self, socket: web.WebSocketResponse, client: RemoteClient, scopes: Scope) -> None:
-        self._scopes = scopes
+class Connection:
+    """One client's WebSocket, with a task for each of its jobs and calls."""
+
+    def __init__(
+        self, socket: web.WebSocketResponse, client: RemoteClient, memory: MemoryBudget, scopes: Scope
+    ) -> None:
         self._socket = socket
         self._client = client
+        self._memory = memory
+        self._scopes = scopes
         self._jobs: dict[int, RemoteJob] = {}
-        self._running: dict[int, asyncio.Task[None]] = {}
-        self._said: asyncio.Queue[bytes | None] = asyncio.Queue()
-        self._leaves = False
+        self._tasks: dict[int, asyncio.Task[None]] = {}
+        self._outgoing: asyncio.Queue[bytes | None] = asyncio.Queue()
+        """Messages for the client. None closes the connection."""
+        self._closes_when_idle = False
 
     async def run(self) -> None:
-        writing = asyncio.create_task(self._write())
+        """Serve the client until the connection closes, then cancel its jobs and calls."""
+        reader, writer = asyncio.create_task(self._read_messages()), asyncio.create_task(self._write_messages())
         try:
-            async for message in self._socket:
-                if message.type != WSMsgType.BINARY:
-                    raise BadFrame("messages are binary: see protos/gateway.proto")
-                self._hear(wire.heard(message.data))
-        except PalmError as error:  # of one that does not keep to the protocol
-            log.warning("a client's connection is closed: %s", error)
-            await self._socket.close(code=WSCloseCode.POLICY_VIOLATION, message=str(error).encode()[:120])
+            done, _ = await asyncio.wait([reader, writer], return_when=asyncio.FIRST_COMPLETED)
         finally:
-            tasks = [writing, *self._running.values()]
+            tasks = [reader, writer, *self._tasks.values()]
             for task in tasks:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
+        # With no reader left, `close` waits for the client's reply, so the client gets the last results before that.
+        try:
+            done.pop().result()
+        except ConnectionError:
+            pass  # the client has disconnected
+        except PalmError as error:
+            log.warning("closed the WebSocket of a client that violated the protocol: %s", error)
+            reason = str(error).encode()[:_MAX_CLOSE_REASON_BYTES].decode(errors="ignore")
+            await self._socket.close(code=WSCloseCode.POLICY_VIOLATION, message=reason.encode())
+        else:
+            await self._socket.close(code=WSCloseCode.GOING_AWAY, message=b"the gateway is shutting down")
 
-    def leave(self) -> None:
-        self._leaves = True
-        if not self._running:
-            self._said.put_nowait(None)
+    def close_when_idle(self) -> None:
+        self._closes_when_idle = True
+        if not self._tasks:
+            self.close()
 
-    def _hear(self, up: wire.Up) -> None:
+    def close(self) -> None:
+        """Close the connection after the messages that are queued."""
+        self._outgoing.put_nowait(None)
+
+    async def _read_messages(self) -> None:
+        async for message in self._socket:
+            if message.type != WSMsgType.BINARY:
+                raise BadFrame("messages must be binary: see protos/gateway.proto")
+            self._on_message(wire.decode_up(message.data))
+            del message  # an idle connection must not keep its last payload
+
+    def _on_message(self, up: wire.Up) -> None:
         if up.begin is not None:
-            if up.job in self._running:
-                raise BadRequest(f"job {up.job} has begun before")
-            running = self._running[up.job] = asyncio.create_task(self._serve(up.job, up.begin, up.payloads))
-            running.add_done_callback(lambda task: self._ended(up.job))
+            if up.job in self._tasks:
+                raise BadRequest(f"job {up.job} has already started")
+            number = up.job
+            task = self._tasks[number] = asyncio.create_task(self._serve(number, up.begin, up.payloads))
+            task.add_done_callback(lambda _: self._on_task_done(number))
             return
         job = self._jobs.get(up.job)
-        if up.cancel and up.job in self._running:
-            self._running[up.job].cancel()
-        elif job is not None:  # else it is over, which its client does not know yet
+        if up.cancel and up.job in self._tasks:
+            self._tasks[up.job].cancel()
+        elif job is not None:  # otherwise it has ended, and the client does not know that yet
             if up.payloads or up.withheld:
-                job.offer(up.payloads, up.withheld, up.size)
+                job.on_payloads(up.payloads, up.withheld, up.size)
             if up.end:
-                job.end()
+                job.on_source_end()
             if up.taken:
-                job.take(up.taken)
+                job.on_acknowledged(up.taken)
+
+    def _on_task_done(self, number: int) -> None:
+        del self._tasks[number]
+        if self._closes_when_idle and not self._tasks:
+            self.close()
 
     async def _serve(self, number: int, begin: wire.Begin, payloads: list[bytes]) -> None:
-        try:
-            require_route(self._scopes, begin.route)
-            if begin.call:
-                if len(payloads) != 1:
-                    raise BadRequest(f"call {number} has {len(payloads)} payloads; one is needed")
-                last = wire.answer(number, await self._client.answer(begin, payloads[0]))
-            else:
-                await self._job(number, begin)
-                last = wire.over(number, None)
-        except PalmError as error:
-            last = wire.over(number, error)
-        except Exception:  # a fault of ours: its words are for the log
-            log.exception("a client's job or call failed")
-            last = wire.over(number, PalmError("the gateway failed; its log says why"))
-        self._said.put_nowait(last)
+        with self._memory.reservation() as reservation:
+            try:
+                require_route(self._scopes, begin.route)
+                if begin.call:
+                    last = await self._run_call(number, begin, payloads, reservation)
+                else:
+                    payloads.clear()  # a job's payloads come after the first demand
+                    await self._run_job(number, begin, reservation)
+                    last = wire.encode_end(number, None)
+            except PalmError as error:
+                release_frames(error)
+                last = wire.encode_end(number, error)
+            except Exception:  # a bug in the gateway: the details are for the log only
+                log.exception("a job or call on a WebSocket failed")
+                last = wire.encode_end(number, PalmError(INTERNAL_ERROR))
+            self._outgoing.put_nowait(last)
+            if len(last) > SMALL_BYTES:
+                await self._outgoing.join()  # keeps the reservation until the result is sent
 
-    def _ended(self, number: int) -> None:
-        del self._running[number]
-        if self._leaves and not self._running:
-            self._said.put_nowait(None)
+    async def _run_call(self, number: int, begin: wire.Begin, payloads: list[bytes], reservation: Reservation) -> bytes:
+        if len(payloads) != 1:
+            raise BadRequest(f"call {number} has {len(payloads)} payloads; it must have one")
+        reservation.reserve_nowait(len(payloads[0]))
+        result = await self._client.run_call(begin, payloads.pop())
+        reservation.hold_result(len(result))
+        return wire.encode_call_result(number, result)
 
-    async def _job(self, number: int, begin: wire.Begin) -> None:
-        job = self._jobs[number] = self._client.open(number, begin, self._said.put_nowait)
+    async def _run_job(self, number: int, begin: wire.Begin, reservation: Reservation) -> None:
+        job = self._jobs[number] = await self._client.start_job(number, begin, self._outgoing.put_nowait, reservation)
         try:
             await job.run()
         finally:
             del self._jobs[number]
             job.stop()
 
-    async def _write(self) -> None:
-        while (message := await self._said.get()) is not None:
+    async def _write_messages(self) -> None:
+        while (message := await self._outgoing.get()) is not None:
             await self._socket.send_bytes(message)
-        await self._socket.close(code=WSCloseCode.GOING_AWAY, message=b"the gateway ends")
+            del message  # an idle connection must not keep its last result
+            self._outgoing.task_done()

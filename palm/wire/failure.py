@@ -15,8 +15,8 @@ def encode_failure(failure: Failure) -> bytes:
     return FailureMessage(
         reason=failure.reason,
         kind=failure.kind[:200],
-        text=_cut(failure.text, TEXT_BYTES),
-        remote_traceback=_cut(failure.remote_traceback, TRACEBACK_BYTES),
+        text=shorten(failure.text, TEXT_BYTES),
+        remote_traceback=shorten(failure.remote_traceback, TRACEBACK_BYTES),
         server=failure.server,
         function=failure.function,
         instance=failure.instance,
@@ -43,7 +43,7 @@ def decode_failure(payload: bytes) -> Failure:
     )
 
 
-def _cut(text: str, limit: int) -> str:
+def shorten(text: str, limit: int) -> str:
     """Truncate text to `limit` bytes of UTF-8 by removing the middle, since the end of a traceback matters most."""
     raw = text.encode("utf-8", "replace")
     if len(raw) <= limit:

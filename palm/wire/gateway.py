@@ -1,19 +1,29 @@
-"""What `palm gateway` and a client in another language tell each other, as bytes: see protos/gateway.proto."""
+"""Encodes and decodes the messages between `palm gateway` and its WebSocket and gRPC clients (protos/gateway.proto)."""
 
 from __future__ import annotations
 
 from typing import NamedTuple, Sequence
+from urllib.parse import quote
 
 from google.protobuf.message import DecodeError
 
 from palm.errors import BadFrame, BadRequest, HandlerFailed, PalmError
 from palm.wire import gateway_pb2 as pb
 from palm.wire.consecutive import as_range, packed_field
+from palm.wire.failure import shorten
 
 SERVICE = pb.DESCRIPTOR.services_by_name["Gateway"].full_name
 
+_STATUS_TEXT_BYTES = 1_500
+_TRAILER_ERROR_BYTES = 4_200
+"""gRPC clients reject trailers above 8 KiB. The status text is percent-encoded there, and the error is in base64."""
+
+_UNESCAPED = "".join(map(chr, range(0x20, 0x7F))).replace("%", "")
+
 
 class Begin(NamedTuple):
+    """The route and options with which a client starts a job or a call."""
+
     route: list[str]
     call: bool
     ordered: bool
@@ -27,6 +37,8 @@ class Begin(NamedTuple):
 
 
 class Up(NamedTuple):
+    """A WebSocket message from a client."""
+
     job: int
     begin: Begin | None
     payloads: list[bytes]
@@ -35,11 +47,11 @@ class Up(NamedTuple):
     cancel: bool
     withheld: int
     size: int
-    """Of all of it, in bytes."""
+    """The size of the encoded message in bytes."""
 
 
 class Several(bytes):
-    """The results of a message that has not exactly one: as bytes all in a row."""
+    """The results of a message that has none or several. Its bytes are their concatenation, so it has their size."""
 
     results: tuple[bytes, ...]
 
@@ -50,17 +62,17 @@ class Several(bytes):
         return several
 
 
-def heard(data: bytes) -> Up:
-    """Raises BadFrame."""
+def decode_up(data: bytes) -> Up:
+    """Decode a WebSocket message from a client. Raises BadFrame if it is malformed."""
     try:
         up = pb.Up.FromString(data)
     except DecodeError as error:
-        raise BadFrame("this is no message of protos/gateway.proto") from error
-    begin = _begin(up.begin) if up.HasField("begin") else None
+        raise BadFrame("the message is not an `Up` from protos/gateway.proto") from error
+    begin = _decode_begin(up.begin) if up.HasField("begin") else None
     return Up(up.job, begin, up.payload[:], up.end, up.taken, up.cancel, up.withheld, len(data))
 
 
-def _begin(begin: pb.Begin) -> Begin:
+def _decode_begin(begin: pb.Begin) -> Begin:
     return Begin(
         list(begin.route),
         begin.call,
@@ -75,44 +87,45 @@ def _begin(begin: pb.Begin) -> Begin:
     )
 
 
-def asked(data: bytes) -> tuple[Begin | None, bytes | None]:
-    """A message of a gRPC client: what it begins, and its payload."""
+def decode_grpc_message(data: bytes) -> tuple[Begin | None, bytes | None]:
+    """Return the `begin` and the payload of a gRPC message, each None if absent. Raises BadRequest if malformed."""
     try:
         message = pb.Message.FromString(data)
     except DecodeError as error:
-        raise BadRequest("this is no Message of protos/gateway.proto") from error
+        raise BadRequest("the message is not a `Message` from protos/gateway.proto") from error
     return (
-        _begin(message.begin) if message.HasField("begin") else None,
+        _decode_begin(message.begin) if message.HasField("begin") else None,
         message.payload if message.HasField("payload") else None,
     )
 
 
-def result(place: int, outcome: bytes | PalmError) -> bytes:
-    """For a gRPC client."""
+def encode_grpc_result(index: int, outcome: bytes | PalmError) -> bytes:
+    """Encode the outcome of one message for a gRPC client."""
     if isinstance(outcome, bytes):
-        return pb.Result(message=place, result=outcome).SerializeToString()
-    return pb.Result(message=place, error=_error(outcome)).SerializeToString()
+        return pb.Result(message=index, result=outcome).SerializeToString()
+    return pb.Result(message=index, error=_error(outcome)).SerializeToString()
 
 
-def demand(job: int, count: int, until_bytes: int, *, reduces: bool) -> bytes:
+def encode_demand(job: int, count: int, until_bytes: int, *, reduces: bool) -> bytes:
+    """Encode a request for `count` more payloads."""
     return pb.Down(job=job, demand=count, until_bytes=until_bytes, reduces=reduces).SerializeToString()
 
 
-def outcomes(job: int, places: Sequence[int], values: Sequence[bytes | PalmError]) -> bytes:
-    """What became of the messages there."""
+def encode_outcomes(job: int, indexes: Sequence[int], values: Sequence[bytes | PalmError]) -> bytes:
+    """Encode the results or errors of the messages with these indexes."""
     down = pb.Down(job=job)
-    consecutive, places = b"", as_range(places)
-    if isinstance(places, range):
-        consecutive = packed_field(pb.Down.SEQUENCE_FIELD_NUMBER, places)
+    consecutive, indexes = b"", as_range(indexes)
+    if isinstance(indexes, range):
+        consecutive = packed_field(pb.Down.SEQUENCE_FIELD_NUMBER, indexes)
     else:
-        down.sequence.extend(places)
+        down.sequence.extend(indexes)
     if set(map(type, values)) == {bytes}:
         down.payload.extend(values)  # type: ignore[arg-type]  # they are bytes
         return down.SerializeToString() + consecutive
     for value in values:
         if isinstance(value, PalmError):
             down.outcome.append(pb.FAILED)
-            down.payload.append(error_said(value))
+            down.payload.append(encode_error(value))
         elif isinstance(value, Several):
             down.outcome.append(pb.SEVERAL)
             down.payload.append(pb.Results(result=value.results).SerializeToString())
@@ -122,33 +135,51 @@ def outcomes(job: int, places: Sequence[int], values: Sequence[bytes | PalmError
     return down.SerializeToString() + consecutive
 
 
-def answer(job: int, result: bytes) -> bytes:
-    """Of a call."""
+def encode_call_result(job: int, result: bytes) -> bytes:
+    """Encode the result that ends a call."""
     return pb.Down(job=job, payload=[result], over=True).SerializeToString()
 
 
-def over(job: int, error: PalmError | None) -> bytes:
+def encode_end(job: int, error: PalmError | None) -> bytes:
+    """Encode the end of a job, or the failure of a job or a call."""
     return pb.Down(job=job, over=True, error=None if error is None else _error(error)).SerializeToString()
 
 
-def error_said(error: PalmError) -> bytes:
+def encode_trailers(error: PalmError) -> tuple[str, bytes]:
+    """Return the status text and the `Error` for a failed gRPC call, shortened to fit in its trailers."""
+    encoded = _error(error)
+    text, limit = encoded.text, _STATUS_TEXT_BYTES
+    while len(quote(text, safe=_UNESCAPED)) > _STATUS_TEXT_BYTES:
+        text, limit = shorten(encoded.text, limit), limit // 2
+    limit = _TRAILER_ERROR_BYTES // 2
+    while encoded.ByteSize() > _TRAILER_ERROR_BYTES:
+        encoded.text = shorten(encoded.text, limit)
+        for field, value in encoded.handler.ListFields():
+            if isinstance(value, str):
+                setattr(encoded.handler, field.name, shorten(value, limit))
+        limit = limit * 7 // 8
+    return text, encoded.SerializeToString()
+
+
+def encode_error(error: PalmError) -> bytes:
+    """Encode an `Error` message."""
     return _error(error).SerializeToString()
 
 
 def _error(error: PalmError) -> pb.Error:
-    told = pb.Error(name=type(error).__name__, text=_text(str(error)), definite=error.definite)
+    encoded = pb.Error(name=type(error).__name__, text=_valid_utf8(str(error)), definite=error.definite)
     if isinstance(error, HandlerFailed):
-        told.handler.kind = _text(error.kind)
-        told.handler.text = _text(error.text)
-        told.handler.traceback = _text(error.remote_traceback)
-        told.handler.place = _text(error.place)
-        told.handler.server = error.server
-        told.handler.function = error.function
-        told.handler.instance = error.instance
-        told.handler.attempt = error.attempt
-    return told
+        encoded.handler.kind = _valid_utf8(error.kind)
+        encoded.handler.text = _valid_utf8(error.text)
+        encoded.handler.traceback = _valid_utf8(error.remote_traceback)
+        encoded.handler.place = _valid_utf8(error.place)
+        encoded.handler.server = error.server
+        encoded.handler.function = error.function
+        encoded.handler.instance = error.instance
+        encoded.handler.attempt = error.attempt
+    return encoded
 
 
-def _text(text: str) -> str:
-    """Protobuf refuses halves of surrogate pairs."""
+def _valid_utf8(text: str) -> str:
+    """Replace lone surrogates, which protobuf rejects."""
     return text.encode(errors="replace").decode()

@@ -15,7 +15,7 @@ from palm.core.message import Header, Joined, PartFailed, Payload, Peer
 from palm.errors import BadFrame, PalmError
 from palm.wire import worker_pb2 as pb
 from palm.wire.consecutive import packed_field, varint
-from palm.wire.gateway import error_said
+from palm.wire.gateway import encode_error
 
 VERSION = 1
 PREFIX = 4
@@ -260,7 +260,7 @@ def answer(number: int, found: Found) -> bytes:
 
 def refusal(number: int, error: PalmError) -> bytes:
     """Encode the answer to a request that failed."""
-    return _framed(pb.ToWorker(answer=pb.Answer(number=number, error=error_said(error))))
+    return _framed(pb.ToWorker(answer=pb.Answer(number=number, error=encode_error(error))))
 
 
 def _version(version: tuple[int, int]) -> pb.Version:

@@ -111,7 +111,7 @@ def worker_frames(data: bytes) -> None:
 
 
 def gateway_frames(data: bytes) -> None:
-    for read in (gateway.heard, gateway.asked):
+    for read in (gateway.decode_up, gateway.decode_grpc_message):
         _try(read, data)
 
 

@@ -18,3 +18,14 @@ class Ferry(RegisteredServer):
 class Sum(ReduceServer):
     def add(self, one: int, other: int) -> int:
         return one + other
+
+
+class Notes(RegisteredServer):
+    def __init__(self):
+        super().__init__()
+        self._notes = []
+
+    def add(self, message):
+        """Remember the message, and return all messages so far."""
+        self._notes.append(message)
+        return b" ".join(self._notes)

@@ -9,7 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from palm.errors import BadRequest, PayloadTooLarge
-from palm.gateway.elements import elements
+from palm.gateway.elements import MAX_DEPTH, elements
 
 VALUES = st.recursive(
     st.none() | st.booleans() | st.integers(-(2**53), 2**53) | st.text(st.characters(exclude_categories=["Cs"])),
@@ -30,7 +30,7 @@ def test_elements_are_those_that_json_has(values: list[object], is_ascii: bool, 
 
 
 @pytest.mark.parametrize(
-    "text", ["", " ", "1", "{}", "]", '"[1]"', "[1", "[1,]", "[,1]", "[1] 2", "[1]]", "[1}2", "x[1]"]
+    "text", ["", " ", "1", "{}", "]", '"[1]"', "[1", "[1,]", "[,1]", "[1] 2", "[1]]", "[1}", "[1}2", "x[1]"]
 )
 def test_what_is_no_array_is_refused(text: str) -> None:
     """Also where only its end is wrong."""
@@ -54,3 +54,21 @@ def test_an_element_without_end_is_not_gathered() -> None:
     with pytest.raises(PayloadTooLarge, match="element 1"):
         next(found)
     assert taken < 15
+
+
+def test_deep_nesting_is_rejected_in_the_first_chunk() -> None:
+    """An element at the limit passes, and nothing after the offending bracket is read."""
+    deepest = b"[" * MAX_DEPTH + b"]" * MAX_DEPTH
+    chunks = iter([b"[" + deepest + b"," + b"[" * (MAX_DEPTH + 1), b"unread"])
+    found = elements(chunks, 1 << 20)
+    assert next(found) == deepest
+    with pytest.raises(BadRequest, match=f"element 1 .* more than {MAX_DEPTH} levels"):
+        next(found)
+    assert list(chunks) == [b"unread"]
+
+
+@pytest.mark.parametrize("element", [b"nul", b'{"a" 1}', b"[1 2]", b'["\xff"]', b'"\xff"', b'"a" "b"', b"01"])
+def test_invalid_element_is_rejected(element: bytes) -> None:
+    """Balanced brackets are not enough."""
+    with pytest.raises(BadRequest, match="element 0 of the array is not valid JSON"):
+        list(elements([b"[" + element + b"]"], 100))

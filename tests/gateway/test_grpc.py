@@ -81,6 +81,21 @@ async def test_a_call_gives_its_result_or_says_why_there_is_none(served: Served)
             assert caught.value.code() == code
 
 
+@pytest.mark.parametrize("letter", ["x", "%", "港"])
+@in_loop
+async def test_long_error_fits_in_the_trailers(served: Served, letter: str) -> None:
+    """A client with gRPC's usual limit of 8 KiB gets the status, and the start and the end of the text."""
+    limits = [("grpc.max_metadata_size", 8191), ("grpc.absolute_max_metadata_size", 8192)]
+    async with grpc.aio.insecure_channel(address(served), limits) as channel:
+        with pytest.raises(grpc.aio.AioRpcError) as caught:
+            await Stub(channel).call(message(f"start {letter * 50_000} end".encode(), "letters.fail"))
+    assert caught.value.code() == grpc.StatusCode.UNKNOWN
+    error = pb.Error.FromString(dict(caught.value.trailing_metadata())["palm-error-bin"])
+    assert (error.name, error.handler.kind, error.handler.function) == ("HandlerFailed", "KeyError", "fail")
+    for text in (caught.value.details(), error.text, error.handler.text):
+        assert f"start {letter}" in text and f"{letter} end" in text
+
+
 @in_loop
 async def test_a_job_gives_what_became_of_each_message(served: Served) -> None:
     """In order where that is wanted; one that fails leaves the others alone."""
@@ -169,4 +184,4 @@ def test_a_port_that_is_taken_is_named(served: Served) -> None:
     taken = address(served)
     ended = palm("gateway", "--port", "0", "--grpc-port", taken.rpartition(":")[2], "--etcd", served.cluster.endpoint)
     assert ended.returncode == 2
-    assert ended.stderr.decode() == (f"palm gateway: gRPC cannot listen at {taken}: name a --grpc-port that is free\n")
+    assert ended.stderr.decode() == (f"palm gateway: gRPC cannot listen at {taken}: choose a free --grpc-port\n")

@@ -54,7 +54,7 @@ async def test_a_call_takes_bytes_and_gives_bytes(served: Served) -> None:
         ("/call/letters.echo", {"Palm-Timeout": "soon"}, 400, "BadRequest", "soon"),
         ("/job/letters.shuot", {}, 404, "NoSuchFunction", "shout"),
         ("/job/letters.fail", TEXT, 500, "HandlerFailed", "KeyError"),
-        ("/job/letters.echo", JSON, 400, "BadRequest", "no JSON array"),
+        ("/job/letters.echo", JSON, 400, "BadRequest", "not a JSON array"),
         ("/job/letters.echo?ordered=perhaps", {}, 400, "BadRequest", "perhaps"),
         ("/stream/letters.shuot", {}, 404, "NoSuchFunction", "shout"),
         ("/stream/letters.fail", {}, 500, "HandlerFailed", "KeyError"),

@@ -18,11 +18,11 @@ from tests.support.aio import in_loop, until
 from tests.support.cluster import cluster
 
 FERRY = str(Path(__file__).with_name("ferry.py"))
-HEAR_S = 30.0
+RECEIVE_S = 30.0
 
 
 @pytest.fixture(scope="module")
-def far() -> Iterator[Served]:
+def served() -> Iterator[Served]:
     with cluster() as made:
         made.serve()
         made.serve(script=f"{FERRY}:Ferry")
@@ -30,18 +30,18 @@ def far() -> Iterator[Served]:
         yield gateway(made)
 
 
-class Far:
+class WebSocketClient:
     """One connection. A job that it is told of runs as its own client would have it."""
 
     def __init__(self, socket: ClientWebSocketResponse) -> None:
         self.socket = socket
         self.latest = 100
 
-    async def say(self, job: int = 1, **said: Any) -> None:
+    async def send(self, job: int = 1, **said: Any) -> None:
         await self.socket.send_bytes(pb.Up(job=job, **said).SerializeToString())
 
-    async def hear(self) -> pb.Down:
-        message = await self.socket.receive(HEAR_S)
+    async def receive(self) -> pb.Down:
+        message = await asyncio.wait_for(self.socket.receive(), RECEIVE_S)  # a ping restarts receive's own timeout
         assert message.type == WSMsgType.BINARY, message
         return pb.Down.FromString(message.data)
 
@@ -49,17 +49,17 @@ class Far:
         """Places, and results or errors; the last has the place -1 where the job as a whole failed."""
         self.latest += 1
         number = self.latest
-        await self.say(number, begin=pb.Begin(route=route.split(","), **options))
+        await self.send(number, begin=pb.Begin(route=route.split(","), **options))
         left, ended = list(payloads), list[tuple[int, Any]]()
-        while not (down := await self.hear()).over:
+        while not (down := await self.receive()).over:
             if down.job != number:
                 continue  # of one that was cancelled
             if down.demand:
                 now, left = left[: down.demand], left[down.demand :]
-                await self.say(number, payload=now, end=not left)
+                await self.send(number, payload=now, end=not left)
             ended += outcomes(down)
             if down.sequence:
-                await self.say(number, taken=1)
+                await self.send(number, taken=1)
         return [*ended, (-1, down.error)] if down.HasField("error") else ended
 
 
@@ -72,27 +72,27 @@ def outcomes(down: pb.Down) -> list[tuple[int, Any]]:
 
 
 @asynccontextmanager
-async def connected(served: Served, **headers: str) -> AsyncIterator[Far]:
+async def connected(served: Served, **headers: str) -> AsyncIterator[WebSocketClient]:
     async with ClientSession(timeout=ClientTimeout(total=60)) as http:
         async with http.ws_connect(f"{served.url}/stream", headers=headers, max_msg_size=0) as socket:
-            yield Far(socket)
+            yield WebSocketClient(socket)
 
 
 @in_loop
-async def test_each_message_of_a_job_ends_once_with_its_place(far: Served) -> None:
+async def test_each_message_of_a_job_ends_once_with_its_place(served: Served) -> None:
     """Thousands, and in order where that is wanted."""
     messages = [b"%d" % number for number in range(5_000)]
-    async with connected(far) as one:
+    async with connected(served) as one:
         assert sorted(await one.job(messages, "letters.echo")) == list(enumerate(messages))
-    async with connected(far) as one:
+    async with connected(served) as one:
         assert await one.job(messages, "letters.echo,letters.shout", ordered=True) == list(enumerate(messages))
         assert await one.job([], "letters.echo") == []
 
 
 @in_loop
-async def test_several_results_come_together_and_failures_with_their_fields(far: Served) -> None:
+async def test_several_results_come_together_and_failures_with_their_fields(served: Served) -> None:
     """As a message that is lost with a gateway is to come again as a whole."""
-    async with connected(far) as one:
+    async with connected(served) as one:
         several = await one.job([b"two boats", b"", b"one"], "ferry.words", ordered=True)
         assert several == [(0, pb.Results(result=[b"two", b"boats"])), (1, pb.Results()), (2, b"one")]
         [(_, even), (place, error)] = await one.job([b"2", b"3"], "letters.odd", ordered=True)
@@ -110,22 +110,22 @@ async def test_several_results_come_together_and_failures_with_their_fields(far:
         ("letters.doze", {"timeout_us": 300_000}, "WaitTimeout", "within 0.3 s"),
         ("letters.echo", {"trace": b"short"}, "BadRequest", "16 bytes"),
         ("letters.echo", {"again": range(100_000)}, "BadRequest", "at most 65536"),
-        ("sum.add", {"next": 3}, "BadRequest", "cannot go on at another gateway"),
+        ("sum.add", {"next": 3}, "BadRequest", "cannot be resumed at another gateway"),
     ],
 )
 def test_what_is_wrong_with_a_job_or_a_call_ends_it_with_the_reason(
-    far: Served, route: str, options: dict[str, Any], name: str, says: str
+    served: Served, route: str, options: dict[str, Any], name: str, says: str
 ) -> None:
     """The connection goes on."""
 
     @in_loop
     async def ask() -> None:
-        async with connected(far) as one:
+        async with connected(served) as one:
             [(place, error)] = await one.job([b"5"], route, **options)
             assert (place, error.name) == (-1, name) and says in error.text
             if "again" not in options and route != "sum.add":
-                await one.say(2, begin=pb.Begin(route=[route], call=True, **options), payload=[b"5"])
-                down = await one.hear()
+                await one.send(2, begin=pb.Begin(route=[route], call=True, **options), payload=[b"5"])
+                down = await one.receive()
                 assert (down.job, down.over, down.error.name) == (2, True, name) and says in down.error.text
             assert await one.job([b"still here"], "letters.echo") == [(0, b"still here")]
 
@@ -133,68 +133,68 @@ def test_what_is_wrong_with_a_job_or_a_call_ends_it_with_the_reason(
 
 
 @in_loop
-async def test_calls_share_the_connection_and_none_waits_for_another(far: Served) -> None:
+async def test_calls_share_the_connection_and_none_waits_for_another(served: Served) -> None:
     """With the trace of each."""
-    async with connected(far) as one:
-        await one.say(7, begin=pb.Begin(route=["letters.doze"], call=True), payload=[b"0.5"])
-        await one.say(8, begin=pb.Begin(route=["ferry.trace"], call=True, trace=b"0123456789abcdef"), payload=[b""])
-        first, second = await one.hear(), await one.hear()
+    async with connected(served) as one:
+        await one.send(7, begin=pb.Begin(route=["letters.doze"], call=True), payload=[b"0.5"])
+        await one.send(8, begin=pb.Begin(route=["ferry.trace"], call=True, trace=b"0123456789abcdef"), payload=[b""])
+        first, second = await one.receive(), await one.receive()
         assert (first.job, first.payload[0], first.over) == (8, b"0123456789abcdef", True)
         assert (second.job, second.payload[0], second.over) == (7, b"0.5", True)
 
 
 @in_loop
-async def test_who_takes_nothing_is_asked_for_nothing_more(far: Served) -> None:
+async def test_who_takes_nothing_is_asked_for_nothing_more(served: Served) -> None:
     """However quick the server is; and goes on as soon as something was taken."""
-    async with connected(far) as one:
-        await one.say(begin=pb.Begin(route=["letters.echo"]))
+    async with connected(served) as one:
+        await one.send(begin=pb.Begin(route=["letters.echo"]))
         sent = came = messages = 0
         while came < sent or not sent:
-            down = await one.hear()
+            down = await one.receive()
             came += len(down.sequence)
             messages += bool(down.sequence)
             if down.demand:
                 sent += down.demand
-                await one.say(payload=[b"x"] * down.demand)
+                await one.send(payload=[b"x"] * down.demand)
         assert sent == 1024  # the window, as Client has it
         with pytest.raises(TimeoutError):
             await one.socket.receive(0.5)
-        await one.say(taken=messages)
-        assert (await one.hear()).demand
+        await one.send(taken=messages)
+        assert (await one.receive()).demand
 
 
 @in_loop
-async def test_what_is_withheld_is_demanded_again(far: Served) -> None:
+async def test_what_is_withheld_is_demanded_again(served: Served) -> None:
     """A source stops where its payloads have the bytes that the gateway has room for: 64 MiB, as with Client."""
-    async with connected(far) as one:
-        await one.say(begin=pb.Begin(route=["letters.echo"]))
-        down = await one.hear()
-        assert (down.demand, down.until_bytes) == (16, 64 << 20)
-        await one.say(payload=[b"x"], withheld=15)
-        while not (down := await one.hear()).demand:
-            await one.say(taken=1)
-        await one.say(payload=[b"y"] * down.demand, end=True)
-        assert down.until_bytes >= 64 << 20
+    async with connected(served) as one:
+        await one.send(begin=pb.Begin(route=["letters.echo"]))
+        down = await one.receive()
+        assert (down.demand, down.until_bytes) == (16, 32 << 20)
+        await one.send(payload=[b"x"], withheld=15)
+        while not (down := await one.receive()).demand:
+            await one.send(taken=1)
+        await one.send(payload=[b"y"] * down.demand, end=True)
+        assert down.until_bytes >= 32 << 20
 
 
 @pytest.mark.parametrize("how", ["cancel", "leave"])
-def test_who_cancels_or_leaves_ends_the_job(far: Served, how: str) -> None:
+def test_who_cancels_or_leaves_ends_the_job(served: Served, how: str) -> None:
     """What has not begun is not run: else it would take 48 s. Others on the connection go on."""
 
     @in_loop
     async def ask() -> None:
         async with ClientSession() as http:
-            async with connected(far) as one:
-                await one.say(begin=pb.Begin(route=["letters.nap"]))
-                demanded = (await one.hear()).demand
+            async with connected(served) as one:
+                await one.send(begin=pb.Begin(route=["letters.nap"]))
+                demanded = (await one.receive()).demand
                 assert demanded == 16
-                await one.say(payload=[b"3"] * demanded)
-                await until(lambda: busy(http, far), 20)
+                await one.send(payload=[b"3"] * demanded)
+                await until(lambda: busy(http, served), 20)
                 if how == "cancel":
-                    await one.say(cancel=True)
-                    await until(lambda: idle(http, far), 20)
+                    await one.send(cancel=True)
+                    await until(lambda: idle(http, served), 20)
                     assert await one.job([b"on"], "letters.echo") == [(0, b"on")]
-            await until(lambda: idle(http, far), 20)
+            await until(lambda: idle(http, served), 20)
 
     ask()
 
@@ -204,9 +204,9 @@ async def busy(http: ClientSession, served: Served) -> bool:
 
 
 @in_loop
-async def test_what_may_have_run_at_a_lost_gateway_runs_again_only_where_it_may(far: Served) -> None:
+async def test_what_may_have_run_at_a_lost_gateway_runs_again_only_where_it_may(served: Served) -> None:
     """Under its old place; else its fate is unknown, and its payload is not asked for."""
-    async with connected(far) as one:
+    async with connected(served) as one:
         again = {"again": [3, 5], "next": 9}
         ended = await one.job([b"three", b"five", b"nine"], "letters.echo", **again)
         assert sorted(ended) == [(3, b"three"), (5, b"five"), (9, b"nine")]
@@ -219,10 +219,10 @@ async def test_what_may_have_run_at_a_lost_gateway_runs_again_only_where_it_may(
             assert [place for place, _ in ordered] == [6, 7]
         for number, route, options in ((2, "ferry.pay", {}), (3, "letters.echo", {"at_most_once": True})):
             call = pb.Begin(route=[route], call=True, again=[0], **options)
-            await one.say(number, begin=call, payload=[b"x"])
-            assert (await one.hear()).error.name == "FateUnknown"
-        await one.say(4, begin=pb.Begin(route=["letters.echo"], call=True, again=[0]), payload=[b"x"])
-        assert (await one.hear()).payload[0] == b"x"
+            await one.send(number, begin=call, payload=[b"x"])
+            assert (await one.receive()).error.name == "FateUnknown"
+        await one.send(4, begin=pb.Begin(route=["letters.echo"], call=True, again=[0]), payload=[b"x"])
+        assert (await one.receive()).payload[0] == b"x"
 
 
 @pytest.mark.parametrize(
@@ -236,20 +236,20 @@ async def test_what_may_have_run_at_a_lost_gateway_runs_again_only_where_it_may(
         [pb.Up(job=1, begin=pb.Begin(route=["letters.doze"])), None, pb.Up(job=1, withheld=17)],
     ],
 )
-def test_who_does_not_keep_to_the_protocol_is_put_out(far: Served, said: list[Any]) -> None:
+def test_who_does_not_keep_to_the_protocol_is_put_out(served: Served, said: list[Any]) -> None:
     """With a word why, and nobody else is."""
 
     @in_loop
     async def ask() -> None:
-        async with connected(far) as other, connected(far) as one:
+        async with connected(served) as other, connected(served) as one:
             for word in said:
                 if word is None:
-                    await one.hear()
+                    await one.receive()
                 elif isinstance(word, str):
                     await one.socket.send_str(word)
                 else:
                     await one.socket.send_bytes(word if isinstance(word, bytes) else word.SerializeToString())
-            while (message := await one.socket.receive(HEAR_S)).type == WSMsgType.BINARY:
+            while (message := await one.socket.receive(RECEIVE_S)).type == WSMsgType.BINARY:
                 pass  # what it was told before
             assert (message.type, message.data, bool(message.extra)) == (WSMsgType.CLOSE, 1008, True)
             assert await other.job([b"on"], "letters.echo") == [(0, b"on")]
@@ -258,26 +258,26 @@ def test_who_does_not_keep_to_the_protocol_is_put_out(far: Served, said: list[An
 
 
 @in_loop
-async def test_a_page_of_another_origin_gets_no_connection(far: Served) -> None:
+async def test_a_page_of_another_origin_gets_no_connection(served: Served) -> None:
     """WebSockets know no same-origin policy of their own."""
     with pytest.raises(WSServerHandshakeError) as refused:
-        async with connected(far, Origin="https://other.example"):
+        async with connected(served, Origin="https://other.example"):
             pass
     assert refused.value.status == 403
 
 
-def test_a_gateway_that_is_told_to_stop_ends_what_runs_and_then_the_connection(far: Served) -> None:
+def test_a_gateway_that_is_told_to_stop_ends_what_runs_and_then_the_connection(served: Served) -> None:
     """One that has nothing to do ends at once."""
-    one = gateway(far.cluster)
+    one = gateway(served.cluster)
 
     async def ask() -> None:
         async with connected(one) as busy, connected(one) as idle:
-            await busy.say(begin=pb.Begin(route=["letters.doze"], call=True), payload=[b"2"])
+            await busy.send(begin=pb.Begin(route=["letters.doze"], call=True), payload=[b"2"])
             await idle.job([b"x"], "letters.echo")
             one.gateway.interrupt()
-            assert (await idle.socket.receive(HEAR_S)).data == 1001
-            assert (await busy.hear()).payload[0] == b"2"
-            assert (await busy.socket.receive(HEAR_S)).data == 1001
+            assert (await idle.socket.receive(RECEIVE_S)).data == 1001
+            assert (await busy.receive()).payload[0] == b"2"
+            assert (await busy.socket.receive(RECEIVE_S)).data == 1001
 
     asyncio.run(ask())
     assert one.gateway.wait() == 0

@@ -34,8 +34,8 @@ def test_work_has_the_sequence_of_each_payload_in_one_field(groups: list[Sequenc
 @pytest.mark.parametrize("places", [range(300, 900), [5], [9, 7, 8]])
 def test_outcomes_have_the_place_of_each_message(places: Sequence[int]) -> None:
     results = [b"%d" % place for place in places]
-    down = gateway_pb2.Down.FromString(gateway.outcomes(4, places, results))
+    down = gateway_pb2.Down.FromString(gateway.encode_outcomes(4, places, results))
     assert (down.job, down.sequence, down.payload, down.outcome) == (4, list(places), results, [])
-    down = gateway_pb2.Down.FromString(gateway.outcomes(4, places, [FateUnknown("lost"), *results[1:]]))
+    down = gateway_pb2.Down.FromString(gateway.encode_outcomes(4, places, [FateUnknown("lost"), *results[1:]]))
     assert (down.sequence, down.payload[1:]) == (list(places), results[1:])
     assert down.outcome == [gateway_pb2.FAILED, *[gateway_pb2.RESULT] * (len(places) - 1)]

@@ -14,14 +14,26 @@ MMAP_THRESHOLD_BYTES = 32 * 1024 * 1024
 TRIM_THRESHOLD_BYTES = 128 * 1024 * 1024
 """The free memory retained at the top of the heap: two 64 MiB windows."""
 
-_M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD = -1, -3
+_M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD, _M_ARENA_MAX = -1, -3, -8
 
 
 def keep_large_blocks() -> None:
     """Apply the tuning to the whole process. Idempotent, and a no-op if the C library has no `mallopt`."""
+    _set_option(_M_MMAP_THRESHOLD, MMAP_THRESHOLD_BYTES)
+    _set_option(_M_TRIM_THRESHOLD, TRIM_THRESHOLD_BYTES)
+
+
+def share_one_heap() -> None:
+    """Make all threads allocate from one heap, so that each can reuse the blocks that the others have freed.
+
+    Call this before any thread starts. Otherwise glibc keeps free blocks in a separate heap for each thread.
+    """
+    _set_option(_M_ARENA_MAX, 1)
+
+
+def _set_option(option: int, value: int) -> None:
     try:
         mallopt = ctypes.CDLL(None).mallopt
     except (OSError, AttributeError):
         return
-    mallopt(_M_MMAP_THRESHOLD, MMAP_THRESHOLD_BYTES)
-    mallopt(_M_TRIM_THRESHOLD, TRIM_THRESHOLD_BYTES)
+    mallopt(option, value)

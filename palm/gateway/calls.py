@@ -1,0 +1,128 @@
+"""The HTTP routes that run functions: `/call`, `/job` and `/stream`.
+
+A client that reads slowly applies backpressure: first the response buffer fills, then the job's window, and then the
+job stops reading its messages.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable
+from contextlib import aclosing
+from typing import Any
+
+from aiohttp import web
+
+from palm.client.aclient import AsyncClient
+from palm.client.aresults import AsyncResults
+from palm.client.jobs import runner_of
+from palm.client.json_results import as_json
+from palm.client.payloads import Values
+from palm.errors import MessageFailed, PalmError
+from palm.gateway import request_params
+from palm.gateway.body import read_payload
+from palm.gateway.drain import Drain
+from palm.gateway.memory import MemoryBudget
+from palm.gateway.problems import details, log
+from palm.gateway.response import ResponseStream, send_result
+from palm.gateway.upload import SpoolSpace, Upload
+
+
+class CallRoutes:
+    """The handlers of `POST /call/ROUTE`, `POST /job/ROUTE` and `POST /stream/ROUTE`."""
+
+    def __init__(self, client: AsyncClient, memory: MemoryBudget, drain: Drain) -> None:
+        self._client = client
+        self._memory = memory
+        self._drain = drain
+        self._spool_space = SpoolSpace()
+
+    async def call(self, request: web.Request) -> web.StreamResponse:
+        """Send the body as one message, and respond with its result."""
+        route, timeout = request_params.route(request), request_params.timeout(request)
+        with self._memory.reservation() as reservation:
+            async with self._drain.interruptible():
+                payload = await read_payload(request, reservation)
+                result = await self._client.call(route, payload, timeout=timeout, trace=request_params.trace(request))
+            del payload
+            reservation.hold_result(len(result))
+            return await send_result(request, result)
+
+    async def job(self, request: web.Request) -> web.StreamResponse:
+        """Send each line or array element of the body as a message, and respond with a line for each result."""
+        route, timeout = request_params.route(request), request_params.timeout(request)
+        is_text, ordered = request_params.prefers_text(request), request_params.flag(request, "ordered")
+        with self._memory.reservation() as reservation:
+            async with Upload(request, reservation, self._spool_space) as upload:
+                job: Any = self._client.job(
+                    upload.messages(),
+                    route,
+                    ordered=ordered,
+                    errors="raise" if is_text else "yield",
+                    trace=request_params.trace(request),
+                )
+                if not is_text:
+                    runner_of(job).values = NumberedResults(bytes)
+                async with self._drain.interruptible():
+                    runner_of(job).window_bytes = await reservation.reserve_window()
+                    await upload.start()
+                results = self._client.submit(job, timeout=timeout)
+                return await self._send_results(request, results, _job_line, is_text)
+
+    async def stream(self, request: web.Request) -> web.StreamResponse:
+        """Send the body as one message, and respond with its results as the function yields them."""
+        route, timeout = request_params.route(request), request_params.timeout(request)
+        is_text = request_params.prefers_text(request)
+        with self._memory.reservation() as reservation:
+            async with self._drain.interruptible():
+                payload = await read_payload(request, reservation)
+            results = self._client.stream(route, payload, timeout=timeout, trace=request_params.trace(request))
+            return await self._send_results(request, results, bytes if is_text else _stream_line, is_text)
+
+    async def _send_results(
+        self, request: web.Request, results: AsyncResults[Any], encode: Callable[[Any], bytes], is_text: bool
+    ) -> web.StreamResponse:
+        """Start the response with the first result, so that an earlier error can have its own HTTP status."""
+        async with aclosing(results):
+            async with self._drain.interruptible():
+                first = await anext(results, None)
+            content_type = "text/plain; charset=utf-8" if is_text else "application/x-ndjson"
+            async with ResponseStream(request, content_type) as stream:
+                try:
+                    async with self._drain.interruptible():
+                        if first is not None:
+                            await stream.write(encode(first))
+                        del first
+                        async for result in results:
+                            await stream.write(encode(result))
+                except PalmError as error:
+                    if is_text:
+                        log.warning("%s: broke off a plain-text response: %s", request.path, error)
+                        stream.break_off()
+                    else:
+                        await stream.write(_json_line({"error": details(error)}))
+            return stream.response
+
+
+class NumberedResults(Values):
+    """Makes a job yield `(index, result)`, where `index` is the position of the message in the job."""
+
+    def outcome(self, sequence: int, result: bytes, where: object) -> tuple[Any, bool]:
+        return (sequence, result), True
+
+
+def _job_line(result: bytes | PalmError | tuple[int, bytes]) -> bytes:
+    if isinstance(result, bytes):
+        return result + b"\n"
+    if isinstance(result, PalmError):
+        index = {"message": result.sequence} if isinstance(result, MessageFailed) else {}
+        return _json_line({**index, "error": details(result)})
+    return _json_line({"message": result[0], **as_json(result[1])})
+
+
+def _stream_line(result: bytes) -> bytes:
+    return _json_line(as_json(result))
+
+
+def _json_line(value: object) -> bytes:
+    return json.dumps(value, separators=(",", ":")).encode() + b"\n"

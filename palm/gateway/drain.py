@@ -1,0 +1,72 @@
+"""Graceful shutdown of the HTTP server: requests finish first, and only then are their connections closed.
+
+aiohttp's own shutdown stops reading from connections at once, which would stall every upload and WebSocket.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+
+from aiohttp import web
+from aiohttp.typedefs import Handler
+
+from palm.errors import JobCancelled
+
+_POLL_S = 0.05
+
+
+class Drain:
+    """Counts the requests in progress, and interrupts those that outlast the drain time."""
+
+    def __init__(self) -> None:
+        self.has_started = False
+        self._requests = 0
+        self._has_expired = False
+        self._timeouts: set[asyncio.Timeout] = set()
+
+    @web.middleware
+    async def count_requests(self, request: web.Request, handler: Handler) -> web.StreamResponse:
+        self._requests += 1
+        try:
+            response = await handler(request)
+        finally:
+            self._requests -= 1
+        if self.has_started:
+            response.force_close()  # the client's next request must go to another gateway
+        return response
+
+    @asynccontextmanager
+    async def interruptible(self) -> AsyncIterator[None]:
+        """Run a block that is cancelled, and raises JobCancelled, if the drain time runs out."""
+        try:
+            async with asyncio.timeout(0 if self._has_expired else None) as timeout:
+                self._timeouts.add(timeout)
+                try:
+                    yield
+                finally:
+                    self._timeouts.remove(timeout)
+        except TimeoutError:
+            if not timeout.expired():
+                raise
+            raise JobCancelled(
+                "the gateway shut down before the request finished; messages without a result may or may not have run"
+            ) from None
+
+    def expire(self) -> None:
+        """Interrupt all `interruptible` blocks, so that their requests can report an error."""
+        self._has_expired = True
+        for timeout in self._timeouts:
+            timeout.reschedule(0)
+
+    async def wait_until_idle(self, server: web.Server, timeout_s: float) -> None:
+        """Wait until no request is in progress and all responses are sent, or until the timeout."""
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + timeout_s
+        while (self._requests or _has_unsent_data(server)) and loop.time() < deadline:
+            await asyncio.sleep(min(_POLL_S, deadline - loop.time()))
+
+
+def _has_unsent_data(server: web.Server) -> bool:
+    return any(one.transport is not None and one.transport.get_write_buffer_size() for one in server.connections)

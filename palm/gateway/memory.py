@@ -1,0 +1,167 @@
+"""Bounds the memory that the gateway spends on payloads and results, across HTTP, WebSocket and gRPC.
+
+Each request reserves memory before it buffers anything. If the budget is exhausted, the request waits, which applies
+backpressure to its connection, and it is rejected if no memory is released in time.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Self
+
+from palm.core.limits import MAX_PAYLOAD_BYTES, WINDOW_BYTES
+from palm.errors import BadRequest, PalmError
+from palm.gateway.problems import GatewayOverloaded
+
+KIB = 1 << 10
+MIB = 1 << 20
+
+MIN_BUDGET_BYTES = 2 * MAX_PAYLOAD_BYTES
+"""The smallest budget that still has room for the largest payload."""
+
+REQUEST_BYTES = 16 * KIB
+"""The cost of a request apart from its payload. It bounds the number of concurrent requests."""
+
+SMALL_BYTES = MIB
+"""A quarter of the budget is kept for reservations up to this size, so that uploads do not block small calls."""
+
+MIN_WINDOW_BYTES = 64 * KIB
+MAX_WAIT_S = 10.0
+
+MAX_WAITERS = 128
+"""The number of requests that may wait for memory. Each one holds a connection's read buffer."""
+
+
+class ResultDropped(PalmError):
+    """The function ran, but the gateway had no memory left for its result."""
+
+    definite = False
+
+
+class MemoryBudget:
+    """The memory that all requests share. Use it from the gateway's event loop only.
+
+    Args:
+        limit_bytes: The most that requests may reserve together.
+        max_wait_s: How long a request waits for memory before it is rejected.
+    """
+
+    def __init__(self, limit_bytes: int, max_wait_s: float = MAX_WAIT_S) -> None:
+        if limit_bytes < MIN_BUDGET_BYTES:
+            raise BadRequest(f"--buffer-memory is {limit_bytes // MIB}; the minimum is {MIN_BUDGET_BYTES // MIB} (MiB)")
+        self.limit_bytes = limit_bytes
+        self.used_bytes = 0
+        self._max_wait_s = max_wait_s
+        self._jobs = 0
+        self._waiters: dict[asyncio.Future[None], tuple[Reservation, int]] = {}
+
+    def reservation(self) -> Reservation:
+        """Return an empty reservation, which is released at the end of its `with` block."""
+        return Reservation(self)
+
+    def _try_grow(self, reservation: Reservation, size_bytes: int) -> bool:
+        # A job's source runs in its own task, which can outlive the request for a moment.
+        if size_bytes <= reservation.size_bytes or reservation._is_released:
+            return True
+        limit = self.limit_bytes if size_bytes <= SMALL_BYTES else self.limit_bytes * 3 // 4
+        if self.used_bytes + size_bytes - reservation.size_bytes > limit:
+            return False
+        self._resize(reservation, size_bytes)
+        return True
+
+    async def _wait_to_grow(self, reservation: Reservation, size_bytes: int) -> None:
+        if len(self._waiters) >= MAX_WAITERS:
+            raise self._overloaded()
+        granted = asyncio.get_running_loop().create_future()
+        self._waiters[granted] = reservation, size_bytes
+        try:
+            await asyncio.wait([granted], timeout=self._max_wait_s)
+        finally:
+            del self._waiters[granted]
+        if not granted.done():
+            raise self._overloaded()
+
+    def _resize(self, reservation: Reservation, size_bytes: int) -> None:
+        change = size_bytes - reservation.size_bytes
+        reservation.size_bytes = size_bytes
+        self.used_bytes += change
+        if change < 0:
+            for granted, (waiter, wanted) in self._waiters.items():
+                if not granted.done() and self._try_grow(waiter, wanted):
+                    granted.set_result(None)
+
+    def _window_for_new_job(self) -> int:
+        """The n-th concurrent job gets 1/(8n) of the budget, but much less once half of the budget is used."""
+        share = min(WINDOW_BYTES, self.limit_bytes // (8 * self._jobs))
+        if self.used_bytes + share > self.limit_bytes // 2:
+            share = min(share // 8, SMALL_BYTES // 2)
+        return max(share, MIN_WINDOW_BYTES)
+
+    def _overloaded(self) -> GatewayOverloaded:
+        return GatewayOverloaded(
+            f"the gateway's {self.limit_bytes // MIB} MiB of buffer memory are in use: "
+            "retry later, or raise its --buffer-memory"
+        )
+
+
+class Reservation:
+    """One request's part of a `MemoryBudget`. The methods that grow it raise GatewayOverloaded if there is no room."""
+
+    def __init__(self, budget: MemoryBudget) -> None:
+        self.size_bytes = 0
+        self._budget = budget
+        self._fixed_bytes = REQUEST_BYTES
+        self._is_job = self._is_released = False
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *exc_info: object) -> None:
+        self._is_released = True
+        self._budget._jobs -= self._is_job
+        self._budget._resize(self, 0)
+
+    async def reserve(self, payload_bytes: int) -> None:
+        """Wait until the reservation covers a payload of this size."""
+        size_bytes = self._fixed_bytes + payload_bytes
+        if not self._budget._try_grow(self, size_bytes):
+            await self._budget._wait_to_grow(self, size_bytes)
+
+    def reserve_nowait(self, payload_bytes: int) -> None:
+        """Cover a payload that is in memory already, so that waiting would save nothing."""
+        if not self._budget._try_grow(self, self._fixed_bytes + payload_bytes):
+            raise self._budget._overloaded()
+
+    async def reserve_partial(self, received_bytes: int) -> None:
+        """Wait until the reservation covers a payload of unknown size, of which `received_bytes` have arrived.
+
+        Past 1 MiB it reserves the largest size at once. Otherwise several requests could each hold half of what they
+        need, and wait for one another.
+        """
+        await self.reserve(received_bytes if received_bytes <= SMALL_BYTES else MAX_PAYLOAD_BYTES)
+
+    async def reserve_window(self) -> int:
+        """Reserve memory for a job's messages in flight, and return the size of that window in bytes."""
+        self._is_job = True
+        self._budget._jobs += 1
+        window_bytes = self._budget._window_for_new_job()
+        self._fixed_bytes += window_bytes
+        await self.reserve(0)
+        return window_bytes
+
+    def shrink(self, payload_bytes: int) -> None:
+        """Release whatever a payload of this size does not need."""
+        self._budget._resize(self, min(self.size_bytes, self._fixed_bytes + payload_bytes))
+
+    def hold_result(self, result_bytes: int) -> None:
+        """Replace a call's payload with its result. Raises ResultDropped beyond twice the budget.
+
+        The work is done by now, so a result may overdraw the budget. That holds back new requests instead.
+        """
+        budget, size_bytes = self._budget, self._fixed_bytes + result_bytes
+        if size_bytes > SMALL_BYTES and budget.used_bytes + size_bytes - self.size_bytes > 2 * budget.limit_bytes:
+            raise ResultDropped(
+                f"the function ran, but its result of {result_bytes} bytes was dropped because the gateway's memory "
+                "is full of results that clients have not read: raise its --buffer-memory"
+            )
+        budget._resize(self, size_bytes)

@@ -1,0 +1,131 @@
+"""Streamed HTTP responses that a client cannot mistake for complete if they are cut short, even behind a proxy."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import struct
+from typing import Self
+
+from aiohttp import HttpVersion11, web
+
+BATCH_BYTES = 1 << 16
+"""How many bytes may wait for the connection. Further results wait in the job."""
+
+SLICE_BYTES = 1 << 18
+"""Large results are written in slices, because the transport copies whatever it cannot send at once."""
+
+STALL_S = 60.0
+"""How long a client may stop reading the result of a call. The result holds reserved memory meanwhile."""
+
+_FLUSH_POLL_S = 0.01
+
+
+async def send_result(request: web.Request, result: bytes) -> web.StreamResponse:
+    """Respond with the result of a call. A large one has been written by the time this returns."""
+    if len(result) <= SLICE_BYTES:
+        return web.Response(body=result, content_type="application/octet-stream")
+    response = web.StreamResponse(headers={"Content-Type": "application/octet-stream"})
+    response.content_length = len(result)
+    await response.prepare(request)
+    try:
+        await _write_in_slices(response, result, STALL_S)
+    except TimeoutError:
+        if request.transport is not None:
+            request.transport.abort()
+    return response
+
+
+class ResponseStream:
+    """A response of unknown length, which batches writes while the connection is busy.
+
+    Leaving the `async with` block completes the response, unless the block raises or has called `break_off`.
+
+    HTTP/1.0, which nginx uses by default, has no chunked encoding: closing the connection is the regular end of a
+    response. There the socket is set to send a TCP reset when it closes, until the response is complete. That also
+    covers a gateway that is killed.
+    """
+
+    def __init__(self, request: web.Request, content_type: str) -> None:
+        self.response = web.StreamResponse(headers={"Content-Type": content_type})
+        self._request = request
+        self._is_chunked = request.version >= HttpVersion11
+        self._batch: list[bytes] = []
+        self._batch_bytes = 0
+        self._has_data = asyncio.Event()
+        self._has_room = asyncio.Event()
+        self._has_ended = self._is_broken = False
+
+    async def __aenter__(self) -> Self:
+        if not self._is_chunked:
+            self._set_reset_on_close(True)
+        await self.response.prepare(self._request)
+        self._writer = asyncio.create_task(self._write_batches())
+        return self
+
+    async def __aexit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        self._has_ended = True
+        self._has_data.set()
+        is_complete = False
+        try:
+            if error is not None:
+                self._writer.cancel()
+            await asyncio.gather(self._writer, return_exceptions=error is not None)
+            if error is None and not self._is_broken:
+                await self._complete()
+                is_complete = True
+        finally:
+            if not is_complete:
+                self._disconnect()
+
+    async def write(self, data: bytes) -> None:
+        """Queue data, and wait if the client reads too slowly. Raises ConnectionError if it has disconnected."""
+        self._batch.append(data)
+        self._batch_bytes += len(data)
+        self._has_data.set()
+        if self._batch_bytes >= BATCH_BYTES and not self._writer.done():
+            self._has_room.clear()
+            await self._has_room.wait()
+        if self._writer.done():
+            raise ConnectionResetError("the client has disconnected")
+
+    def break_off(self) -> None:
+        """End the response in a way that HTTP clients report as an error."""
+        self._is_broken = True
+
+    async def _write_batches(self) -> None:
+        try:
+            while self._batch or not self._has_ended:
+                await self._has_data.wait()
+                self._has_data.clear()
+                data = b"".join(self._batch)
+                self._batch, self._batch_bytes = [], 0
+                self._has_room.set()
+                await _write_in_slices(self.response, data, None)
+        finally:
+            self._has_room.set()
+
+    async def _complete(self) -> None:
+        await self.response.write_eof()
+        if not self._is_chunked:
+            while (transport := self._request.transport) is not None and transport.get_write_buffer_size():
+                await asyncio.sleep(_FLUSH_POLL_S)
+            self._set_reset_on_close(False)
+
+    def _disconnect(self) -> None:
+        transport = self._request.transport
+        if transport is not None and self._is_chunked:
+            transport.close()  # sends the results so far, but not the last chunk
+        elif transport is not None:
+            transport.abort()  # `close` would end a TLS session in the regular way
+
+    def _set_reset_on_close(self, is_on: bool) -> None:
+        connection = self._request.get_extra_info("socket")
+        if connection is not None:
+            connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", is_on, 0))
+
+
+async def _write_in_slices(response: web.StreamResponse, data: bytes, stall_s: float | None) -> None:
+    for start in range(0, len(data), SLICE_BYTES):
+        async with asyncio.timeout(stall_s):
+            await response.write(data[start : start + SLICE_BYTES])

@@ -1,0 +1,239 @@
+"""The body of `POST /job/srv.f` as the source of a job.
+
+The gateway can send results while it still receives messages, but many peers cannot work that way: nginx and Traefik
+stop forwarding a body once the response has started, and Python's `requests` reads nothing until it has sent
+everything. For such peers the body is first spooled to a temporary file.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import tempfile
+from collections import deque
+from collections.abc import Iterator
+from concurrent.futures import CancelledError
+from contextlib import suppress
+from enum import Enum, auto
+from typing import IO, Self
+
+from aiohttp import HttpVersion11, web
+
+from palm.core.limits import MAX_PAYLOAD_BYTES
+from palm.core.text.lines import lines
+from palm.errors import JobCancelled, PalmError, PayloadTooLarge
+from palm.gateway import request_params
+from palm.gateway.body import CHUNK_BYTES, STALL_S, RequestBody, stalled
+from palm.gateway.elements import elements
+from palm.gateway.memory import SMALL_BYTES, Reservation
+from palm.gateway.problems import GatewayOverloaded, release_frames
+
+SPOOL_BYTES = 1 << 30
+"""The disk space that all spooled bodies may use together."""
+
+PAUSE_S = 2.0
+"""A client that pauses its upload for this long may be waiting for results."""
+
+_PROXY_HEADERS = ("Forwarded", "Via", "X-Forwarded-For", "X-Forwarded-Host", "X-Forwarded-Proto", "X-Real-IP")
+
+
+class Spooling(Enum):
+    """How much of a body is read before its job starts."""
+
+    NONE = auto()
+    WHILE_IT_FLOWS = auto()
+    """Until the body ends or pauses, or the spool is full. The peer may be able to read while it sends."""
+    ALL = auto()
+
+
+def spooling_for(request: web.Request) -> Spooling:
+    """Decide by `?duplex`, or else by what the request reveals about its sender."""
+    if "duplex" in request.query:
+        return Spooling.NONE if request_params.flag(request, "duplex") else Spooling.ALL
+    if request.version < HttpVersion11 or any(name in request.headers for name in _PROXY_HEADERS):
+        return Spooling.ALL
+    # nginx does not identify itself by default, but it sends `Connection: close`.
+    if request.content_length is not None or not request.keep_alive:
+        return Spooling.WHILE_IT_FLOWS
+    return Spooling.NONE
+
+
+class SpoolSpace:
+    """Counts the disk space of all spooled bodies."""
+
+    def __init__(self, limit_bytes: int = SPOOL_BYTES) -> None:
+        self.limit_bytes = limit_bytes
+        self.used_bytes = 0
+
+
+class Upload:
+    """A request body that a job reads as messages. Use it with `async with`, and call `start` before the job.
+
+    `messages` runs on the job's own thread, because it shares the blocking line splitter of `palm job`. Everything
+    else runs on the event loop.
+    """
+
+    def __init__(self, request: web.Request, reservation: Reservation, space: SpoolSpace) -> None:
+        self._request = request
+        self._body = RequestBody(request)
+        self._spooling = spooling_for(request)
+        self._is_json = request.content_type == "application/json"
+        self._reservation = reservation
+        self._space = space
+        self._loop = asyncio.get_running_loop()
+        self._file: IO[bytes] | None = None
+        self._file_bytes = self._file_offset = 0
+        self._unspooled: deque[bytes] = deque()
+        """Chunks that follow the content of the file."""
+        self._line_bytes = 0
+        self._error: PalmError | None = None
+        """Raised after the chunks that came before it."""
+        self._unsplit_bytes = 0
+        self._reader: asyncio.Task[bytes] | None = None
+        self._is_closed = False
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *exc_info: object) -> None:
+        self._is_closed = True
+        self._release_file()
+        if self._reader is not None and self._reader.cancel():
+            await asyncio.wait([self._reader])  # aiohttp reads the rest of the body, and allows only one reader
+
+    async def start(self) -> None:
+        """Read as much of the body as must be read before the response starts.
+
+        Raises:
+            BadRequest: The body is truncated, malformed or stalled.
+            PayloadTooLarge: The body must be spooled, and is larger than the spool.
+            GatewayOverloaded: The body must be spooled, and there is no disk space for it now.
+        """
+        announced = self._request.content_length or 0
+        if self._spooling is Spooling.ALL:
+            self._check_spool_size(announced)
+        await self._body.request_content()
+        if self._spooling is Spooling.NONE or announced > self._space.limit_bytes:
+            return
+        if self._spooling is Spooling.WHILE_IT_FLOWS:
+            with suppress(PayloadTooLarge, GatewayOverloaded):
+                await self._spool(PAUSE_S)
+        elif not await self._spool(STALL_S):
+            raise stalled()
+
+    def messages(self) -> Iterator[bytes]:
+        """Yield the lines of the body, or the elements of its JSON array."""
+        try:
+            for message in (elements if self._is_json else lines)(self._chunks(), MAX_PAYLOAD_BYTES):
+                if self._unsplit_bytes > SMALL_BYTES:
+                    self._loop.call_soon_threadsafe(self._reservation.shrink, len(message))
+                self._unsplit_bytes = 0
+                yield message
+        except PalmError as error:
+            release_frames(error)
+            raise
+
+    async def _spool(self, pause_s: float) -> bool:
+        """Return False if the body paused for `pause_s` before its end."""
+        buffered_bytes = 0
+        while chunk := await self._body.read_within(pause_s):
+            if not self._count_line(chunk):
+                await self._drop_last_line(len(chunk), pause_s)
+                return True
+            self._unspooled.append(chunk)
+            buffered_bytes += len(chunk)
+            if buffered_bytes > CHUNK_BYTES:
+                self._write_to_file()
+                buffered_bytes = 0
+        return chunk is not None
+
+    def _write_to_file(self) -> None:
+        """Move the buffered chunks to the file. They stay buffered if that fails."""
+        data = b"".join(self._unspooled)
+        self._check_spool_size(self._file_bytes + len(data))
+        if self._space.used_bytes + len(data) > self._space.limit_bytes:
+            raise GatewayOverloaded(f"other uploads fill the gateway's {self._space.limit_bytes} bytes of spool space")
+        try:
+            if self._file is None:
+                self._file = tempfile.TemporaryFile(buffering=0, prefix="palm-upload-")  # noqa: SIM115  # see __aexit__
+            if self._file.write(data) != len(data):
+                raise OSError("the disk is full")
+        except OSError as error:
+            raise GatewayOverloaded(
+                f"the gateway cannot spool the body ({error.strerror or error}): give it a writable TMPDIR"
+            ) from error
+        self._file_bytes += len(data)
+        self._space.used_bytes += len(data)
+        self._unspooled.clear()
+
+    def _check_spool_size(self, size_bytes: int) -> None:
+        if size_bytes > self._space.limit_bytes:
+            raise PayloadTooLarge(
+                f"the body exceeds the {self._space.limit_bytes} bytes that the gateway spools for a proxy: split the "
+                "job, or add ?duplex=true if the proxy forwards a body and its response at the same time"
+            )
+
+    def _count_line(self, chunk: bytes) -> bool:
+        """Track the length of the unfinished line. Return False, and set the error, once it exceeds the limit."""
+        end = max(chunk.rfind(b"\n"), chunk.rfind(b"\r"))
+        self._line_bytes = self._line_bytes + len(chunk) if end < 0 else len(chunk) - end - 1
+        if self._line_bytes > MAX_PAYLOAD_BYTES and not self._is_json:
+            self._error = PayloadTooLarge(
+                f"a line exceeds the payload limit of {MAX_PAYLOAD_BYTES} bytes; it and the lines after it were not "
+                "sent: split it"
+            )
+        return self._error is None
+
+    async def _drop_last_line(self, unstored_bytes: int, pause_s: float) -> None:
+        """Discard an oversized line without ever loading it. The lines before it still run."""
+        kept_bytes = self._file_bytes + sum(map(len, self._unspooled)) + unstored_bytes - self._line_bytes
+        self._unspooled.clear()
+        self._space.used_bytes -= self._file_bytes - kept_bytes
+        self._file_bytes = kept_bytes
+        # A client that does not read while it sends would never get their results.
+        while kept_bytes and self._request.content_length and await self._body.read_within(pause_s):
+            pass
+
+    def _release_file(self) -> None:
+        if self._file is not None:
+            self._file.close()
+            self._file = None
+            self._space.used_bytes -= self._file_bytes
+
+    def _chunks(self) -> Iterator[bytes]:
+        # Ending quietly on cancellation would turn half a line into a message.
+        while True:
+            try:
+                chunk = asyncio.run_coroutine_threadsafe(self._read(), self._loop).result()
+            except CancelledError:
+                raise JobCancelled("the request ended before its body") from None
+            if not chunk:
+                return
+            yield chunk
+
+    async def _read(self) -> bytes:
+        if self._is_closed:
+            raise JobCancelled("the request ended before its body")
+        self._reader = asyncio.current_task()
+        if self._unsplit_bytes <= SMALL_BYTES:
+            self._reservation.shrink(self._unsplit_bytes)  # the job reads on only when its window covers the rest
+        await self._reservation.reserve_partial(self._unsplit_bytes)
+        chunk = await self._next_chunk()
+        self._unsplit_bytes += len(chunk)
+        return chunk
+
+    async def _next_chunk(self) -> bytes:
+        if self._file is not None and self._file_offset < self._file_bytes:
+            size = min(CHUNK_BYTES, self._file_bytes - self._file_offset)
+            chunk = os.pread(self._file.fileno(), size, self._file_offset)
+            self._file_offset += len(chunk)
+            return chunk
+        self._release_file()
+        if self._unspooled:
+            return self._unspooled.popleft()
+        if self._error is None:
+            chunk = await self._body.read()
+            if self._count_line(chunk):
+                return chunk
+        assert self._error is not None, "a line is too long"
+        raise self._error

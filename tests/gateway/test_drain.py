@@ -1,0 +1,103 @@
+"""On SIGTERM the gateway lets work finish, reports what it had to cut short, and exits within the drain time."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import signal
+import socket
+from http.client import IncompleteRead
+from urllib.parse import urlsplit
+
+import grpc.aio
+import pytest
+from aiohttp import ClientSession, WSCloseCode
+
+from palm.wire import gateway_pb2 as pb
+from tests.gateway.conftest import Served, gateway
+from tests.gateway.raw_http import CHUNKED, RawPost
+from tests.gateway.test_grpc import message, stub
+from tests.gateway.test_http import in_flight
+from tests.gateway.test_stream import RECEIVE_S, connected, outcomes
+from tests.support.aio import in_loop, until
+from tests.support.cluster import wait_until
+
+
+def terminate(served: Served) -> None:
+    """Send SIGTERM, and wait until the gateway has stopped listening."""
+
+    def refuses_connections() -> bool:
+        with socket.socket() as probe:
+            return probe.connect_ex(("127.0.0.1", urlsplit(served.url).port)) != 0
+
+    served.gateway.process.send_signal(signal.SIGTERM)
+    wait_until(refuses_connections, 30, lambda: served.gateway.said)
+
+
+@in_loop
+async def test_uploads_and_websocket_jobs_continue_after_sigterm(served: Served) -> None:
+    """Each sends the rest of its input after the signal. The gateway then exits without using up its drain time."""
+    draining = gateway(served.cluster, "--drain", "600")
+    async with connected(draining) as websocket:
+        with (
+            RawPost(draining.url, "/call/letters.shout", "Content-Length: 4") as call,
+            RawPost(draining.url, "/job/letters.shout", CHUNKED) as job,
+        ):
+            call.socket.sendall(b"ca")
+            job.send_chunk(b"one\n")
+            assert job.read_json_line()["text"] == "ONE"
+            await websocket.send(begin=pb.Begin(route=["letters.shout"]))
+            assert (await websocket.receive()).demand
+            terminate(draining)
+
+            call.socket.sendall(b"ll")
+            assert (call.response.read(), call.response.headers["Connection"]) == (b"CALL", "close")
+            job.send_chunk(b"two\n")
+            job.send_chunk(b"")
+            assert json.loads(job.response.read())["text"] == "TWO"
+            await websocket.send(payload=[b"three"], end=True)
+            results = []
+            while not (down := await websocket.receive()).over:
+                results += outcomes(down)
+                await websocket.send(taken=int(bool(down.sequence)))
+            assert results == [(0, b"THREE")]
+            assert (await websocket.socket.receive(RECEIVE_S)).data == WSCloseCode.GOING_AWAY
+    assert draining.gateway.wait() == 0
+    assert len(draining.gateway.said.splitlines()) == 1, "nothing is logged after the address"
+
+
+@in_loop
+async def test_work_that_outlasts_the_drain_time_fails_visibly(served: Served) -> None:
+    """Every kind of client gets an error, and neither they nor a stalled upload keep the process alive."""
+    draining = gateway(served.cluster, "--drain", "1", "--grpc-port", "0")
+    async with connected(draining) as websocket, stub(draining) as rpc, ClientSession() as http:
+        with (
+            RawPost(draining.url, "/call/letters.doze", "Content-Length: 3") as call,
+            RawPost(draining.url, "/call/letters.doze", "Content-Length: 3") as stalled,
+            RawPost(draining.url, "/job/letters.doze", CHUNKED) as job,
+            RawPost(draining.url, "/job/letters.doze", CHUNKED, "Accept: text/plain") as text_job,
+        ):
+            call.socket.sendall(b"300")
+            job.send_chunk(b"0\n300\n")
+            text_job.send_chunk(b"0\n300\n")
+            assert (job.read_json_line()["text"], text_job.response.readline()) == ("0", b"0\n")
+            await websocket.send(begin=pb.Begin(route=["letters.doze"], call=True), payload=[b"300"])
+            rpc_call = asyncio.ensure_future(rpc.call(message(b"300", "letters.doze")))
+
+            async def all_are_running() -> bool:
+                return await in_flight(http, served) == 5
+
+            await until(all_are_running, 30)
+            terminate(draining)
+
+            for request in (call, stalled):
+                assert (request.response.status, request.read_json_line()["definite"]) == (503, False)
+            assert json.loads(job.response.read())["error"]["error"] == "JobCancelled"
+            with pytest.raises(IncompleteRead):
+                text_job.response.read()
+            assert draining.gateway.wait(20) == 0
+            assert (await websocket.socket.receive(RECEIVE_S)).data == WSCloseCode.GOING_AWAY
+            with pytest.raises(grpc.aio.AioRpcError) as failed:
+                await rpc_call
+            assert failed.value.code() == grpc.StatusCode.UNAVAILABLE
+    assert "Traceback" not in draining.gateway.said
