@@ -1,8 +1,8 @@
-"""etcd's authentication: users with passwords, the prefix each may use, and the simple tokens that stand for them.
+"""etcd's authentication: users and passwords, the key prefix that each may use, and simple tokens.
 
-It holds no keys and asks nobody: whoever serves requests asks it first. What it checks is what etcd 3.4 and 3.5 check,
-and no more: renewing a lease needs no token there, and a watch with a token that is not known is denied, where any
-other request is told that the token is invalid.
+The code that serves requests consults it first. It checks exactly what etcd 3.4 and 3.5 check. In particular, renewing
+a lease needs no token unless `checks_renewals` is set, and a watch with an unknown token gets "permission denied"
+whereas other requests get "invalid token".
 """
 
 from __future__ import annotations
@@ -21,16 +21,16 @@ from palm.fake_etcd.values import (
 )
 
 TOKEN_TTL_NS = 300_000_000_000
-"""etcd's `--auth-token-ttl`: how long a token lives that nobody uses."""
+"""etcd's `--auth-token-ttl`: how long an unused token stays valid."""
 
 
 @dataclass(slots=True)
 class _User:
     password: str
     prefix: bytes
-    """Empty: root, who may do everything."""
+    """The prefix that the user may access. Empty for root, who may access everything."""
     writes: bytes
-    """Within `prefix`; what does not begin so may only be read."""
+    """The prefix, within `prefix`, that the user may also write."""
 
 
 @dataclass(slots=True)
@@ -40,7 +40,7 @@ class _Token:
 
 
 class Auth:
-    """Times are ns of the driver's clock. Methods raise EtcdRefused."""
+    """Users, permissions and tokens. Times are in ns on the driver's clock. Rejections raise EtcdRefused."""
 
     def __init__(self, token_ttl_ns: int = TOKEN_TTL_NS) -> None:
         self._ttl_ns = token_ttl_ns
@@ -51,21 +51,22 @@ class Auth:
         """Whether renewing a lease needs a valid token, as it does since etcd 3.4.42, 3.5.28 and 3.6.9."""
 
     def add_user(self, name: str, password: str, prefix: str = "", writes: str | None = None) -> None:
-        """A user who may read and write what begins with `prefix`; without one, everything. `writes`: and may write
-        only what begins with that."""
+        """Add a user who may access keys under `prefix` (all keys if it is empty), but write only under `writes` if
+        given.
+        """
         self._users[name] = _User(password, prefix.encode(), (prefix if writes is None else writes).encode())
 
     def set_password(self, name: str, password: str) -> None:
-        """Whoever shows the old one from now on is refused, and so are the tokens it was given."""
+        """Change a user's password, and invalidate the user's tokens."""
         self._users[name].password = password
         self._tokens = {token: one for token, one in self._tokens.items() if one.user != name}
 
     def forget_tokens(self) -> None:
-        """As a restart does."""
+        """Invalidate all tokens, as a restart does."""
         self._tokens.clear()
 
     def authenticate(self, name: str, password: str, now: int) -> str:
-        """A new token."""
+        """Check the password and return a new token."""
         user = self._users.get(name)
         if user is None or user.password != password:
             raise EtcdRefused(Refusal.AUTH_FAILED)
@@ -75,7 +76,7 @@ class Auth:
         return token
 
     def check(self, token: str, method: str, arguments: tuple[object, ...], now: int) -> None:
-        """Whether that request may be served. A token that is used lives longer."""
+        """Raise EtcdRefused unless the request is allowed. Using a token extends its lifetime."""
         if method == "lease_keep_alive" and not self.checks_renewals:
             return
         user = self._user_of(token, now)
@@ -101,7 +102,7 @@ class Auth:
 
 
 def _ranges(request: object) -> list[tuple[bytes, bytes, bool]]:
-    """Every range of keys that a request names, and whether it would write there."""
+    """Yield every key range that a request mentions, and whether it may write there."""
     match request:
         case RangeRequest() | WatchRequest():
             return [(request.key, request.range_end, False)]
@@ -118,7 +119,7 @@ def _ranges(request: object) -> list[tuple[bytes, bytes, bool]]:
 
 
 def _within(prefix: bytes, key: bytes, end: bytes) -> bool:
-    """All of a range begins with `prefix`."""
+    """Whether all keys in a range start with `prefix`."""
     if not prefix:
         return True
     after = prefix[:-1] + bytes([prefix[-1] + 1])

@@ -1,5 +1,7 @@
-"""The real world of a client: a thread with an event loop and a host, and a thread for the source of each job. A caller
-who never blocks its own event loop can have the host there."""
+"""The production environment of a client: a thread with an event loop and a host, and a thread for each job's source.
+
+A caller that never blocks its own event loop can run the host on that loop instead.
+"""
 
 from __future__ import annotations
 
@@ -30,11 +32,13 @@ Ready = Callable[[ClientEngine | None, PalmError | None], None]
 
 CLOSE_S = 5.0
 
-GATHER_S = 0.0005
-"""While a source yields quickly, its payloads are fetched this often, instead of waking the event loop for each."""
+POLL_INTERVAL_S = 0.0005
+"""While a source yields quickly, its payloads are polled at this interval instead of waking the loop for each one."""
 
 
 class NetWorld:
+    """Connects a client to its engine, which runs on an event loop, normally in a background thread."""
+
     def __init__(
         self,
         etcd: EtcdSettings,
@@ -46,9 +50,11 @@ class NetWorld:
         on_behalf: str = "",
         on_callers_loop: bool = False,
     ) -> None:
-        """`record`: the file for a recording. `on_behalf`: the server whose functions call. Empty: the client calls
-        under its own name. `on_callers_loop`: the engine lives on the running loop of whoever connects, who then must
-        not block it: the client's lease, and its peers, wait meanwhile."""
+        """`record` is the file to record to. `on_behalf` is the server whose functions make the calls, if any.
+
+        With `on_callers_loop`, the engine runs on the event loop of the code that connects. That code must not block
+        the loop, because lease renewals and heartbeats would stall.
+        """
         self.on_behalf = on_behalf or name
         self.name = name
         self.warn: Callable[[str], None] | None = logging.getLogger("palm.client").warning
@@ -62,13 +68,13 @@ class NetWorld:
 
     @property
     def _life(self) -> EngineThread | None:
-        """The engine's thread of this process. After a fork, the former one belongs to the parent."""
+        """The engine thread of this process, if any. After a fork, the previous one belongs to the parent."""
         latest = self._latest
         return latest if latest is not None and latest.pid == os.getpid() else None
 
     @property
     def engine(self) -> ClientEngine | None:
-        """Belongs to its own thread. None until it runs."""
+        """The engine, or None until it is running. Use it only on its own thread."""
         return None if self._life is None else self._life.engine
 
     def begin(self, ready: Ready) -> None:
@@ -125,8 +131,9 @@ class NetWorld:
 
 
 class EngineThread:
-    """A thread with its event loop and its engine, from `begin` on, or a task on the caller's loop. If the start has
-    failed, it cannot be used again."""
+    """Runs one engine, on its own thread and event loop or as a task on the caller's loop. It can be started only
+    once.
+    """
 
     def __init__(self, world: NetWorld, tape: Tape | None) -> None:
         self.engine: ClientEngine | None = None
@@ -161,10 +168,11 @@ class EngineThread:
             shared.run(self._main(tell))
         finally:
             if self.shared is not None:
-                # gRPC keeps each loop that it has seen, and this is how the loop keeps all that the client was.
+                # gRPC keeps a reference to every loop that it has used, and this handler would keep the whole client
+                # alive.
                 self.shared.loop.set_exception_handler(None)
             if not told:
-                ready(None, ClientClosed("the client could not start: its thread ended with the error above"))
+                ready(None, ClientClosed("the client could not start: its thread exited with the error above"))
             self._end()
 
     async def _live(self, ready: Ready) -> None:
@@ -193,7 +201,7 @@ class EngineThread:
         tape, world = self._tape, self._world
         try:
             registry = registry_adapter()(world.etcd)
-        except PalmError as error:  # a certificate's file that cannot be read
+        except PalmError as error:  # for example, an unreadable certificate file
             if tape is not None:
                 tape.close()
             ready(None, error)
@@ -228,7 +236,9 @@ class EngineThread:
         await stopping.wait()
         if host.failed.done():
             bug = host.failed.result()
-            logging.getLogger("palm.client").error("the client stops after an error of PALM's own", exc_info=bug)
+            logging.getLogger("palm.client").error(
+                "the client is stopping after an internal error in PALM", exc_info=bug
+            )
         await engine.aclose()
         if tape is not None:
             tape.close()
@@ -248,30 +258,31 @@ class EngineThread:
             try:
                 self.shared.submit(stopping.set)
             except RuntimeError:
-                pass  # it closed in this moment
+                pass  # the loop has just closed
 
 
 async def _unless(stopping: asyncio.Event, start: Coroutine[Any, Any, None]) -> None:
-    """Start, or raise ClientClosed as soon as nobody waits any more. While the registry is away, a start takes
-    seconds."""
+    """Run `start`, but raise ClientClosed as soon as `stopping` is set. Starting takes seconds if the registry is
+    down.
+    """
     starting, told = asyncio.ensure_future(start), asyncio.ensure_future(stopping.wait())
     try:
         await asyncio.wait((starting, told), return_when=asyncio.FIRST_COMPLETED)
     finally:
         told.cancel()
-        starting.cancel()  # nothing, where it has ended
+        starting.cancel()  # no effect if it has finished
     await asyncio.wait((starting,))
     if starting.cancelled():
-        raise ClientClosed("the client was closed while it looked for the registry")
+        raise ClientClosed("the client was closed while it was connecting to the registry")
     starting.result()
 
 
 class ThreadFeed:
-    """Iterates a source in a thread of its own, so that a slow one stops nobody, and results stream while it runs.
+    """Iterates over a job's source on its own thread, so that a slow source does not block the loop or delay results.
 
-    Payloads wait in a list. The first after a pause wakes the event loop, and so does the last that was demanded; in
-    between the loop looks by itself every GATHER_S, until it finds none: so a fast source costs a wake-up for each
-    demand, and a slow one is never late.
+    Payloads collect in a list. The event loop is woken by the first payload after a pause and by the last one that was
+    demanded. In between, it polls every `POLL_INTERVAL_S` until it finds the list empty. So a fast source costs one
+    wake-up per demand, and a slow source adds no latency.
     """
 
     def __init__(
@@ -292,17 +303,17 @@ class ThreadFeed:
         self._stopped = False
         self._buffer: list[bytes] = []
         self._watched = False
-        self._next_look: asyncio.TimerHandle | None = None
+        self._next_poll: asyncio.TimerHandle | None = None
         self._error: BaseException | None = None
-        self._finished = False  # set by the thread, after the last append
+        self._finished = False  # set by the thread after its last append
         self._told = False
         self._thread: threading.Thread | None = None
 
     def demand(self, count: int, until_bytes: int) -> None:
         before = self._granted
-        self._until_bytes = until_bytes  # before the grant, which the thread looks at first
+        self._until_bytes = until_bytes  # before `_granted`, which the thread reads first
         self._granted += count
-        if self._allowed == before:  # in this order: it waits for more once it has seen none
+        if self._allowed == before:  # check after the update, so that no wake-up is lost
             self._loop.call_soon(self._more.set)
         if self._thread is None:
             self._thread = threading.Thread(target=self._run, name="palm-feed", daemon=True)
@@ -315,10 +326,10 @@ class ThreadFeed:
     def _run(self) -> None:
         try:
             self._pull(iter(self._source))
-        except BaseException as error:  # whatever the source raises is handed to the caller, who owns it
-            if "thread" in str(error):  # SQLite and Django keep connections to one, asyncio its loop
+        except BaseException as error:  # any exception from the source is passed to the caller
+            if "thread" in str(error):  # SQLite, Django and asyncio have thread-bound objects
                 error.add_note(
-                    "PALM reads payloads in a thread of its own: open a connection within the generator, or give a list"
+                    "PALM reads payloads on a separate thread: open connections inside the generator, or pass a list"
                 )
             self._error = error
         self._finished = True
@@ -349,7 +360,7 @@ class ThreadFeed:
                             break
                     else:
                         if left:
-                            return  # that was all
+                            return  # the source is exhausted
                 self._allowed = granted
                 if buffer or left:
                     self._announce(left)
@@ -362,26 +373,28 @@ class ThreadFeed:
         try:
             self._loop.call_soon_threadsafe(self._fetch, withheld)
         except RuntimeError:
-            self._stopped = True  # the loop is closed: nobody wants more
+            self._stopped = True  # the loop is closed
 
     def _fetch(self, withheld: int = 0) -> None:
-        """On the event loop: take the payloads. Look again soon if there were any, else wait to be woken."""
-        if self._next_look is not None:
-            self._next_look.cancel()
-            self._next_look = None
-        finished = self._finished  # read before the buffer: nothing is appended after it
+        """Collect the buffered payloads, on the event loop. If there were any, poll again soon; otherwise wait for a
+        wake-up.
+        """
+        if self._next_poll is not None:
+            self._next_poll.cancel()
+            self._next_poll = None
+        finished = self._finished  # read before the buffer, so that no final payload is missed
         buffer = self._buffer
         if buffer or withheld:
             payloads = buffer[:]
-            del buffer[: len(payloads)]  # others may have come meanwhile
+            del buffer[: len(payloads)]  # the thread may have appended more
             self._offer(payloads, withheld)
         elif not finished:
             self._watched = False
             if not buffer:
                 return
-            self._watched = True  # appended between the look and the line above
+            self._watched = True  # a payload arrived just before `_watched` was cleared
         if not finished:
-            self._next_look = self._loop.call_later(GATHER_S, self._fetch)
+            self._next_poll = self._loop.call_later(POLL_INTERVAL_S, self._fetch)
         elif not self._told:
             self._told = True
             self._ended(self._error)

@@ -1,7 +1,7 @@
-"""A real etcd of one or three members on free loopback ports, for one run: its data go with it.
+"""A temporary etcd cluster of one or three members on free loopback ports. Its data is deleted after the run.
 
-By default the members are processes of the `etcd` on PATH, which die with the process that started them, also when that
-is killed; `palm.real.containers` has others.
+By default the members are processes of the `etcd` on PATH, and exit with their parent even if it is killed.
+`palm.real.containers` runs them in containers instead.
 """
 
 from __future__ import annotations
@@ -25,11 +25,11 @@ from palm.wire import etcd as wire
 START_S = 30.0
 LEADER_LOOKS = 100
 _TETHERED = "import ctypes, os, sys; ctypes.CDLL(None).prctl(1, 9); os.execv(sys.argv[1], sys.argv[1:])"
-"""Becomes the program named by its arguments, which the kernel kills when its parent is gone (PR_SET_PDEATHSIG)."""
+"""A wrapper that sets PR_SET_PDEATHSIG and then execs its arguments, so that the program dies with its parent."""
 
 
 def find_etcd() -> str:
-    """The path of `etcd`. Raises HarnessError if there is none."""
+    """Return the path of `etcd`. Raises HarnessError if it is not on PATH."""
     found = shutil.which("etcd")
     if found is None:
         raise HarnessError(
@@ -40,7 +40,7 @@ def find_etcd() -> str:
 
 
 class EtcdMember(Protocol):
-    """One member of a cluster. Its data survive when it ends."""
+    """One member of an etcd cluster. Its data persists across restarts."""
 
     @property
     def endpoint(self) -> str: ...
@@ -49,35 +49,38 @@ class EtcdMember(Protocol):
     def is_up(self) -> bool: ...
 
     def start(self) -> None:
-        """Start it with its data, without waiting until it serves."""
+        """Start the member with its existing data, without waiting until it is ready."""
         ...
 
     def kill(self) -> None:
-        """kill -9. Does nothing if it has ended."""
+        """Send SIGKILL. Does nothing if the member is not running."""
         ...
 
     def freeze(self) -> None:
-        """SIGSTOP: connections stay open, but nothing is answered."""
+        """Send SIGSTOP. Connections stay open, but nothing is answered."""
         ...
 
     def thaw(self) -> None:
-        """Does nothing if it was not frozen."""
+        """Resume the member. Does nothing if it is not frozen."""
         ...
 
     def save(self) -> None:
-        """Keep a copy of its present data, for `lose`."""
+        """Back up the member's current data, for `lose`."""
         ...
 
     def lose(self) -> None:
-        """While it is down: replace its data by the saved copy, or delete them if there is none."""
+        """Restore the backup, or delete the data if there is none. The member must be down."""
         ...
 
     def last_words(self) -> str: ...
 
 
 class RealEtcd:
-    """An etcd that is not started yet. `down` kills all members, and `up` starts them with their data. `quick`: faults
-    of members happen at once, without asking another program."""
+    """Controls an etcd cluster, which is initially stopped.
+
+    `quick` is true if faults take effect immediately, without a slow call to another program such as a container
+    engine.
+    """
 
     def __init__(
         self, members: Sequence[EtcdMember], *, quick: bool = True, close: Callable[[], None] = lambda: None
@@ -86,7 +89,7 @@ class RealEtcd:
         self._members = members
         self._alarmed = 0
         self._crashed: set[int] = set()
-        """Members that stay down until they are restarted, whatever other fault ends."""
+        """Members that stay down until they are explicitly restarted, even when another fault ends."""
         self._close = close
 
     @property
@@ -95,22 +98,22 @@ class RealEtcd:
 
     @property
     def is_up(self) -> bool:
-        """Whether at least one member runs."""
+        """Whether at least one member is running."""
         return any(member.is_up for member in self._members)
 
     def up(self) -> None:
-        """Start all members that do not run and have not crashed, without waiting."""
+        """Start all stopped members except crashed ones, without waiting."""
         for index, member in enumerate(self._members):
             if not member.is_up and index not in self._crashed:
                 member.start()
 
     def down(self) -> None:
-        """kill -9 for all members. Does nothing if they have ended."""
+        """Kill all running members."""
         for member in self._members:
             member.kill()
 
     def save(self) -> None:
-        """Keep a copy of all members' data at one moment."""
+        """Take a consistent backup of all members' data."""
         self.freeze(len(self._members))
         try:
             for member in self._members:
@@ -119,7 +122,7 @@ class RealEtcd:
             self.thaw()
 
     def lose(self) -> None:
-        """kill -9 for all members. `up` then starts them with the saved copy, or without data."""
+        """Kill all members and restore their backups, or delete their data if there are none. `up` restarts them."""
         self.down()
         for member in self._members:
             member.lose()
@@ -130,18 +133,18 @@ class RealEtcd:
         self._close()
 
     def crash(self, index: int) -> None:
-        """kill -9 for one member, until `restart`."""
+        """Kill one member and keep it down until `restart`."""
         self._crashed.add(index)
         self._members[index].kill()
 
     def restart(self, index: int) -> None:
-        """Start one member with its data. Does nothing if it runs."""
+        """Start one member with its existing data. Does nothing if it is running."""
         self._crashed.discard(index)
         if not self._members[index].is_up:
             self._members[index].start()
 
     def crash_all(self) -> None:
-        """kill -9 for all members, until `restart_all`."""
+        """Kill all members and keep them down until `restart_all`."""
         self._crashed.update(range(len(self._members)))
         self.down()
 
@@ -150,12 +153,12 @@ class RealEtcd:
         self.up()
 
     def freeze(self, count: int, first: int = 0) -> None:
-        """Freeze `count` members, from `first` on."""
+        """Freeze `count` members, starting at index `first`."""
         for member in self._members[first : first + count]:
             member.freeze()
 
     def thaw(self) -> None:
-        """Thaw all members."""
+        """Resume all frozen members."""
         for member in self._members:
             member.thaw()
 
@@ -164,7 +167,7 @@ class RealEtcd:
         return len(self._members) // 2 + 1
 
     async def leader(self) -> int:
-        """The member that leads. If there is none, wait for several times as long as an election takes."""
+        """Return the index of the leader. If there is none, wait for several election timeouts."""
         registry = EtcdRegistry(replace(self.settings, timeout_s=1.0))
         try:
             for _ in range(LEADER_LOOKS):
@@ -177,7 +180,7 @@ class RealEtcd:
         raise HarnessError(f"etcd has no leader: {self._last_words()}")
 
     async def compact(self) -> int:
-        """Compact the whole history. Returns its number of revisions."""
+        """Compact the whole history and return the number of revisions in it."""
         registry = EtcdRegistry(self.settings)
         try:
             revision = (await registry.calls.send(wire.STATUS, wire.StatusRequest())).header.revision
@@ -187,12 +190,11 @@ class RealEtcd:
         return revision - 1
 
     async def refuse_writes(self) -> None:
-        """Raise the alarm that etcd raises when its quota is used up. Every member then refuses all that needs space,
-        until `take_writes`."""
+        """Raise etcd's NOSPACE alarm. All members then reject requests that need space, until `take_writes`."""
         await self._alarm(wire.AlarmRequest.ACTIVATE)
 
     async def take_writes(self) -> None:
-        """Clear the alarm, as an administrator does after making room."""
+        """Clear the NOSPACE alarm, as an administrator would after freeing space."""
         await self._alarm(wire.AlarmRequest.DEACTIVATE)
 
     async def _alarm(self, action: wire.AlarmRequest.Action) -> None:
@@ -211,7 +213,7 @@ class RealEtcd:
         return EtcdSettings(endpoints=self.endpoints)
 
     async def ready(self) -> None:
-        """Wait until it serves. Raises HarnessError if it does not."""
+        """Wait until the cluster serves requests. Raises HarnessError on timeout or if a member exits."""
         until = asyncio.get_running_loop().time() + START_S
         registry = EtcdRegistry(self.settings)
         try:
@@ -234,8 +236,7 @@ class RealEtcd:
 
 
 def local_etcd(folder: Path, count: int) -> RealEtcd:
-    """An etcd with this number of processes, and with its data in `folder`. Raises HarnessError if there is no
-    `etcd`."""
+    """Create an etcd cluster of `count` local processes with data in `folder`. Raises HarnessError without `etcd`."""
     program = find_etcd()
     held = Ports(2 * count)
     ports = held.numbers
@@ -248,7 +249,7 @@ def local_etcd(folder: Path, count: int) -> RealEtcd:
 
 
 class LocalMember:
-    """A member that is a process, which ends with the process that has started it."""
+    """An `EtcdMember` that runs as a child process and exits with its parent."""
 
     def __init__(self, program: str, name: str, port: int, peer_url: str, folder: Path, initial: str) -> None:
         self.endpoint = f"127.0.0.1:{port}"
@@ -320,13 +321,12 @@ class LocalMember:
 
 
 class Ports:
-    """Reserves ports of the loopback interface until `close`, also while nobody listens there. Else an outgoing
-    connection could get the port of a member that is down."""
+    """Reserves loopback ports until `close`, so that no outgoing connection takes the port of a member that is down."""
 
     def __init__(self, count: int) -> None:
         self._held = [socket.socket() for _ in range(count)]
         for one in self._held:
-            # Bound and not listening: dialers are refused, and who listens with this option, as all do, may share it.
+            # Bound but not listening: connections are refused, and etcd can share the port through SO_REUSEADDR.
             one.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             one.bind(("127.0.0.1", 0))
 

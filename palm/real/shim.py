@@ -1,9 +1,9 @@
-"""Faults on whole messages between real processes: a shim around the transport and the registry of each.
+"""Injects message-level faults between real processes, by wrapping each one's transport and registry client.
 
-The links and rules are the simulator's own (`palm.sim.network`), on the real clock: what a pipe loses is not given to
-ZeroMQ, what it delays or holds is given later, what it doubles is given twice. It acts where the sender hands over, so
-a cut link keeps its connection, and only what PALM itself does about silence helps. Within one host nothing is touched.
-What breaks connections is `palm.real.proxies`.
+It runs the simulator's links and rules (`palm.sim.network`) on the real clock. A lost frame is never passed to ZeroMQ,
+a delayed or held one is passed later, and a duplicated one twice. Faults are applied at the sender, so a cut link keeps
+its TCP connection, and only PALM's own timeouts can detect it. Traffic within one host is not affected. Connections are
+broken by `palm.real.proxies`.
 """
 
 from __future__ import annotations
@@ -47,12 +47,15 @@ T = TypeVar("T")
 TIMEOUT_S = 5.0
 NOBODYS = "/nobody/"
 KEEP_ALIVE_PART = 4
-"""As in the adapter: a renewal waits for a quarter of its lease, all else for `TIMEOUT_S`."""
+"""As in the real adapter, a renewal times out after a quarter of the lease's TTL. Other calls use `TIMEOUT_S`."""
 
 
 class ShimTransport:
-    """`palm.ports.transport.GuardedTransport` of the process `name` at `place`. `places`: where each peer is, which may
-    grow; who is not there is not touched. `proxies`: by which peers are dialed; None: directly."""
+    """Wraps the `palm.ports.transport.GuardedTransport` of the process `name` on host `place`.
+
+    `places` maps peers to hosts and may grow; traffic to peers that are not in it is not affected. Peers are dialed
+    through `proxies`, or directly if that is None.
+    """
 
     def __init__(
         self,
@@ -90,7 +93,7 @@ class ShimTransport:
 
     def start(self, sink: Sink) -> None:
         def as_far_as_heard(arrivals: list[Arrival]) -> None:
-            """Drop refusals that would have to cross a cut link."""
+            """Drop `Gone` events that would have had to cross a cut link."""
             heard = [one for one in arrivals if not isinstance(one, Gone) or self._hears(one.peer)]
             if heard:
                 sink(heard)
@@ -150,9 +153,9 @@ class ShimTransport:
         return place == self._place or self._network.passes(self._place, place)
 
     def _hang_up(self, peer: Peer, pipe: Pipe[Frame]) -> None:
-        """Let what was sent before the end of a link arrive before this end."""
+        """Disconnect, now that the frames sent before the disconnect have been delivered."""
         pipe.closed = True
-        if peer not in self._dialed:  # else it was dialed again meanwhile
+        if peer not in self._dialed:  # otherwise it has been dialed again
             self._end(peer)
 
     def _end(self, peer: Peer) -> None:
@@ -173,12 +176,14 @@ class ShimTransport:
 
 
 class ShimRegistry:
-    """`palm.ports.registry.Registry` of the process `name` at `place`. A request that is lost on its way, or whose
-    answer is, fails after the time that the adapter would have waited. `failures` counts what failed though no link
-    was at fault: what a registry that is away has touched.
+    """Wraps the `palm.ports.registry.Registry` of the process `name` on host `place`.
 
-    `watching`: what watches go over, by default `inner`. `doubt`: asked before each write; what it returns, if
-    anything, has the answer be lost. `may_write`: asked before keys are changed. `heard`: told of each piece of news.
+    If a request or its response is lost, the call fails after the timeout that the real adapter would use. `failures`
+    counts the calls that failed because of the registry itself and not because of a link.
+
+    Watches use `watching`, by default `inner`. `doubt` is called before each write and may return a function that makes
+    the write or its response get lost. `may_write` is called before keys are changed. `heard` is called with each batch
+    of watch events.
     """
 
     def __init__(
@@ -249,7 +254,9 @@ class ShimRegistry:
             await self._watching.aclose()
 
     async def _change(self, what: str, ask: Callable[[], Awaitable[T]]) -> T:
-        """Write keys, if a script does not forbid this process to write at present. Leases can always be changed."""
+        """Write keys, unless the script currently denies this process write access. Lease operations are never
+        denied.
+        """
         if not self._may_write():
             raise AuthRefused(f"the registry refused {what}: permission denied")
         return await self._write(what, ask)
@@ -258,9 +265,9 @@ class ShimRegistry:
         lose_answer = self._doubt()
         if lose_answer is not None:
             try:
-                await self._inner.get(NOBODYS)  # so that there is a connection by which the write goes, and no answer
+                await self._inner.get(NOBODYS)  # make sure that a connection exists for the fault to act on
             except RegistryError:
-                pass  # nor does it go now
+                pass  # the write will fail in the same way
             lose_answer()
         return await self._ask(what, ask)
 
@@ -275,7 +282,7 @@ class ShimRegistry:
             answer = await ask()
         except RegistryError as error:
             is_away = isinstance(error, RegistryUnavailable | RegistryTimeout | Indefinite)
-            self.failures += is_away or type(error) is RegistryRefused  # not one of its kinds: there is no space
+            self.failures += is_away or type(error) is RegistryRefused  # the base class itself means NOSPACE
             raise
         if not await self._down.passes(until):
             await asyncio.sleep(max(0.0, until - loop.time()))
@@ -284,14 +291,15 @@ class ShimRegistry:
 
 
 class _Crossing:
-    """One direction between a process and the registry: a pipe for requests or for answers."""
+    """One direction between a process and the registry: a simulated pipe for requests or for responses."""
 
     def __init__(self, network: Network, src: tuple[str, str], dst: tuple[str, str], name: str) -> None:
         self._pipe: Pipe[asyncio.Future[None]] = network.pipe(src, dst, name, self._arrive)
 
     async def passes(self, until: float) -> bool:
-        """Wait for as long as the link delays. False if the link loses this one, or delays it beyond `until` (loop
-        time)."""
+        """Wait for the link's delay. Return False if the link loses the message or delays it past `until` (loop
+        time).
+        """
         loop = asyncio.get_running_loop()
         through: asyncio.Future[None] = loop.create_future()
         if not self._pipe.send(through, (b"",)):
@@ -302,12 +310,12 @@ class _Crossing:
     def _arrive(self, through: list[asyncio.Future[None]]) -> None:
         self._pipe.taken(len(through))
         for one in through:
-            if not one.done():  # else it was doubled, or nobody waits any more
+            if not one.done():  # otherwise it is a duplicate, or the wait was cancelled
                 one.set_result(None)
 
 
 class _ShimWatch:
-    """Changes wait while either direction to the registry is cut, as with TCP. None is lost."""
+    """A watch whose events are delayed, but never lost, while the link to the registry is cut, as with TCP."""
 
     def __init__(
         self, inner: Watch, network: Network, place: str, heard: Callable[[tuple[WatchEvent, ...]], None]

@@ -1,8 +1,7 @@
-"""etcd's v3 API: the messages, and for each method its path and its types.
+"""etcd's v3 API: its messages, and the gRPC path and types of each method.
 
-Only this module imports `etcd_pb2`. The client (`palm.net.etcd`) and the embedded registry read the same table,
-`METHODS`, so that they cannot differ. Nothing here needs grpc: `Method.serialize` makes bytes, `parse_request` and
-`parse_response` read them.
+Only this module imports `etcd_pb2`. The client (`palm.net.etcd`) and the development registry share the table
+`METHODS`, so they cannot disagree. Nothing here depends on gRPC.
 """
 
 from __future__ import annotations
@@ -144,7 +143,7 @@ A = TypeVar("A", bound=Message)
 
 @dataclass(frozen=True, slots=True)
 class Method(Generic[Q, A]):
-    """One method of etcd's API: `/service/name`, its request and response types, and whether both sides stream."""
+    """One method of etcd's API, with its request and response types and whether it streams in both directions."""
 
     service: str
     name: str
@@ -191,7 +190,7 @@ STATUS = Method("etcdserverpb.Maintenance", "Status", StatusRequest, StatusRespo
 ALARM = Method("etcdserverpb.Maintenance", "Alarm", AlarmRequest, AlarmResponse)
 
 METHODS: dict[str, Method[Message, Message]] = {
-    method.path: method  # type: ignore[misc]  # a table of many types: readers take the types from the constants above
+    method.path: method  # type: ignore[misc]  # mixed types; use the constants above for precise ones
     for method in (
         RANGE,
         PUT,
@@ -213,7 +212,7 @@ METHODS: dict[str, Method[Message, Message]] = {
 
 
 def prefix_end(prefix: bytes) -> bytes:
-    r"""The first key after all that begin with `prefix`; `b"\0"`, etcd's "to the end", when there is none.
+    r"""Return the smallest key above all keys with this prefix, or `b"\0"` (no upper bound) if there is none.
 
     >>> prefix_end(b"/palm/")
     b'/palm0'

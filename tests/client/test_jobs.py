@@ -208,7 +208,7 @@ def test_thread_bound_source_gets_a_helpful_error(client: Client) -> None:
     rows = (row for (row,) in sqlite3.connect(":memory:").execute("select 'x'"))
     with pytest.raises(sqlite3.ProgrammingError) as refused:
         list(client.map(rows, "letters.echo", returns=str))
-    assert "within the generator" in refused.value.__notes__[0]
+    assert "inside the generator" in refused.value.__notes__[0]
 
 
 @pytest.mark.parametrize("bad", [None, object(), bytearray(b"x")])

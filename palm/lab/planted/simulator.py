@@ -1,4 +1,4 @@
-"""The simulated world."""
+"""Planted bugs in the simulator itself."""
 
 from __future__ import annotations
 
@@ -10,21 +10,21 @@ BUGS = (
         "refused-and-not-started-again",
         "sim.cluster:Cluster._begin",
         without("call_at"),
-        "an instance that could not register is not started again",
+        "an instance that could not register is not restarted",
         {"registry/disk-full": "registered"},
     ),
     Planted(
         "client-outlives-its-process",
         "sim.host:Host.crash",
         instead("_attached", "()"),
-        "the client within a process that has crashed goes on",
+        "a client inside a crashed process keeps running",
         {"calls/nested": "exactly-once"},
     ),
     Planted(
         "failed-use-lives-on",
         "sim.portal:SimWorld.begin",
         without("call_soon"),
-        "a client that could not begin keeps its process, and the next one fails for that",
+        "a client that failed to start keeps its process, which makes the next attempt fail",
         {"calls/first-use": "exactly-once"},
     ),
 )

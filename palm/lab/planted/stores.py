@@ -1,4 +1,4 @@
-"""Stores and their copies."""
+"""Planted bugs in store replication and recovery."""
 
 from __future__ import annotations
 
@@ -10,42 +10,42 @@ BUGS = (
         "answered-before-the-copies",
         "core.store.primary:Primary._committed_version",
         without("version_of"),
-        "a write is answered before every copy that counts has it",
+        "a write is acknowledged before every in-sync replica has it",
         {"store/minority": "linearizable"},
     ),
     Planted(
         "answered-before-the-disk",
         "core.store.replica:Replica._changed",
         first("self.persisted = self.store.position"),
-        "a copy on a disk says that it has a write before the disk has it",
+        "a durable replica acknowledges a write before it is on disk",
         {"store/disks": "linearizable"},
     ),
     Planted(
         "disk-full-and-ignored",
         "core.store.replica:Replica.written",
         first('error = ""'),
-        "what a disk has refused counts as written",
+        "a write that the disk rejected counts as persisted",
         {"store/disk-full": "linearizable"},
     ),
     Planted(
         "said-anew-every-second",
         "core.store.backups:Backups._queue_command",
         first("if now >= other.sent_at + RESEND_AFTER_NS: other.command = None"),
-        "what a copy has not answered in a second is said anew, and an answer to what was said before does not count",
+        "a command is reissued after one second without an answer, and the answer to the original is ignored",
         {"store/slow-link": "exactly-once"},
     ),
     Planted(
         "registry-believed",
         "core.store.recovery:Recovery.find_newest",
         first("return None"),
-        "a store begins empty because a registry that has lost its data knows of none",
+        "a store starts empty because a registry that lost its data has no record of it",
         {"store/registry-forgets": "linearizable"},
     ),
     Planted(
         "hasty-newcomer",
         "core.store.primary:Primary._is_too_early",
         result("False"),
-        "who leads first after the registry has lost its data begins an empty store, whatever callers know",
+        "the first leader after the registry lost its data starts an empty store, although clients know a later term",
         {"store/newcomer": "exactly-once"},
     ),
     Planted(

@@ -1,4 +1,6 @@
-"""A temporary folder for names that others open, as sockets. One whose process was killed is removed by the next."""
+"""Temporary directories for sockets and FIFOs. Those left behind by killed processes are removed by the next
+process.
+"""
 
 from __future__ import annotations
 
@@ -13,12 +15,12 @@ from fcntl import LOCK_EX, LOCK_NB, flock
 
 PREFIX = "palm-own-"
 
-NEW_S = 60.0
-"""One that is younger may not be locked yet."""
+MIN_AGE_S = 60.0
+"""A directory younger than this is never removed, because its owner may not have locked it yet."""
 
 
-LONGEST_SOCKET = 103
-"""Bytes in the path of a socket, on macOS; Linux takes four more."""
+MAX_SOCKET_PATH_BYTES = 103
+"""Maximum length in bytes of a Unix socket path on macOS. Linux allows four more."""
 
 
 def folder_for_sockets(longest: str) -> str:
@@ -31,7 +33,7 @@ def folder_for_sockets(longest: str) -> str:
         folder = tempfile.gettempdir()
         # Python's last resort is the working directory, which differs between a server and `palm health`.
         is_named = folder in ("/tmp", *map(os.environ.get, ("TMPDIR", "TEMP", "TMP"))) or folder != _working_directory()
-        if is_named and len(os.fsencode(os.path.join(folder, longest))) <= LONGEST_SOCKET:
+        if is_named and len(os.fsencode(os.path.join(folder, longest))) <= MAX_SOCKET_PATH_BYTES:
             return folder
     for folder in ("/tmp", "/dev/shm"):
         if os.access(folder, os.W_OK | os.X_OK):
@@ -48,14 +50,16 @@ def _working_directory() -> str:
 
 @contextmanager
 def own_folder() -> Iterator[str]:
-    """Its path, to which a name of 10 characters may be added for a socket. It is locked as long as it is needed, and
-    the kernel ends that with the process."""
+    """Create a temporary directory and yield its path, which leaves room for a socket name of 10 characters.
+
+    The directory is locked while it is in use. The kernel releases the lock if the process dies.
+    """
     parent = folder_for_sockets(f"{PREFIX}12345678/1234567890")
     _remove_left(parent)
     with tempfile.TemporaryDirectory(prefix=PREFIX, dir=parent) as path:
         lock = os.open(path, os.O_RDONLY)
         try:
-            with suppress(OSError):  # a file system without locks: nothing can be removed there, either
+            with suppress(OSError):  # on a file system without locks, cleanup cannot lock it either
                 flock(lock, LOCK_EX)
             yield path
         finally:
@@ -66,13 +70,13 @@ def _remove_left(parent: str) -> None:
     with suppress(OSError), os.scandir(parent) as entries:
         for entry in entries:
             if entry.name.startswith(PREFIX):
-                with suppress(OSError):  # it is not ours, or somebody else removes it
+                with suppress(OSError):  # not ours, or another process is removing it
                     _remove_if_left(entry)
 
 
 def _remove_if_left(entry: os.DirEntry[str]) -> None:
     found = entry.stat(follow_symlinks=False)
-    if found.st_uid != os.geteuid() or found.st_mtime > time.time() - NEW_S:
+    if found.st_uid != os.geteuid() or found.st_mtime > time.time() - MIN_AGE_S:
         return
     folder = os.open(entry.path, os.O_RDONLY | os.O_NOFOLLOW)
     try:
