@@ -1,10 +1,8 @@
-"""Whether what clients saw of a key could have happened one operation after another, each between its call and its
-return.
+"""A linearizability checker for the operations that clients performed on a store.
 
-The search of Wing and Gong (1993) with Lowe's memory of what was tried (2017), as Porcupine does it; each key by
-itself, as a history is linearizable when it is for each object (Herlihy and Wing, 1990). An operation whose end is
-unknown may have happened at any time after its call, or never. The search is bounded in steps, not in seconds: a seed
-has one answer.
+It uses the search of Wing and Gong (1993) with the memoization of Lowe (2017), as Porcupine does. Keys are checked
+separately, since a history is linearizable if it is for each object (Herlihy and Wing, 1990). The search is bounded in
+steps and not in seconds, so its answer is deterministic.
 """
 
 from __future__ import annotations
@@ -17,8 +15,18 @@ Kind = Literal["get", "set", "append", "delete"]
 
 
 class Operation(NamedTuple):
-    """One call of one client. `result`: of "get" the value or None, of "append" the new length, of "delete" whether
-    there was such a key. `returned` None: nobody knows whether it was done, and `result` says nothing."""
+    """One store operation as a client observed it, for `linearizable`.
+
+    Args:
+        client: The client's name.
+        key: The key.
+        kind: `"get"`, `"set"`, `"append"` or `"delete"`.
+        value: The value that was written or appended.
+        result: The value or None for a get, the new length for an append, or whether the key existed for a delete.
+        called: The time at which the operation started.
+        returned: The time at which it returned. None means that its outcome is unknown: it may have taken effect
+            at any later time, or never.
+    """
 
     client: str
     key: str
@@ -30,8 +38,10 @@ class Operation(NamedTuple):
 
 
 class Finding(NamedTuple):
-    """`holds` None: the search was given up. `key` is where it failed or was given up, `last` how far it came: the
-    latest operation of the longest order that it found."""
+    """The result of a check. `holds` is None if the search gave up.
+
+    Unless it holds, `key` is the key concerned, and `last` is the final operation of the longest valid order found.
+    """
 
     holds: bool | None
     key: str = ""
@@ -39,8 +49,18 @@ class Finding(NamedTuple):
 
 
 def linearizable(operations: Iterable[Operation], steps: int = STEPS) -> Finding:
-    """Whether the operations on each key fit one order, in which each happens between its call and its return.
-    `Finding.holds` is None where the search gave up after `steps`."""
+    """Check that a history of store operations is linearizable.
+
+    That is the case if each key's operations can be put in an order that explains their results, with each taking
+    effect between its call and its return.
+
+    Args:
+        operations: The operations, in any order.
+        steps: The maximum number of search steps per key.
+
+    Returns:
+        An object whose `holds` is True or False, or None if the search gave up. Its `key` names the key that failed.
+    """
     by_key: dict[str, list[Operation]] = {}
     for operation in operations:
         by_key.setdefault(operation.key, []).append(operation)
@@ -55,7 +75,7 @@ def linearizable(operations: Iterable[Operation], steps: int = STEPS) -> Finding
 
 
 def step(state: bytes | None, operation: Operation) -> tuple[bool, bytes | None]:
-    """Whether it can be the next one on a key with that value (None: there is no key), and the value after it."""
+    """Apply an operation to a key's value (None if absent). Returns whether its result fits, and the new value."""
     known = operation.returned is not None
     match operation.kind:
         case "get":
@@ -70,14 +90,14 @@ def step(state: bytes | None, operation: Operation) -> tuple[bool, bytes | None]
 
 
 class _Event:
-    """A call or a return, in a list that operations are lifted out of and put back into."""
+    """A call or a return, as a node of the linked list that the search removes operations from and restores them to."""
 
     __slots__ = ("place", "match", "before", "after")
 
     def __init__(self, place: int) -> None:
         self.place = place
         self.match: _Event | None = None
-        """Of a call, its return; None: this is a return."""
+        """For a call, its return. None means that this event is a return."""
         self.before: _Event | None = None
         self.after: _Event | None = None
 
@@ -111,7 +131,7 @@ class _Search:
             steps += 1
             if steps > self._steps:
                 return Finding(None, self._key, furthest[1])
-            assert event is not None, "before the end of the list stands a return of what is still in it"
+            assert event is not None, "every remaining call has its return in the list"
             if event.match is not None:
                 fits, new = step(state, self._operations[event.place])
                 mark = (done | 1 << event.place, new)
@@ -137,7 +157,7 @@ class _Search:
 
 def _lift(call: _Event) -> None:
     for event in (call, call.match):
-        assert event is not None and event.before is not None, "it is in the list, behind the head"
+        assert event is not None and event.before is not None, "the event is in the list"
         event.before.after = event.after
         if event.after is not None:
             event.after.before = event.before
@@ -145,7 +165,7 @@ def _lift(call: _Event) -> None:
 
 def _put_back(call: _Event) -> None:
     for event in (call.match, call):
-        assert event is not None and event.before is not None, "it was in the list, behind the head"
+        assert event is not None and event.before is not None, "the event was in the list"
         event.before.after = event
         if event.after is not None:
             event.after.before = event

@@ -1,6 +1,6 @@
-"""How a link behaves, which links are meant, and what a fault does to one frame: values, each with its own draw.
+"""Descriptions of simulated links and of the faults that affect their frames.
 
-What lies where, and when, is the business of `palm.sim.network`.
+These are plain values. `palm.sim.network` tracks which rules apply to which links.
 """
 
 from __future__ import annotations
@@ -15,17 +15,28 @@ from palm.sim.draws import Distribution, Fixed
 
 @dataclass(frozen=True, slots=True)
 class Link:
-    """How a link behaves while nothing is wrong with it. Chances are for each frame, `rate` in bytes per second."""
+    """The normal behaviour of a simulated network link, for `Simulation.link`.
+
+    Args:
+        delay: The distribution of one-way delays. The default is a fixed 0.1 ms.
+        loss: The probability, per frame, that a burst of losses starts.
+        burst: The number of consecutive frames lost in each burst.
+        twice: The probability that a frame is duplicated.
+        shuffle: The probability that a frame arrives out of order.
+        rate: The bandwidth in bytes per second, or None for no limit.
+        queue: The number of bytes that can wait for bandwidth before frames are dropped, or None for no limit.
+
+    Raises:
+        palm.errors.BadRequest: A value is out of range.
+    """
 
     delay: Distribution = Fixed(100_000)
     loss: float = 0.0
     burst: int = 1
-    """A loss takes this many frames in a row; `loss` is the chance that one begins."""
     twice: float = 0.0
     shuffle: float = 0.0
     rate: int | None = None
     queue: int | None = None
-    """How many bytes may wait for `rate`; a frame that comes on top is lost. None: as many as come."""
 
     def __post_init__(self) -> None:
         for name, chance in (("loss", self.loss), ("twice", self.twice), ("shuffle", self.shuffle)):
@@ -38,9 +49,9 @@ class Link:
 
 @dataclass(frozen=True, slots=True)
 class Ends:
-    """Which links are meant: from hosts that match `src` to hosts that match `dst`, and back if `both`.
+    """Selects the links from hosts matching `src` to hosts matching `dst`, and the reverse links if `both` is set.
 
-    A pattern is a host's name, `zone:NAME`, or `*`. A link from a host to itself is never meant.
+    A pattern is a host name, `zone:NAME` or `*`. A host's link to itself is never selected.
     """
 
     src: str
@@ -49,7 +60,7 @@ class Ends:
 
     @classmethod
     def parse(cls, text: str) -> Ends:
-        """From `a -> b` or `a <-> b`."""
+        """Parse `a -> b` or `a <-> b`."""
         for arrow, both in (("<->", True), ("->", False)):
             src, found, dst = text.partition(arrow)
             if found and src.strip() and dst.strip():
@@ -59,8 +70,10 @@ class Ends:
 
 @dataclass(eq=False, slots=True)
 class Rule:
-    """An action on some links, from when it was laid until it is lifted. `bitten` counts the frames that it touched,
-    and the connections that it broke or kept from coming up: a fault that bit nothing proves nothing."""
+    """A fault that applies to some links until it is lifted.
+
+    `bitten` counts the frames and connections that it affected, because a fault with no effect proves nothing.
+    """
 
     name: str
     ends: Ends
@@ -71,7 +84,7 @@ class Rule:
 
 
 class FrameFate:
-    """What becomes of one frame: filled in by the link and by every rule that meets it."""
+    """The outcome for one frame, filled in by its link and by every rule that applies."""
 
     __slots__ = ("copies", "delay", "held_by", "lost", "rate", "shuffled", "size")
 
@@ -86,14 +99,14 @@ class FrameFate:
 
 
 class Action(Protocol):
-    """What a rule does to a frame that meets it, by one draw; True when it did something."""
+    """The effect of a rule on one frame. `draw` is a random number in [0, 1), and the result is True if it applied."""
 
     def apply(self, fate: FrameFate, draw: float) -> bool: ...
 
 
 @dataclass(frozen=True, slots=True)
 class Cut:
-    """Nothing passes."""
+    """Drops every frame."""
 
     def apply(self, fate: FrameFate, draw: float) -> bool:
         fate.lost = "cut"
@@ -102,7 +115,7 @@ class Cut:
 
 @dataclass(frozen=True, slots=True)
 class Lose:
-    """A frame is lost, by chance, while its connection stays up."""
+    """Drops frames with some probability, while the connection stays up."""
 
     chance: float
 
@@ -115,15 +128,15 @@ class Lose:
 
 @dataclass(frozen=True, slots=True)
 class Hold:
-    """Frames wait, in order, until the rule is lifted."""
+    """Holds frames, in order, until the rule is lifted."""
 
     def apply(self, fate: FrameFate, draw: float) -> bool:
-        return True  # Pipe.send keeps the frame with the rule, which only it can reach
+        return True  # `Pipe.send` stores the frame in the rule
 
 
 @dataclass(frozen=True, slots=True)
 class Slow:
-    """Frames take longer by a time of their own."""
+    """Adds a random delay to each frame."""
 
     by: Distribution
 
@@ -135,7 +148,7 @@ class Slow:
 
 @dataclass(frozen=True, slots=True)
 class Twice:
-    """A frame arrives a second time, by chance."""
+    """Duplicates frames with some probability."""
 
     chance: float
 
@@ -148,7 +161,7 @@ class Twice:
 
 @dataclass(frozen=True, slots=True)
 class Shuffle:
-    """A frame leaves its place in the order, by chance."""
+    """Reorders frames with some probability."""
 
     chance: float
 
@@ -161,7 +174,7 @@ class Shuffle:
 
 @dataclass(frozen=True, slots=True)
 class Throttle:
-    """The link carries no more than `rate` bytes per second."""
+    """Limits the link to `rate` bytes per second."""
 
     rate: int
 

@@ -1,6 +1,6 @@
-"""One node, driven by hand: events in, a clock that moves when it is told to, and what the node asked for, in order.
+"""Unit-tests one protocol node: feed it events, move its clock, and inspect the effects that it returns.
 
-Nothing is performed: what a node sends stays here until a test looks at it. Two harnesses and a loop make a network.
+No effect is performed. To connect two nodes, pass one harness's sent messages to another.
 """
 
 from __future__ import annotations
@@ -13,13 +13,13 @@ from palm.core.message import Batch, Control, Payload, Peer, Status
 from palm.core.node import Node
 
 NS = 1_000_000_000
-_RESTLESS = 1_000
+_MAX_TICKS_WITHOUT_PROGRESS = 1_000
 
 _Kind = TypeVar("_Kind")
 
 
 class Step(NamedTuple):
-    """One event, when it was handled, and what the node asked for."""
+    """One event, the time at which it was handled, and the resulting effects."""
 
     now: int
     event: Event
@@ -36,7 +36,14 @@ class Item(NamedTuple):
 
 
 class Harness:
-    """`steps` holds all that happened since the start; the other views begin at the last `forget`."""
+    """Drives one of PALM's internal protocol state machines by hand. To test your own servers, use `simulate`.
+
+    `steps` records everything since the start. The methods that list effects cover only those since the last `forget`.
+
+    Args:
+        node: The state machine to drive.
+        now: The initial time in nanoseconds.
+    """
 
     def __init__(self, node: Node, *, now: int = 0) -> None:
         self.node = node
@@ -45,7 +52,14 @@ class Harness:
         self._seen = 0
 
     def post(self, *events: Event) -> list[Effect]:
-        """Give the node these events, one after another. Returns its effects."""
+        """Give the node events, one after another.
+
+        Args:
+            *events: The events to handle.
+
+        Returns:
+            The effects that they caused.
+        """
         effects: list[Effect] = []
         for event in events:
             self.steps.append(Step(self.now, event, self.node.handle(event, self.now)))
@@ -53,55 +67,106 @@ class Harness:
         return effects
 
     def advance(self, seconds: float = 0.0, *, ns: int = 0) -> list[Effect]:
-        """Let time pass, with a Tick at each of the node's deadlines. Returns the effects."""
+        """Move the clock forward, giving the node a `Tick` at each of its deadlines.
+
+        Args:
+            seconds: The time to add, in seconds.
+            ns: Additional time, in nanoseconds.
+
+        Returns:
+            The effects of the ticks.
+        """
         end = self.now + round(seconds * NS) + ns
         effects: list[Effect] = []
         restless = 0
         while (deadline := self.node.deadline) is not None and deadline <= end:
             restless = restless + 1 if deadline <= self.now else 0
-            assert restless < _RESTLESS, f"the node's deadline stays at {deadline}, however often it hears Tick"
+            assert restless < _MAX_TICKS_WITHOUT_PROGRESS, (
+                f"the node's deadline stays at {deadline}, no matter how many ticks it gets"
+            )
             self.now = max(self.now, deadline)
             effects += self.post(Tick())
         self.now = end
         return effects
 
     def oversleep(self, seconds: float) -> list[Effect]:
-        """Let time pass without a Tick, then give one, as for a process that was stopped."""
+        """Move the clock forward and give a single `Tick` at the end, as if the process had been frozen.
+
+        Args:
+            seconds: The time to add.
+
+        Returns:
+            The effects of the tick.
+        """
         self.now += round(seconds * NS)
         return self.post(Tick())
 
-    # -- what it asked for, since the last `forget` -------------------------------------------------------------------
+    # -- the effects since the last `forget` --------------------------------------------------------------------------
 
     def forget(self) -> None:
-        """Leave out all effects so far from the other views."""
+        """Hide all effects so far from the methods that list effects."""
         self._seen = len(self.steps)
 
     @property
     def effects(self) -> list[Effect]:
+        """All effects since the last `forget`, in order."""
         return [effect for step in self.steps[self._seen :] for effect in step.effects]
 
     def of(self, kind: type[_Kind]) -> list[_Kind]:
-        """The effects of one kind."""
+        """List the effects of one type.
+
+        Args:
+            kind: The effect class.
+
+        Returns:
+            The matching effects, in order.
+        """
         return [effect for effect in self.effects if isinstance(effect, kind)]
 
     def sent_to(self, peer: Peer) -> list[Item]:
-        """The messages sent to a peer."""
+        """List the messages that the node sent to one peer.
+
+        Args:
+            peer: The recipient.
+
+        Returns:
+            One item per message, in order.
+        """
         return [item for send in self.of(Send) if send.peer == peer for item in items(send.batch)]
 
     def sent(self) -> list[Item]:
-        """The messages sent to anybody."""
+        """List the messages that the node sent to any peer.
+
+        Returns:
+            One item per message, in order.
+        """
         return [item for send in self.of(Send) for item in items(send.batch)]
 
     def told(self, peer: Peer) -> list[Control]:
-        """The control messages sent to that peer."""
+        """List the control messages that the node sent to one peer.
+
+        Args:
+            peer: The recipient.
+
+        Returns:
+            The control messages, in order.
+        """
         return [tell.control for tell in self.of(SendControl) if tell.peer == peer]
 
     def invoked(self) -> list[int]:
-        """The sequences of the messages that user code was asked to run."""
+        """List the messages that the node asked user code to run.
+
+        Returns:
+            Their sequence numbers, in order.
+        """
         return [sequence for invoke in self.of(Invoke) for sequence in invoke.batch.sequences]
 
     def delivered(self) -> list[Item]:
-        """The outcomes that the caller of a client's jobs was given."""
+        """List the outcomes that a client node delivered to its caller.
+
+        Returns:
+            One item per outcome, in order.
+        """
         return [
             Item(sequence, payload, status)
             for effect in self.of(Deliver)
@@ -115,7 +180,7 @@ class Harness:
 
 
 def items(batch: Batch) -> list[Item]:
-    """A batch as rows."""
+    """Convert a batch from columns to rows."""
     count = len(batch)
     return [
         Item(*row)
@@ -130,7 +195,7 @@ def items(batch: Batch) -> list[Item]:
 
 
 def finished(invoke: Invoke, function: Callable[[bytes], bytes], only: Sequence[int] | None = None) -> Finished:
-    """What comes of an Invoke whose user code is `function`; of the sequences in `only`, where that is given."""
+    """Run `function` on the messages of an `Invoke`, or on those in `only`, and return the `Finished` event."""
     sequences: list[int] = []
     payloads: list[Payload] = []
     for sequence, payload in zip(invoke.batch.sequences, invoke.batch.payloads, strict=True):

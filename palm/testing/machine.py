@@ -1,17 +1,4 @@
-"""`PalmMachine`: Hypothesis plays with a simulated cluster of your server, and shrinks what breaks it.
-
-    class WordsUnderFire(PalmMachine):
-        server, route, instances = WordServer, "words.count", 2
-
-        def expected(self, payload):
-            return b"%d" % len(payload.split())
-
-    TestWords = WordsUnderFire.TestCase
-
-Its rules send jobs, kill, freeze and start instances, cut and heal links, and let time pass; a subclass adds rules of
-its own with `hypothesis.stateful.rule`. After every step the ledger must be exact. At the end everything heals, every
-message must end, nothing may be left open, and `judge` looks at the results.
-"""
+"""`PalmMachine`, a Hypothesis state machine that injects faults into a simulated cluster of the user's server."""
 
 from __future__ import annotations
 
@@ -27,48 +14,80 @@ from palm.testing import rules
 from palm.testing.simulate import Simulation, simulate
 
 SETTLE_S = 10.0
-"""After the last result: the word that a job is over reaches everybody, also on links that have to come up first."""
+"""Time after the last result for every process to learn that the job is over, even over links that must reconnect."""
 
 SETTINGS = settings(
     deadline=None,
     stateful_step_count=12,
-    # Not `explain`: it traces every line of the simulator, and makes shrinking ten times slower.
+    # The `explain` phase is omitted: it traces every line of the simulator, which makes shrinking ten times slower.
     phases=[Phase.explicit, Phase.reuse, Phase.generate, Phase.target, Phase.shrink],
 )
-"""What a machine's `TestCase.settings` are; `settings(SETTINGS, max_examples=1000)` changes one of them."""
+"""The default `TestCase.settings` of a machine. Override one with `settings(SETTINGS, max_examples=1000)`."""
 
 _INDEX = st.integers(0, 63)
 _SECONDS = st.sampled_from([0.1, 1.0, 5.0, 20.0])
 
 
 class PalmMachine(RuleBasedStateMachine):
-    """A state machine that plays with a simulated cluster. Subclass it, and name the server and the route."""
+    """A Hypothesis state machine that tests your server under random faults. Subclass it and set its attributes.
+
+    Its rules send jobs, crash, freeze and restart instances, cut and heal links, and let time pass. You can add more
+    with `hypothesis.stateful.rule`. The ledger must add up after every step. At the end all faults are undone, every
+    message must finish, and `judge` checks the results.
+
+    Attributes:
+        server: The server class.
+        route: The function to call, as `"server.function"`.
+        instances: The number of instances. Defaults to 2.
+        service_s: The simulated seconds that each message takes. Defaults to 0.05.
+        step_s: The simulated seconds that pass after each rule. Defaults to 0.5.
+        payload: A Hypothesis strategy for payloads. Defaults to short byte strings.
+
+    Example:
+        class WordsUnderFaults(PalmMachine):
+            server, route = WordServer, "words.count"
+
+            def expected(self, payload):
+                return b"%d" % len(payload.split())
+
+        TestWords = WordsUnderFaults.TestCase
+    """
 
     server: ClassVar[Callable[[], object]]
     route: ClassVar[str]
     instances: ClassVar[int] = 2
     service_s: ClassVar[float] = 0.05
     step_s: ClassVar[float] = 0.5
-    """How much time passes with each rule: what is sent is often under way, or done, when something goes wrong."""
     payload: ClassVar[st.SearchStrategy[Any]] = st.binary(max_size=16)
-    """What a message holds: bytes, or values of the type in the function's hints."""
 
     def __init_subclass__(cls, **rest: Any) -> None:
         super().__init_subclass__(**rest)
         cls.TestCase.settings = SETTINGS
 
     def expected(self, payload: Any) -> bytes | None:
-        """Override it: the result for this payload, or None if that cannot be said beforehand."""
+        """Override this to say what the result for a payload must be.
+
+        Args:
+            payload: A payload that was sent.
+
+        Returns:
+            The expected result as bytes, or None if it cannot be predicted.
+        """
         return None
 
     def judge(self, sent: list[rules.Sent], results: list[list[bytes]]) -> None:
-        """Look at the results of all jobs after everything has ended. By default, each must be an expected one."""
+        """Override this to check the results after all jobs have ended. By default they must match `expected`.
+
+        Args:
+            sent: One record per job, with its `payloads` and its `job`.
+            results: The results of each job, in the order in which they arrived.
+        """
         for one, found in zip(sent, results, strict=True):
             expected = [self.expected(payload) for payload in one.payloads]
             wanted = [payload for payload in expected if payload is not None]
             if len(wanted) == len(one.payloads):
                 surplus = Counter(found) - Counter(wanted)
-                assert not surplus, f"of {list(one.payloads)} came {found}, not {wanted}"
+                assert not surplus, f"{list(one.payloads)} gave {found}, not {wanted}"
 
     def __init__(self) -> None:
         super().__init__()
@@ -76,12 +95,13 @@ class PalmMachine(RuleBasedStateMachine):
         self.sent: list[rules.Sent] = []
         self.cuts: list[Rule] = []
         self._thawed_at = 0.0
-        """When the last freeze is over."""
+        """The time at which the last freeze ends."""
 
     # -- rules --------------------------------------------------------------------------------------------------------
 
     @initialize(seed=st.integers(0, 2**32))
     def begin(self, seed: int) -> None:
+        """Internal: the initial rule, which starts the simulated cluster."""
         name = self.route.partition(".")[0]
         kind = type(self).server
         self.sim = simulate(kind, name=name, instances=self.instances, service_s=self.service_s, seed=seed)
@@ -92,49 +112,57 @@ class PalmMachine(RuleBasedStateMachine):
 
     @rule(messages=st.runner().flatmap(lambda machine: st.lists(machine.payload, min_size=1, max_size=10)))
     def send(self, messages: list[Any]) -> None:
+        """Internal: the rule that starts a job."""
         self.sent.append(rules.send(self.client, self.route, messages))
         self._step()
 
     @rule(index=_INDEX)
     def crash(self, index: int) -> None:
+        """Internal: the rule that kills an instance."""
         rules.crash(self._sim, self._name(index))
         self._step()
 
     @rule(index=_INDEX)
     def restart(self, index: int) -> None:
+        """Internal: the rule that restarts an instance."""
         rules.restart(self._sim, self._name(index))
         self._step()
 
     @rule(index=_INDEX, seconds=_SECONDS)
     def freeze(self, index: int, seconds: float) -> None:
+        """Internal: the rule that freezes an instance."""
         rules.freeze(self._sim, self._name(index), seconds)
         self._thawed_at = max(self._thawed_at, self._sim.now + seconds)
         self._step()
 
     @rule(index=_INDEX, link=st.sampled_from(["client -> {}", "{} -> client", "{} <-> registry"]))
     def cut(self, index: int, link: str) -> None:
+        """Internal: the rule that cuts a link."""
         self.cuts.append(rules.cut(self._sim, link.format(self._name(index))))
         self._step()
 
     @precondition(lambda self: self.cuts)
     @rule()
     def heal(self) -> None:
+        """Internal: the rule that heals all cut links."""
         rules.heal(self._sim, self.cuts)
         self.cuts.clear()
         self._step()
 
     @rule(seconds=_SECONDS)
     def advance(self, seconds: float) -> None:
+        """Internal: the rule that lets time pass."""
         rules.advance(self._sim, seconds)
 
-    # -- what must hold -----------------------------------------------------------------------------------------------
+    # -- invariants ---------------------------------------------------------------------------------------------------
 
     @invariant()
     def the_ledger_is_exact(self) -> None:
+        """Internal: the invariant that is checked after every step."""
         rules.ledger_is_exact(self.sent)
 
     def teardown(self) -> None:
-        """Heal everything, wait for every message, and check."""
+        """Internal: undo all faults, wait for every message, and run the final checks."""
         if self.sim is None:
             return
         sim, self.sim = self.sim, None
@@ -148,7 +176,7 @@ class PalmMachine(RuleBasedStateMachine):
             rules.ledger_is_exact(self.sent)
             rules.nothing_is_open(sim, self.sent)
             self.judge(self.sent, results)
-        except BaseException as error:  # the simulation learns of it, and does not ask a broken world to end well
+        except BaseException as error:  # passed on, so that the simulation skips its clean-shutdown checks
             sim.__exit__(type(error), error, error.__traceback__)
             raise
         sim.__exit__(None, None, None)

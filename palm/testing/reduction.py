@@ -1,6 +1,6 @@
-"""Finds out, as far as examples can, whether a reduction may be run in steps: whether its function is associative.
+"""Searches for inputs that show a reduction function is not associative.
 
-It raises rather than asserts: pytest rewrites the asserts of an installed plugin's package, and would add to the text.
+It raises `AssertionError` explicitly, because pytest rewrites `assert` in plugin packages and would add to the text.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 EXAMPLES = 200
 ROUNDING = 1e-9
-"""Floats that differ by less, or by such a part of themselves, count as equal."""
+"""Floats count as equal if their absolute or relative difference is at most this."""
 
 Pair = Callable[[bytes, bytes], Any]
 
@@ -29,12 +29,23 @@ Pair = Callable[[bytes, bytes], Any]
 def check_reduction(
     reduction: object, payloads: st.SearchStrategy[Any] | Sequence[Any], *, examples: int = EXAMPLES
 ) -> None:
-    """Try to show that a reduction depends on its steps; AssertionError with the smallest example found.
+    """Check that a reduction is associative, by searching for a counterexample with Hypothesis.
 
-    `reduction` is a `ReduceServer`, its class, or a function of two payloads. `payloads` are what messages hold, bytes
-    or values of the type in its hints: a Hypothesis strategy, or some of them. Needs Hypothesis (the extra `testing`).
+    Differences that come only from floating-point rounding are ignored. This needs the `testing` extra.
+
+    Args:
+        reduction: A `ReduceServer` class or instance, or a function that takes two payloads.
+        payloads: A Hypothesis strategy for payloads, or a list of samples. They can be bytes, or values of the type
+            in the function's hints.
+        examples: The number of cases to try for each function.
+
+    Raises:
+        AssertionError: The function is not associative. The message shows the smallest counterexample found.
+
+    Example:
+        check_reduction(Total, [0, 1, 2, 10])
     """
-    from hypothesis import strategies as st  # here: whoever tests by scenarios alone need not have it
+    from hypothesis import strategies as st  # imported late, because Hypothesis is optional
 
     server = reduction() if isinstance(reduction, type) else reduction
     drawn = payloads if isinstance(payloads, st.SearchStrategy) else st.sampled_from(list(payloads))
@@ -46,7 +57,7 @@ def check_reduction(
         return
     reducing = Reducing.of(traits_of(server))
     for name, function in functions_of(server, listed_by_default(server)).items():
-        pair: Pair = function  # type: ignore[assignment]  # a reducer's take two
+        pair: Pair = function  # type: ignore[assignment]  # a reducer's functions take two payloads
         _check(name, pair, None if reducing is None else reducing.key, drawn.map(encode_value), examples)
 
 
@@ -73,7 +84,7 @@ def _check(
 
     from hypothesis import HealthCheck, given, settings
 
-    # Nothing is kept from one run to the next: a test of a user's is a function of the code.
+    # No example database, so that the outcome depends only on the code under test.
     @settings(
         max_examples=examples,
         database=None,
@@ -91,7 +102,7 @@ def _check(
             raise AssertionError(
                 f"{name} is not associative: {name}({name}({a!r}, {b!r}), {c!r}) = {left!r}, "
                 f"but {name}({a!r}, {name}({b!r}, {c!r})) = {right!r} "
-                "(let payloads hold what can be combined in any steps, as a sum and a count do for a mean)"
+                "(use values that combine in any grouping: for a mean, carry the sum and the count)"
             )
 
     try:
@@ -101,7 +112,7 @@ def _check(
 
 
 def _are_alike(value_of: Callable[[bytes], object], left: bytes, right: bytes) -> bool:
-    """Whether they mean the same: JSON has many texts for one value, and floats are rounded at each step."""
+    """Compare two results by value, since JSON formatting can vary and floats are rounded at each step."""
     try:
         return _are_equal(json.loads(left), json.loads(right))
     except ValueError:

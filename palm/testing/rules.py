@@ -1,4 +1,4 @@
-"""What a state machine does to a simulated cluster, as plain functions: call them from any test of your own."""
+"""The actions and checks of `PalmMachine`, as plain functions that any simulator test can call."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from palm.sim.network import Rule
 from palm.testing.simulate import Simulation
 
 PATIENCE_S = 600.0
-"""Simulated seconds within which a healed cluster has ended every message: leases, retries and the longest freeze."""
+"""Simulated seconds in which a healed cluster must finish every message. Covers leases, retries and freezes."""
 
 
 @dataclass(frozen=True, slots=True)
 class Sent:
-    """A job under way: what was sent, and where its results come."""
+    """A submitted job, with its payloads and its result iterator."""
 
     payloads: tuple[Any, ...]
     job: Job
@@ -24,23 +24,23 @@ class Sent:
 
 
 def send(client: Client, route: str, payloads: Sequence[Any]) -> Sent:
-    """Start a job and go on; its messages travel while the simulation runs. What fails is left to the ledger."""
+    """Start a job without waiting for it. Failed messages are only counted in its ledger."""
     job = client.job(payloads, [route], errors="skip")
     return Sent(tuple(payloads), job, iter(client.submit(job)))
 
 
 def crash(sim: Simulation, who: str) -> None:
-    """Kill an instance. Harmless when it is down."""
+    """Kill an instance. This does nothing if it is already down."""
     sim.crash(who)
 
 
 def restart(sim: Simulation, who: str) -> None:
-    """Start an instance; one that runs is killed first."""
+    """Start an instance, killing it first if it is running."""
     sim.restart(who)
 
 
 def freeze(sim: Simulation, who: str, seconds: float) -> None:
-    """Have an instance stand still for a while."""
+    """Freeze an instance for some simulated seconds."""
     sim.freeze(who, seconds)
 
 
@@ -50,7 +50,7 @@ def cut(sim: Simulation, between: str) -> Rule:
 
 
 def heal(sim: Simulation, cuts: Sequence[Rule]) -> None:
-    """End cuts. Harmless for those that have ended."""
+    """Heal cut links. Cuts that have already ended are ignored."""
     for rule in cuts:
         sim.heal(rule)
 
@@ -61,21 +61,36 @@ def advance(sim: Simulation, seconds: float) -> None:
 
 
 def drain(sim: Simulation, sent: Sequence[Sent]) -> list[list[bytes]]:
-    """Wait for the last result of every job; the results of each, as they came."""
+    """Wait for every job to end, and return each job's results in order of arrival."""
     return [list(one.results) for one in sent]
 
 
 def ledger_is_exact(sent: Sequence[Sent]) -> None:
-    """Checks that sent = delivered + failed + expired + dead lettered + in flight. True at every moment."""
+    """Assert that each job's message counts add up to the number sent. This must hold at all times.
+
+    Args:
+        sent: The jobs, as returned by `palm.testing.rules.send`.
+
+    Raises:
+        AssertionError: A ledger does not add up.
+    """
     for one in sent:
         ledger = one.job.ledger
         assert ledger.adds_up, f"the ledger does not add up: {ledger}"
 
 
 def nothing_is_open(sim: Simulation, sent: Sequence[Sent]) -> None:
-    """Checks at the end that every message has ended, and that no process holds anything for a job that is over."""
+    """Assert that every message has finished, and that no process still holds state for a finished job.
+
+    Args:
+        sim: The simulation.
+        sent: The jobs, as returned by `palm.testing.rules.send`.
+
+    Raises:
+        AssertionError: A message is unfinished, or state has leaked.
+    """
     for one in sent:
         ledger = one.job.ledger
-        assert ledger.in_flight == 0 and ledger.sent == len(one.payloads), f"not all has ended: {ledger}"
+        assert ledger.in_flight == 0 and ledger.sent == len(one.payloads), f"some messages have not finished: {ledger}"
     left = sim.left_open()
     assert left == [], f"left open: {'; '.join(left)}"

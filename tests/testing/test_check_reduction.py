@@ -67,7 +67,7 @@ def test_what_is_not_is_shown_by_the_smallest_example() -> None:
         check_reduction(Less, NUMBERS)
     assert str(caught.value) == (
         "take is not associative: take(take(b'0', b'0'), b'1') = b'-1', but take(b'0', take(b'0', b'1')) = b'1' "
-        "(let payloads hold what can be combined in any steps, as a sum and a count do for a mean)"
+        "(use values that combine in any grouping: for a mean, carry the sum and the count)"
     )
 
 

@@ -138,7 +138,7 @@ def test_a_machine_that_expects_otherwise_fails() -> None:
     machine = WrongUnderFire()
     machine.begin(7)
     machine.send([b"x"])
-    with pytest.raises(AssertionError, match=r"of \[b'x'\] came \[b'X'\], not \[b'x!'\]"):
+    with pytest.raises(AssertionError, match=r"\[b'x'\] gave \[b'X'\], not \[b'x!'\]"):
         machine.teardown()
 
 
@@ -185,7 +185,7 @@ def test_what_is_still_in_flight_is_told_from_what_has_ended() -> None:
         sent = [rules.send(client, "shout.up", [b"a", b"b"])]
         rules.advance(sim, 1.5)
         rules.ledger_is_exact(sent)
-        with pytest.raises(AssertionError, match="not all has ended"):
+        with pytest.raises(AssertionError, match="some messages have not finished"):
             rules.nothing_is_open(sim, sent)
         assert rules.drain(sim, sent) == [[b"A", b"B"]]
         rules.advance(sim, 10)
