@@ -42,6 +42,7 @@ from palm.sim.user_code.children import SimChild
 from palm.sim.user_code.executor import UserSurroundings
 from palm.sim.user_code.import_time import ImportTimeEnvironment
 from palm.sim.user_code.surroundings import Surroundings
+from palm.sim.user_code.unwinding import disable_finalizers
 from palm.sim.world import World
 from palm.wire.record import instances_prefix
 
@@ -226,6 +227,12 @@ class Cluster:
             listen=listen,
             costs=spec.costs,
         )
+        instance.host = host
+        instance.leaves = False
+        host.stacks.start(partial(self._construct, instance, host))  # a constructor may wait for a database
+
+    def _construct(self, instance: SimInstance, host: Host) -> None:
+        spec = self._specs[instance.server]
         try:
             server = _made(instance.make or spec.make, UserSurroundings(host, "init"))
         except StartFailed as error:
@@ -234,8 +241,7 @@ class Cluster:
             return
         peer = host.transport.peer
         inside = ProcessContext(lambda name: self.client_world(f"{instance.name}/{name}", host, spec.name))
-        instance.host = host
-        instance.leaves = False
+        host.at_end(lambda: None if host.state.exits_cleanly else disable_finalizers(server))
         self._lives[peer] = instance
         disk = self.disks.setdefault(instance.name, Disk()) if spec.durable else None
         if disk is not None:
@@ -319,6 +325,7 @@ class Cluster:
         already leaving."""
         host, serving = instance.host, instance.serving
         if host is None or serving is None or not host.alive:
+            self.crash(instance)  # it may still be in its constructor
             then()
         elif not instance.leaves:
             instance.leaves = True
@@ -335,6 +342,7 @@ class Cluster:
     def _end(self, host: Host) -> None:
         """Stop everything in the process."""
         host.on_crash(lambda dead: self._ended(dead, EntryKind.STOPPED))
+        host.state.exits_cleanly = True
         self.world.kernel.call_soon(host.crash)
 
     def _ended(self, host: Host, how: EntryKind) -> None:
@@ -465,6 +473,8 @@ class Cluster:
 
 def _made(make: Callable[[], object], surroundings: Surroundings) -> object:
     """A server object. Its constructor is user code: raises StartFailed for an exception in it."""
+    if isinstance(make, type) and "<locals>" in make.__qualname__:
+        sandbox.adopt(make)  # its module does not refer to it
     before = sandbox.enter(surroundings)
     try:
         return make()

@@ -261,3 +261,18 @@ def test_each_simulation_has_an_empty_folder_of_its_own() -> None:
     first, second = Simulation(), Simulation()
     (first.folder / "file").touch()
     assert first.folder.is_dir() and list(second.folder.iterdir()) == []
+
+
+@pytest.mark.parametrize(("end", "kept"), [("drain", "line"), ("crash", "")])
+def test_a_drained_process_flushes_its_files_and_a_killed_one_does_not(end: str, kept: str) -> None:
+    class Log(RegisteredServer):
+        def add(self, line: str) -> int:
+            self.file = open(sim.folder / "log", "a")  # noqa: SIM115  # it stays open
+            return self.file.write(line)
+
+    with Simulation() as sim:
+        sim.serve(Log, name="log")
+        sim.client().call("log.add", "line")
+        getattr(sim, end)("log[0]")
+        sim.run(10)
+    assert (sim.folder / "log").read_text() == kept

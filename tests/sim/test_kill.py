@@ -47,6 +47,7 @@ def guarded():
 
 class Cleans(RegisteredServer):
     def plain(self, payload):
+        self.guard = Guard()
         try:
             with Guard(), guarded():
                 try:

@@ -180,3 +180,25 @@ def test_a_fault_reaches_the_client_which_then_reconnects(sim, fault, error, cou
 def test_without_the_service_the_refusal_names_the_call_to_add(sim) -> None:
     with pytest.raises(HandlerFailed, match=r'sim.redis\("redis://cache:7000"\)'):
         run(sim, lambda client: client.ping(), "redis://cache:7000")
+
+
+def test_a_constructor_may_wait_for_a_service(sim) -> None:
+    """Also when the instance restarts in the middle of the run, and when it is drained while it waits."""
+
+    class Configured(RegisteredServer):
+        def __init__(self):
+            self.value = redis.Redis.from_url(URL).get("setting")
+
+        def read(self, payload):
+            return self.value
+
+    bus = sim.redis(URL)
+    bus.set("setting", "old")
+    [instance] = sim.serve(Configured, name="configured")
+    assert sim.client().call("configured.read", b"") == b"old"
+    bus.set("setting", "new")
+    sim.at(1, lambda: (sim.restart("configured[0]"), sim.drain("configured[0]")))
+    sim.run(2)
+    assert not instance.is_up
+    sim.at(3, lambda: sim.restart("configured[0]"))
+    assert sim.client().call("configured.read", b"") == b"new"

@@ -37,10 +37,10 @@ class Worker(RegisteredServer):
         await asyncio.sleep(float(message))
         return message
 
-    def thread(self, message: bytes) -> bytes:
-        import threading
+    def spawn(self, message: bytes) -> bytes:
+        import subprocess
 
-        threading.Thread(target=print).start()
+        subprocess.run(["true"])
         return b""
 
 
@@ -282,10 +282,10 @@ def test_coroutines_of_one_instance_run_beside_each_other() -> None:
         assert 1.0 <= sim.now < 2.0
 
 
-def test_a_thread_in_user_code_is_refused_with_a_way_out() -> None:
+def test_a_subprocess_in_user_code_is_refused_with_a_way_out() -> None:
     """What cannot be simulated is not silently done for real."""
-    with cluster() as sim, pytest.raises((HandlerFailed, HarnessError), match="thread"):
-        sim.client().call("worker.thread", b"")
+    with cluster() as sim, pytest.raises((HandlerFailed, HarnessError), match="a process cannot be started"):
+        sim.client().call("worker.spawn", b"")
 
 
 def test_an_unknown_function_is_refused_with_what_there_is() -> None:

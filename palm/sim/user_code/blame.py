@@ -24,6 +24,10 @@ def is_users(file: str) -> bool:
     return not file.startswith(("<", _PALM, *_PYTHON)) and not _is_installed(file)
 
 
+def has_users_class(value: object) -> bool:
+    return is_users(getattr(sys.modules.get(type(value).__module__), "__file__", None) or "<none>")
+
+
 def is_library(file: str) -> bool:
     """Whether a file is Python source of an installed package other than PALM."""
     return file.endswith(".py") and not is_palms(file) and _is_installed(file)

@@ -39,7 +39,7 @@ class SimChild:
         self._executor = host.executor("child")
         within.attach(host)
         host.on_crash(lambda dead: within.call_soon(lambda: parent.died(self._how)))
-        host.call_at(host.now() + START_TIME_NS, self._begin)
+        host.call_at(host.now() + START_TIME_NS, self._start)
 
     def give(self, function: str, messages: Sequence[ChildMessages], sizes: Sequence[int] | None) -> None:
         items = iter([item for one in messages for item in self._apart.items(one)])
@@ -59,6 +59,9 @@ class SimChild:
 
     def end(self) -> None:
         self._call(self._lifecycle.on_stop, lambda raised: self._leave("has ended"))
+
+    def _start(self) -> None:
+        self._host.stacks.start(self._begin)  # a constructor may wait for a database
 
     def _begin(self) -> None:
         try:
@@ -95,4 +98,5 @@ class SimChild:
 
     def _leave(self, how: str) -> None:
         self._how = how
+        self._host.state.exits_cleanly = True
         self._host.crash()

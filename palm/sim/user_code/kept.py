@@ -12,7 +12,7 @@ from functools import partial
 from types import FunctionType, MemberDescriptorType, ModuleType
 from typing import Any, NamedTuple
 
-from palm.sim.user_code.blame import is_palms, is_users
+from palm.sim.user_code.blame import has_users_class, is_palms, is_users
 
 MAX_DEPTH = 4
 """How far to follow attributes from a user's module. A `ttl_cache` keeps its clock at this depth."""
@@ -37,7 +37,7 @@ def references_in(holder: ModuleType | type, wanted: Wanted, *, in_objects: bool
     pending: list[tuple[object, int]] = [(holder, 0)]
     for owner, depth in pending:
         for value, get, put, key in _attributes(owner):
-            if wanted(value, depth == 0 or _has_users_class(owner)):
+            if wanted(value, depth == 0 or has_users_class(owner)):
                 found.append(Reference(partial(get, key), partial(put, key)))
             elif id(value) not in seen:
                 kind = type(value)  # not `isinstance`, which would wake lazy proxies
@@ -51,10 +51,6 @@ def references_in(holder: ModuleType | type, wanted: Wanted, *, in_objects: bool
                     seen.add(id(value))
                     pending.append((value, depth + (not is_own)))
     return found
-
-
-def _has_users_class(owner: object) -> bool:
-    return is_users(getattr(sys.modules.get(type(owner).__module__), "__file__", None) or "<none>")
 
 
 def _is_plain_object(kind: type) -> bool:

@@ -8,6 +8,7 @@ state that all simulated processes share, such as a connection pool or the impor
 
 from __future__ import annotations
 
+import gc
 import logging
 import sys
 from collections.abc import Iterator
@@ -17,7 +18,9 @@ from typing import Any
 
 from greenlet import GreenletExit
 
-from palm.sim.user_code.blame import is_users
+from palm.sim.user_code.blame import has_users_class, is_users
+
+MAX_SEARCHED_OBJECTS = 10_000
 
 
 @contextmanager
@@ -44,6 +47,27 @@ def skip_frames(innermost: FrameType | None) -> None:
     while frame is not None:
         _on_call(frame, "call", None)
         frame = frame.f_back
+
+
+def disable_finalizers(server: object) -> None:
+    """Keep the `__del__` methods of a killed server, and of the user's objects in it, from running after the run."""
+    pending, seen = [server], {id(server)}
+    for one in pending:
+        kind = type(one)
+        if kind in (dict, list, set, tuple) or has_users_class(one):
+            for part in gc.get_referents(one):
+                if id(part) not in seen and gc.is_tracked(part) and len(seen) < MAX_SEARCHED_OBJECTS:
+                    seen.add(id(part))
+                    pending.append(part)
+            if hasattr(kind, "__del__"):
+                try:
+                    object.__setattr__(one, "__class__", _without_finalizer(kind))
+                except TypeError:  # the class cannot be subclassed
+                    pass
+
+
+def _without_finalizer(kind: type) -> type:
+    return type(kind.__name__, (kind,), {"__slots__": (), "__del__": lambda self: None, "__module__": kind.__module__})
 
 
 def _on_call(frame: FrameType, event: str, arg: object) -> Any:
