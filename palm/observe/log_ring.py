@@ -1,7 +1,8 @@
-"""Keeps the last log records of each server instance, for `_log_query`.
+"""Keeps the latest log records of each server instance, for `_log_query` and the dashboard.
 
-A record belongs to the instance whose message the code works on. `RING` holds that instance's ring, for each thread and
-coroutine. So several instances in one process, as in the simulator, do not mix. Records of other code are not kept.
+A record belongs to the instance whose message is being processed. The context variable `RING` holds that instance's
+buffer, so several instances in one process, as in the simulator, keep separate logs. Records from other code are not
+kept.
 """
 
 from __future__ import annotations
@@ -30,17 +31,19 @@ class LogLine(NamedTuple):
 
 
 class LogRing:
-    """The last records of one instance. `add` may be called from any thread."""
+    """A ring buffer with the latest records of one instance. `add` is thread-safe."""
 
     def __init__(self, size: int = KEPT) -> None:
         self._lines: deque[LogLine] = deque(maxlen=size)
-        _listen()
+        _install_handler()
 
     def add(self, line: LogLine) -> None:
         self._lines.append(line._replace(text=line.text[:MAX_TEXT_LENGTH]))
 
     def query(self, last: int = KEPT, level: int = 0, text: str = "", trace: str = "") -> list[LogLine]:
-        """The last records with at least this level, with this text, and of this trace; the oldest first."""
+        """Return the latest records that have at least this level, contain this text and belong to this trace, oldest
+        first.
+        """
         found = [
             line
             for line in list(self._lines)
@@ -50,11 +53,11 @@ class LogRing:
 
 
 RING: ContextVar[LogRing | None] = ContextVar("palm.log", default=None)
-"""The ring for records of the present thread or coroutine."""
+"""The buffer for the records of the current thread or coroutine."""
 
 
-class _Keeper(logging.Handler):
-    """A handler of the root logger that adds each record to the present ring."""
+class _RingHandler(logging.Handler):
+    """A handler on the root logger that adds each record to the current buffer."""
 
     def emit(self, record: logging.LogRecord) -> None:
         ring = RING.get()
@@ -62,7 +65,7 @@ class _Keeper(logging.Handler):
             return
         try:
             text = record.getMessage()
-        except Exception:  # a format that does not fit its arguments is reported by the handlers that print it
+        except Exception:  # the handlers that print the record report a bad format string
             text = str(record.msg)
         of: dict[str, Any] = record.__dict__
         ring.add(
@@ -78,26 +81,26 @@ class _Keeper(logging.Handler):
         )
 
 
-_KEEPER = _Keeper()
+_HANDLER = _RingHandler()
 
 
 @contextmanager
 def unprinted(name: str) -> Iterator[None]:
-    """A logger whose records are kept, but not printed."""
+    """Keep the records of this logger in the buffer, but do not print them."""
     logger = logging.getLogger(name)
     before, logger.propagate = logger.propagate, False
-    logger.addHandler(_KEEPER)
+    logger.addHandler(_HANDLER)
     try:
         yield
     finally:
-        logger.removeHandler(_KEEPER)
+        logger.removeHandler(_HANDLER)
         logger.propagate = before
 
 
-def _listen() -> None:
+def _install_handler() -> None:
     root = logging.getLogger()
-    if _KEEPER not in root.handlers:
+    if _HANDLER not in root.handlers:
         had_handlers = bool(root.handlers)
-        root.addHandler(_KEEPER)
+        root.addHandler(_HANDLER)
         if not had_handlers and logging.lastResort is not None:
-            root.addHandler(logging.lastResort)  # who set nothing up still sees warnings on stderr
+            root.addHandler(logging.lastResort)  # without any logging setup, warnings still go to stderr

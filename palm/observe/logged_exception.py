@@ -1,4 +1,4 @@
-"""Makes the exception in a log record fit to travel between processes."""
+"""Converts the exception in a log record to plain text, so that it can be sent between processes."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 
 class LoggedException(NamedTuple):
-    """Stands for the exception in a log record. The record's message ends with the traceback."""
+    """The exception of a log record. The record's message ends with the traceback."""
 
     kind: str
     text: str
@@ -19,6 +19,6 @@ def exception_in(record: logging.LogRecord) -> LoggedException | None:
     known: LoggedException | None = getattr(record, "palm_thrown", None)
     if known is None and record.exc_info and record.exc_info[1] is not None:
         error = record.exc_info[1]
-        text = str(TracebackException(type(error), error, None))  # which lives with a __str__ that raises
+        text = str(TracebackException(type(error), error, None))  # unlike str(), this survives a __str__ that raises
         return LoggedException(type(error).__name__, text, logging.Formatter().formatException(record.exc_info))
     return known

@@ -1,4 +1,4 @@
-"""Facts about the machine that each operating system shows in its own way."""
+"""Facts about the machine that each operating system exposes differently."""
 
 from __future__ import annotations
 
@@ -7,20 +7,21 @@ from pathlib import Path
 
 
 def cores() -> int:
-    """Number of cores that this process may use. On systems that do not tell this (macOS), the number of all cores."""
+    """Return the number of cores that this process may use, or of all cores if the system does not tell (macOS)."""
     if hasattr(os, "sched_getaffinity"):
         return len(os.sched_getaffinity(0))
     return os.cpu_count() or 1
 
 
 def shared_by(processes: int) -> dict[str, str]:
-    """The environment with which the numeric libraries of so many processes share the cores. Without it each process
-    has a thread for every core, and these get in each other's way."""
+    """Return environment variables that divide the cores among the numeric libraries of this many processes. Otherwise
+    each process starts a thread per core, and the threads compete.
+    """
     return {"OMP_NUM_THREADS": str(max(1, cores() // processes))}
 
 
 def life() -> str:
-    """An id for this machine since its start. Processes with the same id share a clock."""
+    """Return an id that is unique to this machine and boot. Processes with the same id share a monotonic clock."""
     try:
         return Path("/proc/sys/kernel/random/boot_id").read_text().strip()[:8]
     except OSError:

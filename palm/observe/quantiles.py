@@ -1,10 +1,12 @@
-"""Quantiles of many durations in little memory: counts in buckets, each an eighth larger than the one before."""
+"""Quantiles of many durations in little memory, using buckets that each cover up to an eighth more than the previous
+one.
+"""
 
 from __future__ import annotations
 
 
 class Quantiles:
-    """Quantiles of whole numbers from 0. An answer is never too small, and at most an eighth too large."""
+    """Quantiles of non-negative integers. An estimate is never too small, and at most an eighth too large."""
 
     __slots__ = ("count", "_buckets")
 
@@ -18,14 +20,14 @@ class Quantiles:
         self._buckets[bucket] = self._buckets.get(bucket, 0) + times
 
     def by_length(self) -> tuple[int, ...]:
-        """By number of binary digits, from 0 on: how many values have so many. Such counts can be added."""
-        lengths = [0] * (1 + max((_most(bucket).bit_length() for bucket in self._buckets), default=-1))
+        """Return a histogram whose entry n counts the values with a bit length of n. Such histograms can be added."""
+        lengths = [0] * (1 + max((_upper_bound(bucket).bit_length() for bucket in self._buckets), default=-1))
         for bucket, count in self._buckets.items():
-            lengths[_most(bucket).bit_length()] += count
+            lengths[_upper_bound(bucket).bit_length()] += count
         return tuple(lengths)
 
     def at(self, share: float) -> int:
-        """A value that this share of all values does not exceed. 0 without any values."""
+        """Return a value that this fraction of all values does not exceed, or 0 if there are no values."""
         wanted = share * self.count
         seen = 0
         last = 0
@@ -34,19 +36,18 @@ class Quantiles:
             last = bucket
             if seen >= wanted:
                 break
-        return _most(last) if self.count else 0
+        return _upper_bound(last) if self.count else 0
 
 
 def _bucket(value: int) -> int:
-    """There are eight buckets for each power of two: its number is made of the value's length in bits, and the three
-    bits after the first."""
+    """Each power of two has eight buckets, selected by the three bits after the value's leading one."""
     if value < 8:
         return max(0, value)
     length = value.bit_length()
     return 8 * (length - 3) + (value >> (length - 4) & 7)
 
 
-def _most(bucket: int) -> int:
+def _upper_bound(bucket: int) -> int:
     """The largest value in a bucket."""
     if bucket < 8:
         return bucket

@@ -1,8 +1,7 @@
-"""A recording of a real run, as a file of JSON lines: what `palm calibrate` fits the simulator to.
+"""The file format of recordings: JSON lines from a real run, to which `palm calibrate` fits the simulator.
 
-Each process appends to the file: first a line that says who it is, then lines of what it saw since the last. Times are
-nanoseconds of the machine's monotonic clock, which all processes of one machine share. Nothing of the messages' content
-is in it. This file knows the format, and neither how it comes about nor what is made of it.
+Each process first appends a line that identifies it, and then lines with the events since its previous line. Times are
+nanoseconds of the monotonic clock that all processes on a machine share. Payloads are never recorded.
 """
 
 from __future__ import annotations
@@ -21,14 +20,14 @@ VERSION = "record/1"
 
 
 class Carried(NamedTuple):
-    """A frame of messages, as its sender gave it to the transport, or as its receiver got it."""
+    """A frame of messages, at the time when it was sent or received."""
 
     at: int
     src: str
     dst: str
     size: int
     mark: int
-    """The frame's checksum. It shows which records of a sender and a receiver are of the same frame."""
+    """The frame's checksum, used to match the sender's row with the receiver's."""
 
 
 class Handled(NamedTuple):
@@ -38,13 +37,13 @@ class Handled(NamedTuple):
     function: str
     took: int
     computed: int
-    """Processor time of its thread. -1 if unknown, as for coroutines."""
+    """CPU time of the call's thread, or -1 if unknown, as for coroutines."""
     waited: int
-    """How long its thread waited for a processor. -1 if the system does not say."""
+    """How long the call's thread waited for a CPU, or -1 if the system does not report that."""
 
 
 class Used(NamedTuple):
-    """Processor time and frames of a process since its start."""
+    """The CPU time that a process has used and the frames that it has handled since it started."""
 
     at: int
     computed: int
@@ -70,7 +69,7 @@ class Delivered(NamedTuple):
 
 
 class RecordLine(msgspec.Struct, omit_defaults=True):
-    """One line of the file. `palm` and the fields after it are only in the first line of each process."""
+    """One line of the file. The fields from `palm` to `cores` appear only in the first line of each process."""
 
     process: str
     palm: str = ""
@@ -78,7 +77,7 @@ class RecordLine(msgspec.Struct, omit_defaults=True):
     """Empty for a client."""
     host: str = ""
     machine: str = ""
-    """The machine whose clock the times are from."""
+    """The id of the machine whose clock the times refer to."""
     cores: int = 0
     sent: list[Carried] = []
     came: list[Carried] = []
@@ -90,7 +89,7 @@ class RecordLine(msgspec.Struct, omit_defaults=True):
 
 @dataclass(slots=True, kw_only=True)
 class ProcessRecord:
-    """All that one process has written. Frequent rows are packed while they are read."""
+    """Everything that one process has written. The most numerous rows are packed as they are read."""
 
     name: str
     server: str
@@ -112,26 +111,27 @@ _decode = msgspec.json.Decoder(RecordLine).decode
 
 
 def line_of(lines: RecordLine) -> bytes:
-    """The line as bytes for the file."""
+    """Encode a line for the file."""
     return _encode(lines) + b"\n"
 
 
 def read(files: Mapping[str, Iterable[bytes]]) -> list[ProcessRecord]:
-    """The processes of a recording, in the order in which they began. `files`: by name, the contents of each file in
-    pieces. Raises BadRecord, which names file and line."""
+    """Return the processes of a recording, in the order in which they started. `files` maps each file name to its
+    contents in chunks. Raises BadRecord with the file name and line number.
+    """
     processes: dict[str, ProcessRecord] = {}
     for name, pieces in files.items():
         before = len(processes)
         for number, line in enumerate(_lines(name, pieces), 1):
             if number > 1 and not line.strip():
-                continue  # as an editor leaves them
+                continue  # editors may add blank lines
             one = _parsed(name, number, line)
             if one.palm:
                 processes[one.process] = _process(name, number, one)
             elif one.process not in processes:
                 raise BadRecord(f"{name}:{number}: process {one.process!r:.80} is unknown: the beginning is missing")
             else:
-                _take(processes[one.process], one, f"{name}:{number}")
+                _append_rows(processes[one.process], one, f"{name}:{number}")
         if len(processes) == before:
             raise BadRecord(f"{name}: the recording is empty: `palm run --record {name}` writes it")
     return list(processes.values())
@@ -144,14 +144,14 @@ def _lines(name: str, pieces: Iterable[bytes]) -> Iterator[bytes]:
         raise BadRecord(f"{name}: {error}") from error
 
 
-def _take(process: ProcessRecord, lines: RecordLine, where: str) -> None:
+def _append_rows(process: ProcessRecord, lines: RecordLine, where: str) -> None:
     try:
         process.sent.extend(lines.sent)
         process.came.extend(lines.came)
         process.handled.extend(lines.handled)
         process.given += [one._replace(sequences=array("q", one.sequences)) for one in lines.given]
     except OverflowError as error:
-        raise BadRecord(f"{where}: a number that no recording has (delete that line)") from error
+        raise BadRecord(f"{where}: a number is out of range (delete that line)") from error
     process.used += lines.used
     process.taken += lines.taken
 
@@ -162,7 +162,7 @@ def _parsed(name: str, number: int, line: bytes) -> RecordLine:
     except msgspec.MsgspecError as error:
         where = f"{name}:{number}"
         if number == 1:
-            raise BadRecord(f"{where}: expected a recording ({VERSION}){_what_else(line)}") from error
+            raise BadRecord(f"{where}: expected a recording ({VERSION}){_file_type_hint(line)}") from error
         hint = "(was the disk full? delete that line)"
         raise BadRecord(f"{where}: expected a line of a recording: {error} {hint}") from error
     if number == 1 and not one.palm:
@@ -170,11 +170,11 @@ def _parsed(name: str, number: int, line: bytes) -> RecordLine:
     return one
 
 
-def _what_else(line: bytes) -> str:
-    """A hint at what the file may be instead, or ""."""
+def _file_type_hint(line: bytes) -> str:
+    """Return a hint about what kind of file this is."""
     if b'"fate"' in line:
         return (
-            ", found the trace of a simulated run: there is nothing to fit in it; "
+            ", found the trace of a simulated run: it cannot be used for calibration; "
             "`palm simulate --world real --trace FILE` and `palm run --record FILE` make recordings"
         )
     return ", found something else; `palm run --record FILE` and `palm simulate --world real --trace FILE` make one"
@@ -191,10 +191,10 @@ def _process(name: str, number: int, one: RecordLine) -> ProcessRecord:
 
 
 def delays(processes: Iterable[ProcessRecord]) -> Iterator[tuple[bool, int]]:
-    """For each frame that both ends recorded: whether both are on one host, and how long it took (ns).
+    """For each frame that both ends recorded, yield whether both ends are on the same host, and its delay (ns).
 
-    Clocks of different machines are not related. Their offset is chosen so that the fastest frames in both directions
-    take equally long, as NTP does it.
+    The clocks of different machines are unrelated. As in NTP, their offset is chosen so that the fastest frames in both
+    directions take equally long.
     """
     where: dict[str, ProcessRecord] = {}
     waiting: dict[tuple[str, str, int], list[int]] = {}
@@ -217,6 +217,6 @@ def delays(processes: Iterable[ProcessRecord]) -> Iterator[tuple[bool, int]]:
         if src.machine != dst.machine:
             there, back = quickest[src.machine, dst.machine], quickest.get((dst.machine, src.machine))
             if back is None:
-                continue  # nothing to set the clocks by
+                continue  # the clock offset is unknown
             took -= (there - back) // 2
         yield src.host == dst.host, max(0, took)

@@ -1,4 +1,4 @@
-"""Stores rows of numbers and repeated words in eight bytes for each field, as a recording has millions."""
+"""A compact table of integers and repeated strings, with eight bytes per field. A recording has millions of rows."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ Row = TypeVar("Row", bound=tuple[Any, ...])
 
 
 class Rows(Generic[Row]):
-    """`kind` is a named tuple. `words` are the indices of its text fields."""
+    """Rows of the named tuple `kind`. `words` lists the indices of its string fields."""
 
     __slots__ = ("_kind", "_numbers", "_places", "_width", "_words")
 

@@ -22,8 +22,8 @@ from tests.support.etcd import free_ports
 PRIMES = str(Path(__file__).parents[2] / "examples" / "parallel" / "primes.py")
 
 
-def test_ps_lists_who_lives(letters: Cluster) -> None:
-    """--json: one entry an instance, with what it serves, where, since when and how it stands."""
+def test_ps_lists_live_instances(letters: Cluster) -> None:
+    """With --json there is one entry per instance, with its functions, host, age and state."""
     [entry] = json.loads(letters.palm("ps", "--json").stdout)
     assert (entry["server"], entry["host"], entry["state"]) == ("letters", socket.gethostname(), "idle")
     assert "shout" in entry["functions"] and entry["address"].startswith("tcp://127.0.0.1:")
@@ -32,14 +32,14 @@ def test_ps_lists_who_lives(letters: Cluster) -> None:
 
 
 def test_ps_prints_a_table_for_people(letters: Cluster) -> None:
-    """Without --json; through a pipe nothing is cut."""
+    """Nothing is truncated when the output is a pipe."""
     said = letters.palm("ps").stdout.decode()
     assert "in flight" in said and "letters" in said and "shout" in said and "idle" in said
 
 
 @pytest.mark.parametrize(("width", "lines"), [(80, 4), (PIPE_WIDTH, 2)])
 def test_ps_can_be_read_on_a_terminal_of_any_usual_width(width: int, lines: int) -> None:
-    """Every word of it is whole: the head and an instance take a line each, or two where they have to."""
+    """No word is split. The heading and each instance take one line, or two if necessary."""
     entry = {
         "server": "letters",
         "instance": "4c5d4279575865828b7a-j",
@@ -62,8 +62,8 @@ def test_ps_can_be_read_on_a_terminal_of_any_usual_width(width: int, lines: int)
     assert words | {"up,", "down", "server", "instance", "functions"} <= {*said.split()}
 
 
-def test_ps_says_when_nobody_lives() -> None:
-    """An empty list, and a hint for people; that is no error."""
+def test_ps_reports_an_empty_cluster() -> None:
+    """It prints an empty list or a hint, and succeeds."""
     with cluster() as made:
         assert json.loads(made.palm("ps", "--json").stdout) == []
         done = made.palm("ps")
@@ -71,13 +71,13 @@ def test_ps_says_when_nobody_lives() -> None:
         assert b"no server is registered in namespace 'palm'" in done.stderr
 
 
-def test_ps_shows_other_namespaces_not_at_all(letters: Cluster) -> None:
+def test_ps_leaves_out_other_namespaces(letters: Cluster) -> None:
     """A namespace is a cluster of its own."""
     assert json.loads(letters.palm("ps", "--json", "--namespace", "elsewhere").stdout) == []
 
 
 def test_ps_shows_a_working_and_a_silent_instance_as_they_are() -> None:
-    """One is busy in a function for some time, the other was stopped: nothing is made up about it."""
+    """One instance is busy in a function. The other is stopped, and no figures are shown for it."""
     with cluster() as made:
         busy, stopped = made.serve("--name", "busy"), made.serve("--name", "stopped")
         made.start("call", "busy.nap", "60")
@@ -90,7 +90,7 @@ def test_ps_shows_a_working_and_a_silent_instance_as_they_are() -> None:
             os.kill(stopped.pid, signal.SIGCONT)
         assert entries["busy"]["in_flight"] == 1 and "in nap for" in entries["busy"]["detail"]
         assert busy.pid == entries["busy"]["pid"]
-        # Its lease lasts for some seconds: then it is not listed any more, which is as true.
+        # Once its lease expires after a few seconds, it is correctly no longer listed.
         if "stopped" in entries:
             assert entries["stopped"]["state"] == "unreachable" and entries["stopped"]["in_flight"] is None
             assert "silent for" in entries["stopped"]["detail"]
@@ -98,7 +98,7 @@ def test_ps_shows_a_working_and_a_silent_instance_as_they_are() -> None:
 
 
 def test_ps_shows_a_stopped_instance_as_unreachable() -> None:
-    """It holds its lease still, and answers nobody."""
+    """It still holds its lease, but does not answer."""
     with cluster() as made:
         stopped = made.serve()
         os.kill(stopped.pid, signal.SIGSTOP)
@@ -123,20 +123,20 @@ run_server(Stuck, "stuck")
 def test_ps_tells_a_stuck_instance_from_one_that_cannot_be_reached(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """Its process answers the heartbeats of the wire, and nothing that Python would have to say."""
+    """A stuck process answers ZeroMQ's own heartbeats, but nothing that needs Python."""
     script = tmp_path / "stuck.py"
     script.write_text(STUCK)
     with cluster() as made:
         server = made.serve(script=str(script))
         made.start("call", "stuck.search", "x")
         server.wait_for("searching")
-        # Here: it has a lease's few seconds left, which a new process may need to start on a busy machine.
+        # Survey in this process: the lease lasts only a few seconds, which a new process may need just to start.
         assert main(["ps", "--json", "--etcd", made.endpoint]) == 0
         [entry] = json.loads(capsys.readouterr().out)
         assert entry["state"] == "stuck" and "holds the GIL" in entry["detail"]
 
 
-def test_ps_shows_who_leads() -> None:
+def test_ps_shows_the_leader() -> None:
     """Role and term of each instance of a parallel server."""
     with cluster() as made:
         for _ in range(2):
@@ -153,8 +153,9 @@ def test_ps_shows_who_leads() -> None:
 
 
 def test_ps_says_that_a_server_has_no_leader_and_why() -> None:
-    """The latest term counts: who led before may be silent. Functions of equal instances need no leader, their store
-    does. Where nobody answers, it is not known whether somebody leads."""
+    """The latest term counts, so an earlier leader may be silent. A `RegisteredServer` needs a leader only for its
+    store. If no instance answers, it is unknown whether there is a leader.
+    """
 
     def entry(server: str, term: int, state: str, kind: str = "ButterflyServer") -> InstanceStatus:
         instance = Instance(
@@ -179,14 +180,14 @@ def test_ps_says_that_a_server_has_no_leader_and_why() -> None:
 
 
 def test_ps_without_a_registry_is_one_line() -> None:
-    """The endpoint, and the way out; exit code 1."""
+    """The error names the endpoint and how to fix it, and the exit code is 1."""
     endpoint = f"127.0.0.1:{free_ports(1)[0]}"
     done = palm("ps", "--etcd", endpoint)
     assert (done.returncode, done.stdout, done.stderr.count(b"\n")) == (1, b"", 1)
     assert endpoint.encode() in done.stderr
 
 
-def test_ages_are_said_in_the_unit_that_fits() -> None:
+def test_ages_use_the_largest_unit_that_fits() -> None:
     """Two units at most."""
     assert [age(seconds) for seconds in (0.4, 59, 200, 18_130, 187_300)] == ["0s", "59s", "3m20s", "5h02m", "2d04h"]
 
@@ -196,8 +197,8 @@ def _state(made: Cluster, server: str) -> str:
     return next((str(entry["state"]) for entry in entries if entry["server"] == server), "")
 
 
-def test_a_certificate_that_is_not_there_is_one_line() -> None:
-    """Of every client: its thread has not begun anything yet."""
+def test_a_missing_certificate_is_a_one_line_error() -> None:
+    """The error comes before the client's thread has started anything."""
     done = palm("ps", "--etcd", "127.0.0.1:1", "--ca", "no-such.pem")
     said = done.stderr.decode()
     assert (done.returncode, said) == (1, "palm ps: ca file 'no-such.pem' cannot be read: No such file or directory\n")

@@ -18,7 +18,7 @@ from tests.support.cluster import Cluster
 
 
 def test_top_stays_on_a_terminal_and_shows_what_runs(letters: Cluster) -> None:
-    """Ctrl-C ends it, and is no error."""
+    """Ctrl-C ends it with exit code 0."""
     busy = letters.start("call", "letters.nap", "60")
     ours, theirs = pty.openpty()
     words = command("top", "--etcd", letters.endpoint)
@@ -40,8 +40,8 @@ def test_top_stays_on_a_terminal_and_shows_what_runs(letters: Cluster) -> None:
     busy.kill()
 
 
-def test_top_through_a_pipe_is_one_look(letters: Cluster) -> None:
-    """With the last errors."""
+def test_top_prints_once_to_a_pipe(letters: Cluster) -> None:
+    """The output includes the last errors."""
     letters.palm("call", "letters.doze", "x")  # others may wait behind a nap
     said = letters.palm("top").stdout.decode()
     assert said.startswith("palm: 1 instance, 1 ") and "letters.shout" in said
@@ -50,7 +50,7 @@ def test_top_through_a_pipe_is_one_look(letters: Cluster) -> None:
     assert re.search(r"s ago, letters\.doze: .*letters\.py, line \d+: ValueError: could not convert", error)
 
 
-def test_many_troubles_and_jobs_leave_room_for_functions() -> None:
+def test_many_problems_and_jobs_leave_room_for_functions() -> None:
     silent = [
         InstanceStatus(Instance(server="s", peer=Peer(str(number)), address="", functions=("f",)))
         for number in range(1000)

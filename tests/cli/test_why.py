@@ -1,4 +1,4 @@
-"""`palm why`: what jobs of other processes wait for."""
+"""`palm why` and `palm cancel` with the jobs of another process."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.support.cluster import Cluster, wait_until
 
 
 def test_why_names_what_jobs_of_all_clients_wait_for(letters: Cluster) -> None:
-    """A server that is not there, a slow function, and a caller who takes no results. Another job goes on."""
+    """Covers a missing server, a slow function, a caller that takes no results, and a job that is making progress."""
     found: dict[str, dict[str, Any]] = {}
 
     def look() -> bool:

@@ -1,4 +1,4 @@
-"""The last hour of the page, and the gateways that it outlasts."""
+"""The dashboard's history of the last hour, across restarts of the gateway."""
 
 from __future__ import annotations
 
@@ -31,8 +31,8 @@ def minutes(hour: History, now_s: float) -> dict[int, Any]:
     return {int(at) - int(NOON // 60): one for at, one in json.loads(hour.as_json(now_s)).items()}
 
 
-def test_a_minute_says_how_much_of_it_was_watched(tmp_path: Path) -> None:
-    """So a gateway that begins in the middle of one shows the right rates; what is an hour old is gone."""
+def test_each_minute_records_how_long_it_was_observed(tmp_path: Path) -> None:
+    """Rates are right if the gateway starts in the middle of a minute. Minutes older than an hour are dropped."""
     hour = History(tmp_path / "hour")
     for at_s, ended, failed in ((50, 1000, 9), (55, 1010, 9), (70, 1010, 9), (80, 1025, 12)):
         hour.record(totals(ended, failed), NOON + at_s)
@@ -42,8 +42,8 @@ def test_a_minute_says_how_much_of_it_was_watched(tmp_path: Path) -> None:
     assert list(minutes(hour, NOON + 60 * MINUTES)) == [1]
 
 
-def test_a_gateway_goes_on_with_the_hour_of_the_last(tmp_path: Path) -> None:
-    """It does not know what was meanwhile; and a file that is none costs only what was in it."""
+def test_a_gateway_continues_the_previous_history(tmp_path: Path) -> None:
+    """The time between the two gateways stays empty. An unreadable file only loses its own contents."""
     path = tmp_path / "new/hour"
     before = History(path)
     for at_s, ended in ((0, 0), (10, 7)):
@@ -58,8 +58,8 @@ def test_a_gateway_goes_on_with_the_hour_of_the_last(tmp_path: Path) -> None:
         assert minutes(History(path), NOON) == {}
 
 
-def test_the_hour_outlasts_gateways(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    """On real processes: one that is told to stop, and one that is killed."""
+def test_history_survives_restarts(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    """Uses real processes: one gateway is stopped, and one is killed."""
     monkeypatch.setenv("PALM_DLQ", str(tmp_path))
 
     def ended(served: Served) -> int:
@@ -88,8 +88,8 @@ def test_the_hour_outlasts_gateways(monkeypatch: pytest.MonkeyPatch, tmp_path: P
 
 
 @in_loop
-async def test_a_write_that_was_cancelled_is_over_before_the_next(tmp_path: Path) -> None:
-    """Its thread goes on, and would take the file from a gateway that ends in this moment."""
+async def test_a_cancelled_write_finishes_before_the_next(tmp_path: Path) -> None:
+    """Otherwise its thread, which keeps running, would race with the final write at shutdown."""
     path = tmp_path / "hour"
     os.mkfifo(path.with_suffix(f".{os.getpid()}"))  # a write waits for its reader
     watch = ClusterWatch(AsyncClient("127.0.0.1:1"), History(path))

@@ -1,4 +1,4 @@
-"""What Prometheus reads: by server and function, and never less than before."""
+"""`/metrics` on real processes, and with instances of earlier releases."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def scrape(served: Served) -> str:
 
 
 def test_functions_are_counted_and_timed(served: Served) -> None:
-    """On real processes: messages, errors, and where their time went."""
+    """Messages, errors, queue time and function time are reported for a real server."""
     scrape(served)
     job = "0.1\n" * 4
     for function, body in (("nap", job), ("odd", "1\n2\n3")):
@@ -48,8 +48,8 @@ def test_functions_are_counted_and_timed(served: Served) -> None:
     assert 'palm_instances{server="letters",state="idle"} 1' in text
 
 
-def test_the_grafana_board_asks_for_what_there_is(served: Served) -> None:
-    """Each metric, and each label that it is selected or added up by, in a real answer."""
+def test_the_grafana_dashboard_queries_only_existing_series(served: Served) -> None:
+    """Every metric and label that it queries appears in a real response."""
     urllib.request.urlopen(f"{served.url}/call/letters.echo", b"x", timeout=20).read()
     text = scrape(served)
     board = json.loads(BOARD.read_text())
@@ -64,7 +64,7 @@ def test_the_grafana_board_asks_for_what_there_is(served: Served) -> None:
         assert labels and labels <= set(re.findall(r'(\w+)="', given[1])), query
 
 
-def standing(life: str, ended: int, *, old: bool = False) -> InstanceStatus:
+def status(life: str, ended: int, *, old: bool = False) -> InstanceStatus:
     counts = FunctionCounts("f", ended, 0, 1, 10 * ended, 5 * ended, (0, ended))
     instance = Instance(server="letters", peer=Peer(life), address="", functions=("f",))
     pong = Pong(1, in_flight=1, handled=ended)
@@ -72,29 +72,29 @@ def standing(life: str, ended: int, *, old: bool = False) -> InstanceStatus:
 
 
 def test_totals_do_not_shrink_when_instances_go() -> None:
-    """Nor does a new gateway count what was before it."""
+    """A new gateway also leaves out what was counted before it started."""
     totals = ActivityTotals()
     seen = []
-    for standings in (
-        [standing("one", 1000)],
-        [standing("one", 1010)],
-        [standing("one", 1010), standing("two", 5)],  # a new one brings all that it has done
-        [standing("two", 6)],
-        [standing("two", 6)._replace(pong=None)],  # it is stuck
-        [standing("two", 8)],
+    for statuss in (
+        [status("one", 1000)],
+        [status("one", 1010)],
+        [status("one", 1010), status("two", 5)],  # a new instance counts from its start
+        [status("two", 6)],
+        [status("two", 6)._replace(pong=None)],  # it is stuck
+        [status("two", 8)],
         [],
     ):
-        totals.record(standings)
+        totals.record(statuss)
         seen.append((totals.of["letters", "f"].ended, totals.of["letters", "f"].in_flight))
     assert seen == [(0, 1), (10, 1), (15, 2), (16, 1), (16, 0), (18, 1), (18, 0)]
     assert totals.of["letters", "f"].by_length == (0, 18)
 
 
 def test_an_instance_of_an_earlier_release_is_counted_as_a_whole() -> None:
-    """It says nothing of its functions."""
+    """Release 0.1.0 has no counts per function."""
     totals = ClusterTotals()
     for ended in (3, 7):
-        observation = Observation([standing("old", ended, old=True)], {})
+        observation = Observation([status("old", ended, old=True)], {})
         totals.record(observation, ended)
     text = exposition(observation, totals)
     assert read(text, "palm_messages_total", "") == 4

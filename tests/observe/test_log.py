@@ -1,4 +1,4 @@
-"""The last log records of an instance: bounded, filtered, and of that instance alone."""
+"""The log buffer of an instance: its bounds, its filters, and which records it gets."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from palm.observe.log_ring import MAX_TEXT_LENGTH, RING, LogLine, LogRing
 
 
 def test_a_ring_keeps_the_last_records_and_cuts_long_ones() -> None:
-    """However many there were."""
+    """The buffer is bounded in the number and the length of its records."""
     ring = LogRing(3)
     for number in range(10):
         ring.add(LogLine(number, logging.INFO, "x", str(number)))
@@ -17,8 +17,8 @@ def test_a_ring_keeps_the_last_records_and_cuts_long_ones() -> None:
     assert len(ring.query()[-1].text) == MAX_TEXT_LENGTH
 
 
-def test_records_go_to_the_ring_at_hand() -> None:
-    """And nowhere, where there is none."""
+def test_records_go_to_the_current_ring() -> None:
+    """If there is no current buffer, the record is not kept."""
     one, two = LogRing(), LogRing()
     log = logging.getLogger("test.ring")
     log.warning("nobody's")
@@ -31,8 +31,8 @@ def test_records_go_to_the_ring_at_hand() -> None:
     assert [(line.text, line.trace, line.level) for line in two.query()] == [("second", "abc", logging.WARNING)]
 
 
-def test_a_format_that_does_not_fit_is_kept_as_it_is() -> None:
-    """A ring that raises would make the user's mistake worse."""
+def test_a_bad_format_string_is_kept_unformatted() -> None:
+    """The buffer does not raise on top of the user's mistake."""
     ring = LogRing()
     RING.set(ring)
     record = logging.LogRecord("x", logging.WARNING, "x.py", 1, "%d words", ("many",), None)
@@ -43,8 +43,8 @@ def test_a_format_that_does_not_fit_is_kept_as_it_is() -> None:
     assert [line.text for line in ring.query()] == ["%d words"]
 
 
-def test_filters_add_up() -> None:
-    """Level, text, trace, and of those the last."""
+def test_filters_combine() -> None:
+    """Level, text and trace are applied first, and then the limit."""
     ring = LogRing()
     for number, (level, text, trace) in enumerate([(20, "a b", ""), (30, "a c", "t"), (40, "a", "t"), (30, "c", "t")]):
         ring.add(LogLine(number, level, "x", text, trace=trace))

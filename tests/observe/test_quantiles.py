@@ -10,7 +10,7 @@ from palm.observe.quantiles import Quantiles
 
 @given(st.lists(st.integers(0, 2**50), min_size=1), st.sampled_from([0.5, 0.9, 0.99, 1.0]))
 def test_quantiles_are_near_and_never_too_small(values: list[int], share: float) -> None:
-    """Against the sorted list."""
+    """The estimates are compared with the sorted list."""
     quantiles = Quantiles()
     for value in values:
         quantiles.add(value)
@@ -18,8 +18,8 @@ def test_quantiles_are_near_and_never_too_small(values: list[int], share: float)
     assert exact <= quantiles.at(share) <= exact + exact // 8
 
 
-def test_many_of_one_value_count_as_many() -> None:
-    """And of none, every quantile is 0."""
+def test_a_value_can_be_added_many_times_at_once() -> None:
+    """Without any values, every quantile is 0."""
     quantiles = Quantiles()
     assert quantiles.at(0.5) == 0
     quantiles.add(5, 98)

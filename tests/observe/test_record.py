@@ -1,4 +1,4 @@
-"""Recordings: what is written is read, frames find their other end, and what is no recording is refused by its line."""
+"""Recordings: round trips, matching frames between processes, and errors for invalid files."""
 
 from __future__ import annotations
 
@@ -23,8 +23,8 @@ def refused(*lines: bytes) -> str:
     return str(error.value)
 
 
-def test_what_was_written_is_read() -> None:
-    """Lines of several processes, one after another, in one file."""
+def test_a_recording_reads_back() -> None:
+    """One file holds the lines of several processes."""
     handled, used = Handled(5, "burn", 20, 19, 0), Used(9, 100, 3, 4)
     other = RecordLine("2@m", palm=VERSION, host="two", machine="m", cores=2)
     lines = [
@@ -40,14 +40,14 @@ def test_what_was_written_is_read() -> None:
 
 
 def test_several_files_are_one_recording() -> None:
-    """Machines that share no disk write one each."""
+    """Machines without a shared disk write one file each."""
     other = RecordLine("2@n", palm=VERSION, host="n", machine="n", cores=4)
     assert [one.cores for one in read({"a": [line_of(FIRST)], "b": [line_of(other)]})] == [2, 4]
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
-def test_a_recording_that_an_editor_has_saved_is_the_same(encoding: str) -> None:
-    """On Windows, with a blank line at its end."""
+def test_a_recording_saved_by_an_editor_reads_the_same(encoding: str) -> None:
+    """It has Windows line endings and a trailing blank line."""
     text = (line_of(FIRST) + line_of(RecordLine("1@m", used=[Used(1, 2, 3, 4)]))).decode()
     saved = (text + "\n").replace("\n", "\r\n").encode(encoding)
     [one] = read({"a": [saved]})
@@ -55,7 +55,7 @@ def test_a_recording_that_an_editor_has_saved_is_the_same(encoding: str) -> None
 
 
 def test_a_recording_takes_less_memory_than_its_file() -> None:
-    """Of what it has most of: each row as it was, the same words once."""
+    """The most numerous rows are packed without loss, and each string is stored once."""
     sent = [
         Carried(1_797_571_159_215 + n, "97c7a665036f7e019acb", f"peer-{n % 3}", 86, 4_142_706_487) for n in range(999)
     ]
@@ -67,8 +67,8 @@ def test_a_recording_takes_less_memory_than_its_file() -> None:
     assert one.sent.bytes + one.handled.bytes < len(line)
 
 
-def test_what_is_no_recording_is_refused_by_its_line() -> None:
-    """Something else, a simulated trace, an older version, an empty file, one without its beginning, a torn one."""
+def test_an_invalid_file_is_rejected_with_its_line_number() -> None:
+    """Covers other files, a simulated trace, an older version, an empty file, a missing first line and a torn line."""
     assert refused(b"hello\n").startswith("run.jsonl:1: expected a recording (record/1), found something else")
     simulated = b'{"at": 1, "from": "a", "to": "b", "fate": "sent", "bytes": 3, "frame": "", "hash": ""}\n'
     assert "found the trace of a simulated run" in refused(simulated)
@@ -80,19 +80,19 @@ def test_what_is_no_recording_is_refused_by_its_line() -> None:
     assert "run.jsonl:2: expected a line of a recording" in refused(line_of(FIRST), b'{"process":"1@m","sent":[[1,')
     assert "run.jsonl:2: process '9@m' is unknown" in refused(line_of(FIRST), line_of(RecordLine("9@m")))
     wrong = line_of(RecordLine("1@m", handled=[Handled(1 << 63, "f", 1, 1, 1)]))
-    assert "run.jsonl:2: a number that no recording has" in refused(line_of(FIRST), wrong)
+    assert "run.jsonl:2: a number is out of range" in refused(line_of(FIRST), wrong)
 
 
-def test_frames_find_their_other_end_by_their_mark() -> None:
-    """Whatever was lost between, and whichever came first."""
+def test_sent_and_received_frames_are_matched_by_checksum() -> None:
+    """Lost frames and the order of the rows do not matter."""
     sent = [Carried(10, "a", "b", 50, 1), Carried(20, "a", "b", 50, 2), Carried(30, "a", "b", 50, 3)]
     came = [Carried(95, "a", "b", 50, 3), Carried(60, "a", "b", 50, 1)]
     assert sorted(delays([process("a", "m", sent, []), process("b", "m", [], came)])) == [(True, 50), (True, 65)]
 
 
 @given(st.integers(-(10**15), 10**15), st.lists(st.tuples(st.integers(0, 10**6), st.integers(0, 10**6)), min_size=1))
-def test_clocks_of_two_machines_are_set_by_their_quickest_frames(offset: int, jitters: list[tuple[int, int]]) -> None:
-    """However far apart they are, delays come out as they are, if the quickest ways there and back are alike."""
+def test_clock_offset_is_estimated_from_the_fastest_frames(offset: int, jitters: list[tuple[int, int]]) -> None:
+    """Delays are right for any clock offset, if the fastest delay is the same in both directions."""
     there, back = [0, *(one for one, _ in jitters)], [0, *(other for _, other in jitters)]
     base, start = 100_000, 10**16
     one = process(

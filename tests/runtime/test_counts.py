@@ -1,4 +1,4 @@
-"""What instances say of their functions to who surveys them, in simulated time."""
+"""The counts that instances report for their functions, in the simulator."""
 
 from __future__ import annotations
 
@@ -55,11 +55,11 @@ class Kinds(palm.RegisteredServer):
         ("beside", 0.4, 0.2),
         ("together", 0.4, 0.0),
         ("together_apart", 0.4, 0.0),
-        ("again", 0.0, 4.0),  # a pause between tries is no time in the function
+        ("again", 0.0, 4.0),  # a pause between tries is not function time
     ],
 )
-def test_time_is_told_apart_into_waiting_and_running(function: str, ran_s: float, waited_s: float) -> None:
-    """Of four messages that come at once, whichever way the function is run."""
+def test_time_is_split_into_queue_time_and_function_time(function: str, ran_s: float, waited_s: float) -> None:
+    """Four messages arrive together, for each way of running a function."""
     with simulate(Kinds, name="kinds", seed=1) as sim:
         client = sim.client(timeout=60)
         assert len(list(client.map([b"1"] * 4, f"kinds.{function}"))) == 4
@@ -81,8 +81,8 @@ class Fails(palm.RegisteredServer):
         raise KeyError("gone")
 
 
-def test_the_last_error_is_told_with_its_place() -> None:
-    """And when it was; on one line."""
+def test_the_last_error_includes_its_source_location() -> None:
+    """It is a single line, and comes with its age."""
     with simulate(Fails, name="fails", seed=1) as sim:
         client = sim.client(timeout=60)
         for function, said in (("plain", "ValueError: it is odd"), ("together", "KeyError: 'gone'")):
@@ -101,7 +101,7 @@ class Adds(palm.ReduceServer):
 
 
 def test_a_reduction_is_counted_and_says_why_it_failed() -> None:
-    """What is put together at the end counts, too."""
+    """The final merge is counted too."""
     with simulate(Adds, name="adds", seed=1) as sim:
         client = sim.client(timeout=60)
         sim.run(3)

@@ -1,4 +1,4 @@
-"""What people are told of a cluster, in simulated time: how instances stand, which jobs stand still, who leaves."""
+"""Surveying and draining instances, in the simulator."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ class Naps(RegisteredServer):
 
 
 def test_a_function_knows_its_message_and_its_deadline() -> None:
-    """And whose it is, where on its route, and how often it was sent."""
+    """It also knows the message's client, stage and attempt."""
     with simulate(Naps, name="naps", seed=1) as sim:
         client = sim.client()
         assert list(client.map([b""], "naps.knows")) == [b"1 None"]
@@ -40,8 +40,8 @@ def test_a_function_knows_its_message_and_its_deadline() -> None:
         assert many == b"1" and 4.9 < float(left) <= 5
 
 
-def test_instances_are_shown_as_they_stand() -> None:
-    """Whoever answers is not waited for: two heartbeats are enough."""
+def test_survey_reports_the_state_of_each_instance() -> None:
+    """If every instance answers, a survey takes only two heartbeats."""
     with simulate(Naps, name="naps", instances=3, seed=1) as sim:
         client, busy = sim.client(), sim.client()
         sim.run(3)
@@ -66,12 +66,12 @@ def test_instances_are_shown_as_they_stand() -> None:
         sim.freeze(next(one.instance.host for one in standings if one.state == "idle"), 8)
         sim.run(1)
         [frozen] = [one for one in client.survey() if one.state != "busy"]
-        assert frozen.state == "unreachable" and 2 < frozen.silent_s < 4, "what it said before is no answer"
+        assert frozen.state == "unreachable" and 2 < frozen.silent_s < 4, "its last answer is out of date"
         assert list(results) == [b"20"]
 
 
-def test_who_is_asked_to_leave_finishes_what_it_has() -> None:
-    """One instance or all of a server; others stay."""
+def test_a_drained_instance_finishes_its_messages() -> None:
+    """One instance or all of a server can be drained, and the others keep running."""
     with simulate(Naps, name="naps", instances=3, seed=1) as sim:
         client, other = sim.client(), sim.client()
         sim.run(3)
@@ -93,18 +93,18 @@ def test_who_is_asked_to_leave_finishes_what_it_has() -> None:
         counters = other.connect().host.transport.counters
         before = counters.frames_sent
         assert all(one.left for one in other.drain("naps")) and other.instances() == []
-        assert 4 < counters.frames_sent - before < 40, "who does not answer is asked again, twice a second"
+        assert 4 < counters.frames_sent - before < 40, "a silent instance is asked again twice a second"
 
 
-def test_who_has_nothing_to_do_leaves_at_once() -> None:
-    """Also where the client that asks is a new one, as `palm drain` is."""
+def test_an_idle_instance_drains_at_once() -> None:
+    """This also holds if the requesting client has just started, as in `palm drain`."""
     with simulate(Naps, name="naps", seed=1) as sim:
         sim.run(3)
         assert sim.client().drain("naps")[0].left and sim.now < 3.5
 
 
-def test_who_leaves_waits_a_second_for_a_registry_that_is_away() -> None:
-    """In all, whatever there is to be said."""
+def test_drain_waits_one_second_for_an_unavailable_registry() -> None:
+    """One second is the total for all of its requests to the registry."""
     with simulate(Naps, name="naps", seed=1) as sim:
         sim.run(3)
         sim.registry_down(60)
@@ -115,8 +115,8 @@ def test_who_leaves_waits_a_second_for_a_registry_that_is_away() -> None:
         assert not sim.instance("naps[0]").is_up
 
 
-def test_what_a_cancelled_job_has_not_begun_is_not_run() -> None:
-    """Also of functions with options, which wait in queues of their own."""
+def test_unstarted_messages_of_a_cancelled_job_do_not_run() -> None:
+    """This includes functions with options, which have queues of their own."""
     with simulate(Naps, name="naps", seed=1) as sim:
         client = sim.client()
         job = client.job([b"1"] * 20, "naps.nap_again", errors="yield")
@@ -131,8 +131,8 @@ def test_what_a_cancelled_job_has_not_begun_is_not_run() -> None:
 
 
 @pytest.mark.parametrize("durable", [False, True])
-def test_a_store_whose_last_server_leaves_goes_on_at_once_with_what_is_on_its_disk(durable: bool) -> None:
-    """Without one it begins anew, and says so in the registry: the next server need not wait for others."""
+def test_a_store_resumes_from_disk_after_its_last_instance_drains(durable: bool) -> None:
+    """Without a disk the store restarts empty and records that in the registry, so the next instance need not wait."""
     with simulate(Naps, name="naps", seed=1, durable=durable) as sim:
         store = sim.client(timeout=60).store("naps")
         store.set(b"v", "key")
@@ -145,7 +145,7 @@ def test_a_store_whose_last_server_leaves_goes_on_at_once_with_what_is_on_its_di
 
 
 def test_two_kinds_of_server_do_not_share_a_name() -> None:
-    """The second one says whose it is, and ends."""
+    """The second one exits with an error that names the first one's kind."""
 
     class Shared(ButterflyServer):
         def nap(self, seconds: bytes) -> bytes:

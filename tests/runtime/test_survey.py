@@ -1,4 +1,4 @@
-"""What is said of one instance, by what it answered."""
+"""The state of an instance, derived from its answers."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ QUIET = Pong(2, 0, 7, 1, 0, uptime_us=60_000_000)
 
 
 @pytest.mark.parametrize(
-    ("standing", "state", "detail"),
+    ("status", "state", "detail"),
     [
         (InstanceStatus(ONE, QUIET), "idle", ""),
         (InstanceStatus(ONE, QUIET._replace(in_flight=1)), "working", ""),
@@ -30,12 +30,12 @@ QUIET = Pong(2, 0, 7, 1, 0, uptime_us=60_000_000)
     ],
     ids=lambda one: one if isinstance(one, str) else "",
 )
-def test_how_an_instance_stands(standing: InstanceStatus, state: str, detail: str) -> None:
-    """In JSON too, where None stands for what only the instance itself can say."""
-    has_answered = standing.pong is not None
-    standing = standing._replace(instance=replace(ONE, started_ms=1_500), rate=0.25 if has_answered else None)
-    said = standing.as_dict(5.0)
+def test_state_and_detail_of_an_instance(status: InstanceStatus, state: str, detail: str) -> None:
+    """In the JSON form, values that only the instance knows are None if it does not answer."""
+    has_answered = status.pong is not None
+    status = status._replace(instance=replace(ONE, started_ms=1_500), rate=0.25 if has_answered else None)
+    said = status.as_dict(5.0)
     assert (said["state"], said["detail"][: len(detail) or None]) == (state, detail)
     assert [said["handled"], said["failed"]] == ([7, 1] if has_answered else [None, None])
     assert (said["age_s"], said["rate_per_s"]) == ((60, 0.2) if has_answered else (3.5, None))
-    assert said["silent_s"] == standing.silent_s
+    assert said["silent_s"] == status.silent_s

@@ -1,4 +1,4 @@
-"""Registry records: what is written reads back, and nothing else does."""
+"""Registry records: valid ones round-trip, and everything else is rejected."""
 
 from __future__ import annotations
 
@@ -69,8 +69,8 @@ def test_a_record_is_json_that_a_person_can_read() -> None:
     assert json.loads(encode_client(ClientRecord("me", "here"))) == {"name": "me", "host": "here"}
 
 
-def test_a_client_says_which_jobs_run() -> None:
-    """Who reads others' records may_send nothing that is malformed."""
+def test_a_client_record_round_trips() -> None:
+    """A malformed record decodes to None."""
     record = ClientRecord("me", "here", [JobRecord(3, "a.f -> b.g", 7, "no live instance of b", 20, 3, 5, True)])
     assert decode_client(encode_client(record)) == record
     for bad in (b"", b"[]", b'{"name": "me"}', b'{"name": "me", "host": "x", "jobs": [{}]}', b"[" * 100_000):
@@ -78,7 +78,7 @@ def test_a_client_says_which_jobs_run() -> None:
 
 
 def test_prefixes_end_with_a_slash() -> None:
-    """So that `one` does not find `one2`, nor cluster `a` cluster `a2`."""
+    """Server `one` must not match `one2`, nor cluster `a` cluster `a2`."""
     assert KEY.startswith(instances_prefix("palm", "one")) and KEY.startswith(instances_prefix("palm"))
     assert not instance_key("palm", "one2", PEER).startswith(instances_prefix("palm", "one"))
     for prefix in (cluster_prefix("palm"), instances_prefix("palm"), instances_prefix("palm", "one")):
@@ -129,9 +129,10 @@ def test_prefixes_end_with_a_slash() -> None:
         encode_instance(GOOD).replace(b'"pid":3', b'"pid":' + b"9" * 4_000),
     ],
 )
-def test_a_record_that_is_not_ours_is_none(value: bytes) -> None:
-    """Garbage, too large, another's name, functions that are no names, figures that are none: not believed, never
-    raised."""
+def test_an_invalid_record_is_none(value: bytes) -> None:
+    """Garbage, oversized records, mismatched names, invalid function names and invalid numbers decode to None without
+    raising.
+    """
     assert decode_instance(KEY, value) is None
 
 
@@ -148,19 +149,19 @@ def test_a_record_that_is_not_ours_is_none(value: bytes) -> None:
     ],
 )
 def test_a_record_under_a_foreign_key_is_none(key: str) -> None:
-    """The key must say what the record says."""
+    """The key and the record must name the same instance."""
     assert decode_instance(KEY, encode_instance(GOOD)) == GOOD
     assert decode_instance(key, encode_instance(GOOD)) is None
 
 
-def test_a_record_of_the_most_that_is_read_is_read() -> None:
+def test_a_record_of_the_maximum_size_is_read() -> None:
     """4 KiB, and not a byte more."""
     room = MAX_RECORD_BYTES - len(encode_instance(replace(GOOD, host="")))
     assert decode_instance(KEY, encode_instance(replace(GOOD, host="x" * room))) is not None
     assert decode_instance(KEY, encode_instance(replace(GOOD, host="x" * (room + 1)))) is None
 
 
-def test_a_peer_that_is_no_routing_id_is_none() -> None:
+def test_a_record_with_an_invalid_peer_id_is_none() -> None:
     """Names of servers and ids of peers are checked when they are read."""
     for peer in ("short", "x" * 65, "peer.00000000000", "peer-0000000000\n"):
         instance = replace(GOOD, peer=Peer(peer))
@@ -191,8 +192,8 @@ def test_any_json_in_any_field_is_read_or_refused(field: str, value: object) -> 
 
 @settings(max_examples=drawn(500))
 @given(st.binary(max_size=80))
-def test_any_bytes_are_no_record(value: bytes) -> None:
-    """None of them is believed, and none raises."""
+def test_arbitrary_bytes_are_not_a_record(value: bytes) -> None:
+    """Arbitrary bytes decode to None without raising."""
     assert decode_instance(KEY, value) is None
 
 

@@ -1,5 +1,4 @@
-"""Asks instances to drain, for a client: repeats that until each of them confirms it, and waits until they have
-left."""
+"""Asks instances to drain, repeats the request until each has confirmed it, and waits until they have left."""
 
 from __future__ import annotations
 
@@ -13,26 +12,33 @@ from palm.wire.secure_record import operator_key
 
 POLL_INTERVAL_NS = 50_000_000
 RESEND_AFTER_NS = 500_000_000
-"""How often an instance that has not answered is asked again (ns)."""
+"""How often the request is repeated to an instance that has not confirmed it."""
 
 
 class Departure(NamedTuple):
-    """`heard`: it has confirmed that it drains. `left`: it has left the registry."""
+    """The state of an instance that was asked to drain.
+
+    Attributes:
+        instance: Its record in the registry.
+        heard: Whether it has confirmed that it is draining.
+        left: Whether it has left the registry.
+    """
 
     instance: Instance
     heard: bool
     left: bool
 
 
-async def drain(engine: ClientEngine, server: str, life: str, patience: int) -> list[Departure]:
-    """Drain every instance of `server`, or the one whose peer id begins with `life`. Waits up to `patience` (ns) until
-    they have left. Raises NoSuchServer; BadRequest if `life` fits no instance or several, or if this client may not ask
-    for it; RegistryError."""
+async def drain(engine: ClientEngine, server: str, id_prefix: str, timeout_ns: int) -> list[Departure]:
+    """Drain every instance of `server`, or only the one whose id starts with `id_prefix`, and wait up to `timeout_ns`
+    for them to leave. Raises NoSuchServer, RegistryError, or BadRequest if the prefix does not match exactly one
+    instance or this client is not an operator.
+    """
     check_is_operator(engine, f"drain {server}")
-    chosen = choose_instances(await engine.instances(), server, life)
+    chosen = choose_instances(await engine.instances(), server, id_prefix)
     engine.directory.follow(server)
     host = engine.host
-    begin, said_at = host.now(), 0
+    begin, sent_at = host.now(), 0
     frame = (encode_control(Leave()),)
     heard: dict[Peer, None] = {}
     dialed: dict[Peer, None] = {}
@@ -44,14 +50,14 @@ async def drain(engine: ClientEngine, server: str, life: str, patience: int) -> 
                 dialed[peer] = None
                 if link.leaving:
                     heard[peer] = None
-        # Who was in the view and is not any more has left the registry.
+        # An instance that had a link and no longer has one has left the registry.
         left = [peer for peer in chosen if peer in dialed and peer not in links]
         now = host.now()
-        if len(left) == len(chosen) or now - begin >= patience:
+        if len(left) == len(chosen) or now - begin >= timeout_ns:
             return [Departure(one, peer in heard or peer in left, peer in left) for peer, one in chosen.items()]
         unheard = [peer for peer in chosen if peer in links and peer not in heard]
-        if unheard and now - said_at >= RESEND_AFTER_NS:
-            said_at = now
+        if unheard and now - sent_at >= RESEND_AFTER_NS:
+            sent_at = now
             for peer in unheard:
                 host.transport.send(peer, frame)
         await host.sleep(POLL_INTERVAL_NS)
@@ -66,14 +72,14 @@ def check_is_operator(engine: ClientEngine, action: str) -> None:
         )
 
 
-def choose_instances(instances: list[Instance], server: str, life: str) -> dict[Peer, Instance]:
+def choose_instances(instances: list[Instance], server: str, id_prefix: str) -> dict[Peer, Instance]:
     here = {one.peer: one for one in instances if one.server == server}
     if not here:
         known = sorted({one.server for one in instances})
         there = f"there are {', '.join(known)}" if known else "no server is registered"
         raise NoSuchServer(f"no live instance of server {server!r}{did_you_mean(server, known)}; {there}")
-    chosen = {peer: one for peer, one in here.items() if peer.startswith(life)}
-    if life and len(chosen) != 1:
+    chosen = {peer: one for peer, one in here.items() if peer.startswith(id_prefix)}
+    if id_prefix and len(chosen) != 1:
         found = len(chosen) or "no"
-        raise BadRequest(f"{found} instances of {server} begin with {life!r:.80}; there are {', '.join(here)}")
+        raise BadRequest(f"{found} instances of {server} begin with {id_prefix!r:.80}; there are {', '.join(here)}")
     return chosen

@@ -13,6 +13,8 @@ class MonitoringInbox:
     def __init__(self) -> None:
         self.on_cancel: Callable[[int], None] = lambda number: None
         """Called with the number of a job that an operator has cancelled."""
+        self.before_query: Callable[[], None] = lambda: None
+        """Sends this client's own report, so that a gateway's metrics include the calls that it has just answered."""
         self._queries: dict[int, dict[Peer, InstanceReport]] = {}
         self._last_number = 0
 
@@ -26,6 +28,7 @@ class MonitoringInbox:
     @contextmanager
     def open_query(self) -> Iterator[tuple[int, dict[Peer, InstanceReport]]]:
         """Yield a number for a `StatusQuery`, and a dictionary that collects its answers until the block ends."""
+        self.before_query()
         number = self._last_number = self._last_number + 1
         try:
             yield number, self._queries.setdefault(number, {})

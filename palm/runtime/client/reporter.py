@@ -7,6 +7,7 @@ registry record, and looks there for cancellations.
 
 from __future__ import annotations
 
+import logging
 from collections import deque
 from contextlib import suppress
 from typing import Hashable
@@ -62,6 +63,7 @@ class Reporter:
         self._polling: Task | None = None
         self._timer = host.call_at(host.now() + REPORT_INTERVAL_NS, self._on_timer)
         engine.inbox.on_cancel = self._cancel_job
+        engine.inbox.before_query = self._report
         engine.registration.on_renewed = self._poll_for_cancellations
         engine.on_closing = self._close
 
@@ -79,9 +81,10 @@ class Reporter:
         self._report()
 
     def _cancel_job(self, number: int) -> None:
-        if (job := self._engine.node.jobs.get(number)) is not None:
-            what = "the call" if job.endless else "the job"
-            self._engine.abort(number, JobCancelled(f"an operator cancelled {what} to {route_text(job.whole_route)}"))
+        if (job := self._engine.node.jobs.get(number)) is not None and not job.ended:
+            text = f"an operator cancelled the {'calls' if job.endless else 'job'} to {route_text(job.whole_route)}"
+            logging.getLogger("palm.client").warning(text)  # the errors of single messages do not say who cancelled
+            self._engine.abort(number, JobCancelled(text))
             self._report()
 
     # -- publishing ---------------------------------------------------------------------------------------------------
