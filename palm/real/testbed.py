@@ -231,6 +231,9 @@ class RealTestbed:
     def revoke(self, step: str, job: str) -> Done:
         return self.registry.administer(step, partial(revoke, members=self.collector.callers(job)))
 
+    def at_effects(self, fault: actions.OnEffects) -> Done:
+        raise AssertionError("`palm.real.capabilities.impossible` rejects these steps before the run")
+
     def arm(self, step: str, point: Point) -> Done:
         tokens = self._tokens[step]
         tokens.give(point.times)

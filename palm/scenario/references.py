@@ -9,10 +9,11 @@ from typing import Collection, NoReturn
 
 from palm.core.route import Branching
 from palm.errors import did_you_mean
-from palm.scenario.actions import ACTIONS, OnLink, OnProcesses, OnRegistry
+from palm.scenario.actions import ACTIONS, OnLink, OnProcesses, OnRegistry, OnService
 from palm.scenario.actions.links import Cut, Heal, Reset
 from palm.scenario.actions.processes import Cancel, Crash, DiskFull, Freeze, Point, Restart, Revoke, Scale, Upgrade
 from palm.scenario.actions.registry import Refuse, Secure
+from palm.scenario.actions.services import Intercept
 from palm.scenario.chaos import Chaos
 from palm.scenario.expectations import Bounded, Check, DeadlineHonest, InOrder, PerKeyOrder, Sighting
 from palm.scenario.model import Scenario
@@ -93,6 +94,7 @@ class _Names:
         self.asks_for_a_password = world.registry.auth is not None
         self.hosts = world.hosts
         self.servers = world.servers
+        self.services = world.services
         self.zones = list(dict.fromkeys(host.zone for host in world.hosts.values() if host.zone is not None))
         self.jobs = {job.id: job for job in scenario.load}
         self.steps = {step.id: step for step in scenario.script}
@@ -171,6 +173,14 @@ class _Names:
             case Point(server=str(server), name=name):
                 self.known("server", server, self.servers, at(node, "server"))
                 self.check_mark(name, at(node, "name"))
+            case Intercept(server=server, mistake=mistake):
+                if server is not None:
+                    self.known("server", server, self.servers, at(node, "server"))
+                if mistake is not None:
+                    at(node, "fault").place.refuse(mistake)
+            case _ if isinstance(step.action, OnService):
+                if step.action.service not in [service.url for service in self.services.values()]:
+                    self.known("service", step.action.service, self.services, at(node, "service"))
             case Heal(link=None):
                 pass
             case _ if isinstance(step.action, OnProcesses):

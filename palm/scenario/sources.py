@@ -128,3 +128,11 @@ RUN = Form(
     lambda: {"anyOf": [_IN_A_FILE, _PROGRAM]},
 )
 FUNCTION = Form("a function such as checks/colours.py:all_blue", _function, lambda: _IN_A_FILE)
+
+
+def _app(node: Node) -> Run:
+    file, name = _named(node, APP.expected)
+    return Run(find_at(node, file), name, None)
+
+
+APP = Form("a WSGI or ASGI application such as bank.py:app", _app, lambda: _IN_A_FILE)

@@ -34,6 +34,7 @@ from palm.scenario.forms import (
     whole,
 )
 from palm.scenario.names import LINK_PATTERN, LOCAL, parse_between
+from palm.scenario.services import ENV, SERVICES, ServiceBlock
 from palm.scenario.sources import RUN, Run
 from palm.scenario.yaml_strict import Node, Text, at
 from palm.sim import network
@@ -261,6 +262,11 @@ class WorldBlock:
         FieldKey("servers", map_of(_SERVER, least=1)),
     ]
     registry: Annotated[RegistryBlock, FieldKey("registry", block_of(RegistryBlock, "registry"))] = RegistryBlock()
+    services: Annotated[Mapping[str, ServiceBlock], FieldKey("services", SERVICES)] = field(
+        default_factory=lambda: MappingProxyType({})
+    )
+    env: Annotated[Mapping[str, str], FieldKey("env", ENV)] = field(default_factory=lambda: MappingProxyType({}))
+    """Environment variables for the run. `{folder}` in a value stands for a fresh directory."""
 
 
 # -- links ------------------------------------------------------------------------------------------------------------

@@ -13,6 +13,8 @@ from typing import Any
 from palm.core.route import parse_route
 from palm.errors import BadRequest, ScenarioError, did_you_mean
 from palm.scenario import yaml_strict
+from palm.scenario.actions import OnService
+from palm.scenario.actions.services import Intercept
 from palm.scenario.checks.judge import run_check
 from palm.scenario.checks.verdict import Verdict
 from palm.scenario.distributions import written
@@ -27,6 +29,7 @@ from palm.sim.cluster import Cluster
 from palm.sim.history import History
 from palm.sim.kernel import NANOSECONDS
 from palm.sim.network import Ends
+from palm.sim.services.service import find_service
 from palm.testing.recorder import Sent
 
 _DURATION_KEYS = {
@@ -101,6 +104,10 @@ def read_step(tree: Tree, cluster: Cluster) -> Step:
         for end in (ends.src, ends.dst):
             if end != "*" and not end.startswith("zone:") and members_meant(end) is None:
                 _check_name("host", end, hosts)
+    if isinstance(step.action, OnService):
+        find_service(cluster.world.kernel, step.action.service)
+    if isinstance(step.action, Intercept) and step.action.mistake:
+        raise BadRequest(step.action.mistake)
     if step.do in ("secure", "open", "revoke") and not cluster.can_be_secure:
         raise BadRequest(f"{step.do!r} needs a simulation that was created with can_be_secure=True")
     return step

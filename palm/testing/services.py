@@ -2,24 +2,18 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Callable
 from functools import cached_property
 from pathlib import Path
 from typing import Any
 
-from palm.errors import BadRequest
-from palm.sim.cluster import Cluster
-from palm.sim.kernel import NANOSECONDS
 from palm.sim.services.services import Services
-from palm.sim.user_code import sandbox
 from palm.sim.user_code.run_folder import create_run_folder
+from palm.testing.fault_controls import FaultControls
 
 
-class OutsideServices:
+class OutsideServices(FaultControls):
     """Simulated services that unchanged server code can reach. See docs/simulated-services.md."""
-
-    cluster: Cluster
 
     @cached_property
     def folder(self) -> Path:
@@ -43,8 +37,6 @@ class OutsideServices:
             BadRequest: When the URL is invalid or already served.
         """
         self._services.add_http(base_url, app)
-        if (module := sys.modules.get(getattr(app, "__module__", None) or "")) is not None:
-            sandbox.adopt(module)
 
     def redis(self, url: str = "redis://localhost:6379", **options: Any) -> Any:
         """Start an empty Redis server that the simulated servers can reach with redis-py.
@@ -74,7 +66,7 @@ class OutsideServices:
         Raises:
             BadRequest: When there is no such service, or the duration is negative.
         """
-        self._for(seconds, self._services.find(url).go_down)
+        self.inject("service.down", service=url, seconds=seconds)
 
     def service_slow(self, url: str, seconds: float, *, by: float) -> None:
         """Delay the requests to a service for a while. It executes them even if the client has timed out.
@@ -87,8 +79,7 @@ class OutsideServices:
         Raises:
             BadRequest: When there is no such service, or a duration is negative.
         """
-        service, delay_ns = self._services.find(url), _nanoseconds(by)
-        self._for(seconds, lambda: service.slow_down(delay_ns))
+        self.inject("service.slow", service=url, by=by, seconds=seconds)
 
     def lose_replies(self, url: str, seconds: float) -> None:
         """Have a service execute its requests for a while, but lose the replies.
@@ -100,18 +91,8 @@ class OutsideServices:
         Raises:
             BadRequest: When there is no such service, or the duration is negative.
         """
-        self._for(seconds, self._services.find(url).lose_replies)
+        self.inject("service.lose-replies", service=url, seconds=seconds)
 
     @cached_property
     def _services(self) -> Services:
         return Services(self.cluster.world)
-
-    def _for(self, seconds: float, begin: Callable[[], Callable[[], None]]) -> None:
-        kernel = self.cluster.world.kernel
-        kernel.call_at(kernel.now + _nanoseconds(seconds), begin())
-
-
-def _nanoseconds(seconds: float) -> int:
-    if not 0 <= seconds < float("inf"):
-        raise BadRequest(f"a duration must be a finite number of seconds, 0 or more, not {seconds!r}")
-    return round(seconds * NANOSECONDS)

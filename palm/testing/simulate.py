@@ -32,7 +32,7 @@ from palm.sim.user_code import sandbox
 from palm.sim.user_code.kept import modules_around
 from palm.sim.user_code.refused import RefusedCall, refused_in
 from palm.testing.clients import ClientProcess, RecordedAsyncClient, RecordedClient
-from palm.testing.fault_controls import NO_END_S, FaultControls
+from palm.testing.fault_controls import NO_END_S
 from palm.testing.recorder import Recorded
 from palm.testing.scripting import assert_check, read_block
 from palm.testing.services import OutsideServices
@@ -44,7 +44,7 @@ _QUOTED_CHARACTERS = 100
 """A failure caused by a refused call contains at least this much of the reason."""
 
 
-class Simulation(FaultControls, OutsideServices):
+class Simulation(OutsideServices):
     """A simulated cluster for a test. Use it in a `with` block. All times are simulated seconds.
 
     By default each instance runs on a host with the instance's name, such as `orders[0]`. Clients run on the host

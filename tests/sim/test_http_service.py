@@ -251,7 +251,7 @@ def test_another_protocol_is_refused_without_advice_about_http() -> None:
         (lambda sim: sim.http("http://bank/", wsgi_bank([])), "already serves http://bank"),
         (lambda sim: sim.redis("redis://bank:80"), "http service already listens on bank:80"),
         (lambda sim: sim.service_down("http://other", 1), "the services are: bank:80"),
-        (lambda sim: sim.lose_replies("http://bank", -1), "0 or more"),
+        (lambda sim: sim.lose_replies("http://bank", -1), "a time such as"),
     ],
 )
 def test_a_wrong_declaration_names_the_cause(sim, call, message) -> None:

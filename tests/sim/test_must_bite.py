@@ -13,11 +13,22 @@ from palm.scenario.run.simulation import Result, run
 from palm.scenario.scenario import parse
 
 SERVER = """
+import contextlib
+import os
+import urllib.request
+
 from palm import RegisteredServer
+
+def bank(environ, start_response):
+    start_response("200 OK", [])
+    return []
 
 class Marked(RegisteredServer):
     def work(self, message):
         self.mark("half")
+        if "BANK" in os.environ:
+            with contextlib.suppress(OSError):
+                urllib.request.urlopen(os.environ["BANK"], timeout=0.05)
         return message
 """
 WORLD = """
@@ -30,6 +41,7 @@ world:
   hosts: {edge: {zone: a}, one: {zone: a}, two: {zone: b}, idle: {zone: c}, spare: {zone: c}}
   servers:
     marked: {run: "marked.py:Marked", hosts: [one, two], functions: [work], memory: durable, service: 5ms, start: LATE}
+SERVICES
 links: [{between: "* <-> *", delay: 100us}]
 load:
   - id: main
@@ -45,6 +57,8 @@ script:
 MORE
 """
 STORES = "stores: [{id: kv, server: marked, clients: [edge, edge], operations: 20, pause: 100ms}]"
+SERVICES = """  services: {bank: {url: "http://bank", run: "marked.py:bank"}}
+  env: {BANK: "http://bank"}"""
 
 BITES: dict[str, list[tuple[str, str]]] = {
     "cut": [('link: "edge <-> one", for: 400ms', "")],
@@ -94,6 +108,15 @@ BITES: dict[str, list[tuple[str, str]]] = {
     "registry.drop-watch": [("", "")],
     "registry.refuse": [("for: 2s", 'at: 1200ms, do: restart, who: "marked[1]"')],
     "registry.unsure": [("writes: 1", 'at: 1200ms, do: restart, who: "marked[1]"')],
+    "service.down": [("service: bank, for: 400ms", "")],
+    "service.slow": [("service: bank, by: 20ms, for: 400ms", "")],
+    "service.lose-replies": [('service: "http://bank", for: 400ms', "")],
+    "intercept": [
+        ("effect: GET http://bank, fault: refuse, for: 400ms", ""),
+        ("effect: bank, fault: lose-reply, nth: 3, server: marked, for: 400ms", ""),
+        ("effect: bank, fault: delay, by: 20ms, for: 400ms", ""),
+        ("effect: bank, fault: freeze, by: 20ms, phase: after, for: 400ms", ""),
+    ],
     "secure": [("", "")],
     "open": [("", "at: 100ms, do: secure")],
     "revoke": [("job: main", "at: 100ms, do: secure")],
@@ -117,6 +140,7 @@ MISSES: dict[str, str] = {
 def under(step: str, more: str, folder: Path, *, late: str = "0s") -> Result:
     (folder / "marked.py").write_text(SERVER)
     text = WORLD.replace("LATE", late).replace("STEP", step)
+    text = text.replace("SERVICES", SERVICES if "bank" in step else "")
     text = text.replace("STORES", "" if late != "0s" else STORES)
     text = text.replace("MORE", f"  - {{id: also, {more}}}" if more else "")
     return run(parse(text, str(folder / "small.yaml")), 7)

@@ -165,12 +165,16 @@ KEYS: dict[str, dict[str, object]] = {
     "upgrade": {**WHO, "to": "examples/upgrade/greet.py:Old"},
     "scale": {"server": "echo", "to": 3},
     "point": {"name": "echoing", "effect": "wait", "by": 0.1},
+    **dict.fromkeys(["service.down", "service.lose-replies"], {"service": "bank", "seconds": 1}),
+    "service.slow": {"service": "http://bank", "by": 0.1, "seconds": 1},
+    "intercept": {"effect": "COMMIT", "fault": "crash"},
     "registry.lag-watch": {"by": 1, "seconds": 1},
 }
 
 
 def test_every_action_of_a_scenario_can_be_injected() -> None:
     with Simulation(registry={"members": 3, "auth": {"token": 60}}, can_be_secure=True, durable=True) as sim:
+        sim.http("http://bank", lambda environ, start_response: [])
         sim.serve(Echo, name="echo", instances=2)
         list(sim.client().map(numbers(2), "echo.echo"))
         for action in ACTIONS:

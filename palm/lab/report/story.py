@@ -9,6 +9,7 @@ from palm.core.route import Branching, Route
 from palm.scenario import actions
 from palm.scenario.actions.links import Heal, Reset
 from palm.scenario.actions.processes import Cancel, Crash, Point, Scale
+from palm.scenario.actions.services import Intercept
 from palm.scenario.checks.checkers import Verdict
 from palm.scenario.run.frame_log import FrameLog
 from palm.scenario.run.simulation import Result
@@ -97,6 +98,10 @@ def _victim(action: actions.Action, subjects: Sequence[str], touched: int) -> st
     match action:
         case Cancel(job=name) | Scale(server=name) | Point(name=name):
             return name
+        case Intercept(effect=text):
+            return repr(text)
+        case _ if isinstance(action, actions.OnService):
+            return action.service
         case Heal(link=None):
             return "all links"
         case _ if isinstance(action, actions.OnLink | Reset | Heal) and action.link is not None:

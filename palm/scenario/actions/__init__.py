@@ -40,6 +40,7 @@ from palm.scenario.actions.registry import (
     Secure,
     Unsure,
 )
+from palm.scenario.actions.services import Intercept, LoseReplies, ServiceDown, ServiceSlow
 
 OnLink = Cut | Hold | Slow | Lose | Twice | Shuffle | Throttle
 """Actions that put a `rule` on links."""
@@ -65,7 +66,11 @@ OnConnections = Reset | LagWatch | DropWatch
 """Actions that `begin` at both ends of connections."""
 EitherWay = Crash | Restart | Freeze | DiskFull
 """Those of `OnProcesses` that can also be done to the registry."""
-Action = OnLink | Heal | Reset | OnProcesses | Scale | Point | Cancel | Revoke | OnRegistry
+OnService = ServiceDown | ServiceSlow | LoseReplies
+"""Actions that `start` a fault of a simulated service."""
+OnEffects = OnService | Intercept
+"""Actions that need the simulator's view of what user code does."""
+Action = OnLink | Heal | Reset | OnProcesses | Scale | Point | Cancel | Revoke | OnRegistry | OnEffects
 
 ACTIONS: Mapping[str, type[Action]] = {
     "cut": Cut,
@@ -104,4 +109,8 @@ ACTIONS: Mapping[str, type[Action]] = {
     "secure": Secure,
     "open": Open,
     "revoke": Revoke,
+    "service.down": ServiceDown,
+    "service.slow": ServiceSlow,
+    "service.lose-replies": LoseReplies,
+    "intercept": Intercept,
 }

@@ -62,7 +62,7 @@ from palm.scenario.scenario import Scenario
 from palm.scenario.sources import Run
 from palm.sim.history import History, Interval
 from palm.sim.user_code.blame import said_by
-from palm.sim.user_code.server_files import load_function
+from palm.sim.user_code.server_files import load_function, services_reachable
 
 
 def judge(scenario: Scenario, history: History) -> list[CheckResult]:
@@ -205,7 +205,8 @@ def _keys(job: JobBlock, part: str, seed: int) -> list[bytes]:
 
 def _custom(function: Run, history: History) -> CheckResult:
     try:
-        wrong = load_function(function.file, function.class_name)(history)
+        with services_reachable(history.seed):
+            wrong = load_function(function.file, function.class_name)(history)
     except AssertionError as error:
         wrong = said_by(error, function.file)
     except Exception as error:  # whatever a user's check raises is shown as one error

@@ -6,13 +6,15 @@ from functools import partial
 from typing import Callable, Mapping, Sequence
 
 from palm.fake_etcd.values import EtcdRefused
-from palm.scenario.actions import InProcess, OnConnections
+from palm.scenario.actions import InProcess, OnConnections, OnEffects
 from palm.scenario.actions.processes import Point
+from palm.scenario.actions.services import Intercept
 from palm.scenario.administration import revoke
 from palm.scenario.primitives import Done
 from palm.scenario.run.faults import SimConnections, SimProcess, SimRegistryFaults, with_leader
 from palm.scenario.run.points import Points
 from palm.scenario.run.server_classes import class_of
+from palm.scenario.run.services import Interceptor, fail_service
 from palm.scenario.sources import Run
 from palm.sim.cluster import Cluster, SimInstance
 from palm.sim.history import Entry, is_of
@@ -113,6 +115,11 @@ class SimTestbed:
         for disk in disks:
             disk.full = True
         return Done(lambda: sum(disk.refused for disk in disks) - before, tuple(disk.free for disk in disks))
+
+    def at_effects(self, fault: OnEffects) -> Done:
+        if isinstance(fault, Intercept):
+            return Interceptor(self._cluster, fault).done
+        return fail_service(self._cluster, fault)
 
     def arm(self, step: str, point: Point) -> Done:
         self._points.arm(step, point)

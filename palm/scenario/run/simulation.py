@@ -10,6 +10,7 @@ import re
 import time
 from dataclasses import dataclass, replace
 from functools import partial
+from pathlib import Path
 from typing import TYPE_CHECKING, Callable, Mapping
 
 from palm.errors import BadRequest, HarnessError, ScenarioError, StartFailed
@@ -25,6 +26,7 @@ from palm.scenario.names import LOCAL
 from palm.scenario.run.chaos import with_chaos
 from palm.scenario.run.job_load import JobLoad
 from palm.scenario.run.server_classes import class_of, prepare
+from palm.scenario.run.services import environment, start_services
 from palm.scenario.run.sim_testbed import SimTestbed
 from palm.scenario.run.steps import Script
 from palm.scenario.run.store_load import StoreLoad
@@ -38,6 +40,7 @@ from palm.sim.recorder import ClientInstrument
 from palm.sim.timing import default_link, default_service_time
 from palm.sim.user_code import sandbox
 from palm.sim.user_code.blame import raised_at
+from palm.sim.user_code.journal import files_restored
 from palm.sim.user_code.refused import refused_in
 
 if TYPE_CHECKING:
@@ -116,7 +119,12 @@ def run(
     records frames for a report."""
     prepare(scenario)
     # Many runs in a row must not fill the terminal with what their functions raise, often on purpose.
-    with sandbox.installed(), unprinted("palm.server"):
+    with (
+        files_restored(lock=Path(scenario.file or "")),
+        environment(scenario.world.env),
+        sandbox.installed(),
+        unprinted("palm.server"),
+    ):
         scenario, drawn = with_chaos(scenario, seed)
         running = _Run(scenario, seed, trace, wrap, frame_log)
         try:
@@ -148,7 +156,12 @@ class _Run:
             self._cluster.wrap = wrap
         self._frame_log = self._cluster.world.network.observer = frame_log
         self._build_network()
-        self._build_servers()
+        try:
+            start_services(scenario, self._cluster.world)
+            self._build_servers()
+        except BaseException:  # raised again, after the services' addresses have been released
+            self.close()
+            raise
         zones = {name: host.zone or "" for name, host in scenario.world.hosts.items()}
         testbed = SimTestbed(
             self._cluster, lambda job: sum(load.cancel() for load in self._loads if load.job.id == job)

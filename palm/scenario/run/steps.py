@@ -158,6 +158,8 @@ class Script(Generic[A]):
                 self._heal_links(step, action)
             case Point():
                 self._follow(step, self._testbed.arm(step.id, action))
+            case _ if isinstance(action, actions.OnEffects):
+                self._follow(step, self._testbed.at_effects(action))
             case _ if isinstance(action, actions.OnLink):
                 rule = self._testbed.lay(action.link, action.rule(), step.id)
                 self._follow(step, Done(lambda: rule.bitten, (partial(self._testbed.lift, rule),)))

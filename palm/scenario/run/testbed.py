@@ -5,7 +5,7 @@ from __future__ import annotations
 
 from typing import Mapping, Protocol, Sequence
 
-from palm.scenario.actions import InProcess, OnConnections
+from palm.scenario.actions import InProcess, OnConnections, OnEffects
 from palm.scenario.actions.processes import Point
 from palm.scenario.primitives import A, Done, InstanceFaults, RegistryFaults
 from palm.sim.history import Entry
@@ -48,6 +48,10 @@ class Testbed(InstanceFaults[A], Protocol[A]):
 
     def at_connections(self, step: str, fault: OnConnections) -> Done:
         """Begin the action at the connections of all processes."""
+        ...
+
+    def at_effects(self, fault: OnEffects) -> Done:
+        """Begin a fault of a simulated service, or wait for an effect of user code."""
         ...
 
     def arm(self, step: str, point: Point) -> Done:

@@ -71,7 +71,7 @@ class Connection:
         service, effect = self._service, None
         if request.description:
             effect = effects.begin(service.kind, request.description, writes=request.writes, takes_time=blocks)
-        service.requests += 1
+            service.requests += 1
         fault = None if effect is None else effect.fault
         if isinstance(fault, Refuse) or self.is_reset:
             self._reset()

@@ -8,10 +8,13 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
 from typing import NamedTuple, Protocol
+from urllib.parse import SplitResult, urlsplit
 
+from palm.errors import BadRequest
 from palm.sim.kernel import Kernel
 
 LOOPBACK = "127.0.0.1"
+DEFAULT_PORTS = {"http": 80, "https": 443, "redis": 6379, "rediss": 6379}
 
 
 class Request(NamedTuple):
@@ -58,10 +61,11 @@ class Service:
         name: `host:port`.
         kind: The kind of effect that its requests are.
         accept: Creates the session for a new connection.
+        aliases: The names by which faults can refer to it.
         outages: While above 0, connections are refused.
         delays_ns: Each request takes longer by their sum.
         reply_losses: While above 0, requests are executed but their replies are lost.
-        requests: Number of requests that clients have tried to send, including refused connections.
+        requests: Number of requests so far, plus the connections that an outage refused or reset.
         resets: For each open connection, the function that resets it.
     """
 
@@ -69,6 +73,7 @@ class Service:
     kind: str
     kernel: Kernel
     accept: Callable[[Client], Session]
+    aliases: set[str]
     outages: int = 0
     delays_ns: list[int] = field(default_factory=list)
     reply_losses: int = 0
@@ -79,6 +84,7 @@ class Service:
     def go_down(self) -> Callable[[], None]:
         """Reset all connections and refuse new ones. The data is kept. Returns the function that ends the fault."""
         self.outages += 1
+        self.requests += len(self.resets)
         for reset in list(self.resets):
             reset()
         return lambda: setattr(self, "outages", self.outages - 1)
@@ -145,6 +151,31 @@ _open: list[Directory] = []
 def directory_of(world: object) -> Directory | None:
     """Return the directory of a world. Code that runs before its process exists has no world, and gets the latest."""
     return next((one for one in reversed(_open) if world is None or one.kernel is world), None)
+
+
+def find_service(world: object, name: str) -> Service:
+    """Return the service with that URL, host or declared name. Raises BadRequest unless there is exactly one."""
+    directory = directory_of(world)
+    services = [] if directory is None else list(directory.services.values())
+    if directory is not None and "://" in name:
+        found = [directory.find(*parse_url(name, tuple(DEFAULT_PORTS))[1:])]
+    else:
+        found = [service for service in services if name in service.aliases]
+    if len(found) != 1 or found[0] is None:
+        known = ", ".join(service.name for service in services) or "none"
+        raise BadRequest(f"{name} does not name one simulated service; the services are: {known}")
+    return found[0]
+
+
+def parse_url(text: str, schemes: tuple[str, ...]) -> tuple[SplitResult, str, int]:
+    """Return a URL's parts, its host and its port. Raises BadRequest unless it has a host and one of the schemes."""
+    try:
+        url = urlsplit(str(text))
+        if url.scheme in schemes and url.hostname:
+            return url, url.hostname, url.port or DEFAULT_PORTS[url.scheme]
+    except ValueError:
+        pass
+    raise BadRequest(f"{text!r} is not a URL of the form {schemes[0]}://HOST[:PORT]")
 
 
 def _is_ipv4(host: str) -> bool:

@@ -5,18 +5,16 @@ from __future__ import annotations
 from collections.abc import Callable
 from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any
-from urllib.parse import SplitResult, parse_qs, urlsplit
+from urllib.parse import parse_qs, urlsplit
 
 from palm.errors import BadRequest
-from palm.sim.services.service import Directory, Service
+from palm.sim.services.service import Directory, Service, find_service, parse_url
 from palm.sim.services.service_process import ServiceProcess
 from palm.sim.world import World
 
 if TYPE_CHECKING:
     from palm.sim.services.http import HttpServer
     from palm.sim.services.redis import RedisServer
-
-DEFAULT_PORTS = {"http": 80, "https": 443, "redis": 6379, "rediss": 6379}
 
 
 class Services:
@@ -64,15 +62,7 @@ class Services:
         database = parse_qs(parts.query).get("db", [parts.path.strip("/") or "0"])[0]
         if not database.isdigit():
             raise BadRequest(f"the database in {url!r} must be a number, as in redis://cache:6379/0")
-        return self._redis[self.find(url)].client(**{"db": int(database), **options})
-
-    def find(self, url: str) -> Service:
-        """Return the service at a URL. Raises BadRequest if there is none."""
-        service = self._directory.find(*parse_url(url, tuple(DEFAULT_PORTS))[1:])
-        if service is None:
-            known = ", ".join(one.name for one in self._directory.services.values()) or "none"
-            raise BadRequest(f"there is no simulated service at {url}; the services are: {known}")
-        return service
+        return self._redis[find_service(self._world.kernel, url)].client(**{"db": int(database), **options})
 
     def _process(self, host: str, port: int) -> ServiceProcess:
         if (taken := self._directory.find(host, port)) is not None:
@@ -80,20 +70,9 @@ class Services:
         return ServiceProcess(self._world.host(f"{host}:{port}"))
 
     def _add(self, host: str, port: int, kind: str, accept: Callable[..., Any]) -> Service:
-        service = Service(f"{host}:{port}", kind, self._world.kernel, accept)
+        service = Service(f"{host}:{port}", kind, self._world.kernel, accept, {host, f"{host}:{port}"})
         self._directory.add(host, port, service)
         return service
-
-
-def parse_url(text: str, schemes: tuple[str, ...]) -> tuple[SplitResult, str, int]:
-    """Return a URL's parts, its host and its port. Raises BadRequest unless it has a host and one of the schemes."""
-    try:
-        url = urlsplit(str(text))
-        if url.scheme in schemes and url.hostname:
-            return url, url.hostname, url.port or DEFAULT_PORTS[url.scheme]
-    except ValueError:
-        pass
-    raise BadRequest(f"{text!r} is not a URL of the form {schemes[0]}://HOST[:PORT]")
 
 
 def _require(package: str, service: str) -> None:

@@ -15,6 +15,7 @@ from typing import Any, Callable, Iterator
 from palm.errors import HarnessError, ScenarioError
 from palm.runtime.user_code.packages import name_in_package
 from palm.runtime.user_code.script import taken_by
+from palm.sim.services.service import directory_of
 from palm.sim.user_code import sandbox
 from palm.sim.user_code.blame import is_users, said_by
 from palm.sim.user_code.import_time import ImportTimeEnvironment
@@ -35,6 +36,19 @@ def load_class(path: Path, class_name: str, seed: int) -> Callable[[], object]:
 def load_function(path: Path, name: str) -> Callable[[Any], object]:
     """A function of one argument; loaded in the same way."""
     return _load(path, name, 0)
+
+
+@contextmanager
+def services_reachable(seed: int) -> Iterator[None]:
+    """Let the block query the simulated services with ordinary clients, if the run has any."""
+    if directory_of(None) is None:
+        yield
+        return
+    before = sandbox.enter(ImportTimeEnvironment(seed, "check", refuses=True))
+    try:
+        yield
+    finally:
+        sandbox.enter(before)
 
 
 def _load(path: Path, name: str, seed: int, *, is_server: bool = False) -> Callable[..., object]:
@@ -65,7 +79,7 @@ def _load(path: Path, name: str, seed: int, *, is_server: bool = False) -> Calla
             sandbox.keep_apart(one)
     found: Callable[..., object] | None = getattr(module, name, None)
     if not callable(found):
-        raise HarnessError(f"{path} has lost {name} since the scenario was read")
+        raise HarnessError(f"{path} does not define a class, function or application named {name}")
     return found
 
 

@@ -1,0 +1,116 @@
+"""Sets up a scenario's simulated services and environment variables, and injects their faults."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from functools import partial
+
+from palm.errors import BadRequest, HarnessError, ScenarioError
+from palm.scenario.actions import OnService
+from palm.scenario.actions.services import REQUEST_FAULTS, Intercept
+from palm.scenario.model import Scenario
+from palm.scenario.primitives import Done
+from palm.sim.cluster import Cluster
+from palm.sim.services.service import find_service
+from palm.sim.services.services import Services
+from palm.sim.user_code.effects import REQUEST_KINDS, Delay, Effect, Fault, LoseReply, Phase, Refuse
+from palm.sim.user_code.run_folder import create_run_folder
+from palm.sim.user_code.server_files import load_function
+from palm.sim.world import World
+
+
+class _Owner:
+    """Keeps a run folder in existence."""
+
+
+@contextmanager
+def environment(variables: Mapping[str, str]) -> Iterator[None]:
+    """Set environment variables for one run. `{folder}` in a value stands for a fresh directory."""
+    owner = _Owner()
+    folder = create_run_folder(owner) if any("{folder}" in value for value in variables.values()) else ""
+    before = {name: os.environ.get(name) for name in variables}
+    os.environ.update({name: value.replace("{folder}", str(folder)) for name, value in variables.items()})
+    try:
+        yield
+    finally:
+        for name, value in before.items():
+            os.environ.pop(name, None)
+            if value is not None:
+                os.environ[name] = value
+
+
+def start_services(scenario: Scenario, world: World) -> None:
+    """Raises ScenarioError if an application does not load, or two services have the same address."""
+    if not scenario.world.services:
+        return
+    services = Services(world)
+    for name, block in scenario.world.services.items():
+        try:
+            if block.run is None:
+                service = services.add_redis(block.url)
+            else:
+                service = services.add_http(block.url, load_function(block.run.file, block.run.class_name))
+        except (BadRequest, HarnessError, ScenarioError) as error:
+            place = f"{scenario.file or scenario.name}:{block.line}: world.services.{name}"
+            raise ScenarioError(f"{place}: {error}") from error
+        service.aliases.add(name)
+
+
+def fail_service(cluster: Cluster, fault: OnService) -> Done:
+    """Begin a fault of a service. It counts the requests and connections that meet it."""
+    service = find_service(cluster.world.kernel, fault.service)
+    before = service.requests
+    at_end: list[int] = []
+    stop = fault.start(service)
+
+    def end() -> None:
+        at_end.append(service.requests)
+        stop()
+
+    return Done(lambda: (at_end[0] if at_end else service.requests) - before, (end,))
+
+
+class Interceptor:
+    """The observer of effects that carries out one `intercept` step."""
+
+    def __init__(self, cluster: Cluster, action: Intercept) -> None:
+        self._cluster = cluster
+        self._action = action
+        self._matches = 0
+        cluster.world.observers.append(self)
+
+    @property
+    def done(self) -> Done:
+        return Done(lambda: int(self._matches >= self._action.nth), (self._disarm,))
+
+    def __call__(self, effect: Effect, phase: Phase) -> Fault | None:
+        action, cluster = self._action, self._cluster
+        name = effect.process.name.partition("/")[0]  # a child process is named after its instance
+        instance = next((one for group in cluster.instances.values() for one in group if one.name == name), None)
+        if instance is None or instance.host is None or action.server not in (None, instance.server):
+            return None
+        if phase != action.phase or action.effect.casefold() not in effect.description.casefold():
+            return None
+        if action.fault in REQUEST_FAULTS and effect.kind not in REQUEST_KINDS:
+            return None
+        self._matches += 1
+        if self._matches < action.nth:
+            return None
+        self._disarm()
+        kernel = cluster.world.kernel
+        later = partial(kernel.call_at, kernel.now + (action.by_ns or 0))
+        if action.fault == "crash":
+            cluster.crash(instance)
+            if action.by_ns is not None:
+                later(lambda: None if instance.is_up else cluster.start(instance))
+        elif action.fault == "freeze":
+            instance.host.freeze()
+            later(instance.host.thaw)
+        faults: dict[str, Fault] = {"delay": Delay(action.by_ns or 0), "refuse": Refuse(), "lose-reply": LoseReply()}
+        return faults.get(action.fault)
+
+    def _disarm(self) -> None:
+        if self in self._cluster.world.observers:
+            self._cluster.world.observers.remove(self)
