@@ -18,16 +18,16 @@ from typing import Callable, Iterable, Iterator, Sequence
 
 from palm.sim.draws import Distribution, Empirical, Fixed, LogNormal, Mix, Normal, Uniform
 
-KS_GOOD = 0.06
+MAX_KS_DISTANCE = 0.06
 """A parametric distribution is used only if its Kolmogorov-Smirnov distance is at most this."""
-P99_GOOD = 0.1
+MAX_P99_ERROR = 0.1
 """The largest accepted relative error of the 99th percentile, beyond sampling error."""
 _KS_BY_CHANCE = 1.36
 _P99_BY_CHANCE = 3.0
 """Allowances for sampling error, both divided by the square root of the sample size: the KS critical value at the 95 %
 level, and the number of standard deviations of a rank.
 """
-SAME = 0.02
+CONSTANT_TOLERANCE = 0.02
 """Times count as constant if the 1st and the 99th percentile differ by at most this fraction."""
 BODY, TAIL = 34, 11
 """The number of points in an empirical fit: every third percentile up to the 99th, and every 0.1 above it."""
@@ -35,8 +35,8 @@ QUANTILES = (0.5, 0.9, 0.99, 1.0)
 """The quantiles that reports show."""
 
 _Z99 = NormalDist().inv_cdf(0.99)
-_LEAST_DEVIATION = 1.0
-_RIDGE_LEAST = 1e-5
+_MIN_DEVIATION = 1.0
+_MIN_RIDGE = 1e-5
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -83,11 +83,11 @@ def fit(samples: Iterable[int]) -> Fitted:
     ascending = array("q", sorted(samples))
     if not ascending:
         raise ValueError("nothing was measured")
-    tried = [_judged(kind, shape, ascending) for kind, shape in _candidates(ascending)]
+    tried = [_scored(kind, shape, ascending) for kind, shape in _candidates(ascending)]
     tried.sort(key=lambda one: one.ks)
     low, high = quantile(ascending, 0.01), quantile(ascending, 0.99)
     by_kind = {one.kind: one for one in tried}
-    if high - low <= SAME * high:
+    if high - low <= CONSTANT_TOLERANCE * high:
         first = by_kind["fixed"]
     else:
         first = next((one for one in tried if _is_good(one, ascending)), by_kind["empirical"])
@@ -100,8 +100,8 @@ def _is_good(one: Fit, ascending: Sequence[int]) -> bool:
     low, high = quantile(ascending, max(0.5, 0.99 - by_chance)), quantile(ascending, min(1.0, 0.99 + by_chance))
     return (
         one.kind not in ("fixed", "empirical")
-        and one.ks <= max(KS_GOOD, _KS_BY_CHANCE / root)
-        and (1 - P99_GOOD) * low <= one.at(0.99) <= (1 + P99_GOOD) * high
+        and one.ks <= max(MAX_KS_DISTANCE, _KS_BY_CHANCE / root)
+        and (1 - MAX_P99_ERROR) * low <= one.at(0.99) <= (1 + MAX_P99_ERROR) * high
     )
 
 
@@ -136,7 +136,7 @@ def _points(ascending: Sequence[int], first: float, end: float, count: int) -> I
         yield low + round((place - below) * (high - low))
 
 
-def _judged(kind: str, shape: Distribution, ascending: Sequence[int]) -> Fit:
+def _scored(kind: str, shape: Distribution, ascending: Sequence[int]) -> Fit:
     return Fit(
         kind=kind,
         distribution=shape,
@@ -165,10 +165,10 @@ def cdf_of(shape: Distribution) -> Callable[[float], float]:
         case Uniform(low=low, high=high):
             return lambda x: min(1.0, max(0.0, (x - low) / (high - low))) if high > low else float(x >= low)
         case Normal(mean=mean, deviation=deviation):
-            return lambda x: 0.0 if x < 0 else _bell(x - mean, max(deviation, _LEAST_DEVIATION))
+            return lambda x: 0.0 if x < 0 else _normal_cdf(x - mean, max(deviation, _MIN_DEVIATION))
         case LogNormal(p50=p50, p99=p99):
             sigma = max(log(p99 / p50) / _Z99, 1e-9)
-            return lambda x: 0.0 if x <= 0 else _bell(log(x) - log(p50), sigma)
+            return lambda x: 0.0 if x <= 0 else _normal_cdf(log(x) - log(p50), sigma)
         case Empirical(samples=samples):
             return lambda x: _between(samples, x)
         case Mix(parts=parts):
@@ -177,7 +177,7 @@ def cdf_of(shape: Distribution) -> Callable[[float], float]:
     raise ValueError(f"{type(shape).__name__} has no distribution function here")
 
 
-def _bell(x: float, deviation: float) -> float:
+def _normal_cdf(x: float, deviation: float) -> float:
     return 0.5 * (1.0 + erf(x / (deviation * sqrt(2.0))))
 
 
@@ -198,7 +198,7 @@ def _likelihood(shape: Distribution, ascending: Sequence[int]) -> float | None:
         case Uniform(low=low, high=high):
             return -log(max(high - low, 1))
         case Normal(mean=mean, deviation=deviation):
-            spread = max(deviation, _LEAST_DEVIATION)
+            spread = max(deviation, _MIN_DEVIATION)
             return -log(spread * sqrt(2 * pi)) - fmean(((x - mean) / spread) ** 2 for x in ascending) / 2
         case LogNormal(p50=p50, p99=p99):
             sigma, logs = max(log(p99 / p50) / _Z99, 1e-9), [log(x) for x in ascending]
@@ -220,9 +220,9 @@ def shares(rows: Sequence[tuple[float, Sequence[float]]]) -> tuple[float, ...]:
     things, all_spent = len(rows[0][1]) if rows else 0, sum(spent * spent for spent, _ in rows)
     if not all_spent:
         return (0.0,) * things
-    free = _nearest(rows, things, _RIDGE_LEAST)
+    free = _nearest(rows, things, _MIN_RIDGE)
     unexplained = _residual(rows, free) / all_spent
-    return _nearest(rows, things, max(_RIDGE_LEAST, unexplained))
+    return _nearest(rows, things, max(_MIN_RIDGE, unexplained))
 
 
 def _nearest(rows: Sequence[tuple[float, Sequence[float]]], things: int, ridge: float) -> tuple[float, ...]:
@@ -266,8 +266,8 @@ def _solved(matrix: list[list[float]], right: list[float]) -> list[float]:
 
 # -- the knee ---------------------------------------------------------------------------------------------------------
 
-KNEE_LEAST = 0.1
-GROWTH_LEAST = 0.1
+MIN_KNEE_HEIGHT = 0.1
+MIN_GROWTH = 0.1
 
 
 def knee(points: Sequence[tuple[float, float]]) -> float | None:
@@ -280,11 +280,11 @@ def knee(points: Sequence[tuple[float, float]]) -> float | None:
         return None
     xs, ys = [x for x, _ in points], [y for _, y in points]
     low, high = min(ys), max(ys)
-    if high - low <= GROWTH_LEAST * high:
+    if high - low <= MIN_GROWTH * high:
         return None
     best, at = -inf, xs[0]
     for x, y in points:
         above = (y - ys[0]) / (high - ys[0] or inf) - (x - xs[0]) / (xs[-1] - xs[0])
         if above > best:
             best, at = above, x
-    return at if best >= KNEE_LEAST else None
+    return at if best >= MIN_KNEE_HEIGHT else None

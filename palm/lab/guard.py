@@ -24,7 +24,7 @@ from typing import Any, Self, Sequence
 from palm.errors import HarnessError
 
 _WORLDS = ({"PYTHONHASHSEED": "1", "TZ": "UTC"}, {"PYTHONHASHSEED": "4242", "TZ": "Asia/Kathmandu"})
-_PATIENCE_S = 600
+_RUN_TIMEOUT_S = 600
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -86,21 +86,21 @@ class Guard:
     def compare(self, path: str | Path, seed: int) -> Guarded:
         """Like `guard`, but using this object's processes."""
         files = self._witnesses.ask("lines", path, seed)
-        told = self._witnesses.told()
+        answers = self._witnesses.answers()
         lines = [file.read_text(encoding="utf-8").splitlines() for file in files]
         first = _first_difference(*lines)
         difference = None
         if first is not None:
             with _Witnesses() as witnesses:
                 witnesses.ask("close", path, seed, first, _calls(lines[0], first))
-                difference = _difference(first, [line[first : first + 1] for line in lines], witnesses.told())
-        elif "failed" in told[0]:
-            raise HarnessError(f"both runs of seed {seed} failed: {told[0]['failed']}")
-        hashes = tuple(str(one.get("trace_hash", "")) for one in told)
+                difference = _difference(first, [line[first : first + 1] for line in lines], witnesses.answers())
+        elif "failed" in answers[0]:
+            raise HarnessError(f"both runs of seed {seed} failed: {answers[0]['failed']}")
+        hashes = tuple(str(one.get("trace_hash", "")) for one in answers)
         return Guarded(
             seed=seed,
             trace_hashes=(hashes[0], hashes[1]),
-            events=int(told[0].get("events", 0)),
+            events=int(answers[0].get("events", 0)),
             difference=difference,
         )
 
@@ -136,7 +136,7 @@ class _Witnesses:
         self._kept.cleanup()
 
     def ask(self, name: str, path: str | Path, seed: int, event: int = -1, calls: Sequence[int] = ()) -> list[Path]:
-        """Request a run from both. Return their trace files, which are complete once `told` has returned."""
+        """Request a run from both. Return their trace files, which are complete once `answers` has returned."""
         files = [self._folder / f"{name}.{number}" for number in range(len(_WORLDS))]
         for process, file in zip(self._running, files, strict=True):
             assert process.stdin is not None, "it was started with a pipe"
@@ -144,10 +144,10 @@ class _Witnesses:
                 process.stdin.write(json.dumps([str(path), seed, str(file), event, *calls]) + "\n")
                 process.stdin.flush()
             except BrokenPipeError:
-                pass  # `told` reports the failure
+                pass  # `answers` reports the failure
         return files
 
-    def told(self) -> list[dict[str, Any]]:
+    def answers(self) -> list[dict[str, Any]]:
         """Wait for both answers to the oldest outstanding request. Raises HarnessError if a process fails or times
         out.
         """
@@ -158,22 +158,22 @@ class _Witnesses:
             for process in self._running:
                 process.kill()
 
-        patience = threading.Timer(_PATIENCE_S, give_up)
-        patience.start()
+        timer = threading.Timer(_RUN_TIMEOUT_S, give_up)
+        timer.start()
         try:
-            told = []
+            answers = []
             for number, process in enumerate(self._running):
                 assert process.stdout is not None, "it was started with a pipe"
                 line = process.stdout.readline()
                 if not line:
                     if late.is_set():
-                        raise HarnessError(f"a run under the guard took longer than {_PATIENCE_S} s")
+                        raise HarnessError(f"a run under the guard took longer than {_RUN_TIMEOUT_S} s")
                     last = self._errors(number).read_text(errors="replace").strip().splitlines()[-1:]
                     raise HarnessError(f"the guard's process failed: {(last or [f'exit code {process.wait()}'])[0]}")
-                told.append(json.loads(line))
-            return told
+                answers.append(json.loads(line))
+            return answers
         finally:
-            patience.cancel()
+            timer.cancel()
 
     def _errors(self, number: int) -> Path:
         return self._folder / f"errors.{number}"
@@ -210,7 +210,7 @@ def _calls(lines: Sequence[str], event: int) -> list[int]:
 
 
 def _difference(event: int, lines: list[list[str]], close: list[dict[str, Any]]) -> Difference:
-    words = [_words(one) for one in lines]
+    words = [_describe(one) for one in lines]
     for one, other in zip(close[0]["steps"], close[1]["steps"], strict=False):
         if one != other:
             return Difference(
@@ -249,7 +249,7 @@ def _step(one: list[Any], other: list[Any]) -> str:
     return ""
 
 
-def _words(line: list[str]) -> str:
+def _describe(line: list[str]) -> str:
     if not line:
         return "the run is over"
     record = json.loads(line[0].partition(" ")[2])

@@ -22,8 +22,8 @@ from palm.sim.history import EntryKind, History, is_of
 OF_SERVERS = ("workers", "instances")
 OF_JOBS = ("window", "rate")
 KEYS = (*OF_SERVERS, *OF_JOBS)
-VALUES_MAX = 200
-_MOST = {"workers": 1_024, "instances": 10_000, "window": 1_000_000, "rate": 10_000_000}
+MAX_VALUES = 200
+_MAX_VALUE = {"workers": 1_024, "instances": 10_000, "window": 1_000_000, "rate": 10_000_000}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -130,13 +130,13 @@ def _values(text: str, key: str, file: str) -> tuple[int, ...]:
         ) from error
     if not found:
         raise ScenarioError(f"{file}: --vary: {key}: the range {text} is empty: its start is after its end")
-    if len(found) > VALUES_MAX:
+    if len(found) > MAX_VALUES:
         raise ScenarioError(
-            f"{file}: --vary: {key}: {text} has {len(found)} values, but the limit is {VALUES_MAX}: "
-            f"add a step, as in {text}:{-(-len(found) // VALUES_MAX)}"
+            f"{file}: --vary: {key}: {text} has {len(found)} values, but the limit is {MAX_VALUES}: "
+            f"add a step, as in {text}:{-(-len(found) // MAX_VALUES)}"
         )
-    if max(found) > _MOST[key]:
-        raise ScenarioError(f"{file}: --vary: {key}: expected at most {_MOST[key]}, found {max(found)}")
+    if max(found) > _MAX_VALUE[key]:
+        raise ScenarioError(f"{file}: --vary: {key}: expected at most {_MAX_VALUE[key]}, found {max(found)}")
     return tuple(sorted(set(found)))
 
 
@@ -179,7 +179,7 @@ def plan(path: str, vary: Vary, seeds: Sequence[int], *, job: str = "", jobs: in
     for point in spread(run_trial, trials, jobs):
         waiting.append(point)
         if len(waiting) == len(seeds):
-            yield _middle(waiting)
+            yield _median_point(waiting)
             waiting = []
 
 
@@ -191,7 +191,7 @@ def run_trial(trial: Trial) -> PlanPoint:
     return measured(result.history, trial.value, trial.job, result.verdict, asked)
 
 
-_CAME = (EntryKind.DELIVERED, EntryKind.ABSORBED)
+_COMPLETIONS = (EntryKind.DELIVERED, EntryKind.ABSORBED)
 """The events that complete a message. In a reduction, that is when a partial result absorbs it."""
 
 
@@ -207,7 +207,7 @@ def measured(history: History, value: int, job: str, verdict: Verdict, asked: in
         if entry.kind is EntryKind.SENT:
             sent.setdefault((entry.job, entry.sequence), entry.at)
             first = entry.at if first is None else first
-        elif entry.kind in _CAME and (entry.job, entry.sequence) in sent:
+        elif entry.kind in _COMPLETIONS and (entry.job, entry.sequence) in sent:
             took.append(entry.at - sent[entry.job, entry.sequence])
             last = entry.at
     if not took or first is None:
@@ -230,7 +230,7 @@ def measured(history: History, value: int, job: str, verdict: Verdict, asked: in
 _SEVERITY = (Verdict.HOLDS, Verdict.INCONCLUSIVE, Verdict.BROKEN)
 
 
-def _middle(points: Sequence[PlanPoint]) -> PlanPoint:
+def _median_point(points: Sequence[PlanPoint]) -> PlanPoint:
     return PlanPoint(
         value=points[0].value,
         throughput=median(point.throughput for point in points),

@@ -15,7 +15,7 @@ _PANEL = (HEIGHT - _TOP - _GAP - _BOTTOM) / 2
 _INK, _FAINT, _GRID, _PAPER = "#1c2530", "#5b6672", "#e3e7ec", "#ffffff"
 _BLUE, _GREEN, _ORANGE, _RED = "#1f6fb2", "#2b8a5b", "#c2571a", "#b3261e"
 _TICKS = 5
-_LABELS_MOST = 12
+_MAX_LABELS = 12
 
 
 def as_svg(plan: Plan, title: str) -> str:
@@ -54,7 +54,7 @@ def as_svg(plan: Plan, title: str) -> str:
                 f'<text x="{x_of(point.value):.1f}" y="{lower + _PANEL + 34:.1f}" text-anchor="middle" fill="{_RED}">'
                 f"{what}</text>"
             )
-    every = ceil(len(xs) / _LABELS_MOST)
+    every = ceil(len(xs) / _MAX_LABELS)
     for x in xs[::every]:
         y = lower + _PANEL + 20
         parts.append(f'<text x="{x_of(x):.1f}" y="{y:.1f}" text-anchor="middle" fill="{_FAINT}">{x}</text>')

@@ -30,7 +30,7 @@ without a bug takes a few seconds.
 WAIT_LIMIT_S = 1800.0
 """The wall-clock limit, for a run that hangs without using the CPU."""
 
-MEMORY_LIMIT = 2 << 30
+MEMORY_LIMIT_BYTES = 2 << 30
 
 CONTROL = "nothing planted"
 
@@ -151,7 +151,7 @@ class _Run:
 def _run_case(end: Connection, path: str, name: str, seed: int) -> None:
     """Run one case with one bug. This is the child process's entry point."""
     try:
-        resource.setrlimit(resource.RLIMIT_AS, (MEMORY_LIMIT, MEMORY_LIMIT))
+        resource.setrlimit(resource.RLIMIT_AS, (MEMORY_LIMIT_BYTES, MEMORY_LIMIT_BYTES))
     except (OSError, ValueError):
         pass  # macOS does not support this limit
     resource.setrlimit(resource.RLIMIT_CPU, (RUN_LIMIT_S, resource.RLIM_INFINITY))
@@ -172,6 +172,6 @@ def _answer(path: str, seed: int) -> RunAnswer:
     except HarnessError as error:
         return RunAnswer("broken", f"the simulator failed: {str(error):.160}")
     except MemoryError:
-        return RunAnswer("broken", f"took more than {MEMORY_LIMIT >> 30} GiB of memory")
+        return RunAnswer("broken", f"took more than {MEMORY_LIMIT_BYTES >> 30} GiB of memory")
     broken = dict.fromkeys(one.check for one in result.checks if one.verdict is Verdict.BROKEN)
     return RunAnswer(result.verdict.value, ", ".join(broken))

@@ -28,7 +28,7 @@ T = TypeVar("T")
 R = TypeVar("R")
 
 HARNESS_FAILED = 3
-AHEAD = 2
+QUEUED_PER_PROCESS = 2
 """The number of runs queued per process: enough to keep it busy, but little to waste if the sweep stops early."""
 
 
@@ -105,7 +105,7 @@ def spread(function: Callable[[T], R], tasks: Iterable[T], jobs: int) -> Generat
         waiting: deque[Future[R]] = deque()
         for task in tasks:
             waiting.append(pool.submit(function, task))
-            if len(waiting) >= jobs * (AHEAD + 1):
+            if len(waiting) >= jobs * (QUEUED_PER_PROCESS + 1):
                 yield waiting.popleft().result()
         while waiting:
             yield waiting.popleft().result()

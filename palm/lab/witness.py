@@ -24,9 +24,9 @@ from palm.runtime.user_code.functions import Function
 from palm.scenario.scenario import load
 from palm.sim.user_code.blame import is_users
 
-STEPS_MOST = 20_000
+MAX_STEPS = 20_000
 """The maximum number of traced lines of user code. A later difference is reported without its line."""
-TRACES = 1_000
+WARM_UP_EVENTS = 1_000
 """The length of the warm-up run, in events. By then a run has had nearly all of its side effects on the process."""
 _HASH_CHARS = 16
 _SHOWN = 200
@@ -34,7 +34,7 @@ _DEEP, _WIDE = 3, 50
 
 
 @dataclass(slots=True)
-class Look:
+class Inspection:
     """A request for detailed tracing, and its results.
 
     `event` is the index of the log line whose stack is wanted. `calls` are the numbers of the user code calls to trace
@@ -50,9 +50,9 @@ class Look:
 class Witness:
     """Writes the log of one run. `wrap` is applied to every function of every server."""
 
-    def __init__(self, write: Callable[[str], object], look: Look) -> None:
+    def __init__(self, write: Callable[[str], object], inspection: Inspection) -> None:
         self._write = write
-        self._look = look
+        self._inspection = inspection
         self._hash = blake2b(digest_size=_HASH_CHARS // 2)
         self._lines = 0
         self._calls = 0
@@ -61,14 +61,16 @@ class Witness:
         self._hash.update(line.encode())
         self._hash.update(b"\n")
         self._write(f"{self._hash.hexdigest()} {line}\n")
-        if self._lines == self._look.event:
-            self._look.stack = [f"{one.filename}:{one.lineno} in {one.name}" for one in traceback.extract_stack()[:-1]]
+        if self._lines == self._inspection.event:
+            self._inspection.stack = [
+                f"{one.filename}:{one.lineno} in {one.name}" for one in traceback.extract_stack()[:-1]
+            ]
         self._lines += 1
 
     def wrap(self, instance: str, function: Function) -> Function:
         """Wrap the function so that each call and each result is logged."""
         begin = functools.partial(self._begin, instance, function)
-        say = functools.partial(self._said, instance, function)
+        say = functools.partial(self._log_call, instance, function)
 
         if inspect.isasyncgenfunction(function):
 
@@ -93,7 +95,7 @@ class Witness:
         @functools.wraps(function)
         def now(*payloads: bytes) -> Any:  # a reduce function takes two
             call = begin(payloads[0] if len(payloads) == 1 else payloads)
-            with _Steps(self._look, call):
+            with _Steps(self._inspection, call):
                 result = function(*payloads)
                 if isinstance(result, Iterator):
                     result = [say(call, "gave", one) for one in result]
@@ -106,10 +108,10 @@ class Witness:
     def _begin(self, instance: str, function: Function, payload: object) -> int:
         call = self._calls
         self._calls += 1
-        self._said(instance, function, call, "took", payload)
+        self._log_call(instance, function, call, "took", payload)
         return call
 
-    def _said(self, instance: str, function: Function, call: int, what: str, value: Any) -> Any:
+    def _log_call(self, instance: str, function: Function, call: int, what: str, value: Any) -> Any:
         code = getattr(inspect.unwrap(function), "__code__", None)
         where = "" if code is None else f"{code.co_filename}:{code.co_firstlineno}"
         name = getattr(function, "__qualname__", "a function")
@@ -124,9 +126,9 @@ class _Steps:
     If the call blocks, lines of other calls are interleaved, in the same order in both processes.
     """
 
-    def __init__(self, look: Look, call: int) -> None:
-        self._look = look
-        self._wanted = call in look.calls
+    def __init__(self, inspection: Inspection, call: int) -> None:
+        self._inspection = inspection
+        self._wanted = call in inspection.calls
         self._at: dict[FrameType, tuple[int, dict[str, str]]] = {}
 
     def __enter__(self) -> None:
@@ -149,8 +151,8 @@ class _Steps:
         changed = {name: value for name, value in values.items() if before.get(name) != value}
         if event == "return":
             changed["the result"] = plain(argument)
-        if len(self._look.steps) < STEPS_MOST:
-            self._look.steps.append((frame.f_code.co_filename, line, changed))
+        if len(self._inspection.steps) < MAX_STEPS:
+            self._inspection.steps.append((frame.f_code.co_filename, line, changed))
         self._at[frame] = frame.f_lineno, values
         return self._steps
 
@@ -186,11 +188,11 @@ def _all(brackets: str, shown: Iterable[str], value: Any) -> str:
     return f"{brackets[0]}{', '.join(shown)}{more}{brackets[1]}"
 
 
-def testify(path: str, seed: int, out: IO[str], look: Look) -> dict[str, Any]:
+def run_logged(path: str, seed: int, out: IO[str], inspection: Inspection) -> dict[str, Any]:
     """Run one seed and write its log to `out`. Return the summary that the guard needs."""
     from palm.scenario.run.simulation import run
 
-    witness = Witness(out.write, look)
+    witness = Witness(out.write, inspection)
     told: dict[str, Any] = {}
     try:
         result = run(load(path), seed, trace=witness.note, wrap=witness.wrap)
@@ -199,24 +201,24 @@ def testify(path: str, seed: int, out: IO[str], look: Look) -> dict[str, Any]:
     except PalmError as error:
         told = {"failed": f"{type(error).__name__}: {error}"}
         witness.note(json.dumps(told))
-    return {**told, "stack": look.stack, "steps": look.steps}
+    return {**told, "stack": inspection.stack, "steps": inspection.steps}
 
 
-class _Enough(HarnessError):
+class _WarmedUp(HarnessError):
     """Raised to end the warm-up run."""
 
 
-def leave_traces(path: str, seed: int) -> None:
+def warm_up(path: str, seed: int) -> None:
     """Run the start of a scenario as a warm-up, so that libraries are loaded and accumulate state. Ignore the
     outcome.
     """
-    left = TRACES
+    left = WARM_UP_EVENTS
 
     def count(line: str) -> None:
         nonlocal left
         left -= 1
         if left <= 0:
-            raise _Enough
+            raise _WarmedUp
 
     from palm.scenario.run.simulation import run
 
@@ -228,20 +230,20 @@ def leave_traces(path: str, seed: int) -> None:
 
 def main() -> None:
     """Read one request per line from stdin, and print one line of JSON when each run has finished."""
-    told_to = os.fdopen(os.dup(1), "w")
+    answers = os.fdopen(os.dup(1), "w")
     silent = os.open(os.devnull, os.O_WRONLY)
     os.dup2(silent, 1)  # discard what user code prints
     run_before: set[str] = set()
     for line in sys.stdin:
         path, seed, out_path, event, *calls = json.loads(line)
-        look = Look(event, frozenset(calls))
+        inspection = Inspection(event, frozenset(calls))
         if "--used" in sys.argv and path not in run_before:
             run_before.add(path)
-            leave_traces(path, seed)
+            warm_up(path, seed)
         with open(out_path, "w", encoding="utf-8") as out:
-            told = testify(path, seed, out, look)
-        told_to.write(json.dumps(told) + "\n")
-        told_to.flush()
+            told = run_logged(path, seed, out, inspection)
+        answers.write(json.dumps(told) + "\n")
+        answers.flush()
 
 
 if __name__ == "__main__":

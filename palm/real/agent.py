@@ -18,7 +18,7 @@ from palm.real.faults import Faults
 from palm.real.given_keys import GivenKeys
 from palm.real.host import RealHost
 from palm.real.orders import Orders
-from palm.real.outbox import FLUSH_S, Outbox, registration_of
+from palm.real.outbox import FLUSH_INTERVAL_S, Outbox, registration_of
 from palm.real.shim import ShimRegistry, ShimTransport
 from palm.runtime.driver import Instrument
 from palm.runtime.registry.directory import Directory
@@ -48,7 +48,7 @@ class Agent:
         self._tape = Tape(orders.record, server=orders.server, host=orders.place) if orders.record else None
         self._places: dict[Peer, str] = {}
         self._registries: list[ShimRegistry] = []
-        self._told: dict[str, int] = {}
+        self._first_seen: dict[str, int] = {}
         self._views: list[dict[str, list[Peer]]] = []
 
     def host(self, peer: Peer, *, name: str = "", port: int = 0) -> RealHost:
@@ -73,7 +73,7 @@ class Agent:
             main=self.main_thread,
             **({} if block is None else {"service": block.service, "burnt": block.cpu.handling}),
         )
-        host.failed.add_done_callback(lambda failed: self._say_failed(failed.result()))
+        host.failed.add_done_callback(lambda failed: self._report_failure(failed.result()))
         return host
 
     def _registry(self, name: str) -> ShimRegistry:
@@ -89,37 +89,37 @@ class Agent:
             watching=watching,
             doubt=faults.doubt,
             may_write=(lambda: True) if faults.process is None else faults.process.may_write,
-            heard=self._heard,
+            heard=self._on_watch_events,
         )
         self._registries.append(registry)
         return registry
 
-    def _heard(self, changes: tuple[WatchEvent, ...]) -> None:
+    def _on_watch_events(self, changes: tuple[WatchEvent, ...]) -> None:
         now, orders = self.clock.now, self.orders
-        self._told |= {
+        self._first_seen |= {
             registration_of(one): now for one in changes if one.kind is ChangeKind.PUT and one.record.version == 1
         }
         if orders.server:
             self.outbox.add(EntryKind.WATCH_EVENT, server=orders.server, instance=orders.name, detail=str(len(changes)))
 
-    def seen_by(self, instrument: Instrument) -> Instrument:
+    def with_recorder(self, instrument: Instrument) -> Instrument:
         """Return the instrument, combined with the recorder if this run is being recorded."""
         return instrument if self._tape is None else Both(instrument, RecordedSteps(self._tape))
 
-    def obey(self, word: str, what: Any) -> None:
+    def execute_command(self, word: str, what: Any) -> None:
         """Execute one command from the director."""
         if word == "places":
             self._places.update(what)
         else:
-            self.faults.obey(word, what)
+            self.faults.execute_command(word, what)
 
-    async def serve(self, obey: Callable[[str, Any], None], begin: Coroutine[Any, Any, None]) -> None:
+    async def serve(self, execute_command: Callable[[str, Any], None], begin: Coroutine[Any, Any, None]) -> None:
         """Report readiness, run `begin` on the director's signal, and execute commands until the channel closes."""
         flusher = asyncio.create_task(self._flush())
         if self._tape is not None:
             self._tape.start()
         task: asyncio.Task[None] | None = None
-        self.channel.say(ready=True)
+        self.channel.send(ready=True)
         async for words in self.channel:
             for word, what in words.items():
                 if word == "go":
@@ -127,32 +127,32 @@ class Agent:
                     task = asyncio.create_task(begin)
                     task.add_done_callback(self._begun)
                 else:
-                    obey(word, what)
+                    execute_command(word, what)
         flusher.cancel()
         if self._tape is not None:
             self._tape.close()
 
     def _begun(self, task: asyncio.Task[None]) -> None:
         if not task.cancelled() and (error := task.exception()) is not None:
-            self._say_failed(error)
+            self._report_failure(error)
 
-    def _say_failed(self, bug: BaseException) -> None:
+    def _report_failure(self, bug: BaseException) -> None:
         """Report an internal error in PALM, which invalidates the run."""
-        self.channel.say(failed=f"{self.orders.name}: {type(bug).__name__}: {bug}")
+        self.channel.send(failed=f"{self.orders.name}: {type(bug).__name__}: {bug}")
 
     async def _flush(self) -> None:
         while True:
-            await asyncio.sleep(FLUSH_S)
+            await asyncio.sleep(FLUSH_INTERVAL_S)
             self.flush()
 
     def flush(self) -> None:
         """Report everything that has changed since the last flush."""
-        if self._told:
-            told, self._told = self._told, {}
-            self.channel.say(told=told)
+        if self._first_seen:
+            told, self._first_seen = self._first_seen, {}
+            self.channel.send(told=told)
         views = [{server: sorted(table) for server, table in one.view.items()} for one in self.directories]
         if views != self._views:
             self._views = views
-            self.channel.say(views=views)
+            self.channel.send(views=views)
         failures = sum(registry.failures for registry in self._registries)
         self.outbox.flush(self.faults.rules, self.faults.touched, failures)

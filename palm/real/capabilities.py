@@ -21,13 +21,13 @@ ON_PEERS = Reset
 """The faults that need a proxy in front of each peer."""
 ON_REGISTRY = actions.OnConnections | Unsure
 """The faults that need a proxy in front of each etcd member."""
-UNSEEN = {
+SIMULATOR_ONLY_EVENTS = {
     EntryKind.CUT_SHORT.value: "a real disk does not report",
     EntryKind.SUSPENDED.value: "does not happen to real processes",
     EntryKind.RESUMED.value: "does not happen to real processes",
 }
 """Events that only the simulator can observe, with the reason."""
-SEVERAL = 3
+QUORUM_MEMBERS = 3
 """The number of etcd members to start if the script changes the leader or breaks the quorum."""
 
 
@@ -50,7 +50,7 @@ def needs(scenario: Scenario) -> Needs:
         proxies_to_peers=any(isinstance(action, ON_PEERS) for action in done),
         proxies_to_registry=any(isinstance(action, ON_REGISTRY) for action in done),
         skewed=any(isinstance(action, actions.InProcess) for action in done),
-        members=max(SEVERAL, members) if several else members,
+        members=max(QUORUM_MEMBERS, members) if several else members,
     )
 
 
@@ -95,8 +95,8 @@ def _why_not(step: Step, programs: list[str]) -> str | None:
             f"{programs[0]} is written in another language, so its marks are reported too late to act on; run the "
             "file with --world sim"
         )
-    if isinstance(step.trigger, When) and step.trigger.event in UNSEEN:
-        return f"it waits for {step.trigger.event}, which {UNSEEN[step.trigger.event]}; use --world sim"
+    if isinstance(step.trigger, When) and step.trigger.event in SIMULATOR_ONLY_EVENTS:
+        return f"it waits for {step.trigger.event}, which {SIMULATOR_ONLY_EVENTS[step.trigger.event]}; use --world sim"
     if isinstance(step.trigger, When) and step.trigger.event == "committing":
         return "a real commit finishes before it is reported; wait for another event, or use --world sim"
     if isinstance(action, actions.OnLink | Heal | Reset) and action.link is not None:

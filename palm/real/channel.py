@@ -7,12 +7,12 @@ import json
 import socket
 from typing import Any, AsyncIterator
 
-LINE_MAX = 64 * 1024 * 1024
+MAX_LINE_BYTES = 64 * 1024 * 1024
 """Large enough for one flush of events, or for all results of a job."""
 
 
 class Channel:
-    """One end of the connection. `say` never blocks. Iterate to receive, until the other end closes."""
+    """One end of the connection. `send` never blocks. Iterate to receive, until the other end closes."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self._reader = reader
@@ -21,9 +21,9 @@ class Channel:
     @classmethod
     async def on(cls, end: socket.socket) -> Channel:
         """Wrap one end of a `socket.socketpair`, taking ownership of it."""
-        return cls(*await asyncio.open_unix_connection(sock=end, limit=LINE_MAX))
+        return cls(*await asyncio.open_unix_connection(sock=end, limit=MAX_LINE_BYTES))
 
-    def say(self, **words: Any) -> None:
+    def send(self, **words: Any) -> None:
         """Send one JSON object. It is discarded if the other end has closed."""
         if not self._writer.is_closing():
             self._writer.write(json.dumps(words).encode() + b"\n")

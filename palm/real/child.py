@@ -91,7 +91,7 @@ def _main() -> int:
         bind(server, inside)
         return server
 
-    return life.serve(make, after=service.take)
+    return life.serve(make, after=service.spend)
 
 
 if __name__ == "__main__":

@@ -9,7 +9,7 @@ from palm.core.message import Peer
 from palm.errors import RegistryError
 from palm.real.agent import Agent
 from palm.real.orders import ClientAt, clients_at
-from palm.real.outbox import row_of, written
+from palm.real.outbox import format_job_id, row_of
 from palm.runtime.client.engine import ClientEngine
 from palm.runtime.security.membership import Membership
 from palm.scenario.checks.judge import looked_at
@@ -37,7 +37,7 @@ class ClientProcess:
         }
 
     async def run(self) -> None:
-        await self._agent.serve(self._obey, self._begin())
+        await self._agent.serve(self._on_command, self._begin())
 
     async def _begin(self) -> None:
         async with asyncio.TaskGroup() as group:
@@ -49,7 +49,7 @@ class ClientProcess:
     def _load(self, job: JobBlock, part: str) -> JobLoad:
         load = JobLoad(job, part, self._agent.clock, self._agent.outbox)
         load.received = [] if job.id in looked_at(self._agent.scenario) else None
-        load.on_end = self._say_ended
+        load.on_end = self._report_ended
         return load
 
     async def _begin_one(self, peer: Peer, client: ClientAt, loads: list[JobLoad]) -> None:
@@ -64,7 +64,7 @@ class ClientProcess:
                 name="client",
                 ttl_s=lease.ttl_ns // 1_000_000_000,
                 renew=lease.renew_ns,
-                instrument=agent.seen_by(instrument),
+                instrument=agent.with_recorder(instrument),
                 membership=Membership(host, "palm") if agent.scenario.can_be_secure else None,
             )
             try:
@@ -79,28 +79,28 @@ class ClientProcess:
             one.begin(engine, instrument)
         store = self._stores.get(client.name)
         if store is not None:
-            store.on_end = self._say_ended
+            store.on_end = self._report_ended
             store.begin(engine, instrument)
-        agent.channel.say(jobs={written(job): part for job, part in agent.outbox.jobs.items()})
+        agent.channel.send(jobs={format_job_id(job): part for job, part in agent.outbox.jobs.items()})
 
-    def _say_ended(self) -> None:
+    def _report_ended(self) -> None:
         self._agent.flush()
         ended = [one.name for one in self._loads if one.has_ended]
-        self._agent.channel.say(ended=ended + [store.client for store in self._stores.values() if store.has_ended])
+        self._agent.channel.send(ended=ended + [store.client for store in self._stores.values() if store.has_ended])
 
-    def _obey(self, word: str, what: Any) -> None:
+    def _on_command(self, word: str, what: Any) -> None:
         channel = self._agent.channel
         match word:
             case "cancel":
                 count = sum(one.cancel() for one in self._loads if one.job.id == what)
-                channel.say(cancelled=[what, count])
+                channel.send(cancelled=[what, count])
             case "open":
-                channel.say(open=[written(job) for engine in self._engines for job in open_jobs(engine)])
+                channel.send(open=[format_job_id(job) for engine in self._engines for job in open_jobs(engine)])
             case "held":
                 for one in self._loads:
                     one.note_ledger()
                 self._agent.flush()
-                channel.say(
+                channel.send(
                     ledgers={one.name: list(one.ledger) for one in self._loads},
                     received={
                         one.name: [
@@ -117,7 +117,7 @@ class ClientProcess:
                     held=[words for engine in self._engines for words in held_by_client(engine)],
                 )
             case _:
-                self._agent.obey(word, what)
+                self._agent.execute_command(word, what)
 
 
 def _row(received: Received) -> tuple[int, str | None, str]:

@@ -17,7 +17,7 @@ from palm.ports.host import Timer
 MILLION = 1_000_000
 
 
-class Untold:
+class NullTrace:
     """A placeholder for the simulator's trace. A real run has none, because its frame order is not reproducible."""
 
     def record(self, src: str, dst: str, fate: str, *parts: bytes) -> None:
@@ -29,7 +29,7 @@ class RealClock:
 
     def __init__(self, seed: int) -> None:
         self.seed = seed
-        self.trace = Untold()
+        self.trace = NullTrace()
         self.start_ns = time.monotonic_ns()
 
     @property

@@ -6,7 +6,7 @@ from typing import Any
 
 from palm.core.message import Peer
 from palm.observe.ledger import Ledger
-from palm.real.outbox import entry_of, operation_of, read
+from palm.real.outbox import entry_of, operation_of, parse_job_id
 from palm.sim.history import Received, is_of
 from palm.sim.linearizable import Operation
 from palm.sim.network import Rule
@@ -45,9 +45,9 @@ class Collector:
 
     def callers(self, job: str) -> set[Peer]:
         """Return the peers that run this job."""
-        return {read(one).client for one, part in self._jobs.items() if is_of(part, job)}
+        return {parse_job_id(one).client for one, part in self._jobs.items() if is_of(part, job)}
 
-    def hear(self, peer: Peer, word: str, what: Any) -> None:
+    def on_report(self, peer: Peer, word: str, what: Any) -> None:
         """Handle one report from a process."""
         match word:
             case "entries":

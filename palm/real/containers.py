@@ -123,7 +123,7 @@ class ContainedMember:
         self.remove()
         self._is_made = False
 
-    def last_words(self) -> str:
+    def last_output(self) -> str:
         if not self._is_made:
             return "the container was not created"
         logs: bytes = self._container.get_wrapped_container().logs(tail=5)

@@ -22,9 +22,9 @@ from palm.net.etcd.registry import EtcdRegistry
 from palm.net.etcd.settings import EtcdSettings
 from palm.wire import etcd as wire
 
-START_S = 30.0
-LEADER_LOOKS = 100
-_TETHERED = "import ctypes, os, sys; ctypes.CDLL(None).prctl(1, 9); os.execv(sys.argv[1], sys.argv[1:])"
+START_TIMEOUT_S = 30.0
+LEADER_POLLS = 100
+_EXEC_WITH_PDEATHSIG = "import ctypes, os, sys; ctypes.CDLL(None).prctl(1, 9); os.execv(sys.argv[1], sys.argv[1:])"
 """A wrapper that sets PR_SET_PDEATHSIG and then execs its arguments, so that the program dies with its parent."""
 
 
@@ -72,7 +72,7 @@ class EtcdMember(Protocol):
         """Restore the backup, or delete the data if there is none. The member must be down."""
         ...
 
-    def last_words(self) -> str: ...
+    def last_output(self) -> str: ...
 
 
 class RealEtcd:
@@ -170,14 +170,14 @@ class RealEtcd:
         """Return the index of the leader. If there is none, wait for several election timeouts."""
         registry = EtcdRegistry(replace(self.settings, timeout_s=1.0))
         try:
-            for _ in range(LEADER_LOOKS):
+            for _ in range(LEADER_POLLS):
                 for index, state in enumerate(await registry.status()):
                     if state.member_id and state.member_id == state.leader_id:
                         return index
                 await asyncio.sleep(0.05)
         finally:
             await registry.aclose()
-        raise HarnessError(f"etcd has no leader: {self._last_words()}")
+        raise HarnessError(f"etcd has no leader: {self._last_output()}")
 
     async def compact(self) -> int:
         """Compact the whole history and return the number of revisions in it."""
@@ -214,7 +214,7 @@ class RealEtcd:
 
     async def ready(self) -> None:
         """Wait until the cluster serves requests. Raises HarnessError on timeout or if a member exits."""
-        until = asyncio.get_running_loop().time() + START_S
+        until = asyncio.get_running_loop().time() + START_TIMEOUT_S
         registry = EtcdRegistry(self.settings)
         try:
             while True:
@@ -223,13 +223,13 @@ class RealEtcd:
                     return
                 ended = any(not member.is_up for member in self._members)
                 if ended or asyncio.get_running_loop().time() > until:
-                    raise HarnessError(f"etcd did not come up in {START_S:g} s: {self._last_words()}")
+                    raise HarnessError(f"etcd did not come up in {START_TIMEOUT_S:g} s: {self._last_output()}")
                 await asyncio.sleep(0.05)
         finally:
             await registry.aclose()
 
-    def _last_words(self) -> str:
-        return "; ".join(member.last_words() for member in self._members)
+    def _last_output(self) -> str:
+        return "; ".join(member.last_output() for member in self._members)
 
 
 # -- processes of this machine ----------------------------------------------------------------------------------------
@@ -268,7 +268,7 @@ class LocalMember:
         with open(self._log, "ab") as log:
             self._process = subprocess.Popen(
                 [
-                    *(sys.executable, "-I", "-S", "-c", _TETHERED, self._program),
+                    *(sys.executable, "-I", "-S", "-c", _EXEC_WITH_PDEATHSIG, self._program),
                     f"--name={self._name}",
                     f"--data-dir={self._folder / self._name}",
                     f"--listen-client-urls=http://{self.endpoint}",
@@ -312,7 +312,7 @@ class LocalMember:
     def _saved(self) -> Path:
         return self._folder / f"{self._name}.saved"
 
-    def last_words(self) -> str:
+    def last_output(self) -> str:
         return self._log.read_text(errors="replace")[-300:].strip()
 
     @property

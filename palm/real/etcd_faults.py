@@ -57,29 +57,29 @@ class EtcdFaults:
 
     def stop(self) -> Done:
         touched = self._failures_from_now()
-        self._have(self._etcd.down)
-        return Done(touched, (Undo(self._have, self._etcd.up),))
+        self._run(self._etcd.down)
+        return Done(touched, (Undo(self._run, self._etcd.up),))
 
     def save(self) -> Done:
         saved: list[int] = []
-        self._slowly(self._etcd.save, lambda: saved.append(1))
+        self._run_on_thread(self._etcd.save, lambda: saved.append(1))
         return Done(lambda: len(saved))
 
     def lose(self) -> Done:
         touched = self._failures_from_now()
-        self._slowly(self._etcd.lose)
-        return Done(touched, (Undo(self._slowly, self._etcd.up),))
+        self._run_on_thread(self._etcd.lose)
+        return Done(touched, (Undo(self._run_on_thread, self._etcd.up),))
 
     def lose_quorum(self) -> Done:
         return self._freeze(self._etcd.majority)
 
     def compact(self) -> Done:
         counts: list[int] = []
-        self._soon(self._compact(counts))
+        self._spawn(self._compact(counts))
         return Done(lambda: sum(counts))
 
     def fill(self) -> Done:
-        self._soon(self._etcd.refuse_writes())
+        self._spawn(self._etcd.refuse_writes())
         return Done(self._failures_from_now(), (self._take_writes,))
 
     def lose_answers(self, step: str, writes: int, applied: Applied) -> Done:
@@ -102,13 +102,13 @@ class EtcdFaults:
             async with self._administrator:
                 await administer(ClientEngine(host), work, touched)
 
-        self._soon(do())
+        self._spawn(do())
         return Done(lambda: len(touched))
 
     def expire(self, who: Collection[Peer]) -> Done:
         """Revoke the leases of these instances."""
         ended: list[Peer] = []
-        self._soon(self._expire(who, ended))
+        self._spawn(self._expire(who, ended))
         return Done(lambda: len(ended))
 
     # -- the whole cluster or one member ------------------------------------------------------------------------------
@@ -117,24 +117,24 @@ class EtcdFaults:
         if self._is_member(who):
             return Done(self._on_member(step, who, self._etcd.crash), (partial(self._restart_member, step),))
         touched = self._failures_from_now()
-        self._have(self._etcd.crash_all)
-        return Done(touched, (Undo(self._have, self._etcd.restart_all),))
+        self._run(self._etcd.crash_all)
+        return Done(touched, (Undo(self._run, self._etcd.restart_all),))
 
     def restart(self, step: str, who: Target) -> Done:
         if self._is_member(who):
             return Done(self._on_member(step, who, self._etcd.restart))
-        self._have(self._etcd.restart_all)
+        self._run(self._etcd.restart_all)
         return Done.times(1)
 
     def freeze(self, step: str, who: Target) -> Done:
         if not self._is_member(who):
             return self._freeze(self.members)
-        return Done(self._on_member(step, who, partial(self._etcd.freeze, 1)), (Undo(self._have, self._etcd.thaw),))
+        return Done(self._on_member(step, who, partial(self._etcd.freeze, 1)), (Undo(self._run, self._etcd.thaw),))
 
     def _freeze(self, count: int) -> Done:
         touched = self._failures_from_now()
-        self._have(partial(self._etcd.freeze, count))
-        return Done(touched, (Undo(self._have, self._etcd.thaw),))
+        self._run(partial(self._etcd.freeze, count))
+        return Done(touched, (Undo(self._run, self._etcd.thaw),))
 
     async def aclose(self) -> None:
         """Cancel all pending operations."""
@@ -162,15 +162,15 @@ class EtcdFaults:
                 case _:
                     member = await self._etcd.leader()
             self._members[step] = member
-            self._have(partial(do, member))
+            self._run(partial(do, member))
 
         self._members[step] = -1
-        self._soon(find_and_do())
+        self._spawn(find_and_do())
         return lambda: int(self._members[step] >= 0)
 
     def _restart_member(self, step: str) -> None:
         if self._members[step] >= 0:
-            self._have(partial(self._etcd.restart, self._members[step]))
+            self._run(partial(self._etcd.restart, self._members[step]))
 
     async def _compact(self, counts: list[int]) -> None:
         counts.append(await self._etcd.compact())
@@ -187,32 +187,32 @@ class EtcdFaults:
             await registry.aclose()
 
     def _take_writes(self) -> None:
-        self._soon(self._etcd.take_writes())
+        self._spawn(self._etcd.take_writes())
 
-    def _have(self, happen: Callable[[], None]) -> None:
+    def _run(self, happen: Callable[[], None]) -> None:
         """Run an operation on etcd: immediately if it is quick, and otherwise on a thread."""
         if self._etcd.quick:
             happen()
         else:
-            self._slowly(happen)
+            self._run_on_thread(happen)
 
-    def _slowly(self, *happen: Callable[[], None]) -> None:
+    def _run_on_thread(self, *happen: Callable[[], None]) -> None:
         """Run the operations in order on a thread, after those that are already queued."""
         for each in happen:
-            self._last = self._soon(self._after(self._last, each))
+            self._last = self._spawn(self._after(self._last, each))
 
     async def _after(self, before: asyncio.Task[None] | None, happen: Callable[[], None]) -> None:
         if before is not None:
             await asyncio.wait([before])
         await asyncio.to_thread(happen)
 
-    def _soon(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+    def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         task = asyncio.create_task(work)
         self._tasks.add(task)
-        task.add_done_callback(self._did)
+        task.add_done_callback(self._on_task_done)
         return task
 
-    def _did(self, task: asyncio.Task[None]) -> None:
+    def _on_task_done(self, task: asyncio.Task[None]) -> None:
         self._tasks.discard(task)
         if not task.cancelled() and (error := task.exception()) is not None:
             self._fail(f"could not inject a registry fault: {error}")

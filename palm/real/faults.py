@@ -14,7 +14,7 @@ from palm.real.clock import HostClock, RealClock
 from palm.real.host import Slowdowns
 from palm.real.orders import Orders
 from palm.real.proxies import Proxies
-from palm.real.tokens import take
+from palm.real.tokens import take_token
 from palm.scenario import actions
 from palm.scenario.actions.registry import Unsure
 from palm.scenario.names import LOCAL
@@ -25,7 +25,7 @@ from palm.sim.network import Network, Rule
 from palm.sim.registry.server import PLACE as REGISTRY
 
 
-class ThisProcess:
+class LocalProcessFaults:
     """Implements `palm.scenario.primitives.ProcessFaults` for the current process."""
 
     def __init__(self) -> None:
@@ -58,7 +58,7 @@ class Faults:
         self.steps = {step.id: step.action for step in scenario.script}
         self.network = _network(scenario, clock)
         self.rules: dict[str, Rule] = {}
-        self.process = ThisProcess() if needed.skewed else None
+        self.process = LocalProcessFaults() if needed.skewed else None
         self.to_registry = Proxies(orders.place, self.network) if needed.proxies_to_registry else None
         self.to_peers = self.to_registry if needed.proxies_to_peers else None
         self._run = clock
@@ -74,7 +74,7 @@ class Faults:
         self._undo: dict[str, Undos] = {}
         """The actions that end each active step."""
 
-    def obey(self, word: str, step: str) -> None:
+    def execute_command(self, word: str, step: str) -> None:
         action = self.steps[step]
         match word:
             case "lay":
@@ -109,7 +109,7 @@ class Faults:
         """Return a function that drops the next write or its response, if this process gets a token for that fault."""
         proxies = self.to_registry
         for fd, applied, key in self._doubts:
-            if proxies is not None and take(fd):
+            if proxies is not None and take_token(fd):
                 is_applied = applied == "all" or (applied == "some" and key.unit(self._run.now) < 0.5)
                 return proxies.lose_answers if is_applied else proxies.lose_requests
         return None

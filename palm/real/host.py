@@ -118,7 +118,7 @@ class Service:
         self._pace = pace
         self._ordinal = count(1)
 
-    def take(self, took: int) -> None:
+    def spend(self, took: int) -> None:
         """Spend the rest of the service time, given that the function itself ran for `took` ns."""
         pause_s = self.draw_s(took)
         self.burn()
@@ -200,7 +200,7 @@ class ServedExecutor:
             began = time.monotonic_ns()
             outcome = run(item)
             if was_run(outcome):
-                self._service.take(time.monotonic_ns() - began)
+                self._service.spend(time.monotonic_ns() - began)
             return outcome
 
         return served

@@ -13,7 +13,7 @@ from palm.sim.linearizable import Operation
 from palm.sim.network import Rule
 from palm.sim.recorder import Recorder
 
-FLUSH_S = 0.01
+FLUSH_INTERVAL_S = 0.01
 """A killed process can lose this much of its log. The checks rely on the entries of clients, which are not killed."""
 
 
@@ -30,7 +30,7 @@ class Outbox(Recorder):
 
     def name_of(self, job: JobId) -> str:
         """Name a job. Jobs of other processes are named by ID, which the director maps to the scenario's name."""
-        return self.jobs.get(job) or written(job)
+        return self.jobs.get(job) or format_job_id(job)
 
     def flush(self, rules: Mapping[str, Rule], touched: Mapping[str, int], failures: int) -> None:
         """Send the new entries, and the counts of fault effects and failed registry calls if they have changed."""
@@ -45,16 +45,16 @@ class Outbox(Recorder):
         if failures != self._failures:
             words["failures"] = self._failures = failures
         if words:
-            self._channel.say(**words)
+            self._channel.send(**words)
 
 
-def written(job: JobId) -> str:
+def format_job_id(job: JobId) -> str:
     """Format a job ID as text."""
     return f"{job.client}/{job.incarnation}/{job.number}"
 
 
-def read(text: str) -> JobId:
-    """Parse the output of `written`."""
+def parse_job_id(text: str) -> JobId:
+    """Parse the output of `format_job_id`."""
     client, incarnation, number = text.split("/")
     return JobId(Peer(client), int(incarnation), int(number))
 

@@ -9,7 +9,7 @@ import threading
 import time
 from typing import Callable, NoReturn, Sequence
 
-from palm.real.tokens import take
+from palm.real.tokens import take_token
 from palm.scenario.actions.processes import Point
 from palm.sim.history import Entry, EntryKind
 
@@ -36,7 +36,7 @@ class Points:
     def reached(self, entry: Entry) -> None:
         if entry.kind is EntryKind.MARK:
             for fd, point in self._points:
-                if point.is_at(entry.detail, entry.server) and take(fd):
+                if point.is_at(entry.detail, entry.server) and take_token(fd):
                     point.strike(entry.server, self)
 
     def pause(self, duration: int) -> None:

@@ -56,7 +56,7 @@ async def _main(scenario: Scenario, seed: int, end: socket.socket, main_thread: 
         else:
             running = ClientProcess(agent)
     except PalmError as error:
-        channel.say(failed=str(error))
+        channel.send(failed=str(error))
         await channel.flush()
         return 1
     await running.run()

@@ -35,7 +35,7 @@ class Program:
 
     def start(self, inside: ProcessContext, service: Service, duty: ChildConfig, parent: Parent) -> Child:
         adapter = ExternalAdapter(duty, partial(answered, inside), "", self._begun.pop() if self._begun else None)
-        return OneByOne(partial(ChildProcess, self._command, os.environ, adapter), service.take, parent)
+        return SerialChild(partial(ChildProcess, self._command, os.environ, adapter), service.spend, parent)
 
 
 class _Call(NamedTuple):
@@ -44,7 +44,7 @@ class _Call(NamedTuple):
     is_batch: bool
 
 
-class OneByOne:
+class SerialChild:
     """A `Child` that passes calls one at a time to another child, acting as that child's `Parent`.
 
     `take` receives each call's own duration (ns) and spends the rest of the scenario's service time. It may block.

@@ -19,7 +19,7 @@ from palm.sim.network import Ends, Network
 from palm.sim.registry.server import PLACE as REGISTRY
 
 _TCP = "tcp://"
-BREAK_S = 0.5
+RESET_DELAY_S = 0.5
 """The delay between dropping a response and resetting its connection. By then the request has certainly been
 executed.
 """
@@ -105,12 +105,12 @@ class Proxies:
     def lose_answers(self) -> None:
         """Drop all responses on the current registry connections, and reset each shortly after its next response."""
         for proxy in self._asked:
-            proxy.hold_answers(break_after_s=BREAK_S)
+            proxy.hold_answers(break_after_s=RESET_DELAY_S)
 
     def lose_requests(self) -> None:
         """Drop all requests on the current registry connections, and reset each shortly after its next request."""
         for proxy in self._asked:
-            proxy.hold_requests(break_after_s=BREAK_S)
+            proxy.hold_requests(break_after_s=RESET_DELAY_S)
 
     def _is_meant(self, ends: Ends, place: str) -> bool:
         return self._network.meant(ends, self._place, place) or self._network.meant(ends, place, self._place)

@@ -70,8 +70,8 @@ class Proxy:
         """
         self._stalled = new_too
         for connection in list(self._open):
-            connection.to_server.shut(for_ever=not new_too)
-            connection.to_client.shut(for_ever=not new_too)
+            connection.to_server.shut(forever=not new_too)
+            connection.to_client.shut(forever=not new_too)
 
     def hold_answers(self, *, break_after_s: float | None = None) -> None:
         """Stop forwarding to the client on the current connections. Data from the client still reaches the server.
@@ -80,19 +80,19 @@ class Proxy:
         """
         for connection in list(self._open):
             connection.break_after_s = break_after_s
-            connection.to_client.shut(for_ever=True)
+            connection.to_client.shut(forever=True)
 
     def hold_requests(self, *, break_after_s: float) -> None:
         """Stop forwarding to the server on the current connections, and reset each one after its first held request."""
         for connection in list(self._open):
             connection.break_after_s = break_after_s
-            connection.to_server.shut(for_ever=True)
+            connection.to_server.shut(forever=True)
 
     def lag(self, seconds: float) -> None:
         """Delay all data to the client by `seconds`. With 0, stop delaying and forward delayed data immediately."""
         self.lag_s = seconds
         for connection in list(self._open):
-            connection.to_client.look()
+            connection.to_client.forward_due()
 
     def resume(self) -> None:
         """Undo `cut(refuse=True)` and `stall()`, and forward the buffered data."""
@@ -116,7 +116,7 @@ class Proxy:
 
     # -- called by connections ----------------------------------------------------------------------------------------
 
-    def _came(self, connection: _Connection) -> None:
+    def _on_connected(self, connection: _Connection) -> None:
         self.connections += 1
         self._open[connection] = None
         if self._refusing:
@@ -136,7 +136,7 @@ class Proxy:
             return
         connection.join()
 
-    def _went(self, connection: _Connection) -> None:
+    def _on_closed(self, connection: _Connection) -> None:
         self._open.pop(connection, None)
 
 
@@ -145,23 +145,23 @@ class _Connection:
 
     def __init__(self, proxy: Proxy) -> None:
         self.proxy = proxy
-        self.to_server = _Way(self, to_client=False)
-        self.to_client = _Way(self, to_client=True)
+        self.to_server = _Direction(self, to_client=False)
+        self.to_client = _Direction(self, to_client=True)
         self.dialing: asyncio.Task[None] | None = None
         self.break_after_s: float | None = None
 
     def join(self) -> None:
         """Link the two directions, once both ends are connected."""
         self.to_server.sink, self.to_client.sink = self.to_client.source, self.to_server.source
-        self.to_server.look()
-        self.to_client.look()
+        self.to_server.forward_due()
+        self.to_client.forward_due()
 
     def open(self) -> None:
         self.to_server.unshut()
         self.to_client.unshut()
 
-    def other(self, way: _Way) -> _Way:
-        return self.to_client if way is self.to_server else self.to_server
+    def other(self, direction: _Direction) -> _Direction:
+        return self.to_client if direction is self.to_server else self.to_server
 
     def held(self) -> None:
         """Handle data that has arrived in a stalled direction."""
@@ -171,26 +171,26 @@ class _Connection:
 
     def close(self) -> None:
         """Close the connection after both directions have ended normally."""
-        self.proxy._went(self)
-        for way in (self.to_server, self.to_client):
-            if way.source is not None:
-                way.source.close()
+        self.proxy._on_closed(self)
+        for direction in (self.to_server, self.to_client):
+            if direction.source is not None:
+                direction.source.close()
 
     def reset(self) -> None:
         """Reset both ends and discard buffered data. Does nothing if the connection is already closed."""
-        self.proxy._went(self)
+        self.proxy._on_closed(self)
         if self.dialing is not None and self.dialing is not asyncio.current_task():
             self.dialing.cancel()
-        for way in (self.to_server, self.to_client):
-            way.forget()
-            if way.source is not None and not way.lost:
-                raw = way.source.get_extra_info("socket")
+        for direction in (self.to_server, self.to_client):
+            direction.forget()
+            if direction.source is not None and not direction.lost:
+                raw = direction.source.get_extra_info("socket")
                 if raw is not None and raw.fileno() >= 0:
                     raw.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
-                way.source.abort()
+                direction.source.abort()
 
 
-class _Way(asyncio.Protocol):
+class _Direction(asyncio.Protocol):
     """One direction of a connection, as the asyncio protocol of the socket that it reads from.
 
     It forwards data immediately, or buffers it until it is due.
@@ -205,26 +205,26 @@ class _Way(asyncio.Protocol):
         """Whether the socket that it reads from has closed."""
         self._connection = connection
         self._to_client = to_client
-        self._for_ever = False
+        self._forever = False
         self._waiting: deque[tuple[float, bytes]] = deque()
         self._waiting_bytes = 0
         self._is_full = False
         self._ended = False
-        self._has_told = False
+        self._sent_eof = False
         self._carried = 0
         self._timer: asyncio.TimerHandle | None = None
         self._busy_until = 0.0
 
     # -- faults -------------------------------------------------------------------------------------------------------
 
-    def shut(self, *, for_ever: bool = False) -> None:
+    def shut(self, *, forever: bool = False) -> None:
         self.opened.clear()
-        self._for_ever = self._for_ever or for_ever
+        self._forever = self._forever or forever
 
     def unshut(self) -> None:
-        if not self._for_ever:
+        if not self._forever:
             self.opened.set()
-            self.look()
+            self.forward_due()
 
     def forget(self) -> None:
         self._waiting.clear()
@@ -236,7 +236,7 @@ class _Way(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.source = cast(asyncio.Transport, transport)  # always true for a stream
         if not self._to_client:
-            self._connection.proxy._came(self._connection)
+            self._connection.proxy._on_connected(self._connection)
 
     def data_received(self, data: bytes) -> None:
         proxy = self._connection.proxy
@@ -250,18 +250,18 @@ class _Way(asyncio.Protocol):
         elif lag_s:
             proxy.late_bytes += len(data)
         elif not self._waiting and self.sink is not None and proxy.rate is None:
-            self._carry(data)
+            self._forward(data)
             return
         self._waiting.append((came, data))
         self._waiting_bytes += len(data)
         if self._waiting_bytes > WAITING_MAX_BYTES and self.source is not None:
             self._is_full = True
             self.source.pause_reading()
-        self.look()
+        self.forward_due()
 
     def eof_received(self) -> bool:
         self._ended = True
-        self.look()
+        self.forward_due()
         return True  # keep the other direction open
 
     def connection_lost(self, error: Exception | None) -> None:
@@ -281,7 +281,7 @@ class _Way(asyncio.Protocol):
 
     # -- forwarding ---------------------------------------------------------------------------------------------------
 
-    def look(self) -> None:
+    def forward_due(self) -> None:
         """Forward the buffered data that is due."""
         proxy = self._connection.proxy
         if self._timer is not None:
@@ -293,30 +293,30 @@ class _Way(asyncio.Protocol):
         while self._waiting:
             came, data = self._waiting[0]
             if came + lag_s > proxy._loop.time():
-                self._timer = proxy._loop.call_at(came + lag_s, self.look)
+                self._timer = proxy._loop.call_at(came + lag_s, self.forward_due)
                 return
             self._waiting.popleft()
             self._waiting_bytes -= len(data)
-            self._carry(data)
+            self._forward(data)
         if self._ended:
-            self._tell_end(self.sink)
+            self._forward_eof(self.sink)
         elif self._is_full and self.source is not None:
             self._is_full = False
             self.source.resume_reading()
 
-    def _tell_end(self, sink: asyncio.Transport) -> None:
+    def _forward_eof(self, sink: asyncio.Transport) -> None:
         """Forward the EOF after the last data. Close the connection once both directions have ended."""
-        if not self._has_told and not sink.is_closing():
-            self._has_told = True
+        if not self._sent_eof and not sink.is_closing():
+            self._sent_eof = True
             try:
                 sink.write_eof()
             except OSError:
                 self._connection.reset()  # that end has already closed, but its protocol has not been notified yet
                 return
-            if self._connection.other(self)._has_told:
+            if self._connection.other(self)._sent_eof:
                 self._connection.close()
 
-    def _carry(self, data: bytes) -> None:
+    def _forward(self, data: bytes) -> None:
         assert self.sink is not None, "the caller has checked"
         proxy, limit = self._connection.proxy, self._connection.proxy._limit
         self._carried += len(data)

@@ -11,7 +11,7 @@ from palm.net.etcd.registry import EtcdRegistry
 from palm.net.etcd.settings import EtcdSettings
 from palm.ports.registry import ChangeKind, Revision, WatchEvent
 from palm.real.clock import RealClock
-from palm.real.life import Life
+from palm.real.instances import RunProcess
 from palm.real.outbox import registration_of
 from palm.scenario.run.simulation import COMPARE_INTERVAL_NS
 from palm.sim.history import Entry, EntryKind
@@ -27,12 +27,12 @@ class Registered:
     `lives` holds every process of the run. Each is added to it before it can register.
     """
 
-    def __init__(self, clock: RealClock, recorder: Recorder, lives: Mapping[Peer, Life]) -> None:
+    def __init__(self, clock: RealClock, recorder: Recorder, lives: Mapping[Peer, RunProcess]) -> None:
         self._clock = clock
         self._recorder = recorder
         self._lives = lives
-        self._there: dict[str, set[str]] = {}
-        self._told: dict[str, int] = {}
+        self._registered: dict[str, set[str]] = {}
+        self._first_seen: dict[str, int] = {}
         """For each registration, when the first process saw it."""
         self._registrations: dict[Entry, str] = {}
         self._watching: asyncio.Task[None] | None = None
@@ -48,14 +48,14 @@ class Registered:
             self._watching.cancel()
             await asyncio.gather(self._watching, return_exceptions=True)
 
-    def hear(self, told: Mapping[str, int]) -> None:
+    def on_report(self, told: Mapping[str, int]) -> None:
         """Record when a process saw these registrations."""
         for registration, at in told.items():
-            self._told[registration] = min(at, self._told.get(registration, at))
+            self._first_seen[registration] = min(at, self._first_seen.get(registration, at))
 
     def in_time(self, entry: Entry) -> Entry:
         """Backdate a registration entry to when the first watcher saw it, which may have been another process."""
-        told = self._told.get(self._registrations.get(entry, ""), entry.at)
+        told = self._first_seen.get(self._registrations.get(entry, ""), entry.at)
         return entry if told >= entry.at else entry._replace(at=told)
 
     def compare_views(self, before: str | None = None) -> None:
@@ -71,7 +71,7 @@ class Registered:
             if life.is_up and not life.frozen:
                 for view in life.views:
                     for server, peers in view.items():
-                        there = self._there.get(server, set())
+                        there = self._registered.get(server, set())
                         if set(peers) != there:
                             return f"{life.place.name} sees {len(peers)} of {server}, not {len(there)}"
         return ""
@@ -86,9 +86,9 @@ class Registered:
         finally:
             await registry.aclose()
 
-    def _note(self, change: WatchEvent, life: Life) -> None:
+    def _note(self, change: WatchEvent, life: RunProcess) -> None:
         """Record a change to an instance's record. A deletion is a lease expiry, unless the instance is draining."""
-        there = self._there.setdefault(life.place.server, set())
+        there = self._registered.setdefault(life.place.server, set())
         if change.kind is ChangeKind.DELETE:
             there.discard(life.peer)
             life.note(EntryKind.DEREGISTERED if life.leaves else EntryKind.LEASE_EXPIRED, self._recorder)

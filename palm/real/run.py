@@ -14,7 +14,7 @@ from palm.net.system.parent_death import kernel_can
 from palm.observe.ledger import Ledger
 from palm.real.capabilities import impossible, notes
 from palm.real.etcd import RealEtcd, local_etcd
-from palm.real.life import Place
+from palm.real.instances import InstanceSlot
 from palm.real.scale import plain, scaled
 from palm.real.testbed import COMMAND, RealTestbed
 from palm.scenario.checks.checkers import CheckResult, Verdict
@@ -26,8 +26,8 @@ from palm.scenario.run.store_load import StoreLoad
 from palm.scenario.scenario import Scenario
 from palm.sim.history import History, results_of
 
-LOOK_S = 0.02
-LOOK_AT_CHECKS_S = 0.5
+POLL_INTERVAL_S = 0.02
+CHECK_INTERVAL_S = 0.5
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -69,12 +69,12 @@ def run_real(
         raise ScenarioError("scenarios on real processes need Linux: omit --world real, or use a container")
     small = scaled(plain(scenario, seed), scale)
     if cannot := impossible(small):
-        return _not_begun(small, seed, cannot)
+        return _unsupported_result(small, seed, cannot)
     with tempfile.TemporaryDirectory(prefix="palm-real-") as folder:
         return asyncio.run(_run(small, file, seed, scale, Path(folder), command, make_etcd, record))
 
 
-def _not_begun(scenario: Scenario, seed: int, cannot: list[str]) -> RealResult:
+def _unsupported_result(scenario: Scenario, seed: int, cannot: list[str]) -> RealResult:
     return RealResult(
         scenario=scenario.name,
         seed=seed,
@@ -104,7 +104,7 @@ async def _run(
     try:
         await testbed.open()
         zones = {name: host.zone or "" for name, host in scenario.world.hosts.items()}
-        script: Script[Place] = Script(scenario.script, testbed, zones, seed)
+        script: Script[InstanceSlot] = Script(scenario.script, testbed, zones, seed)
         await testbed.go()
         script.begin()
         await _run_phases(scenario, testbed, script)
@@ -119,7 +119,7 @@ async def _run(
         seed=seed,
         verdict=overall(checks),
         checks=checks,
-        skipped=(*notes(scenario), *_beyond(testbed)),
+        skipped=(*notes(scenario), *_unaffected_calls(testbed)),
         refused=tuple(testbed.refused),
         ledger=Ledger(*(sum(column) for column in zip(*testbed.collector.ledgers.values(), strict=True))),
         history=history,
@@ -127,7 +127,7 @@ async def _run(
     )
 
 
-async def _run_phases(scenario: Scenario, testbed: RealTestbed, script: Script[Place]) -> None:
+async def _run_phases(scenario: Scenario, testbed: RealTestbed, script: Script[InstanceSlot]) -> None:
     clock, now = scenario.clock, testbed.clock
     jobs = {part for job in scenario.load for part in job.parts}
     jobs |= {store.client for store in StoreLoad.of(scenario.stores, now)}
@@ -137,19 +137,19 @@ async def _run_phases(scenario: Scenario, testbed: RealTestbed, script: Script[P
         return script.is_done and jobs <= testbed.collector.ended
 
     while not is_over() and now.now < clock.faults_until_ns:
-        await asyncio.sleep(LOOK_S)
+        await asyncio.sleep(POLL_INTERVAL_S)
     script.heal()
     while not is_over() and now.now < clock.limit_ns:
-        await asyncio.sleep(LOOK_S)
+        await asyncio.sleep(POLL_INTERVAL_S)
     await asyncio.sleep(max(0, min(TAIL, clock.limit_ns - now.now)) / NS)
     # Wait for the `eventually` checks, but stop as soon as they hold.
     active = script.intervals()
     until = min(clock.limit_ns, max(judged_until(scenario, active), min(calm_at(active), now.now + SETTLE_NS)))
-    while now.now < until and not await _has_come(scenario, testbed, script):
-        await asyncio.sleep(LOOK_AT_CHECKS_S)
+    while now.now < until and not await _has_settled(scenario, testbed, script):
+        await asyncio.sleep(CHECK_INTERVAL_S)
 
 
-async def _has_come(scenario: Scenario, testbed: RealTestbed, script: Script[Place]) -> bool:
+async def _has_settled(scenario: Scenario, testbed: RealTestbed, script: Script[InstanceSlot]) -> bool:
     """Whether all expected events have occurred and no state is left over."""
     testbed.check()
     if await testbed.left_open():
@@ -159,7 +159,7 @@ async def _has_come(scenario: Scenario, testbed: RealTestbed, script: Script[Pla
     return all(check.verdict is Verdict.HOLDS for check in checks)
 
 
-def _history(scenario: Scenario, testbed: RealTestbed, script: Script[Place], left_open: list[str]) -> History:
+def _history(scenario: Scenario, testbed: RealTestbed, script: Script[InstanceSlot], left_open: list[str]) -> History:
     jobs = {part for job in scenario.load for part in job.parts}
     return History(
         # Each process reports over its own channel, so sort the entries by time.
@@ -180,7 +180,7 @@ def _history(scenario: Scenario, testbed: RealTestbed, script: Script[Place], le
     )
 
 
-def _beyond(testbed: RealTestbed) -> list[str]:
+def _unaffected_calls(testbed: RealTestbed) -> list[str]:
     return [
         f"links and faults for calls made by functions of {name}: they apply only to the server's own traffic"
         for name in sorted(testbed.collector.nested)

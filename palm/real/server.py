@@ -17,7 +17,7 @@ from palm.real.agent import Agent
 from palm.real.child import Settings, class_of, start_child
 from palm.real.disk import REFUSED, CountedDisk
 from palm.real.host import Service
-from palm.real.outbox import read, written
+from palm.real.outbox import format_job_id, parse_job_id
 from palm.real.points import Points
 from palm.real.program import Program
 from palm.runtime.client.world import ClientWorld
@@ -54,7 +54,7 @@ class ServerProcess:
 
     async def run(self) -> None:
         self._loop = asyncio.get_running_loop()
-        await self._agent.serve(self._obey, self._begin())
+        await self._agent.serve(self._on_command, self._begin())
 
     async def _begin(self) -> None:
         agent, block = self._agent, self._block
@@ -65,7 +65,7 @@ class ServerProcess:
         lease = agent.scenario.world.registry.lease
         listed = block.served or listed_by_default(server)
         options: dict[str, Any] = {**block.options}
-        self._have_points()
+        self._arm_points()
         storage = self._disk() if block.memory == "durable" else None
         host = agent.host(Peer(orders.peers[0]), port=0 if block.port is None else block.port + orders.index)
         inside = ProcessContext(self._nested)
@@ -80,7 +80,7 @@ class ServerProcess:
                 pid=os.getpid(),
                 **options,
             ),
-            instrument=agent.seen_by(ServerInstrument(agent.outbox, orders.server, orders.name, orders.peers[0])),
+            instrument=agent.with_recorder(ServerInstrument(agent.outbox, orders.server, orders.name, orders.peers[0])),
             storage=storage,
             lifecycle=lifecycle_of(server),
             hooks=hooks_of(server),
@@ -123,7 +123,7 @@ class ServerProcess:
         steps = ((fd, self._agent.faults.steps.get(step)) for step, fd in self._agent.orders.tokens.items())
         return tuple((fd, action) for fd, action in steps if isinstance(action, Point))
 
-    def _have_points(self) -> None:
+    def _arm_points(self) -> None:
         agent, points = self._agent, self._points()
         if points:
             reached = Points(points, submit=self._loop.call_soon_threadsafe, die=self._die).reached
@@ -137,32 +137,32 @@ class ServerProcess:
 
     def _nested(self, name: str) -> ClientWorld:
         submit = self._loop.call_soon_threadsafe  # called by user code, on any thread
-        submit(lambda: self._agent.channel.say(nested=self._agent.orders.server))
+        submit(lambda: self._agent.channel.send(nested=self._agent.orders.server))
         world = NetWorld(self._agent.settings, cluster="palm", name=name, log=lambda text: None)
         self._nested_worlds.append(world)
         return world
 
-    def _obey(self, word: str, what: Any) -> None:
+    def _on_command(self, word: str, what: Any) -> None:
         match word:
             case "drain":
                 self._leave()
             case "open":
                 engines = [world.engine for world in self._nested_worlds if world.engine is not None]
-                self._agent.channel.say(open=[written(job) for engine in engines for job in open_jobs(engine)])
+                self._agent.channel.send(open=[format_job_id(job) for engine in engines for job in open_jobs(engine)])
             case "held":
-                still_open = {read(job) for job in what}
+                still_open = {parse_job_id(job) for job in what}
                 name, serving = self._agent.orders.name, self._serving
                 held = [] if serving is None else held_by_instance(name, serving, still_open)
-                self._agent.channel.say(held=held)
+                self._agent.channel.send(held=held)
             case _:
-                self._agent.obey(word, what)
+                self._agent.execute_command(word, what)
 
     def _leave(self) -> None:
         if self._leaves is None:
             self._leaves = asyncio.create_task(self._drain())
 
     async def _drain(self) -> None:
-        self._agent.channel.say(leaves=True)
+        self._agent.channel.send(leaves=True)
         while self._serving is None or not (
             self._serving.registration is not None and self._serving.registration.registrations
         ):
@@ -173,6 +173,6 @@ class ServerProcess:
 
     async def _end(self, **words: str) -> None:
         self._agent.flush()
-        self._agent.channel.say(**words)
+        self._agent.channel.send(**words)
         await self._agent.channel.flush()
         os._exit(0)

@@ -45,7 +45,7 @@ from palm.sim.registry.server import PLACE as REGISTRY
 
 T = TypeVar("T")
 TIMEOUT_S = 5.0
-NOBODYS = "/nobody/"
+UNUSED_PREFIX = "/nobody/"
 KEEP_ALIVE_PART = 4
 """As in the real adapter, a renewal times out after a quarter of the lease's TTL. Other calls use `TIMEOUT_S`."""
 
@@ -92,13 +92,13 @@ class ShimTransport:
         self._inner.counters = counters
 
     def start(self, sink: Sink) -> None:
-        def as_far_as_heard(arrivals: list[Arrival]) -> None:
+        def filtered_sink(arrivals: list[Arrival]) -> None:
             """Drop `Gone` events that would have had to cross a cut link."""
-            heard = [one for one in arrivals if not isinstance(one, Gone) or self._hears(one.peer)]
+            heard = [one for one in arrivals if not isinstance(one, Gone) or self._is_reachable(one.peer)]
             if heard:
                 sink(heard)
 
-        self._inner.start(as_far_as_heard)
+        self._inner.start(filtered_sink)
 
     def bind(self) -> Address:
         return self._inner.bind()
@@ -148,7 +148,7 @@ class ShimTransport:
     async def aclose(self, linger_s: float = 0.0) -> None:
         await self._inner.aclose(linger_s)
 
-    def _hears(self, peer: Peer) -> bool:
+    def _is_reachable(self, peer: Peer) -> bool:
         place = self._places.get(peer, self._place)
         return place == self._place or self._network.passes(self._place, place)
 
@@ -210,8 +210,8 @@ class ShimRegistry:
         self.failures = 0
         self._ttl_s: dict[LeaseId, int] = {}
         ends = (place, name), (REGISTRY, REGISTRY)
-        self._up = _Crossing(network, *ends, f"{name}->{REGISTRY}")
-        self._down = _Crossing(network, ends[1], ends[0], f"{REGISTRY}->{name}")
+        self._up = _RegistryPipe(network, *ends, f"{name}->{REGISTRY}")
+        self._down = _RegistryPipe(network, ends[1], ends[0], f"{REGISTRY}->{name}")
 
     async def grant(self, ttl_s: int) -> Lease:
         lease = await self._write("grant", lambda: self._inner.grant(ttl_s))
@@ -265,7 +265,7 @@ class ShimRegistry:
         lose_answer = self._doubt()
         if lose_answer is not None:
             try:
-                await self._inner.get(NOBODYS)  # make sure that a connection exists for the fault to act on
+                await self._inner.get(UNUSED_PREFIX)  # make sure that a connection exists for the fault to act on
             except RegistryError:
                 pass  # the write will fail in the same way
             lose_answer()
@@ -290,7 +290,7 @@ class ShimRegistry:
         return answer
 
 
-class _Crossing:
+class _RegistryPipe:
     """One direction between a process and the registry: a simulated pipe for requests or for responses."""
 
     def __init__(self, network: Network, src: tuple[str, str], dst: tuple[str, str], name: str) -> None:

@@ -26,7 +26,7 @@ from palm.real.disk import REFUSED, fill
 from palm.real.etcd import RealEtcd, local_etcd
 from palm.real.etcd_faults import EtcdFaults
 from palm.real.given_keys import GivenKeys, new_secret
-from palm.real.life import Life, Place
+from palm.real.instances import InstanceSlot, RunProcess
 from palm.real.orders import Orders, Start, clients_at, places_of_clients
 from palm.real.registered import Registered
 from palm.real.tokens import Tokens
@@ -44,7 +44,7 @@ from palm.sim.recorder import Recorder
 
 COMMAND = (sys.executable, "-P", "-m", "palm.real.process")
 """The command that starts a run's fork server. Two arguments are appended."""
-START_S = 60.0
+START_TIMEOUT_S = 60.0
 
 
 class RealTestbed:
@@ -67,22 +67,22 @@ class RealTestbed:
         self.clock = RealClock(seed)
         self.recorder = Recorder(self.clock)
         self.collector = Collector(self.recorder)
-        self.instances: dict[str, list[Place]] = {
-            name: [Place(name, index, place) for index, place in enumerate(block.places)]
+        self.instances: dict[str, list[InstanceSlot]] = {
+            name: [InstanceSlot(name, index, place) for index, place in enumerate(block.places)]
             for name, block in scenario.world.servers.items()
         }
         self.sizes = {name: len(group) for name, group in self.instances.items()}
         self.refused: list[str] = []
         """The instances that did not start, with the reasons."""
-        self._clients = [Place("", 0, place) for place in places_of_clients(scenario)]
+        self._clients = [InstanceSlot("", 0, place) for place in places_of_clients(scenario)]
         self._failed = ""
         """The first error that invalidates the run, if any."""
         self._scenario = scenario
         self._folder = folder
         self._record = record and os.path.abspath(record)
-        self._lives: dict[Peer, Life] = {}
+        self._lives: dict[Peer, RunProcess] = {}
         self._places: dict[Peer, str] = {}
-        self._standing: dict[str, None] = {}
+        self._active_steps: dict[str, None] = {}
         """Active steps that must also be applied to processes that start later."""
         self._tokens = {step.id: Tokens() for step in scenario.script if isinstance(step.action, Point | Unsure)}
         start = Start(file=os.path.abspath(file), scale=scale, seed=seed, parent=os.getpid())
@@ -106,15 +106,15 @@ class RealTestbed:
         else:
             await asyncio.to_thread(self._etcd.up)
         for place in [*self._clients, *(one for group in self.instances.values() for one in group)]:
-            place.life = self._have_live(place)
+            place.life = self._fork(place)
         await self._etcd.ready()
         ready = asyncio.gather(*(life.ready.wait() for life in self._lives.values()))
         try:
-            await asyncio.wait_for(ready, START_S)
+            await asyncio.wait_for(ready, START_TIMEOUT_S)
         except TimeoutError:
             silent = [life for life in self._lives.values() if not life.ready.is_set()]
-            names, said = ", ".join(one.place.name for one in silent), "; ".join(one.last_words() for one in silent)
-            raise HarnessError(f"not ready after {START_S:g} s: {names}: {said}") from None
+            names, said = ", ".join(one.place.name for one in silent), "; ".join(one.last_output() for one in silent)
+            raise HarnessError(f"not ready after {START_TIMEOUT_S:g} s: {names}: {said}") from None
         self.check()
 
     async def go(self) -> None:
@@ -161,21 +161,21 @@ class RealTestbed:
 
     # -- actions of the script ----------------------------------------------------------------------------------------
 
-    def leader(self, server: str) -> list[Place]:
+    def leader(self, server: str) -> list[InstanceSlot]:
         for entry in reversed(self.recorder.entries):
             if entry.kind is EntryKind.ELECTED and entry.server == server:
                 return [one for one in self.instances[server] if one.name == entry.instance]
         return []
 
-    def start(self, instance: Place) -> None:
-        life = self._have_live(instance)
+    def start(self, instance: InstanceSlot) -> None:
+        life = self._fork(instance)
         instance.life = life
         if instance.disk_is_full:
             fill(life.process.pid, True)
         life.note(EntryKind.STARTED, self.recorder)
         life.go(self.clock.start_ns)
 
-    def crash(self, instance: Place) -> None:
+    def crash(self, instance: InstanceSlot) -> None:
         life = instance.life
         if life is not None and life.is_up:
             life.is_up = False
@@ -184,13 +184,13 @@ class RealTestbed:
                 life.process.wait()  # the next process needs its disk lock
             life.note(EntryKind.CRASHED, self.recorder)
 
-    def drain(self, instance: Place) -> None:
+    def drain(self, instance: InstanceSlot) -> None:
         life = instance.life
         if life is not None and life.is_up and not life.leaves:
             life.leaves = True
-            life.say(drain=True)
+            life.send(drain=True)
 
-    def freeze(self, instance: Place) -> Callable[[], None]:
+    def freeze(self, instance: InstanceSlot) -> Callable[[], None]:
         assert instance.life is not None, "only one that is up can be frozen"
         instance.life.freeze()
         return instance.life.thaw
@@ -198,25 +198,25 @@ class RealTestbed:
     def lay(self, ends: Ends, action: Action, name: str) -> Rule:
         """Tell every process to apply this step's rule, which each one looks up in the scenario."""
         rule = self.collector.rules[name] = Rule(name=name, ends=ends, action=action)
-        _tell(self._lives.values(), lay=name)
+        _broadcast(self._lives.values(), lay=name)
         return rule
 
     def lift(self, rule: Rule) -> None:
         if rule.active:
             rule.active = False
-            _tell(self._lives.values(), lift=rule.name)
+            _broadcast(self._lives.values(), lift=rule.name)
 
-    def suspend(self, instance: Place) -> None:
+    def suspend(self, instance: InstanceSlot) -> None:
         raise HarnessError("a killed process cannot keep its memory")
 
-    def upgrade(self, who: Sequence[Place], to: Run) -> None:
+    def upgrade(self, who: Sequence[InstanceSlot], to: Run) -> None:
         for place in who:
             self._upgrade(place, (str(to.file), to.class_name))
 
-    def expire(self, who: Sequence[Place]) -> Done:
+    def expire(self, who: Sequence[InstanceSlot]) -> Done:
         return self.registry.expire({place.life.peer for place in who if place.life is not None})
 
-    def fill_disks(self, who: Sequence[Place]) -> Done:
+    def fill_disks(self, who: Sequence[InstanceSlot]) -> Done:
         before = self.collector.touched.get(REFUSED, 0)
         for place in who:
             place.fill_disk(True)
@@ -225,7 +225,7 @@ class RealTestbed:
 
     def cancel(self, job: str) -> Done:
         client = next(one.client for one in self._scenario.load if one.id == job)
-        _tell(_lives_of([place for place in self._clients if place.place == client]), cancel=job)
+        _broadcast(_lives_of([place for place in self._clients if place.place == client]), cancel=job)
         return Done(lambda: self.collector.cancelled.get(job, 0))
 
     def revoke(self, step: str, job: str) -> Done:
@@ -239,22 +239,22 @@ class RealTestbed:
         tokens.give(point.times)
         return Done(lambda: tokens.taken, (tokens.take_back,))
 
-    def inside(self, step: str, fault: actions.InProcess, who: Sequence[Place]) -> Done:
-        return self._have_begin(step, _lives_of(who))
+    def inside(self, step: str, fault: actions.InProcess, who: Sequence[InstanceSlot]) -> Done:
+        return self._begin_step(step, _lives_of(who))
 
     def at_connections(self, step: str, fault: actions.OnConnections) -> Done:
         if fault.lasts:
-            self._standing[step] = None
-        return self._have_begin(step, self._lives.values())
+            self._active_steps[step] = None
+        return self._begin_step(step, self._lives.values())
 
-    def _have_begin(self, step: str, lives: Collection[Life]) -> Done:
+    def _begin_step(self, step: str, lives: Collection[RunProcess]) -> Done:
         """Tell these processes to begin a step. On undo, everything that is in `lives` by then is told to end it."""
 
         def undo() -> None:
-            self._standing.pop(step, None)
-            _tell(lives, end=step)
+            self._active_steps.pop(step, None)
+            _broadcast(lives, end=step)
 
-        _tell(lives, begin=step)
+        _broadcast(lives, begin=step)
         return Done(lambda: self.collector.touched.get(step, 0), (undo,))
 
     def heard(self, entry: Entry) -> None:
@@ -262,7 +262,7 @@ class RealTestbed:
 
     # -- processes ----------------------------------------------------------------------------------------------------
 
-    def _upgrade(self, place: Place, to: tuple[str, str]) -> None:
+    def _upgrade(self, place: InstanceSlot, to: tuple[str, str]) -> None:
         """Drain the instance and restart it with another class, which all its later processes run too."""
         place.upgraded = to
         if not place.is_up:
@@ -278,7 +278,7 @@ class RealTestbed:
         for index in range(before, to):
             if index == len(places):
                 hosts = self._scenario.world.servers[server].places
-                places.append(Place(server, index, hosts[index % len(hosts)]))
+                places.append(InstanceSlot(server, index, hosts[index % len(hosts)]))
             if not places[index].is_up:
                 self.start(places[index])
         for place in places[to:before]:
@@ -286,7 +286,7 @@ class RealTestbed:
         self.sizes[server] = to
         return abs(to - before)
 
-    def _have_live(self, place: Place) -> Life:
+    def _fork(self, place: InstanceSlot) -> RunProcess:
         """Fork a process and send its orders. It waits for `go` before it begins."""
         secrets = [new_secret() for _ in ([place] if place.server else clients_at(self._scenario, place.place))]
         peers = [GivenKeys(secret).peer for secret in secrets]
@@ -303,49 +303,49 @@ class RealTestbed:
             upgraded=[*(place.upgraded or ())],
             record=self._record,
         )
-        life = Life(place, orders, self._processes, self._folder / f"process-{len(self._lives) + 1}.log")
+        life = RunProcess(place, orders, self._processes, self._folder / f"process-{len(self._lives) + 1}.log")
         self._lives[life.peer] = life
         place.lives += 1
         where = dict.fromkeys(peers, place.place)
         self._places |= where
-        _tell(self._lives.values(), places=where)  # before anyone can see it in the registry
+        _broadcast(self._lives.values(), places=where)  # before anyone can see it in the registry
         life.listener = asyncio.create_task(self._listen(life))
         return life
 
-    async def _listen(self, life: Life) -> None:
+    async def _listen(self, life: RunProcess) -> None:
         channel = life.channel = await Channel.on(life.end)
-        channel.say(be=asdict(life.orders))
-        channel.say(places=self._places)
+        channel.send(be=asdict(life.orders))
+        channel.send(places=self._places)
         for name, rule in self.collector.rules.items():
             if rule.active:
-                channel.say(lay=name)
-        for step in self._standing:
-            channel.say(begin=step)
+                channel.send(lay=name)
+        for step in self._active_steps:
+            channel.send(begin=step)
         async for words in channel:
             for word, what in words.items():
-                self._heard(life, word, what)
+                self._on_report(life, word, what)
         code = await asyncio.to_thread(life.process.wait)
         life.ready.set()
         if life.is_up:
             life.is_up = False
             self._ended_by_itself(life, code)
 
-    def _ended_by_itself(self, life: Life, code: int) -> None:
-        if life.went_ns is not None and life.place.server:
+    def _ended_by_itself(self, life: RunProcess, code: int) -> None:
+        if life.start_ns is not None and life.place.server:
             life.note(EntryKind.STOPPED if code == 0 else EntryKind.CRASHED, self.recorder)
             if code == 0 and life.then is not None:
                 life.then()
         else:
-            self._fail(f"{life.place.name} exited: {life.last_words()}")
+            self._fail(f"{life.place.name} exited: {life.last_output()}")
 
-    def _heard(self, life: Life, word: str, what: Any) -> None:
+    def _on_report(self, life: RunProcess, word: str, what: Any) -> None:
         match word:
             case "ready":
                 life.ready.set()
-                if life.went_ns is not None:
-                    life.go(life.went_ns)
+                if life.start_ns is not None:
+                    life.go(life.start_ns)
             case "told":
-                self.registered.hear(what)
+                self.registered.on_report(what)
             case "views":
                 life.views = what
             case "failures":
@@ -362,9 +362,9 @@ class RealTestbed:
             case "open" | "held":
                 life.answers.put_nowait(what)
             case _:
-                self.collector.hear(life.peer, word, what)
+                self.collector.on_report(life.peer, word, what)
 
-    def _start_again(self, place: Place) -> None:
+    def _start_again(self, place: InstanceSlot) -> None:
         def start() -> None:
             if not place.is_up:
                 self.start(place)
@@ -372,10 +372,10 @@ class RealTestbed:
         self.clock.call_at(self.clock.now + RESTART_DELAY_NS, start)
 
 
-def _lives_of(places: Sequence[Place]) -> list[Life]:
+def _lives_of(places: Sequence[InstanceSlot]) -> list[RunProcess]:
     return [place.life for place in places if place.life is not None and place.life.is_up]
 
 
-def _tell(lives: Collection[Life], **words: Any) -> None:
+def _broadcast(lives: Collection[RunProcess], **words: Any) -> None:
     for life in lives:
-        life.say(**words)
+        life.send(**words)

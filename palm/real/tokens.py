@@ -40,7 +40,7 @@ class Tokens:
         os.close(self._give)
 
 
-def take(fd: int) -> bool:
+def take_token(fd: int) -> bool:
     """Take a token and return whether there was one. Thread-safe and non-blocking."""
     return bool(_read(fd, 1))
 

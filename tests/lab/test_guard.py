@@ -10,7 +10,7 @@ import pytest
 from palm.cli.main import main
 from palm.errors import HarnessError
 from palm.lab.guard import Guard, guard
-from palm.lab.witness import Look, Witness, plain
+from palm.lab.witness import Inspection, Witness, plain
 
 SERVERS = """
 import ctypes
@@ -136,7 +136,7 @@ def test_a_file_that_cannot_run_is_an_error_and_no_agreement(folder: Path) -> No
 def test_a_reducers_function_is_looked_at_with_both_payloads() -> None:
     """It failed under the guard, each time in the same way."""
     lines: list[str] = []
-    fold: Callable[..., bytes] = Witness(lines.append, Look()).wrap("sums[0]", lambda one, other: one + other)
+    fold: Callable[..., bytes] = Witness(lines.append, Inspection()).wrap("sums[0]", lambda one, other: one + other)
     assert fold(b"1", b"2") == b"12" and "(b'1', b'2')" in lines[0] and "b'12'" in lines[1]
 
 

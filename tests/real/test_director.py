@@ -25,12 +25,12 @@ def test_what_processes_tell_is_one_ledger_and_one_count() -> None:
     recorder = Recorder(RealClock(7))
     collector = Collector(recorder)
     cut = collector.rules["cut"] = Rule(name="cut", ends=Ends("*", "*"), action=Cut())
-    collector.hear(ONE, "bitten", {"cut": 2, "busy": 1})
-    collector.hear(TWO, "bitten", {"cut": 1})
-    collector.hear(ONE, "bitten", {"cut": 5, "busy": 1})
+    collector.on_report(ONE, "bitten", {"cut": 2, "busy": 1})
+    collector.on_report(TWO, "bitten", {"cut": 1})
+    collector.on_report(ONE, "bitten", {"cut": 5, "busy": 1})
     assert cut.bitten == 6 and collector.touched == {"busy": 1}
-    collector.hear(TWO, "jobs", {"edge/1/1": "main"})
-    collector.hear(ONE, "entries", [[9, EntryKind.HANDLING.value, "edge/1/1", 0, "s", "s[0]", 1, ""]])
+    collector.on_report(TWO, "jobs", {"edge/1/1": "main"})
+    collector.on_report(ONE, "entries", [[9, EntryKind.HANDLING.value, "edge/1/1", 0, "s", "s[0]", 1, ""]])
     assert [(entry.at, entry.job) for entry in recorder.entries] == [(9, "main")]
 
 
@@ -56,7 +56,7 @@ class Told:
     def thaw(self) -> None:
         self.done.append("thaw")
 
-    def last_words(self) -> str:
+    def last_output(self) -> str:
         return ""
 
 

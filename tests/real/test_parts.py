@@ -17,9 +17,9 @@ from palm.real.channel import Channel
 from palm.real.clock import HostClock, HostTimer, RealClock
 from palm.real.etcd import Ports, local_etcd
 from palm.real.host import ServedExecutor, Service, Slowdowns
-from palm.real.outbox import Outbox, written
+from palm.real.outbox import Outbox, format_job_id
 from palm.real.points import Points
-from palm.real.tokens import Tokens, take
+from palm.real.tokens import Tokens, take_token
 from palm.scenario.actions.processes import Point
 from palm.scenario.primitives import PointReached
 from palm.sim.draws import ZERO, DrawKey, Fixed
@@ -56,7 +56,7 @@ async def test_what_a_server_tells_of_a_message_names_its_job() -> None:
         outbox, job = Outbox(RealClock(7), channel), JobId(Peer("client"), 1, 2)
         ServerInstrument(outbox, "count", "count[0]", "life").begins(Header(job, (Stage("count", "words"),), 0), 5, 1)
         assert [(entry.kind, entry.job, entry.sequence) for entry in outbox.entries] == [
-            (EntryKind.HANDLING, written(job), 5)
+            (EntryKind.HANDLING, format_job_id(job), 5)
         ]
         channel.close()
 
@@ -138,18 +138,18 @@ def test_tokens_are_taken_once_each_whoever_asks() -> None:
     """By many threads at once; what nobody took can be taken back, and is not counted."""
     tokens, got = Tokens(), list[bool]()
     try:
-        assert not take(tokens.fd)
+        assert not take_token(tokens.fd)
         tokens.give(5)
-        threads = [threading.Thread(target=lambda: got.append(take(tokens.fd))) for _ in range(12)]
+        threads = [threading.Thread(target=lambda: got.append(take_token(tokens.fd))) for _ in range(12)]
         for thread in threads:
             thread.start()
         for thread in threads:
             thread.join()
         assert sum(got) == 5 == tokens.taken
         tokens.give(2)
-        assert take(tokens.fd)
+        assert take_token(tokens.fd)
         tokens.take_back()
-        assert tokens.taken == 6 and not take(tokens.fd)
+        assert tokens.taken == 6 and not take_token(tokens.fd)
     finally:
         tokens.close()
 

@@ -68,11 +68,11 @@ def test_a_process_does_to_itself_what_a_step_says() -> None:
     orders = Orders(peers=["p"], secrets=[], place="one", etcd=[], folder="", tokens={}, server="clean", upgraded=[])
     faults = Faults(orders, parsed(), RealClock(7))
     assert faults.process is not None and faults.to_registry is None
-    faults.obey("begin", "jump")
+    faults.execute_command("begin", "jump")
     assert faults.process.clock.wall_offset == 3600 * 10**9 and faults.touched == {"jump": 1}
-    faults.obey("lay", "apart")
+    faults.execute_command("lay", "apart")
     assert faults.rules["apart"].active
-    faults.obey("lift", "apart")
+    faults.execute_command("lift", "apart")
     assert not faults.rules["apart"].active
 
 
@@ -83,7 +83,7 @@ def test_a_fault_ends_only_in_a_process_that_had_it() -> None:
     assert faults.process is not None
     seconds = []
     for word in ("end", "begin", "end"):
-        faults.obey(word, "fast")
+        faults.execute_command(word, "fast")
         seconds.append(faults.process.clock.moment(2 * 10**9) - faults.process.clock.moment(10**9))
     assert seconds == [10**9, pytest.approx(10**9 / 1.1, abs=2), 10**9]
     assert faults.touched == {"fast": 1}

@@ -18,11 +18,11 @@ from palm.real.orders import Orders
 from palm.sim.history import EntryKind
 from palm.sim.recorder import Recorder
 
-ANSWER_S = 10.0
+ANSWER_TIMEOUT_S = 10.0
 
 
 @dataclass(eq=False, slots=True)
-class Place:
+class InstanceSlot:
     """One instance slot of a server, which persists across restarts. `server` is empty for a client."""
 
     server: str
@@ -31,7 +31,7 @@ class Place:
     upgraded: tuple[str, str] | None = None
     """The file and class that future processes run, if an upgrade has replaced those in the scenario."""
     disk_is_full: bool = False
-    life: Life | None = None
+    life: RunProcess | None = None
     lives: int = 0
 
     @property
@@ -52,10 +52,10 @@ class Place:
             fill(self.life.process.pid, full)
 
 
-class Life:
+class RunProcess:
     """One process of a slot, configured by `orders`, and the director's channel to it."""
 
-    def __init__(self, place: Place, orders: Orders, processes: ForkServer, log: Path) -> None:
+    def __init__(self, place: InstanceSlot, orders: Orders, processes: ForkServer, log: Path) -> None:
         self.place = place
         self.peer = Peer(orders.peers[0])
         self.orders = orders
@@ -70,7 +70,7 @@ class Life:
         self.then: Callable[[], None] | None = None
         """Called when the process has exited cleanly."""
         self.ready = asyncio.Event()
-        self.went_ns: int | None = None
+        self.start_ns: int | None = None
         """The start time (CLOCK_MONOTONIC) that the process was given, or None if it has not been told to begin."""
         self.failures = 0
         """The number of its registry calls that have failed."""
@@ -80,23 +80,25 @@ class Life:
         self.listener: asyncio.Task[None] | None = None
         self._log = log
 
-    def say(self, **words: Any) -> None:
+    def send(self, **words: Any) -> None:
         if self.channel is not None and self.is_up:
-            self.channel.say(**words)
+            self.channel.send(**words)
 
     async def ask(self, word: str, what: object) -> list[str]:
         """Send a query and return the answer. Raises HarnessError on timeout."""
-        self.say(**{word: what})
+        self.send(**{word: what})
         try:
-            return await asyncio.wait_for(self.answers.get(), ANSWER_S)
+            return await asyncio.wait_for(self.answers.get(), ANSWER_TIMEOUT_S)
         except TimeoutError:
-            raise HarnessError(f"{self.place.name} did not answer the query {word!r} within {ANSWER_S:g} s") from None
+            raise HarnessError(
+                f"{self.place.name} did not answer the query {word!r} within {ANSWER_TIMEOUT_S:g} s"
+            ) from None
 
     def go(self, start_ns: int) -> None:
         """Tell the process to begin as soon as it is ready."""
-        self.went_ns = start_ns
+        self.start_ns = start_ns
         if self.ready.is_set():
-            self.say(go=start_ns)
+            self.send(go=start_ns)
 
     def freeze(self) -> None:
         self.process.send_signal(signal.SIGSTOP)
@@ -110,5 +112,5 @@ class Life:
         """Record an event about this process in the run's history."""
         recorder.add(kind, server=self.place.server, instance=self.place.name, detail=self.peer)
 
-    def last_words(self) -> str:
+    def last_output(self) -> str:
         return self._log.read_text(errors="replace")[-600:].strip() or "no output"
