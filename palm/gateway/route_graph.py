@@ -81,7 +81,8 @@ def _follow_calls(stage: Stage, calls: list[tuple[Stage, Stage]], rates: Mapping
             callee: _queued(rates.get(callee)) + _running(rates.get(callee)) for one, callee in calls if one == stage
         }
         callee = max(times, key=times.__getitem__, default=None)
-        if callee is None or times[callee] <= _running(rates.get(stage)) / 2:
+        own_time = _running(rates[stage]) if stage in rates and rates[stage].rate else 0.0  # unknown during a stall
+        if callee is None or times[callee] <= own_time / 2:
             break
         stage = callee
     return stage

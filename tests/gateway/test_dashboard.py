@@ -121,13 +121,13 @@ def test_a_lost_server_comes_first_with_what_waits_for_it() -> None:
 
 def test_nested_calls_are_followed_to_the_function_that_keeps_retrying() -> None:
     with simulate(Steps, name="a", seed=1) as sim, Dashboard(sim) as dashboard:
-        dashboard.start([b"b.forward,c.query"], "a.forward")
+        dashboard.start([b"b.forward,c.query"] * 5, "a.forward")
         page = dashboard.after(10)
     [job] = [one for one in page["jobs"] if one["route"] == "a.forward"]
     assert job["cause"].startswith(
         "a is waiting for a nested call to b.forward: b is waiting for a nested call to c.query: c.query keeps retrying"
     )
-    assert titles(page) == [("critical", "c.query keeps retrying")]
+    assert titles(page) == [("critical", "c.query keeps retrying")] and "a.forward" not in bottlenecks(page)
     assert page["problems"][0]["cause"].endswith("ConnectionError: the database is down")
 
 
