@@ -1,4 +1,4 @@
-"""`palm secure`: makes a cluster secure or open, and shows who may do what."""
+"""`palm secure`: switches a cluster's security on and off, and manages who has access."""
 
 from __future__ import annotations
 
@@ -15,102 +15,135 @@ from palm.cli.cluster import add_client_options, open_client, say, say_error
 from palm.cli.options import endpoints, name, password, seconds
 from palm.cli.subcommands import SUBCOMMANDS
 from palm.errors import PalmError
+from palm.runtime.security.revocation import ADMIN, Revocation, revoke
 from palm.runtime.security.roles import commands, roles
 from palm.runtime.security.secure_mode import Security, open_again, secure, security
 
 ABOUT = SUBCOMMANDS["secure"]
 
+_OPERATIONS = {
+    "on": "encrypt all connections and admit only members, without interrupting running jobs",
+    "off": "go back to unencrypted connections that anybody can open",
+    "status": "show whether the cluster is secure; exit with 1 if it is not, or if any instance is open",
+    "roles": "print the etcdctl commands that create the roles for callers, servers and operators",
+    "revoke": "remove an etcd user's roles for this cluster and disconnect all of that user's processes",
+}
+_STATES = {
+    "on": "is secure: only members can connect, and all traffic is encrypted",
+    "open": "is open: anybody who can reach its ports can call functions, read stores and drain instances",
+    "securing": "is switching to encrypted connections (run `palm secure on` to finish)",
+    "opening": "is switching to open connections (run `palm secure off` to finish)",
+}
+
 
 def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:
     parser = subparsers.add_parser("secure", help=ABOUT, description=ABOUT)
-    verbs = parser.add_subparsers(dest="verb", metavar="OPERATION", required=True)
-    for verb, about in (
-        ("on", "change over to encrypted links between members, while the cluster works"),
-        ("off", "let in anybody who reaches a port, as before `on`"),
-        ("status", "say whether the cluster is secure, and which instances are not; exit code 1 where one is not"),
-        ("roles", "print the etcdctl commands that make roles of users who may call, serve one server, or operate"),
+    operations = parser.add_subparsers(dest="verb", metavar="OPERATION", required=True)
+    parsers = {verb: operations.add_parser(verb, help=text, description=text) for verb, text in _OPERATIONS.items()}
+    for verb, default, purpose in (
+        ("on", 30.0, "all instances to switch"),
+        ("off", 30.0, "all instances to switch"),
+        ("revoke", 3.0, "the processes of other users to confirm that they still have access"),
     ):
-        one = verbs.add_parser(verb, help=about, description=about)
-        if verb in ("on", "off"):
-            one.add_argument(
-                "--wait",
-                type=seconds,
-                default=30.0,
-                metavar="S",
-                help="for all instances (default: %(default)g s)",
-            )
-        if verb == "roles":
-            one.add_argument("--server", type=name, default="SERVER", help="the server of who may serve one")
-            one.add_argument("--apply", action="store_true", help="run the commands")
+        text = f"seconds to wait for {purpose} (default: %(default)g)"
+        parsers[verb].add_argument("--wait", type=seconds, default=default, metavar="S", help=text)
+    parsers["roles"].add_argument("--server", type=name, default="SERVER", help="server name for the `serve` role")
+    parsers["roles"].add_argument("--apply", action="store_true", help="run the commands (requires etcdctl)")
+    parsers["revoke"].add_argument("revoked", metavar="USER", help="name of the etcd user to revoke")
+    for one in parsers.values():
         add_client_options(one)
     parser.set_defaults(run=run)
 
 
 def run(args: argparse.Namespace) -> int:
-    """0: done; 1: it failed, or `status` found an instance that lets in anybody."""
-    if args.verb == "roles":
-        return _roles(args)
+    """Return 0 on success; 1 on failure, or if `status` finds the cluster or an instance open."""
     try:
+        if args.verb == "roles":
+            return _roles(args)
+        if args.verb == "revoke":
+            return _revoke(args)
         with open_client(args) as client:
             if args.verb == "status":
-                now = client.operate(security)
+                status = client.operate(security)
             else:
                 change = secure if args.verb == "on" else open_again
-                now = client.operate(partial(change, patience=round(args.wait * 1e9)))
+                status = client.operate(partial(change, patience=round(args.wait * 1e9)))
     except PalmError as error:
         say_error("secure", error, debug=args.debug)
         return 1
-    _show(now, args)
-    return 1 if args.verb == "status" and (now.state != "on" or now.open) else 0
+    _show_status(status, args)
+    return 1 if args.verb == "status" and (status.state != "on" or status.open) else 0
 
 
-def _show(now: Security, args: argparse.Namespace) -> None:
+def _show_status(status: Security, args: argparse.Namespace) -> None:
     if args.json:
-        open_ones = [{"server": one.server, "instance": one.peer, "host": one.host} for one in now.open]
-        members = [{**one._asdict(), "count": count} for one, count in sorted(now.members.items())]
-        print(json.dumps({"state": now.state, "guarded": len(now.guarded), "open": open_ones, "members": members}))
+        open_ones = [{"server": one.server, "instance": one.peer, "host": one.host} for one in status.open]
+        members = [{**one._asdict(), "count": count} for one, count in sorted(status.members.items())]
+        guarded = len(status.guarded)
+        print(json.dumps({"state": status.state, "guarded": guarded, "open": open_ones, "members": members}))
         return
-    states = {
-        "on": "is secure: only members get in, and what they say is encrypted",
-        "open": "is open: whoever reaches a port of it may call, read stores and drain",
-        "securing": "changes over to encrypted links (`palm secure on` ends that)",
-        "opening": "changes over to open links (`palm secure off` ends that)",
-    }
-    say("secure", f"the cluster {args.namespace} {states[now.state]}")
-    for one in now.guarded if now.state == "open" else ():
-        say("secure", f"{one.server} {one.peer} on {one.host} still lets in members only (`palm secure off` opens it)")
-    for one in now.open if now.state != "open" else ():
-        say("secure", f"{one.server} {one.peer} on {one.host} knows no encryption, and no member talks to it")
-    if now.state == "on":
-        say("secure", f"members: {_members(now)}")
+    say("secure", f"the cluster {args.namespace} {_STATES[status.state]}")
+    for one in status.guarded if status.state == "open" else ():
+        say("secure", f"{one.server} {one.peer} on {one.host} still admits only members (`palm secure off` opens it)")
+    for one in status.open if status.state != "open" else ():
+        say("secure", f"{one.server} {one.peer} on {one.host} does not support encryption, so members do not use it")
+    if status.state == "on":
+        say("secure", f"members: {_count_members(status)}")
         if not (args.user or args.cert):
-            say("secure", "etcd has no users here, so whoever reaches it can become a member: see `palm secure roles`")
+            say("secure", "etcd has no users, so anybody who can reach it can join: see `palm secure roles`")
 
 
-def _members(now: Security) -> str:
-    counts = [(f"instances of {name}", count) for name, count in Counter(one.server for one in now.guarded).items()]
-    counts += [(f"{one.place} {one.name}".strip(), count) for one, count in sorted(now.members.items())]
+def _count_members(status: Security) -> str:
+    counts = [(f"instances of {name}", count) for name, count in Counter(one.server for one in status.guarded).items()]
+    counts += [(f"{one.place} {one.name}".strip(), count) for one, count in sorted(status.members.items())]
     return ", ".join(f"{what}: {count}" for what, count in counts) or "none"
 
 
+def _revoke(args: argparse.Namespace) -> int:
+    if not (args.user or args.cert):
+        say("secure", f"revoking needs an etcd administrator: give --user {ADMIN}, with its PALM_ETCD_PASSWORD")
+        return 2
+    if args.revoked in ("", ADMIN, args.user):
+        say("secure", f"cannot revoke {args.revoked!r}: name a user other than {ADMIN} and yourself")
+        return 2
+    with open_client(args) as client:
+        done = client.operate(lambda engine: revoke(engine.host, engine.cluster, args.revoked, round(args.wait * 1e9)))
+    _show_revocation(done, args)
+    return 1 if done.roles is None and not done.removed else 0  # the name is probably misspelled
+
+
+def _show_revocation(done: Revocation, args: argparse.Namespace) -> None:
+    keys = [record.key for record in done.removed]
+    if args.json:
+        print(json.dumps({"user": args.revoked, "roles": done.roles, "removed": keys}))
+        return
+    if done.roles is None:
+        say("secure", f"etcd has no user {args.revoked!r}")
+    else:
+        say("secure", f"roles removed from {args.revoked}: {', '.join(done.roles) or 'none'}")
+    say("secure", f"processes disconnected: {len(keys)}")
+    for key in keys:
+        say("secure", f"removed {key}")
+
+
 def _roles(args: argparse.Namespace) -> int:
-    surroundings = {**os.environ, "ETCDCTL_API": "3"}
+    environment = {**os.environ, "ETCDCTL_API": "3"}
     for option, value in (("CACERT", args.ca), ("CERT", args.cert), ("KEY", args.key), ("USER", args.user)):
         if value:
-            surroundings[f"ETCDCTL_{option}"] = value
+            environment[f"ETCDCTL_{option}"] = value
     if args.user:
-        surroundings["ETCDCTL_PASSWORD"] = password()
+        environment["ETCDCTL_PASSWORD"] = password()
     if endpoints(args):
-        surroundings["ETCDCTL_ENDPOINTS"] = ",".join(endpoints(args))
+        environment["ETCDCTL_ENDPOINTS"] = ",".join(endpoints(args))
     for role in roles(args.namespace, args.server):
         for command in commands(args.namespace, role):
             print(shlex.join(["etcdctl", *command]), flush=True)
             if args.apply:
                 try:
-                    done = subprocess.run(["etcdctl", *command], env=surroundings, stdout=subprocess.DEVNULL)
+                    done = subprocess.run(["etcdctl", *command], env=environment, stdout=subprocess.DEVNULL)
                 except OSError as error:
                     say_error("secure", error, debug=args.debug)
                     return 1
-                if done.returncode and command[1] != "add":  # a role may be there already
+                if done.returncode and command[1] != "add":  # the role may exist already
                     return 1
     return 0

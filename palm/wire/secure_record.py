@@ -31,8 +31,9 @@ def secure_key(cluster: str) -> str:
     return f"{cluster_prefix(cluster)}secure"
 
 
-def encode_state(state: State) -> bytes:
-    return json.dumps({"state": state}).encode()
+def encode_state(state: State, roll_call: int = 0) -> bytes:
+    """Encode the namespace's record. A new `roll_call` number asks every member to rewrite its own record."""
+    return json.dumps({"state": state, "roll_call": roll_call} if roll_call else {"state": state}).encode()
 
 
 def decode_state(value: bytes | None) -> State:

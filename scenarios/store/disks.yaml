@@ -4,7 +4,7 @@
 palm: scenario/1
 name: store-disks
 about: All instances of a store on disks die together in mid-write, three times; what was answered is there afterwards.
-runs: {worlds: [sim], seeds: {pinned: [5, 9, 17], sweep: 200}}
+runs: {worlds: [sim], seeds: {pinned: [3, 4, 17], sweep: 200}}
 clock: {limit: 90s, settle: 40s}
 world:
   registry: {lease: {ttl: 5s, renew: 1500ms}}

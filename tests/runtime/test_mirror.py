@@ -30,7 +30,7 @@ def test_a_mirror_is_right_again_after_an_outage_and_after_an_event_that_never_c
     registry.lose_data()
     for number in range(50):  # as many revisions as before: nothing but a list tells of the loss
         registry.etcd.put(v.PutRequest(key=b"/b/%d" % number, value=b""), world.kernel.now)
-    mirror.look_again()
+    mirror.reload()
     do(near.sleep(20 * S))
     assert changes == [("/a/old", b"1")] and said and all(line.startswith("registry: ") for line in said)
     registry.up()

@@ -86,4 +86,4 @@ def test_a_leader_whose_end_the_watch_has_missed_has_a_successor() -> None:
     scene.world.kernel.complete(leader.registration.aclose(), scene.world.kernel.now + 10**10)
     scene.run(20)
     assert other.term > leader.term
-    assert f"{KEY} is gone, and the watch did not say so" in other.logged
+    assert any(line.startswith(f"the watch of {KEY} missed") for line in other.logged)

@@ -141,7 +141,7 @@ def test_rule_12_an_event_that_never_came_is_found_counted_and_repaired() -> Non
     was away when the last one was due."""
     scene = Scene()
     scene.put(1)
-    directory = scene.follow(compare=30 * S)
+    directory = scene.follow(resync_ns=30 * S)
     scene.run(28)
     scene.registry.down()
     scene.run(20)
@@ -152,14 +152,14 @@ def test_rule_12_an_event_that_never_came_is_found_counted_and_repaired() -> Non
     assert scene.alive() == peers(1) and directory.watch_gaps == 0
     scene.run(35)
     assert scene.alive() == [] and directory.watch_gaps == 1
-    assert any("never came" in line for line in scene.said)
+    assert any("missed 1 changes" in line for line in scene.said)
 
 
 def test_a_list_that_comes_late_undoes_nothing_that_the_watch_has_told_since(monkeypatch: pytest.MonkeyPatch) -> None:
     """While a hidden event is repaired, another instance leaves and one comes."""
     scene = Scene()
     scene.put(1)
-    scene.follow(compare=30 * S)
+    scene.follow(resync_ns=30 * S)
     hide(scene, lambda: scene.put(2))
     get = SimRegistry.get
 

@@ -268,7 +268,7 @@ def test_a_watch_that_says_nothing_is_found_out() -> None:
     scene.world.registry.lag_watch(3600 * NANOSECONDS)
     scene.world.kernel.complete(leader.election.resign(), scene.world.kernel.now + NANOSECONDS)
     scene.run(16)
-    assert scene.terms() == [other.term] != [0] and "the watch did not say so" in other.logged[0]
+    assert scene.terms() == [other.term] != [0] and "missed 1 changes" in other.logged[0]
 
 
 def test_each_renewal_says_for_how_long_it_leads() -> None:

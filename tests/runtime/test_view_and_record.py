@@ -216,7 +216,7 @@ def test_without_taking_the_list_a_hidden_put_stays_hidden() -> None:
 def test_events_that_are_only_late_are_no_gap() -> None:
     """A watch that lags by a second is slow, not faulty: nothing is counted, nothing is told twice."""
     scene = Scene()
-    scene.directory = Directory(scene.near, "palm", scene.events.append, compare=1 * S)
+    scene.directory = Directory(scene.near, "palm", scene.events.append, resync_ns=1 * S)
     scene.directory.follow("one")
     scene.run(1)
     scene.registry.lag_watch(1_000_000_000)
@@ -360,7 +360,7 @@ def test_what_becomes_of_a_record_is_said_while_the_registry_is_away() -> None:
     scene.registry.down()
     scene.run(20)
     assert {*heard} == {"silence"} and any(line.startswith("registry: ") for line in said)
-    assert warned == ["the lease of /palm/palm/x was lost: nobody new finds it until it is registered again"]
+    assert warned == ["the lease of /palm/palm/x was lost; it cannot be discovered until it registers again"]
     scene.do(registration.update(b"z"))
     scene.registry.up()
     scene.run(10)

@@ -141,7 +141,7 @@ class GrpcConnection:
             stream = self._open_stream(method, token)
         try:
             response = await _exchange(stream, request, method.response)
-        except BaseException:
+        except BaseException:  # a renewal that times out or is cancelled must not leave its stream open
             stream.cancel()
             raise
         if self._idle_renewal is None:

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from palm.errors import AuthRefused, Indefinite, RegistryError, RegistryTimeout, RegistryUnavailable
-from palm.runtime.etcd.failures import Failure, Fate, advice
+from palm.errors import Indefinite, RegistryError, RegistryTimeout, RegistryUnavailable
+from palm.runtime.etcd.failures import Failure, Fate, TlsRejected, advice
 from palm.runtime.security.roles import advice_for_read, advice_for_write
 from palm.wire import etcd as wire
 
@@ -44,8 +44,8 @@ class Attempts:
         reason = explain(failure, request)
         return failure.error(f"etcd at {endpoint} refused {self.operation} after {self._elapsed}: {reason}")
 
-    def tls_error(self, failure: Failure) -> AuthRefused:
-        return AuthRefused(
+    def tls_error(self, failure: Failure) -> TlsRejected:
+        return TlsRejected(
             f"no TLS connection for {self.operation} after {self._elapsed}: {self._summary} ({advice(failure)})"
         )
 

@@ -26,6 +26,10 @@ class AuthDisabled(RegistryRefused):
     """Credentials were sent to an etcd that has authentication disabled."""
 
 
+class TlsRejected(AuthRefused):
+    """No endpoint accepts this client's certificate, or has one that this client trusts."""
+
+
 class ResponseTooLarge(RegistryRefused):
     """A response exceeds the connection's size limit. A smaller page may fit."""
 

@@ -16,7 +16,6 @@ from palm.errors import Compacted, RegistryError
 from palm.ports.host import Host, Task
 from palm.ports.registry import (
     NO_LEASE,
-    ChangeKind,
     Compare,
     Delete,
     Get,
@@ -25,9 +24,10 @@ from palm.ports.registry import (
     Put,
     Record,
     Revision,
-    Watch,
 )
+from palm.runtime.registry.mirror import Mirror
 from palm.runtime.registry.missing_leader import MissingLeader
+from palm.runtime.registry.quota import monitor_quota
 from palm.runtime.registry.registration import Registration
 
 RETRY_DELAY_NS = 300_000_000
@@ -93,7 +93,7 @@ class Election:
         self._log = log
         self._tasks: list[Task] = []
         """Running while it takes part in elections."""
-        self._watch: Watch | None = None
+        self._mirror: Mirror | None = None
         """The watch on the leader's key, while somebody leads."""
         self._term = 0
         """The term of the last election that was won."""
@@ -112,7 +112,8 @@ class Election:
         self._renewed()
         self._tasks = [
             self._host.spawn(self._campaign(), f"election {self.key}"),
-            self._host.spawn(self._look_often(), f"look at {self.key}"),
+            # Only the leader checks, so that each server warns once.
+            self._host.spawn(monitor_quota(self._host, lambda: self.leads, self._warn), "monitor etcd's quota"),
         ]
 
     @property
@@ -131,10 +132,10 @@ class Election:
 
     async def step_aside(self) -> None:
         """As `resign`, but stand for election again if nobody else leads."""
-        self._stands_at, watch = self._host.now() + OUTAGE_GRACE_NS, self._watch
+        self._stands_at, mirror = self._host.now() + OUTAGE_GRACE_NS, self._mirror
         await self._leave()
-        if watch is not None:
-            await watch.aclose()
+        if mirror is not None:
+            mirror.reload()
 
     async def _leave(self) -> None:
         if not self.leads:
@@ -241,26 +242,23 @@ class Election:
         await self._host.registry.transact(guards, changes)
 
     async def _until_gone(self, after: Revision) -> None:
-        watch = self._watch = self._host.registry.watch(self.key, after)
+        """Wait until the leader's key changes, or until there is another reason to read it again."""
+        created = self.seat.created
+        known = Record(key=self.key, value=b"", create_revision=created, mod_revision=created, version=1)
+        mirror: Mirror = Mirror(
+            self._host,
+            self.key,
+            lambda key, value: mirror.reload(),
+            self._log,
+            exact=True,
+            resync_ns=RESYNC_INTERVAL_NS,
+            known=[known],
+        )
+        self._mirror = mirror
         try:
-            async for changes in watch:
-                if any(change.kind is ChangeKind.DELETE and change.record.key == self.key for change in changes):
-                    return
+            await mirror.watch(after)
         finally:
-            self._watch = None
-            await watch.aclose()
-
-    async def _look_often(self) -> None:
-        while True:
-            await self._host.sleep(RESYNC_INTERVAL_NS)
-            watch = self._watch
-            try:
-                listing = await self._host.registry.get(self.key)
-            except RegistryError:
-                continue
-            if watch is not None and watch is self._watch and not any(one.key == self.key for one in listing.records):
-                self._log(f"{self.key} is gone, and the watch did not say so")
-                await watch.aclose()
+            self._mirror = None
 
     # -- what the node hears ------------------------------------------------------------------------------------------
 
@@ -287,13 +285,13 @@ class Election:
 
     def _renewed(self) -> None:
         """The lease was renewed; or it has ended, and the key with it."""
-        lease, watch = self._registration.lease, self._watch
+        lease, mirror = self._registration.lease, self._mirror
         if lease is not None:
             self._post(InTouch(self._registration.in_touch_until))
-            if watch is not None and (lease != self._stands_under or self._latest() > self.seat.term):
+            if mirror is not None and (lease != self._stands_under or self._latest() > self.seat.term):
                 # Who leads may be another, by an election that the watch knows nothing of.
-                self._host.spawn(watch.aclose(), f"look at {self.key} again")
-            elif watch is not None:
+                mirror.reload()
+            elif mirror is not None:
                 self._missing_leader.ends()
         if self._lease is None:
             return

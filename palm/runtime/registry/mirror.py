@@ -1,98 +1,160 @@
-"""Keeps all keys with one prefix in memory, up to date by list and watch."""
+"""List and watch: keeps an in-memory copy of all registry keys under a prefix."""
 
 from __future__ import annotations
 
-from typing import Callable
+from collections.abc import Callable, Iterable, Mapping
 
 from palm.errors import Compacted, RegistryError
 from palm.ports.host import Host, Task
-from palm.ports.registry import ChangeKind, Listing, Revision, Watch
+from palm.ports.registry import ChangeKind, Listing, Record, Revision, Watch, WatchEvent
 
 RETRY_DELAY_NS = 300_000_000
 RESYNC_INTERVAL_NS = 30_000_000_000
-"""How often the mirror is compared with a new list (ns), as some releases of etcd forget events."""
+"""How often the copy is compared with a fresh listing, because some releases of etcd drop watch events."""
+MISSED_AFTER_NS = 2_000_000_000
+"""A difference from a listing that lasts this long counts as a missed event, not as a late one."""
 
 
 class Mirror:
-    """`changed` gets each key with its new value, or with None if it was deleted. While the registry is away, the
-    mirror stays as it was."""
+    """A copy of the keys under `prefix`, or of that one key if `exact` is set.
+
+    `on_change` gets each key whose value changes, with None for a deletion. If the watch cannot be resumed, the keys
+    are listed again and the differences are reported. While the registry is unavailable, the copy stays as it is.
+    """
 
     def __init__(
         self,
         host: Host,
         prefix: str,
-        changed: Callable[[str, bytes | None], None],
+        on_change: Callable[[str, bytes | None], None],
         log: Callable[[str], None] = lambda text: None,
+        *,
+        exact: bool = False,
+        resync_ns: int = RESYNC_INTERVAL_NS,
+        known: Iterable[Record] = (),
     ) -> None:
-        self._records: dict[str, bytes] = {}
+        self.records = {record.key: record for record in known}
+        self.missed_events = 0
+        """The number of changes that only a listing revealed."""
         self._host = host
         self._prefix = prefix
-        self._changed = changed
+        self._on_change = on_change
         self._log = log
-        self._revision = Revision(0)
-        """All changes up to this revision are in the mirror."""
-        self._tasks: list[Task] = []
+        self._exact = exact
+        self._resync_ns = resync_ns
+        self._task: Task | None = None
         self._watch: Watch | None = None
 
     async def start(self) -> None:
-        """Read all keys, and follow their changes from now on. Raises a RegistryError if the first list fails."""
-        self._take(await self._host.registry.get(self._prefix))
-        self._tasks = [
-            self._host.spawn(self._follow(), f"mirror {self._prefix}"),
-            self._host.spawn(self._compare(), f"compare {self._prefix}"),
-        ]
+        """List the keys, then follow their changes in the background. Raises `RegistryError` if the listing fails."""
+        self._task = self._host.spawn(self._follow(await self._list(), None), f"mirror {self._prefix}")
 
-    def look_again(self) -> None:
-        """List all keys again, and watch from there."""
+    def start_soon(self, on_listed: Callable[[], None]) -> None:
+        """Like `start`, but retry the first listing in the background. `on_listed` is called after each listing."""
+        self._task = self._host.spawn(self._follow(None, on_listed), f"mirror {self._prefix}")
+
+    async def watch(self, after: Revision) -> None:
+        """Apply the changes after a revision, until `reload` is called. Raises `RegistryError`."""
+        watch = self._watch = self._host.registry.watch(self._prefix, after)
+        resync = self._host.spawn(self._resync_periodically(), f"resync {self._prefix}")
+        try:
+            async for events in watch:
+                for event in events:
+                    self._apply_event(event)
+        finally:
+            self._watch = None
+            resync.cancel()
+            await watch.aclose()
+
+    def reload(self) -> None:
+        """End the current watch. A mirror that was started then lists its keys again."""
         if self._watch is not None:
-            self._host.spawn(self._watch.aclose(), f"list {self._prefix} again")
+            self._host.spawn(self._watch.aclose(), f"reload {self._prefix}")
 
     async def aclose(self) -> None:
-        for task in self._tasks:
-            task.cancel()
+        if self._task is not None:
+            self._task.cancel()
         if self._watch is not None:
             await self._watch.aclose()
 
-    async def _follow(self) -> None:
-        is_listed = True
+    async def _follow(self, revision: Revision | None, on_listed: Callable[[], None] | None) -> None:
         while True:
+            after, revision = revision, None
             try:
-                if not is_listed:
-                    self._take(await self._host.registry.get(self._prefix))
-                is_listed = False
-                self._watch = self._host.registry.watch(self._prefix, self._revision)
-                async for changes in self._watch:
-                    for change in changes:
-                        record = change.record
-                        self._revision = record.mod_revision
-                        self._set(record.key, record.value if change.kind is ChangeKind.PUT else None)
+                if after is None:
+                    after = await self._list()
+                    if on_listed is not None:
+                        on_listed()
+                await self.watch(after)
             except Compacted:
-                pass
+                continue
             except RegistryError as error:
                 self._log(f"registry: {error}")
                 await self._host.sleep(RETRY_DELAY_NS)
 
-    async def _compare(self) -> None:
+    async def _list(self) -> Revision:
+        before = dict(self.records)
+        listing = await self._host.registry.get(self._prefix)
+        self._apply_listing(listing, before)
+        return listing.revision
+
+    async def _resync_periodically(self) -> None:
         while True:
-            await self._host.sleep(RESYNC_INTERVAL_NS)
+            await self._host.sleep(self._resync_ns)
             try:
+                before = dict(self.records)
+                suspects = self._differences(await self._host.registry.get(self._prefix), before)
+                if not suspects:
+                    continue
+                await self._host.sleep(MISSED_AFTER_NS)
+                before = dict(self.records)
                 listing = await self._host.registry.get(self._prefix)
             except RegistryError:
                 continue
-            if listing.revision >= self._revision:  # else the watch has brought something newer meanwhile
-                self._take(listing)
+            if missed := len(suspects & self._differences(listing, before)):
+                self.missed_events += missed
+                self._log(f"the watch of {self._prefix} missed {missed} changes; they were read from a listing")
+                self._apply_listing(listing, before)
 
-    def _take(self, listing: Listing) -> None:
-        records = {record.key: record.value for record in listing.records}
-        self._revision = listing.revision
-        for key in self._records.keys() - records.keys():
-            self._set(key, None)
-        for key, value in records.items():
-            self._set(key, value)
+    def _differences(self, listing: Listing, before: Mapping[str, Record]) -> set[tuple[str, int]]:
+        """Return the keys that differ, each with its revision in the copy (0 if it is absent)."""
+        theirs = {record.key: record.mod_revision for record in listing.records if self._covers(record.key)}
+        ours = {key: record.mod_revision for key, record in before.items()}
+        return {(key, ours.get(key, 0)) for key in theirs.keys() | ours.keys() if theirs.get(key) != ours.get(key)}
 
-    def _set(self, key: str, value: bytes | None) -> None:
-        before = self._records.pop(key, None)
-        if value is not None:
-            self._records[key] = value
-        if before != value:
-            self._changed(key, value)
+    def _apply_listing(self, listing: Listing, before: Mapping[str, Record]) -> None:
+        """Make the copy equal to the listing, except for newer changes that the watch has delivered since `before`.
+
+        For all other keys the listing wins whatever its revisions are, because a registry that has lost its data counts
+        revisions from the start again.
+        """
+        listed = {record.key: record for record in listing.records if self._covers(record.key)}
+        for key, record in listed.items():
+            known = self.records.get(key)
+            if known is before.get(key) or (known is not None and known.mod_revision < record.mod_revision):
+                self._store(record)
+        for key, known in list(self.records.items()):
+            if key not in listed and known is before.get(key):
+                self._remove(key)
+
+    def _apply_event(self, event: WatchEvent) -> None:
+        record = event.record
+        known = self.records.get(record.key)
+        if not self._covers(record.key) or (known is not None and known.mod_revision >= record.mod_revision):
+            return
+        if event.kind is ChangeKind.PUT:
+            self._store(record)
+        elif known is not None:
+            self._remove(record.key)
+
+    def _covers(self, key: str) -> bool:
+        return not self._exact or key == self._prefix
+
+    def _store(self, record: Record) -> None:
+        known, self.records[record.key] = self.records.get(record.key), record
+        if known is None or known.value != record.value:
+            self._on_change(record.key, record.value)
+
+    def _remove(self, key: str) -> None:
+        del self.records[key]
+        self._on_change(key, None)

@@ -16,6 +16,7 @@ from palm.core.message import Instance
 from palm.errors import AuthRefused, Indefinite, LeaseLost, NameTaken, RegistryError
 from palm.ports.host import Host, Task
 from palm.ports.registry import Committed, Compare, Get, Lease, LeaseId, Put, Record, Revision
+from palm.runtime.etcd.failures import TlsRejected
 from palm.wire.record import decode_instance, instances_prefix, kind_key, shown_kind
 
 LEASE_TTL_S = 5
@@ -75,6 +76,8 @@ class Registration:
         self._lease: Lease | None = None
         """None before the first lease, and after a loss."""
         self._task: Task | None = None
+        self._rejection = ""
+        """The reason why the registry last rejected this process's credentials; empty after a success."""
 
     async def start(self) -> Revision:
         """Register, and keep the record from now on. Raises a RegistryError if the first try fails, and NameTaken if
@@ -93,6 +96,21 @@ class Registration:
     def lease(self) -> LeaseId | None:
         """The lease under which the record is written, or None."""
         return None if self._lease is None else self._lease.id
+
+    @property
+    def lockout(self) -> str:
+        """Why this process has dropped out of the registry and cannot return with its credentials, or "".
+
+        An outage of the registry is not a lockout, and neither is a certificate problem: a restart would not help.
+        """
+        if self._rejection and self._host.now() >= self.valid_until:
+            return f"is no longer registered: {self._rejection}"
+        return ""
+
+    def rewrite(self) -> None:
+        """Write the record again unchanged, which proves that this process is still allowed to."""
+        self._written = b""
+        self._host.spawn(self.update(self.value), f"rewrite {self.key}")
 
     async def update(self, value: bytes) -> None:
         """Change the record. While the registry is away, the new value waits until it is back."""
@@ -149,6 +167,7 @@ class Registration:
             self.revision = await self._claim(lease, *self._claims)
         self._lease = lease
         self.registrations += 1
+        self._rejection = ""
         self.valid_until = sent + lease.ttl_s * 1_000_000_000
         self.on_renewed()
 
@@ -220,7 +239,7 @@ class Registration:
                 if lease is not None:
                     sent = host.now()
                     ttl_s = await host.registry.keep_alive(lease.id)
-                    self.valid_until = sent + ttl_s * 1_000_000_000
+                    self.valid_until, self._rejection, is_said = sent + ttl_s * 1_000_000_000, "", False
                     self.on_renewed()
                     if self._written != self.value:
                         await self._write(lease)
@@ -241,13 +260,19 @@ class Registration:
                 self._warn(str(error))
             except RegistryError as error:
                 self._log(f"registry: {error}")
-                if self._lease is None and not is_said:
+                is_rejected = isinstance(error, AuthRefused) and not isinstance(error, TlsRejected)
+                if is_rejected:
+                    self._rejection = str(error)
+                if not is_said and (self._lease is None or self.lockout):
                     is_said = True
-                    self._warn(f"the lease of {self.key} was lost: nobody new finds it until it is registered again")
+                    why = f": {self._rejection}" if self._rejection else ""
+                    self._warn(
+                        f"the lease of {self.key} was lost; it cannot be discovered until it registers again{why}"
+                    )
                 if not error.definite or isinstance(error, AuthRefused):
                     self.on_silence(error)
                 # An election in the registry, and then another, may leave but a moment in which a lease can be renewed.
-                pause = min(RETRY_DELAY_NS, self._renew)
+                pause = self._renew if is_rejected and self._lease is None else min(RETRY_DELAY_NS, self._renew)
 
 
 def _of_another_kind(records: tuple[Record, ...], instance: Instance) -> Instance | None:

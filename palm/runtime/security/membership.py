@@ -30,8 +30,9 @@ class Membership:
         self.state: State = "open"
         self.changed: Callable[[State], None] = lambda state: None
         """Called with each new state."""
-        self._key = secure_key(cluster)
-        self._record = Mirror(host, self._key, self._look, log)
+        self.on_roll_call: Callable[[], None] = lambda: None
+        """Called when `palm secure revoke` asks every member to rewrite its record."""
+        self._record = Mirror(host, secure_key(cluster), self._look, log, exact=True)
         self._members = Mirror(host, cluster_prefix(cluster), self._stand, log)
         self._standings: dict[Peer, MemberRecord] = {}
         self._knows_members = False
@@ -49,8 +50,8 @@ class Membership:
 
     def look_again(self) -> None:
         """Read all records again."""
-        self._record.look_again()
-        self._members.look_again()
+        self._record.reload()
+        self._members.reload()
 
     async def aclose(self) -> None:
         await self._record.aclose()
@@ -74,8 +75,6 @@ class Membership:
         return self._standings.get(peer)
 
     def _look(self, key: str, value: bytes | None) -> None:
-        if key != self._key:
-            return
         if value is None:
             # Only a word opens a cluster: without its record, it is the registry that has lost its data.
             if self.is_guarded:
@@ -89,6 +88,8 @@ class Membership:
             self._open.hide(self.state == "on")
         if before != self.state:
             self.changed(self.state)
+        elif self.state == "on":
+            self.on_roll_call()
 
     def _stand(self, key: str, value: bytes | None) -> None:
         found = standing_of(key)

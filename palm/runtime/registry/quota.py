@@ -1,0 +1,41 @@
+"""Warns before etcd reaches its storage quota. A full etcd rejects all writes, so no server or client can start."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from palm.errors import RegistryError
+from palm.ports.host import Host
+from palm.ports.registry import StorageUsage
+
+WARN_AT = 0.8
+"""The fraction of the quota from which to warn."""
+FIRST_CHECK_NS = 10_000_000_000
+CHECK_INTERVAL_NS = 300_000_000_000
+
+
+def quota_warning(usage: StorageUsage) -> str:
+    """Return a warning with the remedy if etcd is nearly full, otherwise ""."""
+    if not usage.quota_bytes or usage.size_bytes < WARN_AT * usage.quota_bytes:
+        return ""
+    if usage.in_use_bytes < usage.size_bytes // 2:
+        remedy = "Most of that is free space: run `etcdctl defrag --cluster`"
+    else:
+        remedy = "Set its --auto-compaction-retention or raise its --quota-backend-bytes"
+    size_mib, quota_mib = usage.size_bytes / 2**20, usage.quota_bytes / 2**20
+    return (
+        f"etcd's database is at {size_mib / quota_mib:.0%} of its quota ({size_mib:.0f} of {quota_mib:.0f} MiB); "
+        f"at 100% no server or client can start. {remedy}"
+    )
+
+
+async def monitor_quota(host: Host, is_on_duty: Callable[[], bool], warn: Callable[[str], None]) -> None:
+    """Check etcd's size periodically, at the times when `is_on_duty` returns true. Runs until it is cancelled."""
+    await host.sleep(FIRST_CHECK_NS)
+    while True:
+        try:
+            if is_on_duty() and (warning := quota_warning(await host.registry.usage())):
+                warn(warning)
+        except RegistryError:
+            pass  # the lease renewals report an outage
+        await host.sleep(CHECK_INTERVAL_NS)

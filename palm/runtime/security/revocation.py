@@ -1,0 +1,112 @@
+"""Revokes an etcd user's access to a secure cluster, and disconnects the processes that run as that user.
+
+etcd does not record who wrote a key, and a process could lie about its user. So the user's roles are removed first, and
+then a roll call asks every process to rewrite its own record. The records of those that cannot are deleted.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import NamedTuple
+
+from palm.errors import AuthRefused, BadRequest, LeaseLost
+from palm.ports.host import Host
+from palm.ports.registry import NO_LEASE, Compare, Put, Record, Registry
+from palm.runtime.etcd.calls import Calls
+from palm.runtime.etcd.client import EtcdClient
+from palm.wire import etcd as wire
+from palm.wire.record import cluster_prefix
+from palm.wire.secure_record import decode_state, encode_state, secure_key, standing_of
+
+POLL_INTERVAL_NS = 100_000_000
+ADMIN = "root"
+"""The name of etcd's built-in administrator, and of the role that allows everything."""
+
+
+class Revocation(NamedTuple):
+    roles: list[str] | None
+    """The roles that the user lost; None if etcd has no such user."""
+    removed: list[Record]
+    """The records of the processes that were disconnected."""
+
+
+async def revoke(host: Host, cluster: str, user: str, timeout_ns: int) -> Revocation:
+    """Revoke `user`. The host's registry client must be an etcd administrator. Raises `BadRequest`, `RegistryError`."""
+    registry = host.registry
+    assert isinstance(registry, EtcdClient), "managing users is not part of the registry port"
+    await _secure_record(registry, cluster)
+    tokens = registry.calls.tokens
+    if tokens.has_credentials and not await tokens.get(host.now() + timeout_ns):
+        raise BadRequest("etcd has authentication disabled, so its users have no effect; run `etcdctl auth enable`")
+    roles = await _remove_roles(registry.calls, cluster, user)
+    return Revocation(roles, await roll_call(host, cluster, timeout_ns))
+
+
+async def _remove_roles(calls: Calls, cluster: str, user: str) -> list[str] | None:
+    """Take from `user` every role that gives access to the cluster's keys, and return their names.
+
+    Returns None if etcd has no such user. Roles that concern only other keys are left alone.
+    """
+    try:
+        roles = (await calls.send(wire.USER_GET, wire.AuthUserGetRequest(name=user))).roles
+    except AuthRefused as error:
+        if "user name not found" in str(error):
+            return None
+        raise
+    removed = [role for role in roles if await _gives_access(calls, role, cluster_prefix(cluster).encode())]
+    for role in removed:
+        await calls.send(wire.USER_REVOKE_ROLE, wire.AuthUserRevokeRoleRequest(name=user, role=role))
+    return removed
+
+
+async def roll_call(host: Host, cluster: str, timeout_ns: int) -> list[Record]:
+    """Remove the members that do not rewrite their record within `timeout_ns`, and return their records.
+
+    A legitimate process may miss the call, because it is frozen or runs PALM 0.2.0. It loses its lease, and
+    registers again as after any other lost lease.
+    """
+    registry, secure = host.registry, await _secure_record(host.registry, cluster)
+    called = await registry.transact(
+        [Compare(key=secure.key, target="mod", value=secure.mod_revision)],
+        [Put(key=secure.key, value=encode_state("on", roll_call=secure.mod_revision))],
+    )
+    if not called.succeeded:
+        raise BadRequest("another `palm secure` command is changing this cluster; try again")
+    deadline = host.now() + timeout_ns
+    while True:
+        members = [one for one in (await registry.get(cluster_prefix(cluster))).records if standing_of(one.key)]
+        absent = [one for one in members if one.mod_revision < called.revision]
+        if not absent or host.now() >= deadline:
+            break
+        await host.sleep(POLL_INTERVAL_NS)
+    confirmed = {one.lease for one in members if one.mod_revision > called.revision}
+    for record in absent:
+        if record.lease == NO_LEASE or record.lease in confirmed:
+            await registry.delete(record.key)
+        else:
+            with suppress(LeaseLost):
+                await registry.revoke(record.lease)  # also deletes the key that makes an instance the leader
+    return absent
+
+
+async def _secure_record(registry: Registry, cluster: str) -> Record:
+    """Return the record that makes the cluster secure. Raises `BadRequest` if it is not."""
+    key = secure_key(cluster)
+    for record in (await registry.get(key)).records:
+        if record.key == key and decode_state(record.value) == "on":
+            return record
+    raise BadRequest(f"the cluster {cluster} is not secure, so anybody can use it; run `palm secure on` first")
+
+
+async def _gives_access(calls: Calls, role: str, prefix: bytes) -> bool:
+    if role == ADMIN:
+        return True
+    permissions = (await calls.send(wire.ROLE_GET, wire.AuthRoleGetRequest(role=role))).perm
+    return any(_overlaps(permission, prefix) for permission in permissions)
+
+
+def _overlaps(permission: wire.Permission, prefix: bytes) -> bool:
+    if not permission.range_end:
+        return permission.key.startswith(prefix)
+    is_unbounded = permission.range_end == b"\0"
+    return permission.key < wire.prefix_end(prefix) and (is_unbounded or permission.range_end > prefix)
