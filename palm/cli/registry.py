@@ -1,4 +1,4 @@
-"""`palm registry`: etcd's API in a single process, for development. Nothing is kept when it ends."""
+"""`palm registry`: serves etcd's API from memory, for development. Nothing is saved when it exits."""
 
 from __future__ import annotations
 
@@ -19,13 +19,15 @@ ABOUT = SUBCOMMANDS["registry"]
 def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:
     parser = subparsers.add_parser("registry", help=ABOUT, description=ABOUT)
     parser.add_argument("--host", default="127.0.0.1", help="address to listen on (default: %(default)s)")
-    parser.add_argument("--port", type=port, default=2379, help="0: any free one (default: %(default)s)")
+    parser.add_argument(
+        "--port", type=port, default=2379, help="port to listen on; 0 picks a free one (default: %(default)s)"
+    )
     add_json_logs_option(parser)
     parser.set_defaults(run=run)
 
 
 def run(args: argparse.Namespace) -> int:
-    """Serve until SIGINT or SIGTERM, then return 0. 1, with one line on stderr: the address cannot be used."""
+    """Serve until SIGINT or SIGTERM and return 0. Returns 1 if the address cannot be used."""
     if args.json_logs:
         print_json()
     print_in_background()
@@ -40,7 +42,7 @@ def run(args: argparse.Namespace) -> int:
 
 
 async def _serve(host: str, port: int) -> None:
-    # Imported late: grpc would cost every other verb its start-up time.
+    # Imported late, because loading grpc would slow down every other subcommand.
     from palm.dev_registry.registry import serve
 
     serving = asyncio.ensure_future(serve(host, port, lambda bound: _say_ready(host, bound)))
@@ -55,6 +57,6 @@ async def _serve(host: str, port: int) -> None:
 
 def _say_ready(host: str, port: int) -> None:
     shown = f"[{host}]" if ":" in host else host
-    announce(f"palm registry is ready on {shown}:{port} (in memory only; Ctrl-C ends it)")
+    announce(f"palm registry is ready on {shown}:{port} (in memory only; press Ctrl-C to stop it)")
     if not is_loopback(host):
-        say("palm: it is open: whoever reaches that port may take part in its clusters, and see who does")
+        say("palm: the registry has no authentication: anybody who can reach that port can join its clusters")

@@ -94,7 +94,7 @@ def net(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Network]:
             "registry", "etcd", wheel_program("etcd"), f"--data-dir={tmp_path / 'etcd'}", *listen, ready="ready to"
         )
         open_registry = ("palm", "registry", "--port", "2379", "--host", "0.0.0.0")
-        made.start("stranger", "other", *open_registry, ready="it is open: whoever reaches that port")
+        made.start("stranger", "other", *open_registry, ready="the registry has no authentication")
         plain = (wheel_program("etcdctl"), f"--endpoints={made.etcd}")
         for words in (
             ("user", "add", f"root:{ROOT_PASSWORD}"),

@@ -132,11 +132,11 @@ def test_what_a_member_may_do_follows_from_its_etcd_user(users: Etcd, ledger: Ru
     """Who may only call does not read logs or stores, drain, or call what names its callers; who operates does."""
     with member(users, "caller") as caller, member(users, "operator") as operator:
         assert caller.call("ledger.keep", b"value") == b"value"  # the server's own functions use its store
-        with pytest.raises(PalmError, match="for operators and ledger"):
+        with pytest.raises(PalmError, match="restricted to operators and ledger"):
             caller.store("ledger").get("key")
-        with pytest.raises(MessageFailed, match="for operators and ledger"):
+        with pytest.raises(MessageFailed, match="restricted to operators and ledger"):
             caller.call("ledger._log_query", b"")
-        with pytest.raises(MessageFailed, match="for operators and billing, ledger"):
+        with pytest.raises(MessageFailed, match="restricted to operators and billing, ledger"):
             caller.call("ledger.post", b"1")
         with pytest.raises(BadRequest, match="only operators may drain"):
             caller.drain("ledger")
@@ -149,7 +149,10 @@ def test_what_a_member_may_do_follows_from_its_etcd_user(users: Etcd, ledger: Ru
 
 def test_a_named_caller_is_who_may_write_that_name(users: Etcd, ledger: Running) -> None:
     """`callers=["billing"]`: to give oneself the name is of no use without the right in etcd."""
-    with member(users, "caller", name="billing") as liar, pytest.raises(MessageFailed, match="not for a client"):
+    with (
+        member(users, "caller", name="billing") as liar,
+        pytest.raises(MessageFailed, match="this client may not call"),
+    ):
         liar.call("ledger.post", b"1")
     root = f"root:{ROOT_PASSWORD}"
     users.etcdctl("role", "add", "billing", user=root)

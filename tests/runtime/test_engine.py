@@ -115,7 +115,7 @@ def test_a_client_in_a_secure_cluster_passes_over_instances_that_anybody_can_lis
     assert sink.heard == ["ready", "demand"] and engine.instances_of("one") == 1
     scene.do(scene.writer.registry.put(secure_key("palm"), encode_state("on")))
     scene.run(1)
-    assert engine.instances_of("one") == 0 and any("is passed over: the cluster is secure" in line for line in said)
+    assert engine.instances_of("one") == 0 and any("is ignored: the cluster is secure" in line for line in said)
     scene.do(engine.aclose())
     said.clear()
     scene.run(5)

@@ -27,7 +27,7 @@ def test_it_is_said_once_that_nobody_can_be_elected_and_that_somebody_leads_agai
     scene.world.registry.up()
     scene.run(10)
     for one in scene.all:
-        assert re.fullmatch(r"one has an elected leader again, after 1\d s without", one.said[1])
+        assert re.fullmatch(r"one has an elected leader again after 1\d s", one.said[1])
 
 
 def test_it_is_said_after_three_seconds_and_how_long_it_lasted() -> None:
@@ -44,7 +44,7 @@ def test_it_is_said_after_three_seconds_and_how_long_it_lasted() -> None:
     missing.ends()
     assert said == [
         "one has had no elected leader for 3 s: why",
-        "one has an elected leader again, after 6 s without",
+        "one has an elected leader again after 6 s",
     ]
 
 

@@ -63,7 +63,7 @@ def test_a_function_that_names_its_callers_is_for_them_and_operators(rights: Rig
     assert {peer for peer in everybody if rights.may_read_logs(peer)} == {"operator"}
     for client in ("stranger", "client"):
         why = rights.denial_reason(header(client, "pay"))
-        assert "bank.pay is not for a client: it is for operators and shop, bank" in why
+        assert "this client may not call bank.pay: it is restricted to operators and shop, bank" in why
 
 
 def test_what_is_refused_fails_as_a_whole() -> None:

@@ -207,7 +207,7 @@ def test_an_election_that_fails_is_told() -> None:
     scene.run(30)
     for one in scene.all:
         assert one.logged and all(line.startswith("election: ") for line in one.logged)
-        assert [line.partition(", as ")[0].partition(" s: ")[2] for line in one.said] == ["the election fails"]
+        assert [line.split(": ")[1] for line in one.said] == ["the election failed"]
     scene.world.registry.unsure(0)
     scene.run(10)
     assert len(scene.terms()) == 1
@@ -286,7 +286,7 @@ def test_who_resigns_while_the_registry_is_away_says_that_its_lease_has_to_end()
     scene = Scene("a")
     scene.world.registry.down()
     scene.world.kernel.complete(scene.all[0].election.resign(), scene.world.kernel.now + 60 * NANOSECONDS)
-    assert f"{KEY} is left to its lease" in scene.all[0].logged[-1]
+    assert f"{KEY} could not be deleted" in scene.all[0].logged[-1]
 
 
 @pytest.mark.parametrize("value", [b"garbage", b"7 7", b"%d 0 0" % 2**63, b"9" * 5000 + b" 0 0"])

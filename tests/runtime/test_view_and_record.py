@@ -364,11 +364,11 @@ def test_what_becomes_of_a_record_is_said_while_the_registry_is_away() -> None:
     scene.do(registration.update(b"z"))
     scene.registry.up()
     scene.run(10)
-    assert re.fullmatch(r"the lease of .* was lost: it is registered again, after 2\d\.\d s", warned[1])
+    assert re.fullmatch(r"the lease of .* was lost; it is registered again after 2\d\.\d s", warned[1])
     assert heard[-1] == "renewed" and scene.do(scene.near.registry.get("/palm/palm/x")).records[0].value == b"z"
     scene.registry.down()
     scene.do(registration.aclose())
-    assert "/palm/palm/x is left to its lease of 5 s" in said[-1]
+    assert "/palm/palm/x could not be deleted and will expire within 5 s" in said[-1]
     heard.clear()
     scene.run(5)
     assert heard == [], "it has ended"

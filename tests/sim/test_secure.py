@@ -67,9 +67,9 @@ def test_a_function_that_names_its_callers_runs_for_nobody_else(sim: Simulation)
     assert client.operate(stand_with_clients)
     sim.run(1)
     assert client.call("echo.echo", b"x") == b"x"
-    with pytest.raises(Forbidden, match="echo.pay is not for a client: it is for operators and shop, echo"):
+    with pytest.raises(Forbidden, match="may not call echo.pay: it is restricted to operators and shop, echo"):
         client.call("echo.pay", b"x")
-    with pytest.raises(PalmError, match="echo._store is not for a client"):
+    with pytest.raises(PalmError, match="this client may not call echo._store"):
         client.store("echo").get("a")
 
     with pytest.raises(MessageFailed, match="a secret"):
@@ -124,7 +124,7 @@ def test_a_cluster_with_an_instance_that_knows_no_keys_stays_open(sim: Simulatio
     sim.cluster.can_be_secure = False
     sim.serve(Echo, name="earlier")
     admin, other = sim.client(), sim.client()
-    with pytest.raises(BadRequest, match=r"1 of its instances did not change over.*earlier .* try again"):
+    with pytest.raises(BadRequest, match=r"1 of its instances did not switch.*earlier .* try again"):
         admin.operate(partial(secure, patience=2_000_000_000))
     assert (now := admin.operate(security)).state == "open" and len(now.open) == 3
     assert other.call("earlier.echo", b"x") == other.call("echo.echo", b"x") == b"x"

@@ -59,8 +59,8 @@ BUGS = (
     ),
     Planted(
         "late-watch-believed",
-        "runtime.registry.election:Election._look_often",
-        without("aclose"),
+        "runtime.registry.election:Election._until_gone",
+        instead("RESYNC_INTERVAL_NS", "10**15"),
         "nobody notices that the leader is gone while the watch of its key is late",
         {"registry/late-watch": "custom"},
     ),

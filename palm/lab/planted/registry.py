@@ -56,15 +56,15 @@ BUGS = (
     ),
     Planted(
         "history-gone-for-good",
-        "runtime.registry.directory:Directory._follow",
+        "runtime.registry.mirror:Mirror._follow",
         caught("Compacted", "return"),
         "a watch that falls behind a compaction is not begun again from a list",
         {"registry/compaction": "converged"},
     ),
     Planted(
         "gap-seen-and-left",
-        "runtime.registry.directory:Directory._compare_often",
-        without("_take_listing"),
+        "runtime.registry.mirror:Mirror._resync_periodically",
+        without("_apply_listing"),
         "a change that the watch never told is noticed, and not taken from the list",
     ),
     Planted(

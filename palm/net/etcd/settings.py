@@ -1,4 +1,4 @@
-"""How to reach an etcd: endpoints, credentials, deadlines. Plain values, checked when they are made; knows no grpc."""
+"""The settings for reaching a real etcd. This module does not import grpc, so it loads quickly."""
 
 from __future__ import annotations
 
@@ -13,10 +13,11 @@ UNAVAILABLE_ADVICE = (
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class EtcdSettings:
-    """Endpoints are `host:port`, or `http://` / `https://` before it, all of one kind. Files are PEM.
+    """Endpoints, credentials and timeouts. Invalid values raise `BadRequest`.
 
-    TLS is spoken when an endpoint says `https` or a `ca` is given; without `ca` the system's roots decide. `cert` and
-    `key` identify this client and come together. Raises `BadRequest` naming the field.
+    An endpoint is `host:port`, optionally with `http://` or `https://`. TLS is used if the endpoints have `https://` or
+    `ca` is given; without `ca`, the system's root certificates are trusted. `cert` and `key` identify this client. All
+    three are paths of PEM files.
     """
 
     endpoints: tuple[str, ...] = ("127.0.0.1:2379",)
@@ -25,10 +26,10 @@ class EtcdSettings:
     ca: str = ""
     cert: str = ""
     key: str = ""
-    timeout_s: float = 5.0  # for one call in all, over all endpoints it tries
-    probe_s: float = 2.0  # a watch silent for so long is asked; silent for as long again, it is dead
-    page: int = 1000  # records read in one request
-    receive_bytes_max: int = 16 * 2**20  # grpc's own limit of 4 MiB breaks a registry of 6 MB
+    timeout_s: float = 5.0  # this and the next two: see ClientSettings in palm.runtime.etcd.connection
+    probe_s: float = 2.0
+    page: int = 1000
+    receive_bytes_max: int = 16 * 2**20  # gRPC's default of 4 MiB is too small for a large cluster
 
     def __post_init__(self) -> None:
         if not isinstance(self.endpoints, tuple):
@@ -40,11 +41,11 @@ class EtcdSettings:
             if not (host and colon and port.isdecimal() and 0 < int(port) < 65536) or "/" in host:
                 raise BadRequest(f"endpoint {endpoint!r} is not host:port, http://host:port or https://host:port")
         if len({endpoint.startswith("https://") for endpoint in self.endpoints}) > 1:
-            raise BadRequest(f"endpoints {self.endpoints!r} mix https with others; use one kind")
+            raise BadRequest(f"endpoints {self.endpoints!r} mix https and plain connections; use one kind")
         if self.ca and any(endpoint.startswith("http://") for endpoint in self.endpoints):
-            raise BadRequest("ca is given, but an endpoint says http://; say https://, or leave the scheme out")
+            raise BadRequest("ca is given, but an endpoint starts with http://; use https:// or omit the scheme")
         if bool(self.cert) != bool(self.key):
-            raise BadRequest("cert and key come together; only one of them is given")
+            raise BadRequest("cert and key must be given together")
         if self.cert and not self.secure:
             raise BadRequest("cert is given without TLS; give ca, or endpoints with https://")
         if self.password and not self.user:
@@ -63,7 +64,7 @@ class EtcdSettings:
         return tuple(_bare(endpoint) for endpoint in self.endpoints)
 
     def only(self, target: str) -> EtcdSettings:
-        """The same settings for one of `targets` alone."""
+        """Return the same settings restricted to one of `targets`."""
         return replace(self, endpoints=(self.endpoints[self.targets.index(target)],))
 
 

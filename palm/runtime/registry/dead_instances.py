@@ -1,8 +1,8 @@
-"""Hides instances that are dead although the registry still shows them. A killed process keeps its record until its
-lease ends, but its host says at once that nobody listens there any more.
+"""Hides instances that are dead but still registered.
 
-Stands between the directory and the node. The directory itself is not changed. If the lease goes on for too long, the
-host was wrong (a firewall may refuse connections, too), and the node sees the instance again.
+A killed process keeps its record until its lease expires, but its host refuses connections at once. This filter sits
+between the directory and the node and reports the instance as down immediately. If the record outlives two leases, the
+refusal had another cause, such as a firewall, and the instance is reported as up again.
 """
 
 from __future__ import annotations
@@ -18,20 +18,20 @@ from palm.runtime.driver import Driver
 from palm.wire.record import instance_key, leader_key
 
 PRESUMED_DEAD_NS = 10_000_000_000
-"""An instance that is still in the registry this long (ns) after its supposed death is alive. Two leases."""
+"""An instance that is still registered this long after its presumed death is alive. The value is two leases."""
 
 
 class DeadInstances:
-    """`post` gets the events of the directory that the node of `driver` may see."""
+    """Filters the directory's events, given to `post`, before they reach the node of `driver`."""
 
     def __init__(self, host: Host, cluster: str, driver: Driver) -> None:
         self._host = host
         self._cluster = cluster
         self._driver = driver
         self._known: dict[Peer, Instance] = {}
-        """The instances in the registry."""
+        """The registered instances."""
         self._dead: dict[Peer, None] = {}
-        """Those whose host refuses connections. The node may_send that they are gone."""
+        """The registered instances whose host refuses connections. The node was told that they are down."""
         driver.on_gone = self._gone
 
     def post(self, event: Event) -> None:
@@ -68,17 +68,17 @@ class DeadInstances:
             self._driver.post(InstanceUp(self._known[peer]))
 
     async def _unseat(self, server: str, leader: Peer) -> None:
-        """Delete the key of a dead leader, so that the election begins now and not at the end of its lease."""
+        """Delete a dead leader's key, so that the election starts now instead of when its lease expires."""
         key, held_by = leader_key(self._cluster, server), instance_key(self._cluster, server, leader)
         try:
             await self._host.registry.transact(
                 [Compare(key=key, target="value", value=held_by.encode())], [Delete(key=key)]
             )
         except RegistryError:
-            pass  # it says so to others, who log it
+            pass  # the lease renewals report an outage
 
     def _watch_workers(self, server: str) -> None:
-        """A leader does not dial its workers, so it must watch whether they are alive."""
+        """Have the transport monitor a leader's workers, because the leader does not connect to them itself."""
         me = self._known.get(self._host.transport.peer)
         if me is not None and me.server == server:
             workers = [one for one in self._known.values() if one.server == server and one is not me]

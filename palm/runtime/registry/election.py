@@ -1,9 +1,9 @@
-"""One instance's part in the election of its server's leader.
+"""Leader election: one instance's part in choosing the leader of its server.
 
-Whoever creates the leader's key first leads. The key is under that instance's own lease, so it disappears with it. The
-others watch the key, and try again once it is gone. If the answer to a transaction is lost, the transaction is
-repeated: it only creates a key that is missing, and a key under this instance's lease is its own in any case.
-`palm.core.peers.terms` says what a term is, and what happens when a registry has lost data.
+The instance that creates the leader key first becomes the leader. The key is attached to that instance's lease, so it
+disappears when the instance does. The others watch the key and campaign again once it is gone. A transaction whose
+response is lost can be repeated safely: it only creates a missing key, and a key with this instance's lease is its own
+either way. `palm.core.peers.terms` explains terms, and what happens when the registry loses data.
 """
 
 from __future__ import annotations
@@ -32,40 +32,44 @@ from palm.runtime.registry.registration import Registration
 
 RETRY_DELAY_NS = 300_000_000
 OUTAGE_GRACE_NS = 4_000_000_000
-"""After a long outage of the registry, instances that did not lead wait this long (ns) before they stand for election.
-The leader may have worked on (`palm.core.peers.terms.Outage`), and must hear of the registry's return first."""
+"""After a long registry outage, followers wait this long before they campaign. The leader may have kept working (see
+`palm.core.peers.terms.Outage`) and must learn first that the registry is back.
+"""
 RESYNC_INTERVAL_NS = 15_000_000_000
-"""How often the key is read in addition to the watch (ns), as some registries forget events."""
+"""How often the leader key is read in addition to being watched, because some releases of etcd drop events."""
 
 
 class Count(NamedTuple):
-    """How a server counts its terms. Stored beside the leader's key, where it stays, and written at each election."""
+    """The record that maps a server's revisions to terms. Every election writes it, and it has no lease."""
 
     revision: Revision = Revision(0)
-    """The revision at which it was written; 0: it does not exist."""
+    """The revision at which the record was written; 0 if it does not exist."""
     lease: int = NO_LEASE
     """The lease of the leader that wrote it."""
     raised: int = 0
-    """How much higher terms are than revisions; 0 if the registry never lost data."""
+    """The difference between terms and revisions; 0 if the registry has never lost data."""
     since: int = 0
-    """The revision at which a loss was last noticed. Records written before may be older than they look."""
+    """The revision at which data loss was last detected. Earlier records may be out of date."""
 
     def value(self, lease: int) -> bytes:
         return f"{self.raised} {self.since} {lease}".encode()
 
 
 class LeaderRecord(NamedTuple):
-    """The present leader, by the registry's last answer."""
+    """The current leader, according to the registry's last response."""
 
     lease: LeaseId = NO_LEASE
-    """The lease of the leader. Each term has another one."""
+    """The leader's lease."""
     created: Revision = Revision(0)
     term: int = 0
 
 
 class Election:
-    """Posts Elected when this instance leads, and each time its lease is renewed; Deposed when it does not lead any
-    more."""
+    """Campaigns for the leadership of a server.
+
+    Posts `Elected` when this instance becomes the leader and after each renewal of its lease, and `Deposed` when it
+    stops being the leader.
+    """
 
     def __init__(
         self,
@@ -79,7 +83,7 @@ class Election:
         log: Callable[[str], None] = lambda text: None,
         warn: Callable[[str], None] = lambda text: None,
     ) -> None:
-        """`latest` returns the highest term that this instance has heard of."""
+        """`latest` returns the highest term that this instance has seen."""
         self.key = key
         self.seat = LeaderRecord()
         self.count = Count()
@@ -92,19 +96,19 @@ class Election:
         self._post = post
         self._log = log
         self._tasks: list[Task] = []
-        """Running while it takes part in elections."""
+        """The background tasks, which run from `start` until `close`."""
         self._mirror: Mirror | None = None
-        """The watch on the leader's key, while somebody leads."""
+        """Watches the leader key while there is a leader."""
         self._term = 0
-        """The term of the last election that was won."""
+        """The term of the last election that this instance won."""
         self._lease: LeaseId | None = None
-        """The lease under which this instance holds the key; None while it does not lead."""
+        """The lease with which this instance holds the key; None while it is not the leader."""
         self._stands_under: LeaseId | None = None
-        """The lease at the last attempt. A new lease needs a new attempt."""
+        """The lease used in the last campaign. A new lease requires a new campaign."""
         self._retired = False
-        """It does not stand for election any more."""
+        """Whether this instance has stopped campaigning for good."""
         self._stands_at = 0
-        """It does not stand for election before this time (ns)."""
+        """The earliest time (ns) at which this instance may campaign."""
 
     def start(self) -> None:
         self._registration.on_renewed = self._renewed
@@ -122,16 +126,16 @@ class Election:
         return self._lease is not None
 
     def retire(self) -> None:
-        """Do not stand for election any more. A leader goes on until `resign`."""
+        """Stop campaigning. A leader stays the leader until `resign`."""
         self._retired = True
 
     async def resign(self) -> None:
-        """Delete the key so that another instance leads at once, if the registry can be reached."""
+        """Stop campaigning and delete the key, so that another instance can take over at once."""
         self.close()
         await self._leave()
 
     async def step_aside(self) -> None:
-        """As `resign`, but stand for election again if nobody else leads."""
+        """Give up the leadership, but campaign again later if no other instance takes over."""
         self._stands_at, mirror = self._host.now() + OUTAGE_GRACE_NS, self._mirror
         await self._leave()
         if mirror is not None:
@@ -145,13 +149,11 @@ class Election:
         try:
             await self._host.registry.transact([mine], [Delete(key=self.key)])
         except RegistryError as error:
-            self._log(f"{self.key} is left to its lease: {error}")
+            self._log(f"{self.key} could not be deleted and will expire with its lease: {error}")
 
     def close(self) -> None:
         for task in self._tasks:
             task.cancel()
-
-    # -- the election -------------------------------------------------------------------------------------------------
 
     async def _campaign(self) -> None:
         host = self._host
@@ -173,7 +175,7 @@ class Election:
                     continue
                 self.count = count
                 if seat is None:
-                    continue  # it was how terms are counted that was new here
+                    continue  # only the term record was out of date
                 self.seat = seat
                 if seat.lease == lease:
                     self._won(lease, seat.term)
@@ -184,11 +186,13 @@ class Election:
                 continue
             except RegistryError as error:
                 self._log(f"election: {error}")
-                self._missing_leader.lasts(f"the election fails, as {error}")
+                self._missing_leader.lasts(f"the election failed: {error}")
             await host.sleep(RETRY_DELAY_NS)
 
     async def _try(self, lease: LeaseId) -> tuple[LeaderRecord | None, Count, Revision]:
-        """Create the key if there is none. Returns who holds it, and the revision from which to watch."""
+        """Create the leader key if it is missing. Returns the leader, the term record, and the revision to watch
+        from.
+        """
         count = self.count
         answer = await self._host.registry.transact(
             [Compare(key=self.key, target="version", value=0), *self._unchanged(count)],
@@ -207,19 +211,22 @@ class Election:
         if not holders:
             return None, count, answer.revision
         created, of = holders[0].create_revision, holders[0].lease
-        # An instance of an earlier release writes no count, and has the revision for its term.
+        # Instances of older releases write no term record and use the revision as their term.
         return LeaderRecord(of, created, created + (count.raised if count.lease == of else 0)), count, answer.revision
 
     def _unchanged(self, count: Count) -> list[Compare]:
         same = [Compare(key=self._count_key, target="mod", value=count.revision)]
-        if count.lease or count.raised:  # else it was no count
-            # A registry that has lost its data comes to the same revision again.
+        if count.lease or count.raised:  # otherwise the record was missing or malformed
+            # A registry that has lost its data can reach the same revision again.
             same.append(Compare(key=self._count_key, target="value", value=count.value(count.lease)))
         return same
 
     def _has_lost_data(self, seat: LeaderRecord | None, count: Count, known: int) -> bool:
-        """Whether the registry has lost data: its records are older than known ones, or the leader's term is not above
-        all terms that were `known` before the question."""
+        """Whether the registry has lost data.
+
+        It has if its term record is older than the one seen before, or if the leader's term is below `known`, the
+        highest term seen before the request.
+        """
         mine = self.count
         is_older = count.revision < mine.revision or (count.revision == mine.revision and count.lease != mine.lease)
         if is_older and count.raised <= mine.raised:
@@ -229,9 +236,9 @@ class Election:
         return seat.term < known or (seat.term == self.seat.term and seat.lease != self.seat.lease)
 
     async def _raise(self, seat: LeaderRecord | None, count: Count, known: int, revision: Revision) -> None:
-        """Start a new election with a term above all that are known here."""
+        """Force a new election, with a term above all that this instance knows."""
         raised = max(known, count.raised, self.count.raised) + 1
-        self._warn(f"the registry has lost data: whoever leads {self.key} next does so in a term above {raised}")
+        self._warn(f"the registry has lost data: the next leader of {self.key} will have a term above {raised}")
         guards = self._unchanged(count)
         changes: list[Operation] = [
             Put(key=self._count_key, value=Count(raised=raised, since=revision).value(NO_LEASE))
@@ -260,8 +267,6 @@ class Election:
         finally:
             self._mirror = None
 
-    # -- what the node hears ------------------------------------------------------------------------------------------
-
     def _won(self, lease: LeaseId, term: int) -> None:
         self._lease, self._term = lease, term
         self._renewed()
@@ -276,20 +281,20 @@ class Election:
         until = self._registration.valid_until
         if self._host.now() >= until:
             self._missing_leader.lasts(
-                "the registry does not answer. Until it does, jobs go on, the store waits, and who leads has no "
-                f"successor ({error})",
+                "the registry does not answer. Until it does, jobs continue, the store waits, and the leader "
+                f"cannot be replaced ({error})",
                 since=until,
             )
         if not self.leads and self._host.now() >= self._registration.in_touch_until:
             self._stands_at = self._host.now() + OUTAGE_GRACE_NS
 
     def _renewed(self) -> None:
-        """The lease was renewed; or it has ended, and the key with it."""
+        """Handle a renewal of the lease, or its loss, which also deletes the leader key."""
         lease, mirror = self._registration.lease, self._mirror
         if lease is not None:
             self._post(InTouch(self._registration.in_touch_until))
             if mirror is not None and (lease != self._stands_under or self._latest() > self.seat.term):
-                # Who leads may be another, by an election that the watch knows nothing of.
+                # There may have been an election that the watch missed.
                 mirror.reload()
             elif mirror is not None:
                 self._missing_leader.ends()
@@ -302,7 +307,7 @@ class Election:
 
 
 def _count_of(record: Record) -> Count:
-    """Reads the record. Anything that is no count has no effect."""
+    """Parse a term record. A malformed one counts as empty."""
     words = record.value.split()
     numbers = [int(word) for word in words if word.isdigit() and len(word) < 20]
     if len(numbers) != 3 or max(numbers) >= 2**63:

@@ -1,11 +1,8 @@
-"""Keeps one record in the registry under a lease, for as long as its owner lives, whatever happens to the registry.
+"""Keeps a process's record in the registry, under a lease that is renewed for as long as the process lives.
 
-The record of a server's instance is written together with its kind, in one transaction: if two kinds start under one
-name at one moment, one of them is refused. The lease is renewed every `renew`. If the registry has lost it, the record
-is written again under a new lease. While the registry is away, the owner works on.
-
-A lease counts from the moment at which its renewal was sent, by the local monotonic clock: the registry cannot have
-renewed it earlier.
+If the lease is lost, the record is written again with a new one. The process keeps working while the registry is
+unavailable. A lease is counted from the moment its renewal was sent, on the local monotonic clock, because the registry
+cannot have renewed it any earlier.
 """
 
 from __future__ import annotations
@@ -23,16 +20,19 @@ LEASE_TTL_S = 5
 RENEW_INTERVAL_NS = 1_500_000_000
 RETRY_DELAY_NS = 300_000_000
 RECONNECT_JITTER_NS = 1_000_000_000
-"""Two hundred instances that lost their leases together come back spread over this time (ns)."""
+"""Instances that lost their leases together spread their re-registration over this time."""
 
 
 REPEATS = 5
-"""How often a transaction is sent if its answer is lost. To repeat it does no harm, whether it was applied or not."""
+"""How often the registration transaction is sent if its response is lost. It is idempotent."""
 
 
 class Registration:
-    """Keeps one record in the registry. With `claims`, the name of the instance's server must be free, or taken by
-    servers of the same kind."""
+    """One record and its lease.
+
+    For a server instance, `claims` is its cluster and its `Instance`. The record is then written in one transaction
+    with the server's kind, so that two kinds of server cannot share a name even if they start at the same moment.
+    """
 
     def __init__(
         self,
@@ -46,17 +46,16 @@ class Registration:
         warn: Callable[[str], None] | None = None,
         claims: tuple[str, Instance] | None = None,
     ) -> None:
-        """`claims` is the cluster and the instance that the record shows. `warn` gets the loss of the lease and the
-        return to the registry, `log` all else, or everything if there is no `warn`."""
+        """`warn` reports the loss of the lease and the re-registration. `log` reports everything else."""
         self._claims = claims
         self.key = key
         self.value = value
         self.revision = Revision(0)
-        """The registry's revision at which the record was first written under the present lease."""
+        """The revision at which the record was first written with the current lease."""
         self.registrations = 0
-        """Number of leases so far."""
+        """The number of leases obtained so far."""
         self.valid_until = 0
-        """Host time until which the lease is known to hold."""
+        """The host time until which the lease is known to be valid."""
         self._host = host
         self._ttl_s = ttl_s
         self._renew = renew
@@ -65,14 +64,17 @@ class Registration:
         self.on_renewed: Callable[[], None] = lambda: None
         """Called when `lease` or `valid_until` has changed."""
         self.on_silence: Callable[[RegistryError], None] = lambda error: None
-        """Called each time the registry does not answer, or refuses this process."""
+        """Called each time the registry does not answer or rejects this process's credentials."""
         self.is_awaited: Callable[[], bool] = lambda: False
-        """Whether others wait for this instance, so that it comes back at once after the loss of its lease."""
+        """Whether other instances wait for this one. If so, it re-registers without jitter."""
         self.on_return: Callable[[], None] = lambda: None
-        """Called when the record is written again after its lease was lost. The registry may have lost all its data:
-        where it has as many revisions as before by then, watches go on and do not notice."""
+        """Called after a re-registration. The lease may have been lost along with all of the registry's data, which
+        watches do not notice if the revision has caught up since.
+        """
         self._written = b""
-        """The record's value in the registry, or empty if that is unknown. It should become equal to `value`."""
+        """The value known to be in the registry; empty if unknown. The record is rewritten until this equals
+        `value`.
+        """
         self._lease: Lease | None = None
         """None before the first lease, and after a loss."""
         self._task: Task | None = None
@@ -80,21 +82,22 @@ class Registration:
         """The reason why the registry last rejected this process's credentials; empty after a success."""
 
     async def start(self) -> Revision:
-        """Register, and keep the record from now on. Raises a RegistryError if the first try fails, and NameTaken if
-        servers of another kind have the name."""
+        """Register, and keep the record alive from now on. Returns the revision of the record.
+
+        Raises `RegistryError` if the registration fails, and `NameTaken` if a server of another kind has the name.
+        """
         await self._register()
         self._task = self._host.spawn(self._keep(), f"registration {self.key}")
         return self.revision
 
     @property
     def in_touch_until(self) -> int:
-        """Host time until which the registry counts as reachable: half a lease after the last renewal, as renewals come
-        more often."""
+        """The host time until which the registry counts as reachable: half a lease after the last renewal."""
         return self.valid_until - self._ttl_s * 1_000_000_000 // 2
 
     @property
     def lease(self) -> LeaseId | None:
-        """The lease under which the record is written, or None."""
+        """The lease that the record is attached to; None while the process is not registered."""
         return None if self._lease is None else self._lease.id
 
     @property
@@ -113,7 +116,7 @@ class Registration:
         self._host.spawn(self.update(self.value), f"rewrite {self.key}")
 
     async def update(self, value: bytes) -> None:
-        """Change the record. While the registry is away, the new value waits until it is back."""
+        """Change the record. If the registry is unavailable, the value is written once it is back."""
         self.value = value
         if self._lease is not None:
             try:
@@ -122,7 +125,7 @@ class Registration:
                 self._log(f"record {self.key} was not updated: {error}")
 
     async def claim_anew(self, cluster: str, instance: Instance, value: bytes) -> None:
-        """As `update`, for a record with `claims`, which change as well."""
+        """Like `update`, for a change that also affects the server's kind."""
         self._claims, self.value = (cluster, instance), value
         if self._lease is not None:
             try:
@@ -132,7 +135,7 @@ class Registration:
                 self._log(f"record {self.key} was not updated: {error}")
 
     async def move(self, key: str) -> bool:
-        """Move the record to another key. False if this user may not write there, or the registry is away."""
+        """Move the record to another key. Returns False if that is not permitted or the registry is unavailable."""
         if self._lease is None:
             return False
         try:
@@ -143,11 +146,11 @@ class Registration:
         try:
             await self._host.registry.delete(former)
         except RegistryError as error:
-            self._log(f"record {former} is left to its lease: {error}")
+            self._log(f"record {former} could not be deleted and will expire with its lease: {error}")
         return True
 
     async def aclose(self) -> None:
-        """Delete the record. If the registry cannot be reached, it goes when its lease runs out."""
+        """Delete the record. If the registry is unavailable, the record expires with its lease."""
         if self._task is not None:
             self._task.cancel()
             self._task = None
@@ -156,7 +159,7 @@ class Registration:
             try:
                 await self._host.registry.revoke(lease.id)
             except RegistryError as error:
-                self._log(f"record {self.key} is left to its lease of {lease.ttl_s} s: {error}")
+                self._log(f"record {self.key} could not be deleted and will expire within {lease.ttl_s} s: {error}")
 
     async def _register(self) -> None:
         sent = self._host.now()
@@ -176,17 +179,17 @@ class Registration:
         try:
             revision = await self._host.registry.put(self.key, value, lease.id)
         except RegistryError:
-            # It may have been applied, even after a newer one that was answered: what is there must be written again.
+            # This write may still be applied, even after a newer one, so the record must be written again.
             self._written = b""
             raise
         self._written = value
         return revision
 
     async def _claim(self, lease: Lease, cluster: str, instance: Instance) -> Revision:
-        """Write the record, if the name is free or taken by the same kind.
+        """Write the record, if the server's name is free or used by the same kind of server.
 
-        Each registration writes the kind again, under its own lease. So the kind's key lives as long as the last
-        instance, and of two kinds that start at one moment only one finds the name free.
+        Each registration rewrites the kind key with its own lease. Of two kinds that start at the same moment, only one
+        finds the name free.
         """
         value, kind = self.value, shown_kind(instance).encode()
         key = kind_key(cluster, instance.server)
@@ -207,7 +210,7 @@ class Registration:
             if not holder:
                 guard = Compare(key=key, target="version", value=0)
             elif holder[0].value == kind:
-                guard = Compare(key=key, target="value", value=kind)  # however many come in this moment
+                guard = Compare(key=key, target="value", value=kind)  # lets concurrent instances all succeed
             else:
                 guard = Compare(key=key, target="mod", value=holder[0].mod_revision)
 
@@ -223,7 +226,7 @@ class Registration:
         try:
             await self._host.registry.revoke(lease.id)
         except RegistryError as error:
-            self._log(f"a lease of {lease.ttl_s} s is left to itself: {error}")
+            self._log(f"an unused lease could not be revoked and will expire within {lease.ttl_s} s: {error}")
 
     async def _keep(self) -> None:
         host = self._host
@@ -243,12 +246,12 @@ class Registration:
                     self.on_renewed()
                     if self._written != self.value:
                         await self._write(lease)
-                    pause = max(0, sent + self._renew - host.now())  # a slow answer does not put off the next renewal
+                    pause = max(0, sent + self._renew - host.now())  # a slow response does not delay the next one
                 else:
                     await self._register()
                     self.on_return()
                     without_s = (host.now() - lost_at) / 1e9
-                    self._warn(f"the lease of {self.key} was lost: it is registered again, after {without_s:.1f} s")
+                    self._warn(f"the lease of {self.key} was lost; it is registered again after {without_s:.1f} s")
             except LeaseLost:
                 self._lease = None
                 self.on_renewed()
@@ -256,7 +259,7 @@ class Registration:
                 jitter = host.draw("return-jitter", round_number).randrange(RECONNECT_JITTER_NS)
                 pause = 0 if self.is_awaited() else RETRY_DELAY_NS + jitter
             except NameTaken as error:
-                # Another kind came while the lease was lost. Who is linked goes on; nobody new will come.
+                # Another kind took the name while the lease was lost. Existing connections keep working.
                 self._warn(str(error))
             except RegistryError as error:
                 self._log(f"registry: {error}")
@@ -271,12 +274,12 @@ class Registration:
                     )
                 if not error.definite or isinstance(error, AuthRefused):
                     self.on_silence(error)
-                # An election in the registry, and then another, may leave but a moment in which a lease can be renewed.
+                # Retry soon: between two etcd elections there may be only a moment in which to renew.
                 pause = self._renew if is_rejected and self._lease is None else min(RETRY_DELAY_NS, self._renew)
 
 
 def _of_another_kind(records: tuple[Record, ...], instance: Instance) -> Instance | None:
-    """The oldest instance of another kind, or None."""
+    """Return the oldest instance of another kind, if there is one."""
     others = [decode_instance(record.key, record.value) for record in records]
     strangers = [other for other in others if other is not None and other.kind != instance.kind]
     return min(strangers, key=lambda other: (other.started_ms, other.peer), default=None)
@@ -285,6 +288,6 @@ def _of_another_kind(records: tuple[Record, ...], instance: Instance) -> Instanc
 def _name_taken(instance: Instance, other: Instance, ttl_s: int) -> NameTaken:
     return NameTaken(
         f"{instance.server!r} is a {other.kind}: {other.peer} on {other.host or other.place} (pid {other.pid}) "
-        f"serves {', '.join(other.functions)} under that name; this is a {instance.kind}. Choose another name, or let "
-        f"them leave first (palm drain {instance.server}; one that died is gone after {ttl_s} s)"
+        f"serves {', '.join(other.functions)} under that name; this is a {instance.kind}. Choose another name, or "
+        f"stop those instances first (`palm drain {instance.server}`; a crashed one disappears after {ttl_s} s)"
     )

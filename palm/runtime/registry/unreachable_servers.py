@@ -1,5 +1,8 @@
-"""Warns of a server whose instances are in the registry, but cannot be reached at their addresses, and of one whose
-last instance has gone while messages wait for it. Without the warning, each would look like a slow server."""
+"""Warns about two situations that would otherwise look like a slow server.
+
+In one, a server's instances are registered but cannot be reached at their addresses. In the other, its last instance is
+gone while messages wait for it.
+"""
 
 from __future__ import annotations
 
@@ -11,12 +14,15 @@ from palm.core.message import Instance, Peer
 from palm.ports.host import Host
 
 WARN_AFTER_NS = 3_000_000_000
-"""How long the first connection, or the next instance, may take (ns)."""
+"""How long the first connection, or a replacement instance, may take."""
 
 
 class UnreachableServers:
-    """`post` gets all the directory's events. `warn` is called once for each server that cannot be reached, and each
-    time that one has gone which `is_awaited`."""
+    """Observes the directory's events on their way to `post`.
+
+    An unreachable server is reported once. The loss of a server's last instance is reported each time, if `is_awaited`
+    says that messages are waiting.
+    """
 
     def __init__(
         self, host: Host, post: Callable[[Event], None], warn: Callable[[str], None], is_awaited: Callable[[str], bool]
@@ -26,11 +32,11 @@ class UnreachableServers:
         self._warn = warn
         self._is_awaited = is_awaited
         self._known: dict[Peer, Instance] = {}
-        """Instances in the registry."""
+        """The registered instances."""
         self._said: set[str] = set()
-        """Servers for which the warning was given."""
+        """The servers that were reported as unreachable."""
         self._gone: set[str] = set()
-        """Servers whose last instance has gone a moment ago."""
+        """The servers that have just lost their last instance."""
 
     def post(self, event: Event) -> None:
         if isinstance(event, InstanceUp):
@@ -46,7 +52,7 @@ class UnreachableServers:
         self._post(event)
 
     def close(self) -> None:
-        """Warn no more, as links now end because their owner closes."""
+        """Stop warning, because the client is closing its connections."""
         self._known.clear()
         self._gone.clear()
 
@@ -69,5 +75,5 @@ class UnreachableServers:
         self._said.add(instance.server)
         self._warn(
             f"no instance of {instance.server} can be reached: {peer} on {instance.host or 'its host'} does not answer "
-            f"at {instance.place} (is it running? in a container or behind NAT it wants --advertise HOST:PORT)"
+            f"at {instance.place} (is it running? in a container or behind NAT it needs --advertise HOST:PORT)"
         )

@@ -1,8 +1,7 @@
-"""Knows whether this cluster is secure, who its members are, and what each may do.
+"""Tracks whether the cluster is secure and who its members are.
 
-All of this follows from the registry, and so from the keys that etcd lets each user write. The namespace's record says
-whether the cluster is secure. The place of a member's record says what the member is. Every process reads the
-namespace's record. Processes that listen also keep the members' records in memory, and check each message against them.
+Both follow from the registry, and so from the keys that etcd lets each user write. The namespace's `secure` record
+holds the state, and the folder of a member's record determines its rights.
 """
 
 from __future__ import annotations
@@ -19,6 +18,12 @@ from palm.wire.secure_record import MemberRecord, State, decode_state, secure_ke
 
 
 class Membership:
+    """The security state of a cluster, as one process sees it.
+
+    Every process follows the `secure` record. Servers also keep all members' records in memory, to check each
+    connection and message against them.
+    """
+
     def __init__(
         self,
         host: Host,
@@ -39,11 +44,13 @@ class Membership:
         self._open: OpenInstances | None = None
 
     async def start(self) -> None:
-        """Learn whether the cluster is secure. Raises a RegistryError."""
+        """Read whether the cluster is secure, and follow changes. Raises `RegistryError`."""
         await self._record.start()
 
     async def learn_members(self) -> None:
-        """Read the members' records. `standing` and `may_join` need them. Raises a RegistryError."""
+        """Read the members' records, and follow changes. Call this before asking about a peer. Raises
+        `RegistryError`.
+        """
         if not self._knows_members:
             await self._members.start()
             self._knows_members = True
@@ -59,12 +66,11 @@ class Membership:
 
     @property
     def is_guarded(self) -> bool:
-        """Whether listeners should let in members only."""
+        """Whether listeners should admit only members."""
         return self.state in ("securing", "on")
 
     def hide_open(self, post: Callable[[Event], None], warn: Callable[[str], None]) -> Callable[[Event], None]:
-        """Wrap `post`, which gets a directory's events: in a secure cluster it does not hear of instances that anybody
-        can listen to."""
+        """Wrap a receiver of directory events so that, in a secure cluster, it does not see unencrypted instances."""
         self._open = OpenInstances(post, warn)
         return self._open.post
 
@@ -76,11 +82,11 @@ class Membership:
 
     def _look(self, key: str, value: bytes | None) -> None:
         if value is None:
-            # Only a word opens a cluster: without its record, it is the registry that has lost its data.
+            # A missing record means that the registry has lost its data. Only an explicit "open" opens a cluster.
             if self.is_guarded:
                 self._warn(
-                    "the registry has forgotten that this cluster is secure: this process stays so "
-                    "(say `palm secure on` again, or `palm secure off`)"
+                    "the registry has forgotten that this cluster is secure: this process stays secure "
+                    "(run `palm secure on` again, or `palm secure off`)"
                 )
             return
         before, self.state = self.state, decode_state(value)
@@ -98,5 +104,5 @@ class Membership:
         peer, standing = found
         if value is not None:
             self._standings[peer] = standing
-        elif self._standings.get(peer) == standing:  # else it stands elsewhere by now
+        elif self._standings.get(peer) == standing:  # otherwise the record has moved to another folder
             del self._standings[peer]

@@ -1,8 +1,6 @@
-"""In a secure cluster, hides instances whose address has no key from a node, as others could listen to its messages
-there.
+"""Hides unencrypted instances from the members of a secure cluster, because messages to them could be intercepted.
 
-Stands between the directory and the node, as `palm.runtime.registry.dead_instances` does. Such instances are of a
-release that does not know keys.
+Such instances run a release without encryption. This filter sits between the directory and the node.
 """
 
 from __future__ import annotations
@@ -15,7 +13,7 @@ from palm.core.peers.address import without_key
 
 
 class OpenInstances:
-    """`post` gets the directory's events that are not hidden."""
+    """Passes directory events on to `post`, except those about hidden instances."""
 
     def __init__(self, post: Callable[[Event], None], warn: Callable[[str], None]) -> None:
         self._post = post
@@ -38,7 +36,7 @@ class OpenInstances:
         self._post(event)
 
     def hide(self, hidden: bool) -> None:
-        """Begin or stop to hide such instances."""
+        """Start or stop hiding unencrypted instances."""
         if hidden != self._are_hidden:
             self._are_hidden = hidden
             for instance in self._known.values():
@@ -48,6 +46,6 @@ class OpenInstances:
 
     def _say(self, instance: Instance) -> None:
         self._warn(
-            f"{instance.server} {instance.peer} on {instance.host} is passed over: the cluster is secure, and that "
-            "instance knows no encryption (it runs an older release of PALM)"
+            f"{instance.server} {instance.peer} on {instance.host} is ignored: the cluster is secure, and that "
+            "instance does not support encryption (it runs an older release of PALM)"
         )

@@ -1,8 +1,8 @@
-"""What each member of a secure cluster may ask of one server.
+"""Authorization: decides what each member of a secure cluster may ask of a server.
 
-The place of a member's record in the registry says what the member is (`palm.wire.secure_record.MemberRecord`).
-Everybody may call functions, except those that name their callers. A server's store is for its own functions and for
-operators. Only operators may read logs and drain instances.
+The folder of a member's registry record determines its rights (see `palm.wire.secure_record.MemberRecord`). Any member
+may call a function, unless the function lists its `callers`. Only the server itself and operators may use its store.
+Only operators may read logs and drain instances.
 """
 
 from __future__ import annotations
@@ -19,10 +19,12 @@ from palm.runtime.user_code.functions import Function
 from palm.runtime.user_code.options import options_of
 
 _WITHIN = (COPY, STORE, "_log_query")
-"""Built-in functions that are only for the server itself and for operators."""
+"""The built-in functions that only the server itself and operators may call."""
 
 
 class Rights:
+    """The access checks of one server. In an open cluster they allow everything."""
+
     def __init__(
         self,
         membership: Membership,
@@ -40,7 +42,7 @@ class Rights:
         }
 
     def denial_reason(self, header: Header) -> str:
-        """Why a message must not run, or "" if it may."""
+        """Return the reason why a message must not run, or "" if it may."""
         function = header.target.function
         callers = (self._server,) if function in _WITHIN else self._callers.get(function)
         if callers is None or self._membership.state != "on":
@@ -48,10 +50,10 @@ class Rights:
         standing = self._membership.standing(header.job.client)
         if standing is not None and (standing.name in callers or (standing.place == "operators" and function != COPY)):
             return ""
-        who = "a client" if standing is None or not standing.name else f"{standing.name!r}"
+        who = "this client" if standing is None or not standing.name else f"{standing.name!r}"
         return (
-            f"{self._server}.{function} is not for {who}: it is for operators and {', '.join(callers)} "
-            "(`palm secure roles` shows what their etcd users may write)"
+            f"{who} may not call {self._server}.{function}: it is restricted to operators and {', '.join(callers)} "
+            "(`palm secure roles` lists the etcd roles)"
         )
 
     def may_read_logs(self, peer: Peer) -> bool:
@@ -59,7 +61,9 @@ class Rights:
         return self._membership.state != "on" or standing is not None and standing.place == "operators"
 
     def may_send(self, peer: Peer, said: Header | Control) -> bool:
-        """Whether `peer` may send this at all. Only instances may speak for other peers, as they hand messages on."""
+        """Whether `peer` may send this at all. Only instances may send on behalf of others, as they forward
+        messages.
+        """
         if self._membership.state != "on":
             return True
         standing = self._membership.standing(peer)
@@ -68,7 +72,7 @@ class Rights:
         if isinstance(said, Leave):
             may = standing.place == "operators"
             if not may:
-                self._warn(f"{peer} would have this instance drain, and is no operator")
+                self._warn(f"ignored a drain request from {peer}: not an operator")
             return may
         if standing.place == "instances":
             return True
@@ -78,7 +82,7 @@ class Rights:
 
 
 def refusal(effect: Invoke, why: str, server: str, peer: Peer) -> Finished:
-    """The event that fails messages which must not run."""
+    """Return the event that fails a batch of forbidden messages."""
     sequences = effect.batch.sequences
     function = effect.batch.header.target.function
     failure: Payload = Failure("BAD_REQUEST", "Forbidden", why, "", server, function, peer)

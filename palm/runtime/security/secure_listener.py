@@ -1,5 +1,4 @@
-"""Makes a server's process listen as the namespace's record says, to anybody or to members only, and changes this while
-the process works."""
+"""Switches a running server between an open listener and an encrypted one that admits only members."""
 
 from __future__ import annotations
 
@@ -14,11 +13,11 @@ from palm.wire.secure_record import State
 RETRY_DELAY_NS = 300_000_000
 POLL_INTERVAL_NS = 50_000_000
 _SETTLED = ("on", "open")
-"""States in which nobody may use a former address."""
+"""The states in which the previous address must be closed."""
 
 
 class SecureListener:
-    """`transport` is the one of `host`. Call `start` before it listens."""
+    """Makes `transport` follow the cluster's security state. Call `start` before the transport listens."""
 
     def __init__(
         self,
@@ -30,7 +29,7 @@ class SecureListener:
     ) -> None:
         self.membership = Membership(host, cluster, log, warn)
         self.moved: Callable[[Address, bool], None] = lambda address, moving: None
-        """Called with the new address to dial, and whether some peers still use the former one."""
+        """Called with the new address, and with whether some peers still use the previous one."""
         self._host = host
         self._transport = transport
         self._log = log
@@ -38,7 +37,7 @@ class SecureListener:
         self._is_changing = False
 
     async def start(self) -> None:
-        """Raises a RegistryError."""
+        """Read the security state and configure the transport for it. Raises `RegistryError`."""
         await self.membership.start()
         if self.membership.is_guarded:
             await self.membership.learn_members()
@@ -52,10 +51,10 @@ class SecureListener:
     def _changed(self, state: State) -> None:
         if not self._is_changing:
             self._is_changing = True
-            self._host.spawn(self._change(), "change over")
+            self._host.spawn(self._change(), "switch listeners")
 
     async def _change(self) -> None:
-        """Go on step by step until the process listens as the record says."""
+        """Switch listeners step by step until they match the cluster's state, which may change meanwhile."""
         reached: State | None = None
         while reached != self.membership.state:
             reached = self.membership.state

@@ -1,7 +1,7 @@
-"""Makes a cluster secure, or open again, while it works.
+"""Switches a running cluster between open and secure.
 
-This is done by one record that every process follows. First all listeners change over, while links to the former
-addresses go on. A former address is closed only when all instances have changed over and nobody has a link there.
+Every process follows one registry record. First all instances open a new listener, while connections to the previous
+address continue. The previous address is closed only when all instances have switched and no connection to it is left.
 """
 
 from __future__ import annotations
@@ -20,21 +20,23 @@ POLL_INTERVAL_NS = 50_000_000
 
 
 class Security(NamedTuple):
+    """The security state of a cluster, for `palm secure status`."""
+
     state: State
     guarded: list[Instance]
-    """Instances that let in members only, and encrypt."""
+    """The instances that encrypt and admit only members."""
     open: list[Instance]
-    """Instances that anybody may reach."""
+    """The instances that anybody can connect to."""
     members: Counter[MemberRecord]
-    """Number of members by their rights, without instances and without the client that asks."""
+    """The number of clients with each kind of rights, excluding the one that asks."""
 
 
 async def security(engine: ClientEngine) -> Security:
-    """The present state, as the registry shows it. Raises a RegistryError."""
+    """Return the current state according to the registry. Raises `RegistryError`."""
     records = (await engine.host.registry.get(cluster_prefix(engine.cluster))).records
     values = {record.key: record.value for record in records}
     found = [one for one in map(standing_of, values) if one is not None and one[0] != engine.host.transport.peer]
-    standings = dict(sorted(found, key=lambda one: -PLACES.index(one[1].place)))  # the best of each is last, and stays
+    standings = dict(sorted(found, key=lambda one: -PLACES.index(one[1].place)))  # the highest rights come last and win
     members = Counter(one for one in standings.values() if one.place != "instances")
     instances = await engine.instances()
     keyed = [one for one in instances if without_key(one.address)[1]]
@@ -43,10 +45,10 @@ async def security(engine: ClientEngine) -> Security:
 
 
 async def secure(engine: ClientEngine, patience: int) -> Security:
-    """Make the cluster secure.
+    """Make the cluster secure. After a `RegistryError`, call this again.
 
-    If an instance has not changed over after `patience` (ns), the cluster is opened again, and BadRequest names the
-    instance. Links that clients still have to a former address end then. After a RegistryError, call this again.
+    If an instance has not switched within `patience` (ns), the cluster is opened again and `BadRequest` names the
+    instance. Client connections that still use a previous address at that time are closed.
     """
     await _write(engine, "securing")
     now = await _reached(engine, patience, guarded=True)
@@ -54,18 +56,18 @@ async def secure(engine: ClientEngine, patience: int) -> Security:
         await open_again(engine, patience)
         names = ", ".join(f"{one.server} {one.peer} on {one.host}" for one in now.open)
         raise BadRequest(
-            f"the cluster is open as it was: {len(now.open)} of its instances did not change over, since they are of "
-            f"an older release or do not reach the registry ({names}); start them anew with this release, and try again"
+            f"the cluster is still open: {len(now.open)} of its instances did not switch, because they run an older "
+            f"release or cannot reach the registry ({names}); restart them with this release and try again"
         )
     await _write(engine, "on")
     return await security(engine)
 
 
 async def open_again(engine: ClientEngine, patience: int) -> Security:
-    """Make the cluster open: anybody who reaches a port may call. After a RegistryError, call this again."""
+    """Make the cluster open to anybody who can reach its ports. After a `RegistryError`, call this again."""
     await _write(engine, "opening")
     await _reached(engine, patience, guarded=False)
-    await _write(engine, "open")  # said, not deleted: a missing record opens nothing
+    await _write(engine, "open")  # deleting the record would look like data loss
     return await security(engine)
 
 
@@ -74,7 +76,7 @@ async def _write(engine: ClientEngine, state: State) -> None:
 
 
 async def _reached(engine: ClientEngine, patience: int, *, guarded: bool) -> Security:
-    """Wait until all instances have changed over, for `patience` at most, and return the state."""
+    """Wait up to `patience` (ns) for all instances to switch, and return the state."""
     until = engine.host.now() + patience
     while True:
         now = await security(engine)

@@ -1,1 +1,1 @@
-"""The simulated etcd as its clients reach it, over simulated links."""
+"""The simulated etcd cluster, and the connections to it over simulated links."""

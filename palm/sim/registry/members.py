@@ -1,9 +1,8 @@
-"""The members of the simulated registry: who is up, who sees whom, who leads, and who is left without a leader.
+"""Models the members of the simulated registry: which are up, which can reach each other, and which is the leader.
 
-As far as clients can tell, and no further: what the members agree on is one store, and whoever is in touch with the
-leader serves it. A leader leads while it is one of a majority that see each other. When it is lost the others need the
-time of an election, and until then believe in it: what they are asked meanwhile has no answer. A registry of one member
-leads itself at once.
+Raft is modelled only as far as clients can observe it. There is a single store, and every member that can reach the
+leader serves it. A leader keeps its role while it belongs to a connected majority. When it is lost, the others need an
+election timeout to notice, and leave requests unanswered meanwhile. A single member elects itself at once.
 """
 
 from __future__ import annotations
@@ -16,18 +15,21 @@ from palm.sim.draws import DrawKey, Uniform
 from palm.sim.network import Ends, Hold, Network, Rule
 
 PLACE = "registry"
-"""The host of a registry of one member, and the name that all members have in common."""
+"""The host of a single-member registry, and the common prefix of the hosts of several members."""
 ELECTION = Uniform(1_000_000_000, 2_000_000_000)
-"""How long etcd's members wait for a leader that says nothing: its election timeout, which each draws anew."""
+"""etcd's election timeout (ns). Each member samples its own for each election."""
 UNAWARE_NS = 1_500_000_000
-"""For so long a member that has lost its leader, and gets no other, may_send in it; then it says that it has none."""
+"""How long a member takes to notice that it has lost its leader. After that it rejects requests."""
 STREAMS_END_NS = 3_000_000_000
-"""After that, a watch that wants a leader (`hasleader`) is ended: etcd looks three times. 3.9 s in all were seen."""
+"""How much later it also ends watches that require a leader. A real etcd took 3.9 s in total."""
 
 
 class Members:
-    """`on_leader` is called when a leader is lost (None) or elected, `on_touch` when a member is in touch again, and
-    `on_streams` when one has been without a leader for so long that it ends its watches."""
+    """The state of the members.
+
+    `on_leader` is called when a leader is elected, or with None when it is lost. `on_rejoin` is called when a member
+    can reach the leader again, and `on_streams` when a member without a leader ends its watches.
+    """
 
     def __init__(
         self,
@@ -43,7 +45,7 @@ class Members:
         self.up = [True] * count
         self.frozen = [False] * count
         self.headless = False
-        """For a registry of one member: it behaves as if the other members were lost."""
+        """Makes a single-member registry behave as if it had lost its quorum."""
         self._network = network
         self._clock = network.kernel
         self._key = DrawKey(self._clock.seed, "registry/election")
@@ -53,9 +55,9 @@ class Members:
         self._on_leader, self._on_touch, self._on_streams = on_leader, on_touch, on_streams
         self.leader: int | None = self._key.random(0).randrange(count)
         self.in_touch = frozenset(range(count))
-        """Members that see the leader. Empty without a leader."""
+        """The members that can reach the leader; empty if there is none."""
         self.lost_at: dict[int, int] = {}
-        """By member that is up: since when it has had no leader."""
+        """For each running member without a leader: when it lost the leader."""
         for place in self.places:
             network.add_host(place, part_of=PLACE if count > 1 else "")
         if count > 1:
@@ -66,20 +68,18 @@ class Members:
         return self.count // 2 + 1
 
     def serves(self, member: int) -> bool:
-        """Whether the member sees the leader."""
+        """Whether the member can reach the leader, and so serve requests."""
         return member in self.in_touch
 
     def is_unaware(self, member: int) -> bool:
-        """Whether the member has lost its leader, and has not noticed it yet."""
+        """Whether the member has lost its leader but not noticed yet."""
         return self.count > 1 and self._clock.now < self.lost_at.get(member, -UNAWARE_NS) + UNAWARE_NS
 
     def who_leads(self) -> int:
-        """The leader, or a member that may be elected next."""
+        """Return the leader, or a member that could be elected next."""
         if self.leader is not None:
             return self.leader
         return min(self._most() or self._living() or range(self.count))
-
-    # -- what happens to them ------------------------------------------------------------------------------------------
 
     def crash(self, member: int) -> None:
         self.up[member] = False
@@ -90,24 +90,24 @@ class Members:
         self.look()
 
     def freeze(self, member: int, name: str) -> Rule:
-        """Its connections stay, and what is sent to it waits. Returns the rule, which counts what waits."""
+        """Freeze a member: its connections stay open, but frames wait. Returns the rule that holds and counts them."""
         self.frozen[member] = True
         holds = self._holds.setdefault(member, [])
-        name = f"{name}/{self.places[member]}" + f"/{len(holds)}" * bool(holds)  # frozen twice: a rule for each
+        name = f"{name}/{self.places[member]}" + f"/{len(holds)}" * bool(holds)  # each freeze needs its own rule
         rule = self._network.lay(Ends("*", self.places[member], both=True), Hold(), name)
         holds.append(rule)
         self.look()
         return rule
 
     def thaw(self, member: int) -> None:
-        """It goes on with what has waited. Does nothing if it was not frozen."""
+        """Let a frozen member continue with the frames that have waited. Does nothing if it is not frozen."""
         self.frozen[member] = False
         self.look()
         for rule in self._holds.pop(member, []):
             self._network.lift(rule)
 
     def look(self) -> None:
-        """Find out who leads, and who sees the leader."""
+        """Recompute the leader and the members that can reach it."""
         most = self._most()
         if self.leader is not None and self.leader not in most:
             self.leader = None
@@ -118,14 +118,12 @@ class Members:
         elif most and self._election is None:
             self._elect_later()
 
-    # -- elections -----------------------------------------------------------------------------------------------------
-
     def _elect_later(self) -> None:
         if self.count == 1:
             self._elected()
             return
         self._elections += 1
-        # Each that is left has drawn how long it waits; the first to be tired of it is elected by the others.
+        # The member whose election timeout expires first starts the election.
         waits = [ELECTION.sample(self._key.unit(self._elections * self.count + m)) for m in sorted(self._most())]
         self._election = self._clock.call_at(self._clock.now + min(waits), self._elected)
 
@@ -133,8 +131,8 @@ class Members:
         self._election = None
         most = self._most()
         if not most:
-            return  # the next that is seen begins another
-        # Who lacks what the others have agreed on is not elected: who saw the last leader until its end knows it all.
+            return  # the next change in connectivity starts another election
+        # Only a member with a complete log can win, so it must be among the last to have lost the leader.
         latest = max(self.lost_at.get(member, -1) for member in most)
         fit = sorted(member for member in most if self.lost_at.get(member, -1) == latest)
         self.leader = fit[self._key.random(self._elections).randrange(len(fit))]
@@ -144,7 +142,7 @@ class Members:
         self._touch(most)
 
     def _touch(self, most: frozenset[int]) -> None:
-        """From now on these members see the leader, and no others do."""
+        """Record that exactly these members can reach the leader."""
         back, gone = most - self.in_touch, self.in_touch - most
         self.in_touch = most
         now = self._clock.now
@@ -163,13 +161,11 @@ class Members:
         if self.lost_at.get(member) == lost_at:
             self._on_streams(member)
 
-    # -- who sees whom -------------------------------------------------------------------------------------------------
-
     def _living(self) -> list[int]:
         return [m for m in range(self.count) if self.up[m] and not self.frozen[m]]
 
     def _most(self) -> frozenset[int]:
-        """The members that see each other, if they are a majority. Else none."""
+        """Return the connected majority of members, or an empty set if there is none."""
         if self.headless:
             return frozenset()
         left = set(self._living())

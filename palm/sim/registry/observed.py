@@ -1,4 +1,4 @@
-"""The fake etcd with an eye on who is registered: tells of every record that comes and goes, and why it went."""
+"""An in-memory etcd that reports when instances register and why they disappear, for a simulation's history."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ Seen = Callable[[str, str], None]
 
 
 class ObservedEtcd(Etcd):
-    """An Etcd; `seen` is called for records under `prefix`, after each call that changed them."""
+    """Calls `seen` after each operation that creates or deletes a key under `prefix`."""
 
     def __init__(self, prefix: str, seen: Seen, *, progress_interval: int = PROGRESS_INTERVAL_NS) -> None:
         super().__init__(progress_interval=progress_interval)

@@ -1,8 +1,7 @@
-"""The registry of a simulated world: etcd's members, their clock, and what can go wrong with them.
+"""The server side of the simulated registry: serves etcd requests and injects registry faults.
 
-Clients reach each member by sessions on the simulated network, so that links to it can be cut like any other. The state
-outlives `down`; leases get their whole ttl again when somebody leads anew, as in etcd. Who leads is
-`palm.sim.registry.members`.
+Clients reach each member over the simulated network, so links to the registry can fail like any other. The data
+survives `down`. As in etcd, a newly elected leader restarts the TTL of every lease.
 """
 
 from __future__ import annotations
@@ -29,7 +28,7 @@ from palm.sim.user_code.import_time import EPOCH_NS
 from palm.wire import etcd as wire
 
 LEASE_EXTENSION_NS = 1_000_000_000
-"""What a new leader gives each lease beside its whole ttl: etcd's election timeout."""
+"""The extra time that a new leader adds to each lease: etcd's election timeout."""
 _KEY_WRITES = frozenset({wire.PUT.name, wire.DELETE_RANGE.name, wire.TXN.name})
 WRITES = _KEY_WRITES | {wire.LEASE_GRANT.name, wire.LEASE_REVOKE.name}
 _NEED_SPACE = frozenset({wire.PUT.name, wire.TXN.name, wire.LEASE_GRANT.name})
@@ -44,33 +43,33 @@ _AUTH_NAMES = {wire.WATCH.name: "watch", wire.LEASE_KEEP_ALIVE.name: "lease_keep
 NO_LEADER = classify("UNAVAILABLE", "etcdserver: no leader")
 Applied = Literal["all", "none", "some"]
 USER, PASSWORD = "palm", "secret"
-"""Whom a registry knows that wants to know who asks."""
+"""The credentials that a registry with authentication accepts."""
 
 
 class RegistryServer:
-    """etcd, with its clock and its faults. Each fault counts its effects in `bitten`."""
+    """A simulated etcd cluster. `bitten` counts how often each kind of fault had an effect."""
 
     def __init__(
         self, network: Network, *, members: int = 1, etcd: Etcd | None = None, answer_ns: int = 300_000
     ) -> None:
-        """`answer_ns`: how long etcd works on one request."""
+        """`answer_ns` is the time that etcd takes for one request."""
         self.network = network
         self.kernel: Clock = network.kernel
         self.etcd = etcd if etcd is not None else Etcd()
         self.auth: Auth | None = None
-        """None: everybody may do everything."""
+        """None if authentication is disabled."""
         self.readers: dict[tuple[str, str], int] = {}
-        """Clients that may not write, and how often each has tried to."""
+        """The clients that may not write, with the number of writes denied to each."""
         self.has_space = True
-        """False: etcd's quota is used up, and it refuses writes that need space."""
+        """False makes etcd behave as if its quota were exhausted."""
         self.history: int | None = None
-        """Number of revisions that are kept. None: all."""
+        """The number of revisions to keep; None keeps all."""
         self.notifies_progress = False
-        """Every watch is told its progress without asking."""
+        """Whether watches get periodic progress notifications."""
         self.progress_overtakes = False
-        """A progress answer can come before events that are late, as in etcd before 3.4.25 and 3.5.8."""
+        """Whether progress notifications overtake delayed events, as they can in etcd before 3.4.25 and 3.5.8."""
         self.on_watch: Callable[[str, int], None] = lambda client, events: None
-        """Called with a client's label and the number of events that its watch gets."""
+        """Called with a client's label and the number of events sent to its watch."""
         self.bitten: dict[str, int] = {}
         self._answer_ns = answer_ns
         self._lag_ns = 0
@@ -87,7 +86,7 @@ class RegistryServer:
         self._parked: list[tuple[RegistrySession, RegistryRequest]] = []
         self._saved: Backup | None = None
         self._crashed: set[int] = set()
-        """Members that stay down until they are restarted, whatever other fault ends."""
+        """The members that stay down until they are restarted, even if another fault ends."""
         self.members = Members(
             network, members, on_leader=self._on_leader, on_touch=self._on_rejoin, on_streams=self._end_streams
         )
@@ -106,11 +105,11 @@ class RegistryServer:
         return session
 
     def want_password(self, token_ttl_ns: int) -> None:
-        """From now on, only USER with PASSWORD may use `/palm/`."""
+        """Enable authentication. Only `USER` with `PASSWORD` may then use `/palm/`."""
         self.auth = Auth(token_ttl_ns)
         self.auth.add_user(USER, PASSWORD, "/palm/")
 
-    # -- troubles of all -----------------------------------------------------------------------------------------------
+    # -- faults of the whole cluster -----------------------------------------------------------------------------------
 
     @property
     def is_up(self) -> bool:
@@ -118,7 +117,7 @@ class RegistryServer:
         return any(self.members.up)
 
     def down(self) -> None:
-        """Stop all members: connections break, and new ones are refused. The data stay."""
+        """Stop all members. Connections break and new ones are refused, but the data is kept."""
         if self.is_up:
             self.kernel.trace.record(PLACE, PLACE, "down")
             for member in range(self.members.count):
@@ -126,8 +125,7 @@ class RegistryServer:
             self._break_sessions("down")
 
     def up(self) -> None:
-        """Start all members that have not crashed, with their data. Leases get their whole ttl again once there is a
-        leader."""
+        """Start all members that were not crashed individually."""
         back = [m for m, is_up in enumerate(self.members.up) if not is_up and m not in self._crashed]
         if back:
             self.kernel.trace.record(PLACE, PLACE, "up")
@@ -144,15 +142,14 @@ class RegistryServer:
         return self.etcd.revision
 
     def lose_data(self) -> int:
-        """Stop as by `down`, and replace the data by the last `backup`, or by nothing. Returns the number of lost
-        revisions."""
+        """Stop all members and restore the last `backup`, or an empty store. Returns the number of lost revisions."""
         self.down()
         before = self.etcd.revision
         self.etcd.lose_data(self._saved, self.kernel.now)
         return before - self.etcd.revision
 
     def crash_all(self) -> None:
-        """As `down`, until `restart_all`."""
+        """Like `down`, but only `restart_all` ends it."""
         self.down()
         self._crashed.update(range(self.members.count))
 
@@ -161,8 +158,11 @@ class RegistryServer:
         self.up()
 
     def lose_quorum(self) -> list[Rule]:
-        """Leave too few members: no lease ends, and no request is decided. A single member says that it has no leader.
-        Of several, a majority is frozen, and the rules that hold their requests are returned."""
+        """Lose the quorum, so that no request is served and no lease expires.
+
+        A single member reports that it has no leader. Of several members a majority is frozen, and the rules that hold
+        their frames are returned.
+        """
         members = self.members
         if members.count > 1:
             return [members.freeze(member, "lose-quorum") for member in range(members.majority)]
@@ -170,11 +170,11 @@ class RegistryServer:
             self.kernel.trace.record(PLACE, PLACE, "no quorum")
             members.headless = True
             members.look()
-            self._break_sessions("lose-quorum")  # `hasleader` on a watch: a member without a leader ends it
+            self._break_sessions("lose-quorum")  # a member without a leader ends its watches
         return []
 
     def regain_quorum(self) -> None:
-        """A leader is elected, and leases get their whole ttl again."""
+        """End `lose_quorum`, so that a leader is elected."""
         members = self.members
         if members.count > 1:
             for member in range(members.majority):
@@ -184,7 +184,7 @@ class RegistryServer:
             members.headless = False
             members.look()
 
-    # -- troubles of one -----------------------------------------------------------------------------------------------
+    # -- faults of one member ------------------------------------------------------------------------------------------
 
     def crash(self, member: int) -> None:
         """Stop one member: its connections break, and new ones are refused, until `restart`."""
@@ -196,14 +196,14 @@ class RegistryServer:
             self._break_sessions(place, member=member)
 
     def restart(self, member: int) -> None:
-        """Start the member. It knows at once what the others know. Does nothing if it is up."""
+        """Start a member, which catches up at once. Does nothing if it is up."""
         self._crashed.discard(member)
         if not self.members.up[member]:
             place = self.members.places[member]
             self.kernel.trace.record(place, place, "up")
             self.members.restart(member)
 
-    # -- troubles of what it says --------------------------------------------------------------------------------------
+    # -- faults of leases, watches and responses -----------------------------------------------------------------------
 
     def expire(self, lease: int) -> None:
         """End a lease now, as if it had not been renewed. Raises EtcdRefused if there is none."""
@@ -212,13 +212,13 @@ class RegistryServer:
         self._flush()
 
     def compact(self, revision: int | None = None) -> None:
-        """Forget the history below `revision`, or below the newest one."""
+        """Compact the history up to `revision`, by default the newest."""
         self.etcd.compact(self.etcd.revision if revision is None else revision, self.kernel.now)
         self._count("compact")
         self._flush()
 
     def lag_watch(self, by_ns: int) -> None:
-        """Delay all events to watches from now on. 0 ends this, and late events come at once."""
+        """Delay all watch events from now on. 0 ends the delay and releases the delayed events at once."""
         self._lag_ns = by_ns
         if not by_ns:
             late, self._late = self._late, []
@@ -249,18 +249,18 @@ class RegistryServer:
         self.has_space = True
 
     def unsure(self, writes: int = 1, applied: Applied = "all") -> None:
-        """Lose the answers to the next `writes` writes. All of them are applied, or none, or each by chance."""
+        """Drop the responses to the next `writes` writes. `applied` says which of the writes take effect."""
         self._unsure = writes
         self._unsure_applied = applied
 
     def refuse_users(self) -> None:
-        """Change the password, and make all tokens invalid."""
-        assert self.auth is not None, "a registry that wants no password has none to change"
+        """Change the password, which invalidates all tokens."""
+        assert self.auth is not None, "authentication is disabled, so there is no password to change"
         self.auth.set_password(USER, "another")
 
     def trust_users(self) -> None:
         """Change the password back."""
-        assert self.auth is not None, "a registry that wants no password has none to change"
+        assert self.auth is not None, "authentication is disabled, so there is no password to change"
         self.auth.set_password(USER, PASSWORD)
 
     # -- requests ------------------------------------------------------------------------------------------------------
@@ -349,7 +349,7 @@ class RegistryServer:
         if oldest > max(1, self.etcd.compact_revision):
             self.etcd.compact(oldest, self.kernel.now)
 
-    # -- who leads -----------------------------------------------------------------------------------------------------
+    # -- leadership ----------------------------------------------------------------------------------------------------
 
     def _on_leader(self, leader: int | None) -> None:
         if leader is None:
@@ -358,8 +358,9 @@ class RegistryServer:
             self.etcd.promote(self.kernel.now, LEASE_EXTENSION_NS)
 
     def _on_rejoin(self, member: int) -> None:
-        """The member sees a leader again. It now answers the reads and renewals that came meanwhile. Writes were lost
-        on their way to the former leader."""
+        """Serve the reads and renewals that waited while the member had no leader. Writes to the old leader are
+        lost.
+        """
         parked, self._parked = self._parked, [one for one in self._parked if one[0].member != member]
         for session, request in parked:
             if session.member == member and not session.closed and request.method.name not in WRITES:
