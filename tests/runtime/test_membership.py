@@ -55,7 +55,7 @@ def test_who_came_while_the_registry_lost_its_data_is_a_member() -> None:
 
     write(*["/other"] * 20)
     complete(membership.start())
-    complete(membership.learn_members())
+    complete(membership.load_members())
     world.registry.lose_data()
     write(f"{cluster_prefix('palm')}clients/{peer}", *["/other"] * 30)
     world.registry.up()
@@ -72,8 +72,8 @@ def test_a_member_is_who_has_a_record_and_what_its_place_says() -> None:
     host, complete = world.host("me"), world.kernel.complete
     membership, peer = Membership(host, "palm"), Peer("somebody-0000000")
     complete(host.registry.put(secure_key("palm"), encode_state("on")))
-    complete(membership.learn_members())
-    complete(membership.learn_members())
+    complete(membership.load_members())
+    complete(membership.load_members())
     client, server = (f"{cluster_prefix('palm')}{place}/{peer}" for place in ("clients", "instances/one"))
     for change, standing in (
         (host.registry.put(client, b"x"), MemberRecord("clients")),
@@ -84,4 +84,4 @@ def test_a_member_is_who_has_a_record_and_what_its_place_says() -> None:
     ):
         complete(change)
         complete(world.kernel.sleep(S))
-        assert membership.standing(peer) == standing and membership.may_join(peer) == (standing is not None)
+        assert membership.member(peer) == standing and membership.may_join(peer) == (standing is not None)

@@ -35,13 +35,13 @@ def test_it_is_said_after_three_seconds_and_how_long_it_lasted() -> None:
     world, said = World(1), list[str]()
     missing = MissingLeader(world.host("me"), "one", said.append)
     world.kernel.complete(world.kernel.sleep(WARN_AFTER_NS))
-    missing.lasts("why")
-    missing.ends()
+    missing.on_missing("why")
+    missing.on_elected()
     assert said == []
     for ns in (0, WARN_AFTER_NS - 1, 1, WARN_AFTER_NS):
         world.kernel.complete(world.kernel.sleep(ns))
-        missing.lasts("why")
-    missing.ends()
+        missing.on_missing("why")
+    missing.on_elected()
     assert said == [
         "one has had no elected leader for 3 s: why",
         "one has an elected leader again after 6 s",

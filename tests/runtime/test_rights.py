@@ -38,7 +38,7 @@ def echo(message: bytes) -> bytes:
 @pytest.fixture
 def rights() -> Rights:
     membership = Membership(World(1).host("bank"), "palm")
-    membership.state, membership._standings = "on", STANDINGS
+    membership.state, membership._by_peer = "on", STANDINGS
     return Rights(membership, "bank", {"pay": pay, "echo": echo}, WARNED.append)
 
 
@@ -100,7 +100,7 @@ def test_instances_without_a_key_are_passed_over_while_the_cluster_is_secure() -
     post = membership.hide_open(events.append, said.append)
 
     def hear(state: State) -> None:
-        membership._look(secure_key("palm"), encode_state(state))
+        membership._on_state_record(secure_key("palm"), encode_state(state))
 
     old, other = (Instance(server="one", peer=Peer(name), address="tcp://h:1", functions=()) for name in ("a", "b"))
     keyed = Instance(server="one", peer=other.peer, address=f"tcp://{'0f' * 32}@h:1", functions=())

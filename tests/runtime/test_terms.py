@@ -7,7 +7,7 @@ import pytest
 from palm.core.event import Deposed, Elected, Event, InTouch
 from palm.core.peers.terms import LEASE_MARGIN_NS
 from palm.ports.registry import Compare, Delete, Put
-from palm.runtime.registry.election import Count, Election
+from palm.runtime.registry.election import Election, TermRecord
 from palm.runtime.registry.registration import Registration
 from palm.sim.kernel import NANOSECONDS
 from palm.sim.world import World
@@ -304,7 +304,7 @@ def test_a_loss_is_dealt_with_once() -> None:
     """Also where the registry has lost what was written of an earlier loss, before anybody led."""
     scene = Scene(*"abcd")
     for one in scene.all:
-        one.election.count = Count(revision=10**6, raised=2000)
+        one.election.count = TermRecord(revision=10**6, raised=2000)
     scene.lose_data()
     scene.run(10)
     (term,) = scene.terms()
@@ -333,7 +333,7 @@ def test_who_was_elected_while_a_loss_was_dealt_with_keeps_its_key() -> None:
     [leader] = [one for one in scene.all if one.term]
     [other] = [one for one in scene.all if one is not leader]
     before = leader.election.seat._replace(created=leader.election.seat.created - 1)
-    raising = other.election._raise(before, other.election.count, leader.term, before.created)
+    raising = other.election._raise_term(before, other.election.count, leader.term, before.created)
     scene.world.kernel.complete(raising, scene.world.kernel.now + NANOSECONDS)
     scene.run(1)
     assert leader.term == leader.election.seat.term and scene.terms() == [leader.term]
@@ -395,7 +395,7 @@ def test_a_revision_that_comes_twice_does_not_hide_a_loss() -> None:
     known = scene.all[0].election.count
     scene.world.kernel.complete(scene.all[0].election.resign(), scene.world.kernel.now + NANOSECONDS)
     late = Candidate(scene.world, "late")
-    late.election.count = Count(revision=known.revision, lease=7)
+    late.election.count = TermRecord(revision=known.revision, lease=7)
     scene.start(late)
     scene.run(10)
     assert late.term > before and late.election.count.since >= known.since > 0

@@ -16,7 +16,7 @@ BUGS = (
     ),
     Planted(
         "lease-kept-after-expiry",
-        "runtime.registry.election:Election._renewed",
+        "runtime.registry.election:Election._on_lease_changed",
         instead("valid_until", "1 << 62"),
         "a leader acts on although its lease has run out: two of them lead",
         {
@@ -48,7 +48,7 @@ BUGS = (
     ),
     Planted(
         "leader-not-watched",
-        "runtime.registry.election:Election._until_gone",
+        "runtime.registry.election:Election._wait_for_vacancy",
         first("await self._host.sleep(10**12)"),
         "nobody notices that the leader is gone",
         {
@@ -59,14 +59,14 @@ BUGS = (
     ),
     Planted(
         "late-watch-believed",
-        "runtime.registry.election:Election._until_gone",
+        "runtime.registry.election:Election._wait_for_vacancy",
         instead("RESYNC_INTERVAL_NS", "10**15"),
         "nobody notices that the leader is gone while the watch of its key is late",
         {"registry/late-watch": "custom"},
     ),
     Planted(
         "lost-answer-lost-office",
-        "runtime.registry.election:Election._try",
+        "runtime.registry.election:Election._create_key",
         instead("lease", "NO_LEASE"),
         "a leader whose election was answered to nobody does not know that it leads",
         {"registry/unsure": "exactly-once"},
@@ -147,8 +147,8 @@ BUGS = (
     ),
     Planted(
         "no-room-for-the-old-leader",
-        "runtime.registry.election:Election._unheard",
-        without("_stands_at"),
+        "runtime.registry.election:Election._on_registry_silent",
+        without("_campaign_after"),
         "after an outage another instance leads beside the one that led all the time",
     ),
     # -- leaders and their workers -------------------------------------------------------------------------------------

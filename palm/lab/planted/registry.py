@@ -9,7 +9,7 @@ BUGS = (
     # -- leases and the view of the others -----------------------------------------------------------------------------
     Planted(
         "no-return-after-a-lost-lease",
-        "runtime.registry.registration:Registration._keep",
+        "runtime.registry.registration:Registration._keep_alive",
         caught("LeaseLost", "continue"),
         "an instance whose lease was lost never registers again",
         {
@@ -21,21 +21,21 @@ BUGS = (
     ),
     Planted(
         "outage-taken-for-loss",
-        "runtime.registry.registration:Registration._keep",
+        "runtime.registry.registration:Registration._keep_alive",
         instead("LeaseLost", "(LeaseLost, RegistryError)"),
         "a registry that cannot be asked counts as one that has taken the lease",
         {"registry/change-leader": "never deposed server primes"},
     ),
     Planted(
         "dies-with-the-registry",
-        "runtime.registry.registration:Registration._keep",
+        "runtime.registry.registration:Registration._keep_alive",
         caught("RegistryError", "self._host.crash()"),
         "an instance that cannot renew its lease ends",
         {"registry/no-quorum": "goodput"},
     ),
     Planted(
         "renewal-missed-until-the-next-is-due",
-        "runtime.registry.registration:Registration._keep",
+        "runtime.registry.registration:Registration._keep_alive",
         without("RETRY_DELAY_NS", "_renew"),
         "a lease whose renewal failed is renewed again only a whole period later",
         {"registry/two-outages": "never deposed server clean"},
@@ -59,7 +59,7 @@ BUGS = (
         "runtime.registry.mirror:Mirror._follow",
         caught("Compacted", "return"),
         "a watch that falls behind a compaction is not begun again from a list",
-        {"registry/compaction": "converged"},
+        {"registry/compaction": "converged", "secure/no-registry": "exactly-once"},
     ),
     Planted(
         "gap-seen-and-left",
@@ -122,15 +122,15 @@ BUGS = (
     # -- a secure cluster ----------------------------------------------------------------------------------------------
     Planted(
         "refused-is-final",
-        "runtime.registry.registration:Registration._keep",
+        "runtime.registry.registration:Registration._keep_alive",
         caught("RegistryError", "return"),
         "who may not write its record once does not try again",
         {"secure/read-only": "registered"},
     ),
     Planted(
         "former-listener-shut-at-once",
-        "runtime.security.secure_listener:SecureListener._change",
-        instead("_guard", "({} and await self._transport.shut())"),
+        "runtime.security.secure_listener:SecureListener._switch",
+        instead("_configure_transport", "({} and await self._transport.shut())"),
         "an instance that changes over cuts off whoever still uses its former address",
         {"secure/under-load": "exactly-once"},
     ),
@@ -150,23 +150,16 @@ BUGS = (
     ),
     Planted(
         "revoked-and-still-served",
-        "runtime.security.membership:Membership._stand",
+        "runtime.security.membership:Membership._on_member_record",
         first("if value is None: return"),
         "whose record is gone stays a member",
         {"secure/revoked": "custom"},
     ),
     Planted(
         "later-keys-unknown",
-        "runtime.security.membership:Membership._stand",
+        "runtime.security.membership:Membership._on_member_record",
         first("if self._knows_members: return"),
         "only those are members who were there when the cluster became secure",
         {"secure/new-keys": "exactly-once"},
-    ),
-    Planted(
-        "members-not-listed-anew",
-        "runtime.registry.mirror:Mirror._follow",
-        caught("Compacted", "return"),
-        "who joined while an instance was without the registry stays a stranger to it",
-        {"secure/no-registry": "latency"},
     ),
 )

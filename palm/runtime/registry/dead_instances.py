@@ -32,7 +32,7 @@ class DeadInstances:
         """The registered instances."""
         self._dead: dict[Peer, None] = {}
         """The registered instances whose host refuses connections. The node was told that they are down."""
-        driver.on_gone = self._gone
+        driver.on_gone = self._on_connection_refused
 
     def post(self, event: Event) -> None:
         if isinstance(event, InstanceUp):
@@ -51,23 +51,23 @@ class DeadInstances:
         elif peer not in self._known:
             del self._dead[peer]
 
-    def _gone(self, peer: Peer, was_up: bool) -> None:
+    def _on_connection_refused(self, peer: Peer, was_up: bool) -> None:
         instance = self._known.get(peer)
         if not was_up or instance is None or peer in self._dead:
             return
         self._dead[peer] = None
         self._driver.post(InstanceDown(instance.server, peer, died=True))
-        self._host.call_at(self._host.now() + PRESUMED_DEAD_NS, partial(self._look_again, peer))
+        self._host.call_at(self._host.now() + PRESUMED_DEAD_NS, partial(self._revive, peer))
         me = self._known.get(self._host.transport.peer)
         if instance.term and me is not None and me.server == instance.server:
-            self._host.spawn(self._unseat(instance.server, peer), f"unseat {peer}")
+            self._host.spawn(self._delete_leader_key(instance.server, peer), f"unseat {peer}")
 
-    def _look_again(self, peer: Peer) -> None:
+    def _revive(self, peer: Peer) -> None:
         if peer in self._dead:
             del self._dead[peer]
             self._driver.post(InstanceUp(self._known[peer]))
 
-    async def _unseat(self, server: str, leader: Peer) -> None:
+    async def _delete_leader_key(self, server: str, leader: Peer) -> None:
         """Delete a dead leader's key, so that the election starts now instead of when its lease expires."""
         key, held_by = leader_key(self._cluster, server), instance_key(self._cluster, server, leader)
         try:

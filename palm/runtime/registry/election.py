@@ -39,7 +39,7 @@ RESYNC_INTERVAL_NS = 15_000_000_000
 """How often the leader key is read in addition to being watched, because some releases of etcd drop events."""
 
 
-class Count(NamedTuple):
+class TermRecord(NamedTuple):
     """The record that maps a server's revisions to terms. Every election writes it, and it has no lease."""
 
     revision: Revision = Revision(0)
@@ -86,7 +86,7 @@ class Election:
         """`latest` returns the highest term that this instance has seen."""
         self.key = key
         self.seat = LeaderRecord()
-        self.count = Count()
+        self.count = TermRecord()
         self._count_key = count_key
         self._latest = latest
         self._warn = warn
@@ -103,17 +103,17 @@ class Election:
         """The term of the last election that this instance won."""
         self._lease: LeaseId | None = None
         """The lease with which this instance holds the key; None while it is not the leader."""
-        self._stands_under: LeaseId | None = None
+        self._campaign_lease: LeaseId | None = None
         """The lease used in the last campaign. A new lease requires a new campaign."""
         self._retired = False
         """Whether this instance has stopped campaigning for good."""
-        self._stands_at = 0
+        self._campaign_after = 0
         """The earliest time (ns) at which this instance may campaign."""
 
     def start(self) -> None:
-        self._registration.on_renewed = self._renewed
-        self._registration.on_silence = self._unheard
-        self._renewed()
+        self._registration.on_renewed = self._on_lease_changed
+        self._registration.on_silence = self._on_registry_silent
+        self._on_lease_changed()
         self._tasks = [
             self._host.spawn(self._campaign(), f"election {self.key}"),
             # Only the leader checks, so that each server warns once.
@@ -132,20 +132,20 @@ class Election:
     async def resign(self) -> None:
         """Stop campaigning and delete the key, so that another instance can take over at once."""
         self.close()
-        await self._leave()
+        await self._delete_key()
 
     async def step_aside(self) -> None:
         """Give up the leadership, but campaign again later if no other instance takes over."""
-        self._stands_at, mirror = self._host.now() + OUTAGE_GRACE_NS, self._mirror
-        await self._leave()
+        self._campaign_after, mirror = self._host.now() + OUTAGE_GRACE_NS, self._mirror
+        await self._delete_key()
         if mirror is not None:
             mirror.reload()
 
-    async def _leave(self) -> None:
+    async def _delete_key(self) -> None:
         if not self.leads:
             return
         mine = Compare(key=self.key, target="create", value=self.seat.created)
-        self._lost()
+        self._step_down()
         try:
             await self._host.registry.transact([mine], [Delete(key=self.key)])
         except RegistryError as error:
@@ -159,18 +159,18 @@ class Election:
         host = self._host
         while True:
             lease = self._registration.lease
-            if lease is None or (not self.leads and (self._retired or host.now() < self._stands_at)):
+            if lease is None or (not self.leads and (self._retired or host.now() < self._campaign_after)):
                 await host.sleep(RETRY_DELAY_NS)
                 continue
-            self._stands_under = lease
+            self._campaign_lease = lease
             known = max(self._latest(), self.seat.term)
             try:
-                seat, count, revision = await self._try(lease)
+                seat, count, revision = await self._create_key(lease)
                 has_lost_data = self._has_lost_data(seat, count, known)
                 if has_lost_data or seat is None or seat.lease != lease:
-                    self._lost()
+                    self._step_down()
                 if has_lost_data:
-                    await self._raise(seat, count, known, revision)
+                    await self._raise_term(seat, count, known, revision)
                     await host.sleep(RETRY_DELAY_NS)
                     continue
                 self.count = count
@@ -178,18 +178,18 @@ class Election:
                     continue  # only the term record was out of date
                 self.seat = seat
                 if seat.lease == lease:
-                    self._won(lease, seat.term)
-                await self._until_gone(revision)
-                self._lost()
+                    self._on_elected(lease, seat.term)
+                await self._wait_for_vacancy(revision)
+                self._step_down()
                 continue
             except Compacted:
                 continue
             except RegistryError as error:
                 self._log(f"election: {error}")
-                self._missing_leader.lasts(f"the election failed: {error}")
+                self._missing_leader.on_missing(f"the election failed: {error}")
             await host.sleep(RETRY_DELAY_NS)
 
-    async def _try(self, lease: LeaseId) -> tuple[LeaderRecord | None, Count, Revision]:
+    async def _create_key(self, lease: LeaseId) -> tuple[LeaderRecord | None, TermRecord, Revision]:
         """Create the leader key if it is missing. Returns the leader, the term record, and the revision to watch
         from.
         """
@@ -207,21 +207,21 @@ class Election:
             return LeaderRecord(lease, answer.revision, count.raised + answer.revision), count, answer.revision
         holders, counts = answer.responses
         assert isinstance(holders, tuple) and isinstance(counts, tuple), "a Get answers with records"
-        count = _count_of(counts[0]) if counts else Count()
+        count = _parse_term_record(counts[0]) if counts else TermRecord()
         if not holders:
             return None, count, answer.revision
         created, of = holders[0].create_revision, holders[0].lease
         # Instances of older releases write no term record and use the revision as their term.
         return LeaderRecord(of, created, created + (count.raised if count.lease == of else 0)), count, answer.revision
 
-    def _unchanged(self, count: Count) -> list[Compare]:
+    def _unchanged(self, count: TermRecord) -> list[Compare]:
         same = [Compare(key=self._count_key, target="mod", value=count.revision)]
         if count.lease or count.raised:  # otherwise the record was missing or malformed
             # A registry that has lost its data can reach the same revision again.
             same.append(Compare(key=self._count_key, target="value", value=count.value(count.lease)))
         return same
 
-    def _has_lost_data(self, seat: LeaderRecord | None, count: Count, known: int) -> bool:
+    def _has_lost_data(self, seat: LeaderRecord | None, count: TermRecord, known: int) -> bool:
         """Whether the registry has lost data.
 
         It has if its term record is older than the one seen before, or if the leader's term is below `known`, the
@@ -235,20 +235,20 @@ class Election:
             return False
         return seat.term < known or (seat.term == self.seat.term and seat.lease != self.seat.lease)
 
-    async def _raise(self, seat: LeaderRecord | None, count: Count, known: int, revision: Revision) -> None:
+    async def _raise_term(self, seat: LeaderRecord | None, count: TermRecord, known: int, revision: Revision) -> None:
         """Force a new election, with a term above all that this instance knows."""
         raised = max(known, count.raised, self.count.raised) + 1
         self._warn(f"the registry has lost data: the next leader of {self.key} will have a term above {raised}")
         guards = self._unchanged(count)
         changes: list[Operation] = [
-            Put(key=self._count_key, value=Count(raised=raised, since=revision).value(NO_LEASE))
+            Put(key=self._count_key, value=TermRecord(raised=raised, since=revision).value(NO_LEASE))
         ]
         if seat is not None:
             guards.append(Compare(key=self.key, target="create", value=seat.created))
             changes.append(Delete(key=self.key))
         await self._host.registry.transact(guards, changes)
 
-    async def _until_gone(self, after: Revision) -> None:
+    async def _wait_for_vacancy(self, after: Revision) -> None:
         """Wait until the leader's key changes, or until there is another reason to read it again."""
         created = self.seat.created
         known = Record(key=self.key, value=b"", create_revision=created, mod_revision=created, version=1)
@@ -267,50 +267,50 @@ class Election:
         finally:
             self._mirror = None
 
-    def _won(self, lease: LeaseId, term: int) -> None:
+    def _on_elected(self, lease: LeaseId, term: int) -> None:
         self._lease, self._term = lease, term
-        self._renewed()
+        self._on_lease_changed()
 
-    def _lost(self) -> None:
+    def _step_down(self) -> None:
         if self._lease is not None:
             self._lease = None
             self._post(Deposed())
 
-    def _unheard(self, error: RegistryError) -> None:
+    def _on_registry_silent(self, error: RegistryError) -> None:
         self._post(InTouch(0))
         until = self._registration.valid_until
         if self._host.now() >= until:
-            self._missing_leader.lasts(
+            self._missing_leader.on_missing(
                 "the registry does not answer. Until it does, jobs continue, the store waits, and the leader "
                 f"cannot be replaced ({error})",
                 since=until,
             )
         if not self.leads and self._host.now() >= self._registration.in_touch_until:
-            self._stands_at = self._host.now() + OUTAGE_GRACE_NS
+            self._campaign_after = self._host.now() + OUTAGE_GRACE_NS
 
-    def _renewed(self) -> None:
+    def _on_lease_changed(self) -> None:
         """Handle a renewal of the lease, or its loss, which also deletes the leader key."""
         lease, mirror = self._registration.lease, self._mirror
         if lease is not None:
             self._post(InTouch(self._registration.in_touch_until))
-            if mirror is not None and (lease != self._stands_under or self._latest() > self.seat.term):
+            if mirror is not None and (lease != self._campaign_lease or self._latest() > self.seat.term):
                 # There may have been an election that the watch missed.
                 mirror.reload()
             elif mirror is not None:
-                self._missing_leader.ends()
+                self._missing_leader.on_elected()
         if self._lease is None:
             return
         if lease != self._lease:
-            self._lost()
+            self._step_down()
         else:
             self._post(Elected(self._term, self._registration.valid_until - LEASE_MARGIN_NS))
 
 
-def _count_of(record: Record) -> Count:
+def _parse_term_record(record: Record) -> TermRecord:
     """Parse a term record. A malformed one counts as empty."""
     words = record.value.split()
     numbers = [int(word) for word in words if word.isdigit() and len(word) < 20]
     if len(numbers) != 3 or max(numbers) >= 2**63:
-        return Count(record.mod_revision)
+        return TermRecord(record.mod_revision)
     raised, since, lease = numbers
-    return Count(record.mod_revision, lease, raised, since)
+    return TermRecord(record.mod_revision, lease, raised, since)

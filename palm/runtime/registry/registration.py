@@ -23,7 +23,7 @@ RECONNECT_JITTER_NS = 1_000_000_000
 """Instances that lost their leases together spread their re-registration over this time."""
 
 
-REPEATS = 5
+MAX_TRANSACTION_ATTEMPTS = 5
 """How often the registration transaction is sent if its response is lost. It is idempotent."""
 
 
@@ -87,7 +87,7 @@ class Registration:
         Raises `RegistryError` if the registration fails, and `NameTaken` if a server of another kind has the name.
         """
         await self._register()
-        self._task = self._host.spawn(self._keep(), f"registration {self.key}")
+        self._task = self._host.spawn(self._keep_alive(), f"registration {self.key}")
         return self.revision
 
     @property
@@ -194,10 +194,10 @@ class Registration:
         value, kind = self.value, shown_kind(instance).encode()
         key = kind_key(cluster, instance.server)
         puts = [Put(key=key, value=kind, lease=lease.id), Put(key=self.key, value=value, lease=lease.id)]
-        looks = [Get(key=key), Get(key=instances_prefix(cluster, instance.server), prefix=True)]
+        reads = [Get(key=key), Get(key=instances_prefix(cluster, instance.server), prefix=True)]
         guard = Compare(key=key, target="value", value=kind)
         while True:
-            answer = await self._transact(guard, puts, looks)
+            answer = await self._transact(guard, puts, reads)
             if answer.succeeded:
                 self._written = value
                 return answer.revision
@@ -205,7 +205,7 @@ class Registration:
             assert isinstance(holder, tuple) and isinstance(others, tuple), "a Get answers with records"
             other = _of_another_kind(others, instance)
             if other is not None:
-                await self._give_back(lease)
+                await self._revoke_unused(lease)
                 raise _name_taken(instance, other, self._ttl_s)
             if not holder:
                 guard = Compare(key=key, target="version", value=0)
@@ -214,25 +214,25 @@ class Registration:
             else:
                 guard = Compare(key=key, target="mod", value=holder[0].mod_revision)
 
-    async def _transact(self, guard: Compare, puts: list[Put], looks: list[Get]) -> Committed:
-        for _ in range(REPEATS - 1):
+    async def _transact(self, guard: Compare, puts: list[Put], reads: list[Get]) -> Committed:
+        for _ in range(MAX_TRANSACTION_ATTEMPTS - 1):
             try:
-                return await self._host.registry.transact([guard], puts, looks)
+                return await self._host.registry.transact([guard], puts, reads)
             except Indefinite as error:
                 self._log(f"registry: {error}")
-        return await self._host.registry.transact([guard], puts, looks)
+        return await self._host.registry.transact([guard], puts, reads)
 
-    async def _give_back(self, lease: Lease) -> None:
+    async def _revoke_unused(self, lease: Lease) -> None:
         try:
             await self._host.registry.revoke(lease.id)
         except RegistryError as error:
             self._log(f"an unused lease could not be revoked and will expire within {lease.ttl_s} s: {error}")
 
-    async def _keep(self) -> None:
+    async def _keep_alive(self) -> None:
         host = self._host
         round_number = 0
         pause = self._renew
-        lost_at, is_said = 0, False
+        lost_at, has_warned = 0, False
         while True:
             await host.sleep(pause)
             round_number += 1
@@ -242,7 +242,7 @@ class Registration:
                 if lease is not None:
                     sent = host.now()
                     ttl_s = await host.registry.keep_alive(lease.id)
-                    self.valid_until, self._rejection, is_said = sent + ttl_s * 1_000_000_000, "", False
+                    self.valid_until, self._rejection, has_warned = sent + ttl_s * 1_000_000_000, "", False
                     self.on_renewed()
                     if self._written != self.value:
                         await self._write(lease)
@@ -255,7 +255,7 @@ class Registration:
             except LeaseLost:
                 self._lease = None
                 self.on_renewed()
-                lost_at, is_said = host.now(), False
+                lost_at, has_warned = host.now(), False
                 jitter = host.draw("return-jitter", round_number).randrange(RECONNECT_JITTER_NS)
                 pause = 0 if self.is_awaited() else RETRY_DELAY_NS + jitter
             except NameTaken as error:
@@ -266,8 +266,8 @@ class Registration:
                 is_rejected = isinstance(error, AuthRefused) and not isinstance(error, TlsRejected)
                 if is_rejected:
                     self._rejection = str(error)
-                if not is_said and (self._lease is None or self.lockout):
-                    is_said = True
+                if not has_warned and (self._lease is None or self.lockout):
+                    has_warned = True
                     why = f": {self._rejection}" if self._rejection else ""
                     self._warn(
                         f"the lease of {self.key} was lost; it cannot be discovered until it registers again{why}"

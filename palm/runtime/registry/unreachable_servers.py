@@ -33,7 +33,7 @@ class UnreachableServers:
         self._is_awaited = is_awaited
         self._known: dict[Peer, Instance] = {}
         """The registered instances."""
-        self._said: set[str] = set()
+        self._reported: set[str] = set()
         """The servers that were reported as unreachable."""
         self._gone: set[str] = set()
         """The servers that have just lost their last instance."""
@@ -41,14 +41,16 @@ class UnreachableServers:
     def post(self, event: Event) -> None:
         if isinstance(event, InstanceUp):
             if event.instance.peer not in self._known:
-                self._host.call_at(self._host.now() + WARN_AFTER_NS, partial(self._look, event.instance.peer))
+                self._host.call_at(
+                    self._host.now() + WARN_AFTER_NS, partial(self._check_reachable, event.instance.peer)
+                )
             self._known[event.instance.peer] = event.instance
             self._gone.discard(event.instance.server)
         elif isinstance(event, InstanceDown):
             was_known = self._known.pop(event.peer, None) is not None
             if was_known and event.server not in self._gone and not self._instances(event.server):
                 self._gone.add(event.server)
-                self._host.call_at(self._host.now() + WARN_AFTER_NS, partial(self._look_for_next, event.server))
+                self._host.call_at(self._host.now() + WARN_AFTER_NS, partial(self._check_replaced, event.server))
         self._post(event)
 
     def close(self) -> None:
@@ -59,20 +61,20 @@ class UnreachableServers:
     def _instances(self, server: str) -> list[Peer]:
         return [one.peer for one in self._known.values() if one.server == server]
 
-    def _look_for_next(self, server: str) -> None:
+    def _check_replaced(self, server: str) -> None:
         if server in self._gone and self._is_awaited(server):
             self._warn(
                 f"no instance of {server} is left, and messages wait for the next one (start it with `palm run`)"
             )
         self._gone.discard(server)
 
-    def _look(self, peer: Peer) -> None:
+    def _check_reachable(self, peer: Peer) -> None:
         instance = self._known.get(peer)
-        if instance is None or instance.server in self._said:
+        if instance is None or instance.server in self._reported:
             return
         if any(self._host.transport.link_state(other) == "up" for other in self._instances(instance.server)):
             return
-        self._said.add(instance.server)
+        self._reported.add(instance.server)
         self._warn(
             f"no instance of {instance.server} can be reached: {peer} on {instance.host or 'its host'} does not answer "
             f"at {instance.place} (is it running? in a container or behind NAT it needs --advertise HOST:PORT)"

@@ -37,9 +37,9 @@ class Membership:
         """Called with each new state."""
         self.on_roll_call: Callable[[], None] = lambda: None
         """Called when `palm secure revoke` asks every member to rewrite its record."""
-        self._record = Mirror(host, secure_key(cluster), self._look, log, exact=True)
-        self._members = Mirror(host, cluster_prefix(cluster), self._stand, log)
-        self._standings: dict[Peer, MemberRecord] = {}
+        self._record = Mirror(host, secure_key(cluster), self._on_state_record, log, exact=True)
+        self._members = Mirror(host, cluster_prefix(cluster), self._on_member_record, log)
+        self._by_peer: dict[Peer, MemberRecord] = {}
         self._knows_members = False
         self._open: OpenInstances | None = None
 
@@ -47,7 +47,7 @@ class Membership:
         """Read whether the cluster is secure, and follow changes. Raises `RegistryError`."""
         await self._record.start()
 
-    async def learn_members(self) -> None:
+    async def load_members(self) -> None:
         """Read the members' records, and follow changes. Call this before asking about a peer. Raises
         `RegistryError`.
         """
@@ -75,12 +75,12 @@ class Membership:
         return self._open.post
 
     def may_join(self, peer: Peer) -> bool:
-        return peer in self._standings
+        return peer in self._by_peer
 
-    def standing(self, peer: Peer) -> MemberRecord | None:
-        return self._standings.get(peer)
+    def member(self, peer: Peer) -> MemberRecord | None:
+        return self._by_peer.get(peer)
 
-    def _look(self, key: str, value: bytes | None) -> None:
+    def _on_state_record(self, key: str, value: bytes | None) -> None:
         if value is None:
             # A missing record means that the registry has lost its data. Only an explicit "open" opens a cluster.
             if self.is_guarded:
@@ -97,12 +97,12 @@ class Membership:
         elif self.state == "on":
             self.on_roll_call()
 
-    def _stand(self, key: str, value: bytes | None) -> None:
+    def _on_member_record(self, key: str, value: bytes | None) -> None:
         found = standing_of(key)
         if found is None:
             return
-        peer, standing = found
+        peer, member = found
         if value is not None:
-            self._standings[peer] = standing
-        elif self._standings.get(peer) == standing:  # otherwise the record has moved to another folder
-            del self._standings[peer]
+            self._by_peer[peer] = member
+        elif self._by_peer.get(peer) == member:  # otherwise the record has moved to another folder
+            del self._by_peer[peer]

@@ -29,7 +29,7 @@ class OpenInstances:
             else:
                 self._known[instance.peer] = instance
                 if self._are_hidden:
-                    self._say(instance)
+                    self._warn_about(instance)
                     return
         elif isinstance(event, InstanceDown) and self._known.pop(event.peer, None) is not None and self._are_hidden:
             return
@@ -41,10 +41,10 @@ class OpenInstances:
             self._are_hidden = hidden
             for instance in self._known.values():
                 if hidden:
-                    self._say(instance)
+                    self._warn_about(instance)
                 self._post(InstanceDown(instance.server, instance.peer) if hidden else InstanceUp(instance))
 
-    def _say(self, instance: Instance) -> None:
+    def _warn_about(self, instance: Instance) -> None:
         self._warn(
             f"{instance.server} {instance.peer} on {instance.host} is ignored: the cluster is secure, and that "
             "instance does not support encryption (it runs an older release of PALM)"

@@ -18,7 +18,7 @@ from palm.runtime.security.membership import Membership
 from palm.runtime.user_code.functions import Function
 from palm.runtime.user_code.options import options_of
 
-_WITHIN = (COPY, STORE, "_log_query")
+_INTERNAL_FUNCTIONS = (COPY, STORE, "_log_query")
 """The built-in functions that only the server itself and operators may call."""
 
 
@@ -44,41 +44,41 @@ class Rights:
     def denial_reason(self, header: Header) -> str:
         """Return the reason why a message must not run, or "" if it may."""
         function = header.target.function
-        callers = (self._server,) if function in _WITHIN else self._callers.get(function)
+        callers = (self._server,) if function in _INTERNAL_FUNCTIONS else self._callers.get(function)
         if callers is None or self._membership.state != "on":
             return ""
-        standing = self._membership.standing(header.job.client)
-        if standing is not None and (standing.name in callers or (standing.place == "operators" and function != COPY)):
+        member = self._membership.member(header.job.client)
+        if member is not None and (member.name in callers or (member.place == "operators" and function != COPY)):
             return ""
-        who = "this client" if standing is None or not standing.name else f"{standing.name!r}"
+        who = "this client" if member is None or not member.name else f"{member.name!r}"
         return (
             f"{who} may not call {self._server}.{function}: it is restricted to operators and {', '.join(callers)} "
             "(`palm secure roles` lists the etcd roles)"
         )
 
     def may_read_logs(self, peer: Peer) -> bool:
-        standing = self._membership.standing(peer)
-        return self._membership.state != "on" or standing is not None and standing.place == "operators"
+        member = self._membership.member(peer)
+        return self._membership.state != "on" or member is not None and member.place == "operators"
 
-    def may_send(self, peer: Peer, said: Header | Control) -> bool:
+    def may_send(self, peer: Peer, message: Header | Control) -> bool:
         """Whether `peer` may send this at all. Only instances may send on behalf of others, as they forward
         messages.
         """
         if self._membership.state != "on":
             return True
-        standing = self._membership.standing(peer)
-        if standing is None:
+        member = self._membership.member(peer)
+        if member is None:
             return False
-        if isinstance(said, Leave):
-            may = standing.place == "operators"
+        if isinstance(message, Leave):
+            may = member.place == "operators"
             if not may:
                 self._warn(f"ignored a drain request from {peer}: not an operator")
             return may
-        if standing.place == "instances":
+        if member.place == "instances":
             return True
-        if isinstance(said, Header):
-            return said.job.client == peer
-        return not isinstance(said, Cancel) or said.job.client == peer
+        if isinstance(message, Header):
+            return message.job.client == peer
+        return not isinstance(message, Cancel) or message.job.client == peer
 
 
 def refusal(effect: Invoke, why: str, server: str, peer: Peer) -> Finished:

@@ -40,27 +40,27 @@ class SecureListener:
         """Read the security state and configure the transport for it. Raises `RegistryError`."""
         await self.membership.start()
         if self.membership.is_guarded:
-            await self.membership.learn_members()
-            self._guard()
-        self.membership.changed = self._changed
+            await self.membership.load_members()
+            self._configure_transport()
+        self.membership.changed = self._on_state
 
-    def _guard(self) -> Address:
+    def _configure_transport(self) -> Address:
         self._is_guarded = self.membership.is_guarded
         return self._transport.guard(self.membership.may_join if self._is_guarded else None)
 
-    def _changed(self, state: State) -> None:
+    def _on_state(self, state: State) -> None:
         if not self._is_changing:
             self._is_changing = True
-            self._host.spawn(self._change(), "switch listeners")
+            self._host.spawn(self._switch(), "switch listeners")
 
-    async def _change(self) -> None:
+    async def _switch(self) -> None:
         """Switch listeners step by step until they match the cluster's state, which may change meanwhile."""
         reached: State | None = None
         while reached != self.membership.state:
             reached = self.membership.state
             if self._is_guarded != self.membership.is_guarded:
-                await self._learn_members()
-                self.moved(self._guard(), True)
+                await self._load_members()
+                self.moved(self._configure_transport(), True)
             while self._transport.former_links and reached == self.membership.state and reached not in _SETTLED:
                 await self._host.sleep(POLL_INTERVAL_NS)
             if reached == self.membership.state:
@@ -72,10 +72,10 @@ class SecureListener:
                 self.moved(self._transport.bind(), False)
         self._is_changing = False
 
-    async def _learn_members(self) -> None:
+    async def _load_members(self) -> None:
         while True:
             try:
-                await self.membership.learn_members()
+                await self.membership.load_members()
                 return
             except RegistryError as error:
                 self._log(f"registry: {error}")

@@ -36,8 +36,8 @@ async def security(engine: ClientEngine) -> Security:
     records = (await engine.host.registry.get(cluster_prefix(engine.cluster))).records
     values = {record.key: record.value for record in records}
     found = [one for one in map(standing_of, values) if one is not None and one[0] != engine.host.transport.peer]
-    standings = dict(sorted(found, key=lambda one: -PLACES.index(one[1].place)))  # the highest rights come last and win
-    members = Counter(one for one in standings.values() if one.place != "instances")
+    by_peer = dict(sorted(found, key=lambda one: -PLACES.index(one[1].place)))  # the highest rights come last and win
+    members = Counter(one for one in by_peer.values() if one.place != "instances")
     instances = await engine.instances()
     keyed = [one for one in instances if without_key(one.address)[1]]
     state = decode_state(values.get(secure_key(engine.cluster)))
@@ -50,8 +50,8 @@ async def secure(engine: ClientEngine, patience: int) -> Security:
     If an instance has not switched within `patience` (ns), the cluster is opened again and `BadRequest` names the
     instance. Client connections that still use a previous address at that time are closed.
     """
-    await _write(engine, "securing")
-    now = await _reached(engine, patience, guarded=True)
+    await _write_state(engine, "securing")
+    now = await _wait_for_instances(engine, patience, guarded=True)
     if now.open:
         await open_again(engine, patience)
         names = ", ".join(f"{one.server} {one.peer} on {one.host}" for one in now.open)
@@ -59,23 +59,23 @@ async def secure(engine: ClientEngine, patience: int) -> Security:
             f"the cluster is still open: {len(now.open)} of its instances did not switch, because they run an older "
             f"release or cannot reach the registry ({names}); restart them with this release and try again"
         )
-    await _write(engine, "on")
+    await _write_state(engine, "on")
     return await security(engine)
 
 
 async def open_again(engine: ClientEngine, patience: int) -> Security:
     """Make the cluster open to anybody who can reach its ports. After a `RegistryError`, call this again."""
-    await _write(engine, "opening")
-    await _reached(engine, patience, guarded=False)
-    await _write(engine, "open")  # deleting the record would look like data loss
+    await _write_state(engine, "opening")
+    await _wait_for_instances(engine, patience, guarded=False)
+    await _write_state(engine, "open")  # deleting the record would look like data loss
     return await security(engine)
 
 
-async def _write(engine: ClientEngine, state: State) -> None:
+async def _write_state(engine: ClientEngine, state: State) -> None:
     await engine.host.registry.put(secure_key(engine.cluster), encode_state(state))
 
 
-async def _reached(engine: ClientEngine, patience: int, *, guarded: bool) -> Security:
+async def _wait_for_instances(engine: ClientEngine, patience: int, *, guarded: bool) -> Security:
     """Wait up to `patience` (ns) for all instances to switch, and return the state."""
     until = engine.host.now() + patience
     while True:

@@ -37,7 +37,7 @@ class Members:
         count: int,
         *,
         on_leader: Callable[[int | None], None],
-        on_touch: Callable[[int], None],
+        on_rejoin: Callable[[int], None],
         on_streams: Callable[[int], None],
     ) -> None:
         self.count = count
@@ -52,16 +52,16 @@ class Members:
         self._elections = 0
         self._election: Timer | None = None
         self._holds: dict[int, list[Rule]] = {}
-        self._on_leader, self._on_touch, self._on_streams = on_leader, on_touch, on_streams
+        self._on_leader, self._on_rejoin, self._on_streams = on_leader, on_rejoin, on_streams
         self.leader: int | None = self._key.random(0).randrange(count)
-        self.in_touch = frozenset(range(count))
+        self.connected = frozenset(range(count))
         """The members that can reach the leader; empty if there is none."""
         self.lost_at: dict[int, int] = {}
         """For each running member without a leader: when it lost the leader."""
         for place in self.places:
             network.add_host(place, part_of=PLACE if count > 1 else "")
         if count > 1:
-            network.on_change(self, self.look)
+            network.on_change(self, self.update)
 
     @property
     def majority(self) -> int:
@@ -69,7 +69,7 @@ class Members:
 
     def serves(self, member: int) -> bool:
         """Whether the member can reach the leader, and so serve requests."""
-        return member in self.in_touch
+        return member in self.connected
 
     def is_unaware(self, member: int) -> bool:
         """Whether the member has lost its leader but not noticed yet."""
@@ -79,15 +79,15 @@ class Members:
         """Return the leader, or a member that could be elected next."""
         if self.leader is not None:
             return self.leader
-        return min(self._most() or self._living() or range(self.count))
+        return min(self._majority_group() or self._running() or range(self.count))
 
     def crash(self, member: int) -> None:
         self.up[member] = False
-        self.look()
+        self.update()
 
     def restart(self, member: int) -> None:
         self.up[member] = True
-        self.look()
+        self.update()
 
     def freeze(self, member: int, name: str) -> Rule:
         """Freeze a member: its connections stay open, but frames wait. Returns the rule that holds and counts them."""
@@ -96,40 +96,42 @@ class Members:
         name = f"{name}/{self.places[member]}" + f"/{len(holds)}" * bool(holds)  # each freeze needs its own rule
         rule = self._network.lay(Ends("*", self.places[member], both=True), Hold(), name)
         holds.append(rule)
-        self.look()
+        self.update()
         return rule
 
     def thaw(self, member: int) -> None:
         """Let a frozen member continue with the frames that have waited. Does nothing if it is not frozen."""
         self.frozen[member] = False
-        self.look()
+        self.update()
         for rule in self._holds.pop(member, []):
             self._network.lift(rule)
 
-    def look(self) -> None:
+    def update(self) -> None:
         """Recompute the leader and the members that can reach it."""
-        most = self._most()
+        most = self._majority_group()
         if self.leader is not None and self.leader not in most:
             self.leader = None
-            self._touch(frozenset())
+            self._set_connected(frozenset())
             self._on_leader(None)
         if self.leader is not None:
-            self._touch(most)
+            self._set_connected(most)
         elif most and self._election is None:
             self._elect_later()
 
     def _elect_later(self) -> None:
         if self.count == 1:
-            self._elected()
+            self._finish_election()
             return
         self._elections += 1
         # The member whose election timeout expires first starts the election.
-        waits = [ELECTION.sample(self._key.unit(self._elections * self.count + m)) for m in sorted(self._most())]
-        self._election = self._clock.call_at(self._clock.now + min(waits), self._elected)
+        waits = [
+            ELECTION.sample(self._key.unit(self._elections * self.count + m)) for m in sorted(self._majority_group())
+        ]
+        self._election = self._clock.call_at(self._clock.now + min(waits), self._finish_election)
 
-    def _elected(self) -> None:
+    def _finish_election(self) -> None:
         self._election = None
-        most = self._most()
+        most = self._majority_group()
         if not most:
             return  # the next change in connectivity starts another election
         # Only a member with a complete log can win, so it must be among the last to have lost the leader.
@@ -139,12 +141,12 @@ class Members:
         if self.count > 1:
             self._clock.trace.record(PLACE, PLACE, f"leader {self.places[self.leader]}")
         self._on_leader(self.leader)
-        self._touch(most)
+        self._set_connected(most)
 
-    def _touch(self, most: frozenset[int]) -> None:
+    def _set_connected(self, most: frozenset[int]) -> None:
         """Record that exactly these members can reach the leader."""
-        back, gone = most - self.in_touch, self.in_touch - most
-        self.in_touch = most
+        back, gone = most - self.connected, self.connected - most
+        self.connected = most
         now = self._clock.now
         for member in range(self.count):
             if member in most or not self.up[member]:
@@ -155,32 +157,32 @@ class Members:
                 if self.count > 1:
                     self._clock.call_at(ends_at, partial(self._end_streams, member, now))
         for member in sorted(back):
-            self._on_touch(member)
+            self._on_rejoin(member)
 
     def _end_streams(self, member: int, lost_at: int) -> None:
         if self.lost_at.get(member) == lost_at:
             self._on_streams(member)
 
-    def _living(self) -> list[int]:
+    def _running(self) -> list[int]:
         return [m for m in range(self.count) if self.up[m] and not self.frozen[m]]
 
-    def _most(self) -> frozenset[int]:
+    def _majority_group(self) -> frozenset[int]:
         """Return the connected majority of members, or an empty set if there is none."""
         if self.headless:
             return frozenset()
-        left = set(self._living())
+        left = set(self._running())
         while left:
             group, edge = set[int](), [min(left)]
             while edge:
                 member = edge.pop()
                 group.add(member)
                 left.discard(member)
-                edge += sorted(other for other in left if self._sees(member, other))
+                edge += sorted(other for other in left if self._can_reach(member, other))
             if len(group) >= self.majority:
                 return frozenset(group)
         return frozenset()
 
-    def _sees(self, one: int, other: int) -> bool:
+    def _can_reach(self, one: int, other: int) -> bool:
         if self._network.passes(self.places[one], self.places[other]):
             return True
         self._network.blame(self.places[one], self.places[other])

@@ -19,9 +19,9 @@ class ObservedEtcd(Etcd):
         super().__init__(progress_interval=progress_interval)
         self._seen = seen
         self._range = prefix.encode(), (prefix[:-1] + chr(ord(prefix[-1]) + 1)).encode()
-        self._look(0)
+        self._open_watch(0)
 
-    def _look(self, now: int) -> None:
+    def _open_watch(self, now: int) -> None:
         key, range_end = self._range
         self._stream = super().watch_open(now)
         super().watch_create(self._stream, v.WatchRequest(key=key, range_end=range_end), now)
@@ -33,7 +33,7 @@ class ObservedEtcd(Etcd):
     def lose_data(self, backup: Backup | None, now: int) -> None:
         before = self._records(now)
         super().lose_data(backup, now)
-        self._look(now)
+        self._open_watch(now)
         after = self._records(now)
         for key in before:
             if key not in after:
@@ -47,29 +47,29 @@ class ObservedEtcd(Etcd):
 
     def put(self, request: v.PutRequest, now: int) -> v.PutAnswer:
         answer = super().put(request, now)
-        self._tell("deregistered")
+        self._report_events("deregistered")
         return answer
 
     def delete_range(self, request: v.DeleteRequest, now: int) -> v.DeleteAnswer:
         answer = super().delete_range(request, now)
-        self._tell("deregistered")
+        self._report_events("deregistered")
         return answer
 
     def txn(self, request: v.TxnRequest, now: int) -> v.TxnAnswer:
         answer = super().txn(request, now)
-        self._tell("deregistered")
+        self._report_events("deregistered")
         return answer
 
     def lease_revoke(self, id: int, now: int) -> v.RevokeAnswer:
         answer = super().lease_revoke(id, now)
-        self._tell("deregistered")
+        self._report_events("deregistered")
         return answer
 
     def tick(self, now: int) -> None:
         super().tick(now)
-        self._tell("lease-expired")
+        self._report_events("lease-expired")
 
-    def _tell(self, why_gone: str) -> None:
+    def _report_events(self, why_gone: str) -> None:
         for answer in self.watch_take(self._stream):
             for event in answer.events:
                 key = event.kv.key.decode()

@@ -88,7 +88,7 @@ class RegistryServer:
         self._crashed: set[int] = set()
         """The members that stay down until they are restarted, even if another fault ends."""
         self.members = Members(
-            network, members, on_leader=self._on_leader, on_touch=self._on_rejoin, on_streams=self._end_streams
+            network, members, on_leader=self._on_leader, on_rejoin=self._on_rejoin, on_streams=self._end_streams
         )
 
     def open(
@@ -169,7 +169,7 @@ class RegistryServer:
         if not members.headless:
             self.kernel.trace.record(PLACE, PLACE, "no quorum")
             members.headless = True
-            members.look()
+            members.update()
             self._break_sessions("lose-quorum")  # a member without a leader ends its watches
         return []
 
@@ -182,7 +182,7 @@ class RegistryServer:
         elif members.headless:
             self.kernel.trace.record(PLACE, PLACE, "quorum")
             members.headless = False
-            members.look()
+            members.update()
 
     # -- faults of one member ------------------------------------------------------------------------------------------
 
