@@ -69,8 +69,8 @@ def stages(route: Route) -> list[str]:
     return [str(stage) for stage in route]
 
 
-def say_error(verb: str, error: Exception, *, debug: bool) -> None:
+def say_error(subcommand: str, error: Exception, *, debug: bool) -> None:
     """Print the error on one line, followed by the remote traceback if `debug` is set."""
-    say(verb, error)
+    say(subcommand, error)
     if debug and isinstance(error, HandlerFailed):
         print(several_lines(error.remote_traceback), file=sys.stderr)

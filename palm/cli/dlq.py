@@ -24,23 +24,25 @@ ABOUT = SUBCOMMANDS["dlq"]
 
 def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:
     parser = subparsers.add_parser("dlq", help=ABOUT, description=ABOUT)
-    verbs = parser.add_subparsers(metavar="ls|show|replay|purge", required=True)
-    ls = verbs.add_parser("ls", help="list dead letters, one per line")
+    subcommands = parser.add_subparsers(metavar="ls|show|replay|purge", required=True)
+    ls = subcommands.add_parser("ls", help="list dead letters, one per line")
     _add_store_options(ls)
     ls.set_defaults(run=_safely(_ls))
-    show = verbs.add_parser("show", help="show a dead letter's route, cause and payload")
+    show = subcommands.add_parser("show", help="show a dead letter's route, cause and payload")
     show.add_argument("id", type=int, help="ID from `palm dlq ls`")
     show.add_argument("--payload", action="store_true", help="print only the raw payload")
     _add_store_options(show)
     show.set_defaults(run=_safely(_show))
-    replay = verbs.add_parser("replay", help="resend dead letters, print the results and remove those that succeed")
+    replay = subcommands.add_parser(
+        "replay", help="resend dead letters, print the results and remove those that succeed"
+    )
     _add_choice(replay)
     replay.add_argument("--timeout", type=seconds, default=60.0, metavar="S", help="seconds to wait for each result")
     add_wait_option(replay)
     add_client_options(replay)
     replay.add_argument("--dlq", default="", metavar="DIR", help="dead-letter directory")
     replay.set_defaults(run=_safely(_replay))
-    purge = verbs.add_parser("purge", help="delete dead letters")
+    purge = subcommands.add_parser("purge", help="delete dead letters")
     _add_choice(purge)
     _add_store_options(purge)
     purge.set_defaults(run=_safely(_purge))
@@ -58,12 +60,12 @@ def _add_choice(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--all", action="store_true", help="select all dead letters in the namespace")
 
 
-def _safely(verb: Any) -> Any:
+def _safely(subcommand: Any) -> Any:
     """Wrap a subcommand so that a PalmError becomes one line on stderr and exit code 1."""
 
     def run(args: argparse.Namespace) -> int:
         try:
-            code: int = verb(args)
+            code: int = subcommand(args)
         except PalmError as error:
             say_error("dlq", error, debug=args.debug)
             return 1

@@ -135,24 +135,24 @@ class _Failures:
             raise error
         self._too_long.append(line)
         if self._errors == "yield":
-            self._tell(line, error, str(error))
+            self._report(line, error, str(error))
 
     def tell(self, error: PalmError) -> None:
         sequence = getattr(error, "sequence", None)
         if sequence is None:
-            self._tell(None, error, str(error))
+            self._report(None, error, str(error))
             return
         line = sequence + 1
         for one in self._too_long:  # in ascending order
             line += one <= line
-        self._tell(line, error, f"line {line}: {error}")
+        self._report(line, error, f"line {line}: {error}")
 
     def counted(self, ledger: Ledger) -> Ledger:
         """Return the job's counts, with the lines that were never sent added as failures."""
         more = len(self._too_long)
         return ledger._replace(sent=ledger.sent + more, failed=ledger.failed + more)
 
-    def _tell(self, line: int | None, error: PalmError, said: str) -> None:
+    def _report(self, line: int | None, error: PalmError, said: str) -> None:
         if len(self.listed) < FAILURES_LISTED:
             self.listed.append({"line": line, "error": type(error).__name__, "text": str(error)})
         say("job", said)

@@ -14,7 +14,7 @@ from palm.cli.subcommands import SUBCOMMANDS, VERDICTS
 from palm.process.parent import end_with_parent
 
 
-class _Judge(CommandParser):
+class _VerdictParser(CommandParser):
     misused = 3
 
 
@@ -56,9 +56,9 @@ def _open_streams() -> None:
     """
     for fd, name in enumerate(("stdin", "stdout", "stderr")):
         if getattr(sys, name) is None:
-            nowhere = os.open(os.devnull, os.O_RDWR)  # gets the lowest free descriptor
-            os.set_inheritable(nowhere, True)
-            setattr(sys, name, open(nowhere, "w" if fd else "r", closefd=False))  # noqa: SIM115  # stays open until exit
+            null_fd = os.open(os.devnull, os.O_RDWR)  # gets the lowest free descriptor
+            os.set_inheritable(null_fd, True)
+            setattr(sys, name, open(null_fd, "w" if fd else "r", closefd=False))  # noqa: SIM115  # stays open until exit
 
 
 def _forget_output() -> None:
@@ -72,13 +72,13 @@ def _main(arguments: list[str]) -> int:
         arguments = [f"--{arguments[0]}"]
     # Import only the requested subcommand, so that `palm run` does not pay for the imports of `palm simulate`.
     wanted = arguments[0] if arguments and arguments[0] in SUBCOMMANDS else None
-    make = _Judge if wanted in VERDICTS else CommandParser
+    make = _VerdictParser if wanted in VERDICTS else CommandParser
     parser = make(prog="palm", description="Clusters of streaming RPC servers that lose no message.")
     subparsers = parser.add_subparsers(metavar="COMMAND", required=True)
     if wanted is None:
         parser.add_argument("--version", action=_Version, nargs=0, help="show program's version number and exit")
-        for verb, about in SUBCOMMANDS.items():
-            subparsers.add_parser(verb, help=about)
+        for subcommand, about in SUBCOMMANDS.items():
+            subparsers.add_parser(subcommand, help=about)
     else:
         import_module(f"palm.cli.{wanted}").add_parser(subparsers)
     args = parser.parse_args(arguments)  # without a subcommand, prints help or an error and exits

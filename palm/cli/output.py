@@ -7,9 +7,9 @@ import sys
 from palm.core.text.printable import one_line, printable, several_lines
 
 
-def say(verb: str, text: object) -> None:
+def say(subcommand: str, text: object) -> None:
     """Print a line to stderr."""
-    print(f"palm {verb}: {one_line(text)}", file=sys.stderr, flush=True)
+    print(f"palm {subcommand}: {one_line(text)}", file=sys.stderr, flush=True)
 
 
 def tell(text: str) -> None:

@@ -16,11 +16,11 @@ BAD_FILE = 3
 
 def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:
     parser = subparsers.add_parser("scenario", help=ABOUT, description=ABOUT)
-    verbs = parser.add_subparsers(metavar="ACTION", required=True)
-    check = verbs.add_parser("check", help="validate scenario files and report the first error in each")
+    subcommands = parser.add_subparsers(metavar="ACTION", required=True)
+    check = subcommands.add_parser("check", help="validate scenario files and report the first error in each")
     check.add_argument("file", nargs="+", help="scenario file (YAML)")
     check.set_defaults(run=run_check)
-    schema = verbs.add_parser("schema", help="print the JSON Schema of scenario files, for editors")
+    schema = subcommands.add_parser("schema", help="print the JSON Schema of scenario files, for editors")
     schema.set_defaults(run=run_schema)
 
 

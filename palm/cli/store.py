@@ -21,7 +21,7 @@ ABOUT = SUBCOMMANDS["store"]
 def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:
     parser = subparsers.add_parser("store", help=ABOUT, description=ABOUT)
     parser.add_argument("server", type=name, help="name of the server that owns the store")
-    verbs = parser.add_subparsers(dest="verb", metavar="OPERATION", required=True)
+    subcommands = parser.add_subparsers(dest="verb", metavar="OPERATION", required=True)
     for verb, about, arguments in (
         ("get", "print a value; exit code 1 if the key does not exist", ("key",)),
         ("put", "store a value under a key", ("key", "value")),
@@ -32,7 +32,7 @@ def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:
         ("watch", "print changes as they happen, until Ctrl-C", ("prefix?",)),
         ("drop", "delete all keys of a session and print their number", ()),
     ):
-        one = verbs.add_parser(verb, help=about, description=about)
+        one = subcommands.add_parser(verb, help=about, description=about)
         one.takes_words = True
         for argument in arguments:
             if argument == "value":

@@ -226,6 +226,8 @@ def _keeps_some(put: PutRequest) -> bool:
 
 
 class _Runner:
+    """Executes the operations of a checked request inside an open revision."""
+
     def __init__(self, store: KeySpace, lessor: Lessor, path: _Path) -> None:
         self._store = store
         self._lessor = lessor

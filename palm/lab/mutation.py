@@ -162,7 +162,7 @@ def _innermost(function: Function, nodes: Iterable[ast.AST], names: Iterable[str
 def _exchange(function: Function, nodes: Iterable[ast.AST], new: Callable[[Any], ast.AST]) -> None:
     old = {*nodes}
     if not old:
-        raise ValueError("there is nothing of that kind")
+        raise ValueError("the function has no such construct")
 
     class Exchange(ast.NodeTransformer):
         def visit(self, node: ast.AST) -> ast.AST:

@@ -212,7 +212,7 @@ def measured(history: History, value: int, job: str, verdict: Verdict, asked: in
             last = entry.at
     if not took or first is None:
         raise HarnessError(
-            f"at {value} no message was delivered in {history.end_ns / S:g} s of simulated time "
+            f"with the value {value}, no message was delivered in {history.end_ns / S:g} s of simulated time "
             "(raise clock.limit, or investigate with `palm simulate`)"
         )
     took.sort()

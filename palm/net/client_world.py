@@ -99,7 +99,7 @@ class NetWorld:
 
     def turn(self) -> ContextManager[Signal]:
         shared = self._shared
-        assert isinstance(shared, SharedLoop), "a caller who blocks has no loop"
+        assert isinstance(shared, SharedLoop), "a blocking caller cannot share its event loop"
         return Turn(shared)
 
     @property
@@ -107,7 +107,7 @@ class NetWorld:
         life = self._life
         if life is None:
             raise ClientClosed("the client has not connected in this process")
-        assert life.shared is not None, "its thread makes that first"
+        assert life.shared is not None, "the engine thread creates the loop first"
         return life.shared
 
     def feed(

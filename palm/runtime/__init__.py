@@ -1,1 +1,1 @@
-"""What runs nodes and user code, written once for both worlds."""
+"""Runs nodes and user code. The same code is used in production and in the simulator."""

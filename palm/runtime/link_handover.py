@@ -1,5 +1,7 @@
-"""Replaces links whose peer has a new address. The former link carries messages until the new one is up, and is read
-for a little longer."""
+"""Switches a link to a peer's new address without losing messages.
+
+The old link carries messages until the new one is up, and is read for a little longer after that.
+"""
 
 from __future__ import annotations
 
@@ -9,10 +11,12 @@ from typing import Callable, Final, Generic, Protocol, TypeVar
 from palm.core.message import Address, Peer
 
 FAREWELL_S: Final = 2.0
-"""How long the former link is still read. No message is on its way for longer than a connection may stay silent."""
+"""How long the old link is still read. No message stays in transit for longer than the heartbeat timeout."""
 
 
 class AnyLink(Protocol):
+    """The parts of a real or simulated link that a handover needs."""
+
     address: Address
     on_up: Callable[[], None]
 
@@ -26,48 +30,51 @@ L = TypeVar("L", bound=AnyLink)
 
 
 class LinkHandover(Generic[L]):
-    """`moved` gets each peer's new link once it is up, and returns the former one. `later` calls a function after
-    `FAREWELL_S`."""
+    """Tracks the links that are being replaced.
+
+    `moved` is called with a peer's new link once it is up, and returns the old one. `later` must call its argument
+    after `FAREWELL_S`.
+    """
 
     def __init__(self, moved: Callable[[Peer, L], L], later: Callable[[Callable[[], None]], object]) -> None:
         self._moved = moved
         self._later = later
-        self._coming: dict[Peer, L] = {}
+        self._pending: dict[Peer, L] = {}
         self._leaving: list[L] = []
 
     def begin(self, peer: Peer, link: L) -> None:
         self.give_up(peer)
-        self._coming[peer] = link
-        link.on_up = partial(self._is_up, peer, link)
+        self._pending[peer] = link
+        link.on_up = partial(self._on_link_up, peer, link)
         if link.is_up:
-            self._is_up(peer, link)
+            self._on_link_up(peer, link)
 
     def is_dialing(self, peer: Peer, address: Address) -> bool:
-        coming = self._coming.get(peer)
-        return coming is not None and coming.address == address
+        pending = self._pending.get(peer)
+        return pending is not None and pending.address == address
 
     def __contains__(self, peer: Peer) -> bool:
-        return peer in self._coming
+        return peer in self._pending
 
     def give_up(self, peer: Peer) -> None:
-        coming = self._coming.pop(peer, None)
-        if coming is not None:
-            coming.close()
+        pending = self._pending.pop(peer, None)
+        if pending is not None:
+            pending.close()
 
     def close(self) -> None:
-        for link in (*self._coming.values(), *self._leaving):
+        for link in (*self._pending.values(), *self._leaving):
             link.close()
-        self._coming.clear()
+        self._pending.clear()
         self._leaving.clear()
 
-    def _is_up(self, peer: Peer, link: L) -> None:
-        if self._coming.get(peer) is link:  # else it came up before, and once more now
-            del self._coming[peer]
+    def _on_link_up(self, peer: Peer, link: L) -> None:
+        if self._pending.get(peer) is link:  # otherwise this is a reconnect after the switch
+            del self._pending[peer]
             former = self._moved(peer, link)
             self._leaving.append(former)
-            self._later(partial(self._farewell, former))
+            self._later(partial(self._close_old_link, former))
 
-    def _farewell(self, former: L) -> None:
+    def _close_old_link(self, former: L) -> None:
         if former in self._leaving:
             self._leaving.remove(former)
             former.close()

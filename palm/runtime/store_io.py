@@ -1,4 +1,4 @@
-"""The I/O of a store: its record in the registry, which names the valid copies, and its rows on disk."""
+"""The I/O of a store: its in-sync replica set in the registry, and its rows on disk."""
 
 from __future__ import annotations
 
@@ -16,18 +16,20 @@ from palm.runtime.registry.election import Election
 from palm.wire.store import DiskReader, decode_store, disk_changes, encode_store
 
 RETRY_DELAY_NS = 200_000_000
-"""Pause after a request that the registry did not grant (ns)."""
+"""The delay after a failed registry request."""
 
-YOUNG_MS = 10_000
-"""A registry that was started less than this long ago may have lost its data a moment ago."""
+YOUNG_REGISTRY_MS = 10_000
+"""A registry that started less than this long ago may have just lost its data."""
 
 NAME = b"name"
-"""The key under which a disk keeps the name of its copy. No row has such a key."""
+"""The on-disk key of the replica's name. It cannot collide with a row's key."""
 
 
 class StoreIO:
-    """Performs the store's effects. `key` is the key of the store's record, `leader_key` the one of the server's
-    leader."""
+    """Performs the effects of a `StoreNode`, and posts the resulting events.
+
+    `key` is the registry key of the store's record, and `leader_key` that of the server's election.
+    """
 
     def __init__(
         self,
@@ -50,13 +52,13 @@ class StoreIO:
         self._log = log
         self._warn = warn
         self._revision = 0
-        """Revision of the store's record when it was last read or written. 0: there is none."""
+        """The revision of the store's record when it was last read or written, or 0 if there is no record."""
         self._tasks: list[Task] = []
         self.on_enlisted: Callable[[], None] = lambda: None
         """Called each time this instance, as primary, has written a record that lists its own replica."""
 
     async def load(self) -> tuple[str, StoreCopy]:
-        """Return the name of the copy on disk, and its rows. A new disk gets a name. Raises StorageError."""
+        """Load the on-disk replica and return its name and content. A new one is given a name. Raises StorageError."""
         assert self._storage is not None, "a store in memory has nothing to load"
         name, store, reader = b"", StoreCopy(), DiskReader()
         try:
@@ -65,7 +67,7 @@ class StoreIO:
                 name = records.pop(NAME, name)
                 store.load(reader.rows(records.items()))
         except BadFrame as error:
-            raise StorageError(f"the disk holds something that is no store of this release's: {error}") from error
+            raise StorageError(f"the data on disk is not a store that this release can read: {error}") from error
         store.complete()
         if not name:
             name = f"disk-{self._host.draw('store').getrandbits(96):024x}".encode()
@@ -73,14 +75,14 @@ class StoreIO:
         return name.decode("ascii", "replace"), store
 
     def perform(self, effect: Effect) -> bool:
-        """Perform an effect. False if it is none of the store's."""
+        """Perform an effect. Return False if it is not one of the store's."""
         match effect:
             case LookUp():
                 self._spawn(self._look_up(effect.term), "look up the store")
             case WriteReplicaSet():
                 self._spawn(self._enlist(effect), "enlist copies")
             case Persist():
-                assert self._storage is not None, "only a copy on a disk asks for it"
+                assert self._storage is not None, "only a durable replica persists rows"
                 ticket = effect.ticket
                 self._storage.commit(disk_changes(effect.rows), lambda error: self._post(Persisted(ticket, error)))
             case LogWarning():
@@ -90,11 +92,11 @@ class StoreIO:
         return True
 
     async def close_record(self, record: StoreRecord, term: int) -> None:
-        """Record that the data end with this instance, so that the next leader need not wait for it."""
+        """Record that the data will be lost with this instance, so that the next leader does not wait for it."""
         try:
             await self._write(record, term, self._revision)
         except RegistryError as error:
-            self._log(f"{self.key} is left as it is: {error}")
+            self._log(f"{self.key} was not updated: {error}")
 
     async def aclose(self) -> None:
         for task in self._tasks:
@@ -104,7 +106,7 @@ class StoreIO:
 
     def _spawn(self, coroutine: object, name: str) -> None:
         self._tasks = [task for task in self._tasks if not task.done]
-        self._tasks.append(self._host.spawn(coroutine, name))  # type: ignore[arg-type]  # a coroutine of ours
+        self._tasks.append(self._host.spawn(coroutine, name))  # type: ignore[arg-type]  # always a coroutine
 
     async def _look_up(self, term: int) -> None:
         while True:
@@ -118,7 +120,7 @@ class StoreIO:
                 if record.key == self.key:
                     said = decode_store(record.value)
                     if said is None:
-                        self._log(f"{self.key} holds no record of a store: taken as none")
+                        self._log(f"{self.key} is not a valid store record; ignoring it")
                     self._found(term, said, record.mod_revision)
                     return
             self._found(term, None, 0)
@@ -127,9 +129,9 @@ class StoreIO:
     def _found(self, term: int, record: StoreRecord | None, revision: int) -> None:
         self._revision = revision
         election = self._election()
-        assert election is not None, "who leads asks for it"
+        assert election is not None, "only a leader looks up the record"
         is_old = revision < election.count.since
-        is_young = age_ms(election.seat.lease, self._host.wall() // 1_000_000) < YOUNG_MS
+        is_young = age_ms(election.seat.lease, self._host.wall() // 1_000_000) < YOUNG_REGISTRY_MS
         self._post(StoreFound(term, record, revision, is_old, is_young))
 
     async def _enlist(self, effect: WriteReplicaSet) -> None:
@@ -146,8 +148,7 @@ class StoreIO:
         self._post(Enlisted(effect.term, effect.record, revision))
 
     async def _write(self, record: StoreRecord, term: int, revision: int) -> Revision | None:
-        """Write the record, if the term is still the present one and nobody else has changed the record. Else return
-        None."""
+        """Write the record and return its revision, or None if the term has ended or the record has changed."""
         same = Compare(key=self.key, target="mod", value=revision)
         election = self._election()
         if election is None or election.seat.term != term:

@@ -126,7 +126,7 @@ def test_a_line_that_is_too_long_fails_and_the_others_go_on(letters: Cluster) ->
     long = b"2" * (MAX_PAYLOAD_BYTES + 1)
     done = letters.palm("job", "letters.odd", "--ordered", stdin=b"2\n" + long + b"\n4\n5\n")
     assert (done.returncode, done.stdout) == (1, b"2\n4\n")
-    assert b"palm job: line 2 is longer than 33554432 bytes, and was not sent: split it\n" in done.stderr
+    assert b"palm job: line 2 is longer than 33554432 bytes and was not sent: split it\n" in done.stderr
     assert b"palm job: line 4: letters.odd raised ValueError: 5 is odd" in done.stderr
     assert b"sent 4  delivered 2  failed 2" in done.stderr
 

@@ -10,7 +10,7 @@ from palm.dev_registry.registry import EmbeddedRegistry
 from palm.net.etcd.registry import EtcdRegistry
 from palm.net.etcd.settings import EtcdSettings
 from palm.ports.registry import age_ms
-from palm.runtime.store_io import YOUNG_MS
+from palm.runtime.store_io import YOUNG_REGISTRY_MS
 from palm.sim.world import World
 from tests.support.aio import in_loop
 from tests.support.etcd import FLAVOURS, Flavour, etcd
@@ -61,4 +61,4 @@ def test_the_simulated_etcd_tells_when_it_was_started() -> None:
             world.registry.up()
 
     world.kernel.complete(look(), limit_ns=60_000_000_000)
-    assert ages[0] > YOUNG_MS > 2_000 > ages[1]
+    assert ages[0] > YOUNG_REGISTRY_MS > 2_000 > ages[1]

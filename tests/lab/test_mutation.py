@@ -85,7 +85,7 @@ def test_properties_and_what_is_wrapped_can_be_mutated() -> None:
         ),
         ("core.delivery.dedup:DedupTable.take", without("frobnicate"), "nothing mentions frobnicate there"),
         ("core.delivery.dedup:DedupTable.take", without("sequence"), "nothing mentions sequence there"),
-        ("core.delivery.dedup:DedupTable.take", caught("KeyError", "pass"), "there is nothing of that kind"),
+        ("core.delivery.dedup:DedupTable.take", caught("KeyError", "pass"), "has no such construct"),
         ("core.delivery.dedup:DedupTable.take", first("return number > 3"), "there is no number"),
     ],
     ids=["no function", "no such name", "a local variable", "no such handler", "what it does not know"],

@@ -135,7 +135,7 @@ def test_throughput_is_from_the_first_sent_to_the_last_delivered() -> None:
     assert (point.value, point.delivered, point.throughput) == (4, 2, pytest.approx(4.0))
     assert not point.is_whole
     assert (point.p50, point.p99) == (100 * MS, 500 * MS)
-    with pytest.raises(HarnessError, match=r"at 4 no message was delivered in 1 s .* \(raise clock.limit"):
+    with pytest.raises(HarnessError, match=r"value 4, no message was delivered in 1 s .* \(raise clock.limit"):
         measured(History(entries=entries, end_ns=10**9), 4, "other", Verdict.HOLDS, 1)
 
 

@@ -99,7 +99,7 @@ def test_a_transport_that_was_forgotten_holds_nobody_up() -> None:
         transport.bind()
         transport.connect(new_peer("nobody"), "tcp://127.0.0.1:1")
 
-    with pytest.warns(ResourceWarning, match="without aclose"):
+    with pytest.warns(ResourceWarning, match="never closed"):
         asyncio.run(forget())
         gc.collect()
 

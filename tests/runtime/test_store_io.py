@@ -95,14 +95,14 @@ def test_what_the_registry_does_not_do_is_in_the_log_and_asked_again_after_a_pau
     assert keeper.said.pop() == Enlisted(one.term, RECORD, None) and keeper.logged == []
     written = complete(one.host.registry.put(keeper.store_io.key, b"no record"))
     assert keeper.does(LookUp(one.term)) == StoreFound(one.term, None, written)
-    assert "holds no record of a store" in keeper.logged.pop()
+    assert "is not a valid store record" in keeper.logged.pop()
     registry.down()
     for effect in (WriteReplicaSet(one.term, RECORD, written), LookUp(one.term)):
         assert keeper.store_io.perform(effect)
         scene.run(15)
         assert keeper.logged.pop().startswith("store: ")
     complete(keeper.store_io.close_record(RECORD, one.term), scene.world.kernel.now + 20 * NANOSECONDS)
-    assert any("is left as it is" in line for line in keeper.logged)
+    assert any("was not updated" in line for line in keeper.logged)
     registry.up()
     scene.run(10)
     assert StoreFound(one.term, None, written) in keeper.said

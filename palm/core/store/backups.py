@@ -137,8 +137,8 @@ class Backups:
     def _queue_command(self, peer: Peer, other: Backup, now: int, piece: int | None, has_data: bool) -> None:
         """Queue the next command for this replica, or resend the last one if it or its answer was lost.
 
-        It counts as lost when a ping that was sent after the answer was due has returned. Unlike a fixed timeout, this
-        adapts to slow links.
+        Loss is detected with pings, which adapts to slow links: if a ping sent after the answer was due has come back,
+        the answer should have arrived too.
         """
         if other.command is None:
             other.answered_at = now

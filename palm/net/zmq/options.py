@@ -62,7 +62,9 @@ class Context(zmq.Context[zmq.Socket[bytes]]):
         # pyzmq would terminate a leaked context here, after it has lost track of its sockets. term() would then block
         # forever inside whatever triggered the garbage collection. Leaking an I/O thread is less harmful.
         if not self.closed:
-            warnings.warn(f"{self!r} was dropped without aclose of its transport", ResourceWarning, stacklevel=1)
+            warnings.warn(
+                f"{self!r} was garbage-collected, but its transport was never closed", ResourceWarning, stacklevel=1
+            )
 
 
 def new_context() -> Context:

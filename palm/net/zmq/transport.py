@@ -161,7 +161,7 @@ class ZmqTransport:
         if frame_bytes > self._settings.max_frame_bytes:
             limit = self._settings.max_frame_bytes
             raise PayloadTooLarge(f"frame of {frame_bytes} bytes for {peer} exceeds {limit} (raise max_frame_bytes)")
-        assert os.getpid() == self._pid, "ZeroMQ sockets do not survive a fork: spawn"
+        assert os.getpid() == self._pid, "ZeroMQ sockets do not survive a fork; use the spawn start method"
         if self._ended is not None:
             self._refuse(peer, [frame], "closed")
         elif (link := self._links.get(peer)) is not None:
