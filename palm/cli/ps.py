@@ -13,7 +13,9 @@ from palm.cli.subcommands import SUBCOMMANDS
 from palm.core.text.printable import one_line
 from palm.errors import PalmError
 from palm.runtime.client.leaders import leaderless
+from palm.runtime.client.observer import registry_usage
 from palm.runtime.client.survey import BROKEN_STATES, InstanceStatus
+from palm.runtime.registry.quota import quota_warning
 
 if TYPE_CHECKING:
     from rich.table import Table
@@ -36,10 +38,12 @@ def run(args: argparse.Namespace) -> int:
     """Return 0, even if there are no instances, or 1 if the registry is unavailable."""
     try:
         with open_client(args) as client:
-            statuses = client.survey()
+            statuses, usage = client.survey(), client.operate(registry_usage)
     except PalmError as error:
         say_error("ps", error, debug=args.debug)
         return 1
+    if usage is not None and (warning := quota_warning(usage)):
+        say("ps", warning)
     entries = [status.as_dict(time.time()) for status in statuses]
     if args.json:
         print(json.dumps(entries))

@@ -11,6 +11,7 @@ from palm.runtime.client.cluster_totals import RECENT_S, ClusterTotals
 from palm.runtime.client.leaders import leaderless
 from palm.runtime.client.observer import Observation
 from palm.runtime.client.running_jobs import RunningJob, duration_text
+from palm.runtime.registry.quota import quota_warning
 
 LOST_SERVER_SHOWN_S = 900.0
 """How long a server that nobody waits for is shown as lost. It may have been stopped on purpose."""
@@ -84,6 +85,9 @@ def _registry(observation: Observation) -> Iterator[Alert]:
     if observation.registry_error:
         advice = "Check etcd. Connected servers and clients keep working, but new ones cannot start."
         yield Alert("critical", "The registry is unavailable", _sentence(observation.registry_error), advice, "servers")
+    if observation.registry_usage is not None and (warning := quota_warning(observation.registry_usage)):
+        cause, _, advice = warning.partition(". ")
+        yield Alert("critical", "The registry is nearly full", f"{cause}.", f"{advice}.", "servers")
 
 
 def _broken_instances(observation: Observation) -> Iterator[Alert]:

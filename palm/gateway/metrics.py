@@ -37,14 +37,23 @@ def exposition(observation: Observation, totals: ClusterTotals) -> str:
     Every known server, function and route has all of its series, with zeros if need be. Prometheus cannot compare a
     missing series with a threshold, and it misses the first increase of a new one.
     """
-    registry = [("", int(not observation.registry_error))]
     lines = [
-        *_family("palm_registry_up", "gauge", "Whether the gateway can read the registry", registry),
+        *_registry_metrics(observation),
         *_server_metrics(observation, totals),
         *_function_metrics(totals),
         *_route_metrics(observation, totals),
     ]
     return "".join(f"{line}\n" for line in lines)
+
+
+def _registry_metrics(observation: Observation) -> Iterator[str]:
+    is_up = not observation.registry_error
+    yield from _family("palm_registry_up", "gauge", "Whether the gateway can read the registry", [("", int(is_up))])
+    if (usage := observation.registry_usage) is not None:
+        yield from _family("palm_registry_size_bytes", "gauge", "Size of etcd's database", [("", usage.size_bytes)])
+        yield from _family(
+            "palm_registry_quota_bytes", "gauge", "Its quota, or 0 if unknown", [("", usage.quota_bytes)]
+        )
 
 
 def _server_metrics(observation: Observation, totals: ClusterTotals) -> Iterator[str]:

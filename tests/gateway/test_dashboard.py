@@ -10,6 +10,7 @@ from palm import RegisteredServer
 from palm.core.message import Instance, Peer
 from palm.gateway.alerts import LOST_SERVER_SHOWN_S
 from palm.gateway.live import snapshot
+from palm.ports.registry import StorageUsage
 from palm.runtime.client.cluster_totals import ClusterTotals
 from palm.runtime.client.observer import Observation, Observer
 from palm.runtime.client.survey import InstanceStatus
@@ -161,6 +162,14 @@ def test_a_frozen_instance_and_an_unavailable_registry_are_both_shown() -> None:
             ("critical", "The registry is unavailable"),
             ("critical", "Server a: 1 of 1 instance not working"),
         ]
+
+
+def test_a_nearly_full_registry_is_a_problem() -> None:
+    usage = StorageUsage(size_bytes=90 << 20, in_use_bytes=10 << 20, quota_bytes=100 << 20)
+    observation, totals = Observation([], {}, "", usage), ClusterTotals()
+    totals.record(observation, 0)
+    [problem] = snapshot(observation, totals)["problems"]
+    assert "90% of its quota" in problem["cause"] and "etcdctl defrag" in problem["advice"]
 
 
 def test_a_server_that_nobody_waits_for_is_a_warning_for_a_while() -> None:

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import Iterable, NamedTuple
 
 from palm.core.message import Instance, Peer
 from palm.errors import RegistryError
 from palm.ports.host import Task
+from palm.ports.registry import StorageUsage
 from palm.runtime.client.causes import Causes
 from palm.runtime.client.engine import ClientEngine
 from palm.runtime.client.running_jobs import RunningJob
@@ -21,6 +23,8 @@ ALL_REPORTS_MS = 120_000
 
 REGISTRY_PATIENCE_NS = 2_000_000_000
 """How long `Observer` waits for the registry before it continues with the instances that it is connected to."""
+
+USAGE_INTERVAL_NS = 60_000_000_000
 
 
 class ClientView(NamedTuple):
@@ -42,6 +46,7 @@ class Observation(NamedTuple):
     instances: list[InstanceStatus]
     clients: dict[Peer, ClientView]
     registry_error: str = ""
+    registry_usage: StorageUsage | None = None
 
     def backlog(self) -> dict[str, int]:
         """By server: the messages that wait in all clients."""
@@ -83,6 +88,8 @@ class Observer:
         self._instances: list[Instance] = []
         self._records: dict[Peer, ClientView] = {}
         self._error = ""
+        self._usage: StorageUsage | None = None
+        self._usage_due = engine.host.now()
         self._answered_at: dict[Peer, int] = {}
         """By instance: when the last survey began that it answered. Older reports need not be fetched again."""
 
@@ -99,7 +106,7 @@ class Observer:
         clients = _newest_reports(statuses, self._records)
         # If the registry stays unavailable, records that a newer report has replaced must not come back.
         self._records = {peer: view for peer, view in clients.items() if view.relay is None}
-        return Observation(statuses, clients, error)
+        return Observation(statuses, clients, error, self._usage)
 
     def close(self) -> None:
         if self._reading is not None:
@@ -121,6 +128,17 @@ class Observer:
             self._records, self._error = await _read_client_records(self._engine), ""
         except RegistryError as error:
             self._error = str(error)
+            return
+        if (now := self._engine.host.now()) >= self._usage_due:
+            self._usage_due = now + USAGE_INTERVAL_NS
+            self._usage = await registry_usage(self._engine)
+
+
+async def registry_usage(engine: ClientEngine) -> StorageUsage | None:
+    """Return the registry's size and quota, or None if it does not tell."""
+    with suppress(RegistryError):
+        return await engine.host.registry.usage()
+    return None
 
 
 async def _read_client_records(engine: ClientEngine) -> dict[Peer, ClientView]:

@@ -1,0 +1,104 @@
+"""The monitoring files in deploy/, with the real `prometheus` and `promtool`."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import shutil
+import subprocess
+import urllib.parse
+import urllib.request
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+import pytest
+import yaml
+
+from palm import Client
+from tests.gateway.conftest import gateway
+from tests.support.cluster import cluster, wait_until
+from tests.support.etcd import free_ports
+
+ROOT = Path(__file__).parents[2]
+FILES = ROOT / "deploy/prometheus"
+
+pytestmark = pytest.mark.skipif(
+    shutil.which("promtool") is None and os.environ.get("CI") != "true",
+    reason="Prometheus is not installed (apt-get install prometheus)",
+)
+
+
+def test_alert_rules_pass_their_unit_tests() -> None:
+    """Every rule fires in at least one of them."""
+    done = subprocess.run(["promtool", "test", "rules", FILES / "alerts_test.yml"], capture_output=True, text=True)
+    assert done.returncode == 0, done.stdout + done.stderr
+    rules = re.findall(r"alert: (\w+)", (FILES / "alerts.yml").read_text())
+    assert set(rules) == set(re.findall(r'alertname="(\w+)"', (FILES / "alerts_test.yml").read_text()))
+
+
+@contextmanager
+def prometheus(folder: Path, target: str) -> Iterator[str]:
+    """Run Prometheus with the shipped configuration, changed only in its target and intervals. Yields its URL."""
+    config = yaml.safe_load((FILES / "prometheus.yml").read_text())
+    config["global"] = {"scrape_interval": "3s", "evaluation_interval": "1s"}
+    config["scrape_configs"][0]["static_configs"] = [{"targets": [target]}]
+    (folder / "prometheus.yml").write_text(yaml.safe_dump(config))
+    shutil.copy(FILES / "alerts.yml", folder)
+    address = f"127.0.0.1:{free_ports(1)[0]}"
+    with (folder / "prometheus.log").open("w") as log:
+        process = subprocess.Popen(
+            [
+                "prometheus",
+                "--config.file=prometheus.yml",
+                "--storage.tsdb.path=data",
+                f"--web.listen-address={address}",
+            ],
+            cwd=folder,
+            stdout=log,
+            stderr=log,
+        )
+    try:
+        yield f"http://{address}"
+    finally:
+        process.kill()
+        process.wait()
+
+
+def query(url: str, expression: str) -> list[dict[str, Any]]:
+    try:
+        with urllib.request.urlopen(f"{url}/api/v1/query?query={urllib.parse.quote(expression)}", timeout=20) as answer:
+            return list(json.load(answer)["data"]["result"])
+    except OSError:  # it is still starting
+        return []
+
+
+def test_prometheus_sees_the_backlog_of_a_server_that_is_scaled_to_zero(tmp_path: Path) -> None:
+    """It scrapes with a read token, KEDA's query returns the backlog, and the alert for the server begins. Every metric
+    that the rules, the KEDA example and the manual name exists, and the manual names every metric."""
+    (tmp_path / "read-token").write_text("only-for-reading\n")
+    keda_query = yaml.safe_load((ROOT / "deploy/keda.yaml").read_text())["spec"]["triggers"][0]["metadata"]["query"]
+    with cluster() as made:
+        made.serve()
+        served = gateway(made, "--read-token-file", str(tmp_path / "read-token"))
+        with prometheus(tmp_path, served.url.removeprefix("http://")) as url, Client(made.endpoint) as client:
+            results = client.map([b"x"] * 1234, "shout.shout")
+
+            def seen() -> tuple[list[str], list[str]]:
+                alerts = query(url, 'ALERTS{server="shout"}')
+                return [one["value"][1] for one in query(url, keda_query)], [
+                    one["metric"]["alertname"] for one in alerts
+                ]
+
+            wait_until(lambda: seen() == (["1234"], ["PalmServerDown"]), 50, lambda: f"Prometheus has {seen()}")
+            results.close()
+            assert [one["value"][1] for one in query(url, keda_query.replace("shout", "unknown"))] == ["0"]
+            exported = {one["metric"]["__name__"] for one in query(url, '{__name__=~"palm_.*"}')}
+        request = urllib.request.Request(f"{served.url}/metrics", headers={"Authorization": "Bearer only-for-reading"})
+        with urllib.request.urlopen(request, timeout=20) as answer:
+            subprocess.run(["promtool", "check", "metrics"], input=answer.read(), check=True)
+    exported = {re.sub(r"_(bucket|count|sum)$", "", name) for name in exported}
+    assert set(re.findall(r"\bpalm_\w+", (FILES / "alerts.yml").read_text() + keda_query)) <= exported
+    assert set(re.findall(r"`(palm_\w+)`", (ROOT / "docs/monitoring.md").read_text())) == exported
