@@ -272,3 +272,18 @@ def test_rule_15_grpc_is_silent_unless_the_user_wants_it(given: dict[str, str], 
     environment = {"PYTHONPATH": ".", "PATH": "", **given}
     ran = subprocess.run([sys.executable, "-c", code], env=environment, capture_output=True, text=True, timeout=100)
     assert (ran.stdout.strip(), ran.stderr) == (seen, "")
+
+
+@in_loop
+async def test_a_user_without_admin_rights_learns_the_size_and_the_default_quota(guarded: Cluster) -> None:
+    async with opened(guarded.settings(user="palm", password="secret")) as registry:
+        usage = await registry.usage()
+    assert 0 < usage.in_use_bytes <= usage.size_bytes < usage.quota_bytes == 2 * 2**30
+
+
+@in_loop
+async def test_the_quota_is_read_over_tls(secure: Cluster) -> None:
+    assert secure.certificates is not None
+    settings = secure.settings(cert=secure.certificates.client_cert, key=secure.certificates.client_key)
+    async with opened(settings) as registry:
+        assert (await registry.usage()).quota_bytes == 2 * 2**30

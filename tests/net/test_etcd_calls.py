@@ -21,6 +21,7 @@ from palm.errors import (
 )
 from palm.net.etcd.registry import EtcdRegistry, EtcdSettings
 from palm.ports.registry import Put, Revision
+from palm.runtime.registry.quota import quota_warning
 from tests.support.aio import in_loop, until
 from tests.support.etcd import FLAVOURS, Cluster, etcd, free_ports
 from tests.support.proxy import Proxy, proxy_to
@@ -468,6 +469,7 @@ async def test_a_full_etcd_refuses_writes_and_says_how_to_go_on() -> None:
                     await registry.put(f"{PREFIX}{number}", b"x" * 1_000_000)
             assert await registry.keep_alive(lease.id) == 60
             assert (await registry.get(PREFIX)).records
+            assert "of 16 MiB" in quota_warning(await registry.usage())
 
 
 @in_loop

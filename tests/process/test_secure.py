@@ -176,6 +176,7 @@ def test_who_may_not_write_its_record_is_no_member(users: Etcd, ledger: Running,
         made = Cluster(tmp_path, users.endpoints[0])
         served = made.palm("run", str(tmp_path / "ledger.py"), "--name", "ledger", "--user", "caller")
         assert served.returncode == 1 and b"permission denied" in served.stderr
+        assert b"needs the role palm-palm-serve-ledger" in served.stderr
         assert caller.call("ledger.keep", b"value") == b"value"
 
 

@@ -87,7 +87,9 @@ def test_only_instances_speak_for_others(rights: Rights, said: Header | Control,
     """And only operators have one leave; a stranger is not heard at all, as long as the cluster is secure."""
     WARNED.clear()
     assert {peer for peer in (*STANDINGS, Peer("stranger")) if rights.may_send(peer, said)} == who
-    assert {text.split()[0] for text in WARNED} == ({*STANDINGS} - who if isinstance(said, Leave) else set())
+    assert {text.split(":")[0].split()[-1] for text in WARNED} == (
+        {*STANDINGS} - who if isinstance(said, Leave) else set()
+    )
     rights._membership.state = "open"
     assert rights.may_read_logs(Peer("stranger"))
     assert rights.may_send(Peer("stranger"), said) and not rights.denial_reason(header("stranger", "pay"))
