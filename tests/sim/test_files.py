@@ -95,6 +95,21 @@ def test_a_reader_that_becomes_a_writer_does_not_wait(database: Path) -> None:
     assert in_processes(insert(database, 1, hold_s=3), upgrade) == [("database is locked", 0.1), (1, 3.0)]
 
 
+def test_processes_that_share_a_module_level_connection_do_not_share_transactions(database: Path) -> None:
+    shared = []
+
+    def add() -> None:
+        shared.append(sqlite3.connect(database))
+        with shared[0] as connection:
+            connection.execute("BEGIN IMMEDIATE")
+            [(count,)] = connection.execute("SELECT count(*) FROM t")
+            time.sleep(1)
+            connection.execute("INSERT INTO t VALUES (?)", [count])
+
+    in_processes(add, add)
+    assert rows(database) == [0, 1]
+
+
 def test_a_kill_rolls_back_and_unlocks_the_database(database: Path) -> None:
     assert in_processes(insert(database, 1, hold_s=3), insert(database, 2), kill_first_at=1) == [(2, 1.0)]
     assert rows(database) == [2]
@@ -164,12 +179,14 @@ def test_changed_files_are_restored(tmp_path: Path, database: Path) -> None:
         (tmp_path / "new" / "deep" / "file").write_text("new")
         os.replace(tmp_path / "renamed", tmp_path / "old")
         (tmp_path / "tree" / "leaf").write_text("changed")
-        shutil.rmtree(tmp_path / "tree")
+        os.rename(tmp_path / "tree", tmp_path / "new" / "tree")
+        shutil.rmtree(tmp_path / "new" / "tree")
+        tmp_path.mkdir(exist_ok=True)
 
-    before = listing()
+    before, inode = listing(), tmp_path.stat().st_ino
     with files_restored(lock=Path(__file__)):
         assert in_processes(body) == [(None, 0.0)] and rows(database) == [1] and not (tmp_path / "tree").exists()
-    assert listing() == before
+    assert listing() == before and tmp_path.stat().st_ino == inode
 
 
 class Orders(RegisteredServer):

@@ -10,6 +10,7 @@ part of its service time, as it is of one that was measured.
 from __future__ import annotations
 
 import asyncio
+import sys
 import threading
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
@@ -23,6 +24,7 @@ from palm.sim.draws import Distribution, DrawKey
 from palm.sim.kernel import NANOSECONDS, Future
 from palm.sim.processor import Processor
 from palm.sim.user_code import sandbox
+from palm.sim.user_code.blame import is_users
 from palm.sim.user_code.effects import Process
 from palm.sim.user_code.eventloop import SimEventLoop
 from palm.sim.user_code.stacks import GreenletExit, greenlet
@@ -108,7 +110,11 @@ class UserSurroundings:
         return self.random.randbytes(count)
 
     def pause(self, duration: int) -> None:
-        self._host.pause(duration)
+        stacks = self._host.stacks
+        if stacks.can_park and not stacks.inside and not is_users(sys._getframe(2).f_code.co_filename):
+            self._host.block(duration)  # a blocking client backs off in an async function
+        else:
+            self._host.pause(duration)
 
     def wait(self, waiting: list[Callable[[], None]], limit: int | None) -> None:
         host = self._host

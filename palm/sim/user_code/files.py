@@ -58,6 +58,7 @@ def install(patches: Patches) -> None:
     patches.wrap(os, "open", _os_open)
     patches.wrap(os, "close", _os_close)
     patches.wrap(os, "write", _os_write)
+    patches.wrap(os, "fsync", _fsync)
     for name, changed in _PATH_OPERATIONS.items():
         patches.wrap(os, name, partial(_path_operation, name, changed))
     # POSIX record locks never conflict within one real process, so `lockf` locks the whole file as `flock` does.
@@ -71,7 +72,8 @@ def prepare_change(path: Any, *, follows_links: bool = True) -> str:
     absolute = os.path.abspath(name)
     if (relative := name_in_run_folder(absolute)) is not None:
         return relative
-    journal.before_change(os.path.realpath(absolute) if follows_links else absolute)
+    is_device = absolute.startswith("/dev/")  # /dev/stdout may be a link to a regular file
+    journal.before_change(os.path.realpath(absolute) if follows_links and not is_device else absolute)
     return name
 
 
@@ -190,24 +192,32 @@ def _os_write(real: Callable[[int, Any], int]) -> Callable[[int, Any], Any]:
     return write
 
 
+def _fsync(real: Callable[[Any], None]) -> Callable[[Any], None]:
+    """Power failures are not simulated, so user code need not wait for the disk."""
+    return lambda fd: real(fd) if around() is None else None
+
+
 def _path_operation(verb: str, changed: tuple[int, ...], real: Callable[..., Any]) -> Callable[..., Any]:
     def operation(*args: Any, **kwargs: Any) -> Any:
         if around() is None:
             return real(*args, **kwargs)
         given = [*args, *(kwargs[key] for key in ("path", "src", "dst") if key in kwargs)]
-        folder = kwargs.get("dir_fd")
-        names = [
-            prepare_change(path if folder is None else _in_folder(folder, path), follows_links=verb == "truncate")
+        folders = kwargs.get("dir_fd", kwargs.get("src_dir_fd")), kwargs.get("dir_fd", kwargs.get("dst_dir_fd"))
+        paths = [
+            os.fsdecode(path) if folders[index] is None else _in_folder(folders[index], path)
             for index, path in enumerate(given)
             if index in changed and _is_path(path)
         ]
+        names = [prepare_change(path, follows_links=verb == "truncate") for path in paths]
+        if len(paths) == 2:
+            journal.before_rename(*map(os.path.abspath, paths))
         with effects.effect("file", f"{verb} {' to '.join(names)}", takes_time=True):
             return real(*args, **kwargs)
 
     return operation
 
 
-def _in_folder(folder: int, path: Any) -> str:
+def _in_folder(folder: Any, path: Any) -> str:
     """Resolve a path relative to a directory descriptor, as `shutil.rmtree` passes them."""
     if sys.platform == "darwin":
         name = os.fsdecode(fcntl.fcntl(folder, fcntl.F_GETPATH, bytes(1024)).rstrip(b"\0"))

@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import fcntl
+import filecmp
 import os
 import shutil
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
+from functools import partial
 from pathlib import Path
 
 from palm.sim.user_code.surroundings import outside_user_code
 
+_CACHES = os.path.join(os.path.expanduser("~"), ".cache", "")
 _open: list[_Journal] = []
 
 
@@ -33,55 +36,79 @@ def files_restored(lock: Path | None = None) -> Iterator[None]:
 
 
 def before_change(path: str) -> None:
-    """Save a file or directory that user code is about to create, change or remove. `path` is absolute."""
-    if _open:
+    """Save a path that user code is about to create, change or remove. `path` is absolute."""
+    if _open and not path.startswith(("/dev/", "/proc/", _CACHES)) and "__pycache__" not in path:
         with outside_user_code():
             _open[-1].save(Path(path))
 
 
+def before_rename(source: str, target: str) -> None:
+    """Remember to move a directory back. Call this after `before_change` for both paths."""
+    if _open and os.path.isdir(source) and not os.path.islink(source):
+        _open[-1].save_move(Path(source), Path(target))
+
+
 def is_restored(path: str) -> bool:
     """Whether the file will be restored at the end of the run."""
-    return bool(_open) and Path(path) in _open[-1].saved
+    return bool(_open) and _open[-1].covers(Path(path))
 
 
 class _Journal:
+    """An undo log. It never removes a directory that existed before the run."""
+
     def __init__(self, cleanup: ExitStack, lock: Path | None) -> None:
         self._cleanup = cleanup
         self._lock = lock
-        self._copies: Path | None = None
-        self.saved: dict[Path, Path | None] = {}
-        """The backup of each changed path, or None if the path did not exist."""
+        self._backups: Path | None = None
+        self._existed: dict[Path, bool] = {}
+        self._undo: list[Callable[[], object]] = []
+
+    def covers(self, path: Path) -> bool:
+        return path in self._existed or any(self._existed.get(parent) is False for parent in path.parents)
 
     def save(self, path: Path) -> None:
-        if path in self.saved or any(parent in self.saved for parent in path.parents):
+        if self.covers(path):
             return
         if self._lock is not None and self._lock.is_file():
             fcntl.flock(self._cleanup.enter_context(self._lock.open("rb")), fcntl.LOCK_EX)
         self._lock = None
-        if not os.path.lexists(path):
-            self.saved[path] = None
-        elif path.is_symlink() or path.is_file() or path.is_dir():  # not a device or a pipe
-            if self._copies is None:
-                self._copies = Path(self._cleanup.enter_context(tempfile.TemporaryDirectory(prefix="palm-backup-")))
-            self.saved[path] = _copy(path, self._copies / str(len(self.saved)))
+        self._existed[path] = os.path.lexists(path)
+        if not self._existed[path]:
+            self._undo.append(partial(_remove, path))
+        elif path.is_symlink() or path.is_file():
+            if self._backups is None:
+                self._backups = Path(self._cleanup.enter_context(tempfile.TemporaryDirectory(prefix="palm-backup-")))
+            backup = shutil.copy2(path, self._backups / str(len(self._undo)), follow_symlinks=False)
+            self._undo.append(partial(_put_back, Path(backup), path))
+        elif path.is_dir():
+            self._undo.append(partial(_recreate_directory, path))
+
+    def save_move(self, source: Path, target: Path) -> None:
+        self._existed.clear()  # the paths in both directories now name other files
+        self._undo.append(lambda: target.rename(source) if target.is_dir() and not os.path.lexists(source) else None)
 
     def restore(self) -> None:
-        for path, backup in reversed(self.saved.items()):
-            if path.is_dir() and not path.is_symlink():
-                shutil.rmtree(path)
-            elif os.path.lexists(path) and (backup is None or path.is_symlink() or not _is_regular(backup)):
-                path.unlink()
-            if backup is not None:
-                _copy(backup, path)
+        while self._undo:
+            self._undo.pop()()
 
 
-def _is_regular(path: Path) -> bool:
-    return path.is_file() and not path.is_symlink()
+def _remove(path: Path) -> None:
+    if path.is_dir() and not path.is_symlink():
+        shutil.rmtree(path)
+    elif os.path.lexists(path):
+        path.unlink()
 
 
-def _copy(source: Path, target: Path) -> Path:
-    if source.is_dir() and not source.is_symlink():
-        shutil.copytree(source, target, symlinks=True)
-    else:
-        shutil.copy2(source, target, follow_symlinks=False)
-    return target
+def _put_back(backup: Path, path: Path) -> None:
+    if backup.is_symlink() or path.is_symlink() or not path.is_file():
+        _remove(path)
+    elif filecmp.cmp(backup, path, shallow=False):
+        return  # it was only opened, and may be read-only
+    path.parent.mkdir(parents=True, exist_ok=True)
+    shutil.copy2(backup, path, follow_symlinks=False)
+
+
+def _recreate_directory(path: Path) -> None:
+    if not path.is_dir():
+        _remove(path)
+        path.mkdir(parents=True)

@@ -120,12 +120,18 @@ def _put_default(function: FunctionType, index: int, value: Any) -> None:
     function.__defaults__ = tuple(defaults)
 
 
+_of_others: set[str] = set()
+"""The names of loaded modules that are known not to be the user's own. Every run would look at thousands otherwise."""
+
+
 def modules_around(modules: Iterable[ModuleType]) -> list[ModuleType]:
     """Return these modules, the rest of their packages, and all other modules of the user's own."""
-    packages = {module.__name__.partition(".")[0] for module in modules}
-    return [
-        module
-        for name, module in list(sys.modules.items())
-        if isinstance(module, ModuleType)
-        if name.partition(".")[0] in packages or is_users(getattr(module, "__file__", None) or "<none>")
-    ]
+    names = sys.modules.keys() - _of_others
+    for name in list(names):
+        module = sys.modules.get(name)
+        if not isinstance(module, ModuleType) or not is_users(getattr(module, "__file__", None) or "<none>"):
+            names.remove(name)
+            _of_others.add(name)
+    if packages := {module.__name__.partition(".")[0] for module in modules if module.__name__ not in names}:
+        names.update(name for name in list(sys.modules) if name.partition(".")[0] in packages)
+    return [module for name in sorted(names) if isinstance(module := sys.modules.get(name), ModuleType)]

@@ -59,6 +59,10 @@ def _connect(real: Callable[..., Any]) -> Callable[..., Any]:
                 prepare_change(path + suffix)
         factory = _simulated(_Connection, options.get("factory") or sqlite3.Connection)
         connection = real(database, **options | {"timeout": 0, "factory": factory})
+        try:  # power failures are not simulated, and waiting for the disk would take most of a run's time
+            sqlite3.Cursor(connection).execute("PRAGMA synchronous = OFF")
+        except sqlite3.DatabaseError:  # it is locked or damaged, which the first statement will report
+            pass
         connection._palm.timeout_ns = round(options.get("timeout", 5.0) * NANOSECONDS)
         connection._palm.is_temporary = bool(name_in_run_folder(path)) or journal.is_restored(path)
         return connection
@@ -115,17 +119,25 @@ class _Connection(sqlite3.Connection):
         return _Connection.cursor(self).executescript(script)
 
     def commit(self) -> None:
-        if self.in_transaction:
+        if self._has_own_transaction():
             _run(self, "COMMIT", (), super().commit)
+
+    def rollback(self) -> None:
+        if self._has_own_transaction():
+            super().rollback()
+
+    def _has_own_transaction(self) -> bool:
+        process = current_process()
+        return self.in_transaction and (process is None or self._palm.user in (None, process))
 
     def __exit__(self, kind: Any, error: Any, traceback: Any, /) -> Literal[False]:
         if kind is not None:
-            sqlite3.Connection.rollback(self)
+            _Connection.rollback(self)
             return False
         try:
             _Connection.commit(self)
         except sqlite3.Error:
-            sqlite3.Connection.rollback(self)
+            _Connection.rollback(self)
             raise
         return False
 
@@ -154,6 +166,7 @@ def _run(connection: Any, sql: str, parameters: Any, run: Callable[[], T], verb:
     writes = verb not in ("SELECT", "EXPLAIN", "VALUES", "WITH") or (verb == "WITH" and bool(_CHANGES.search(sql)))
     with effects.effect("sqlite", _describe(sql, parameters), writes=writes, takes_time=True) as effect:
         if state.user is not process:
+            _retrying(partial(_check_unused, connection, process), process, state.timeout_ns)
             state.user = process
             process.at_end(partial(_release, weakref.ref(connection), process))
         was_open = connection.in_transaction
@@ -165,6 +178,14 @@ def _run(connection: Any, sql: str, parameters: Any, run: Callable[[], T], verb:
             committed = "" if connection.in_transaction else ", committed"
             effect.outcome = f"{rows} row{'' if rows == 1 else 's'}{committed}"
         return result
+
+
+def _check_unused(connection: _Connection, process: Process) -> None:
+    """Real processes would each have their own module-level connection, so they must not share a transaction."""
+    if connection.in_transaction and connection._palm.user not in (None, process):
+        error = sqlite3.OperationalError("database is locked")
+        error.sqlite_errorcode = sqlite3.SQLITE_BUSY
+        raise error
 
 
 def _verb(sql: str) -> str:
