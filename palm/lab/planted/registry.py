@@ -1,4 +1,4 @@
-"""Leases, the view of the others, the registry's client, and secure clusters."""
+"""Planted bugs in leases, service discovery, the registry client and secure clusters."""
 
 from __future__ import annotations
 
@@ -6,12 +6,12 @@ from palm.lab.mutation import caught, first, instead, never, without
 from palm.lab.planted.bug import Planted
 
 BUGS = (
-    # -- leases and the view of the others -----------------------------------------------------------------------------
+    # -- leases and service discovery ----------------------------------------------------------------------------------
     Planted(
         "no-return-after-a-lost-lease",
         "runtime.registry.registration:Registration._keep_alive",
         caught("LeaseLost", "continue"),
-        "an instance whose lease was lost never registers again",
+        "an instance that lost its lease never registers again",
         {
             "network/partition-and-heal": "registered",
             "registry/outage-of-many": "registered",
@@ -23,55 +23,55 @@ BUGS = (
         "outage-taken-for-loss",
         "runtime.registry.registration:Registration._keep_alive",
         instead("LeaseLost", "(LeaseLost, RegistryError)"),
-        "a registry that cannot be asked counts as one that has taken the lease",
+        "an unreachable registry is treated as a lost lease",
         {"registry/change-leader": "never deposed server primes"},
     ),
     Planted(
         "dies-with-the-registry",
         "runtime.registry.registration:Registration._keep_alive",
         caught("RegistryError", "self._host.crash()"),
-        "an instance that cannot renew its lease ends",
+        "an instance exits when it cannot renew its lease",
         {"registry/no-quorum": "goodput"},
     ),
     Planted(
         "renewal-missed-until-the-next-is-due",
         "runtime.registry.registration:Registration._keep_alive",
         without("RETRY_DELAY_NS", "_renew"),
-        "a lease whose renewal failed is renewed again only a whole period later",
+        "a failed lease renewal is retried only after a whole renewal interval",
         {"registry/two-outages": "never deposed server clean"},
     ),
     Planted(
         "written-in-doubt",
         "runtime.registry.registration:Registration._write",
         caught("RegistryError", "raise"),
-        "a record that was written and not answered is taken for the one before",
+        "a record whose write got no response is assumed to be unchanged",
         {"registry/role-in-doubt": "exactly-once"},
     ),
     Planted(
         "unsure-taken-for-done",
         "runtime.registry.registration:Registration._transact",
         caught("Indefinite", "return Committed(succeeded=True, revision=Revision(2), responses=())"),
-        "a registration that may have been applied counts as applied",
+        "a registration with an unknown outcome is assumed to have succeeded",
         {"registry/half-applied": "registered"},
     ),
     Planted(
         "history-gone-for-good",
         "runtime.registry.mirror:Mirror._follow",
         caught("Compacted", "return"),
-        "a watch that falls behind a compaction is not begun again from a list",
+        "a watch that falls behind a compaction is not restarted from a new listing",
         {"registry/compaction": "converged", "secure/no-registry": "exactly-once"},
     ),
     Planted(
         "gap-seen-and-left",
         "runtime.registry.mirror:Mirror._resync_periodically",
         without("_apply_listing"),
-        "a change that the watch never told is noticed, and not taken from the list",
+        "a change that the watch missed is detected but not applied from the listing",
     ),
     Planted(
         "many-results-at-once",
         "core.server.results:ResultSender._has_room",
         first("return True"),
-        "all results of a message go on at once, however many the next stage takes",
+        "all results of a message are forwarded at once, ignoring the next stage's capacity",
         {"flow/many-results": "never busy"},
     ),
     # -- the registry's client -----------------------------------------------------------------------------------------
@@ -79,21 +79,21 @@ BUGS = (
         "watch-resumes-from-the-header",
         "runtime.etcd.watch:EtcdWatch._follow",
         instead("feed", "{} or setattr(self._batches, '_delivered', response.header.revision)"),
-        "a watch that breaks goes on from the revision of the last answer, and not from what it handed on",
+        "a broken watch resumes from the last response's revision, not from the last delivered event",
         {"registry/overtaken": "converged", "registry/change-leader": "converged"},
     ),
     Planted(
         "endpoint-blacklisted-for-300-s",
         "runtime.etcd.watch:EtcdWatch._run",
         instead("delay_ns", "300_000_000_000"),
-        "a registry that failed once is not asked again for five minutes",
+        "a registry endpoint that failed once is not tried again for five minutes",
         {"registry/member-apart": "converged"},
     ),
     Planted(
         "stays-at-a-dead-member",
         "runtime.etcd.endpoints:Endpoints._fail_over",
         first("return"),
-        "whoever talked to a member of the registry that died goes on to try that one",
+        "a client keeps trying a dead registry member instead of failing over",
         {
             "registry/member-crash": "never deposed server primes",
             "registry/member-apart": "converged",
@@ -104,19 +104,19 @@ BUGS = (
         "watch-stays-at-a-member-apart",
         "runtime.etcd.watch:EtcdWatch._watch_once",
         instead("on_failure", "self._scheduler.sleep(10**15)"),
-        "a watch that a member has ended is not begun again",
+        "a watch that a registry member has ended is not restarted",
     ),
     Planted(
         "watch-stays-at-a-silent-member",
         "runtime.etcd.endpoints:Endpoints.monitor",
         first("return"),
-        "a watch waits for ever for a member that says nothing",
+        "a watch waits forever on an unresponsive registry member",
     ),
     Planted(
         "token-not-renewed",
         "runtime.etcd.token:TokenCache.get",
         first("stale = None"),
-        "who has a password is refused for ever once its token has expired",
+        "a client does not authenticate again after its token expires",
         {"registry/password": "registered"},
     ),
     # -- a secure cluster ----------------------------------------------------------------------------------------------
@@ -124,42 +124,42 @@ BUGS = (
         "refused-is-final",
         "runtime.registry.registration:Registration._keep_alive",
         caught("RegistryError", "return"),
-        "who may not write its record once does not try again",
+        "an instance that was once denied permission to register does not try again",
         {"secure/read-only": "registered"},
     ),
     Planted(
         "former-listener-shut-at-once",
         "runtime.security.secure_listener:SecureListener._switch",
         instead("_configure_transport", "({} and await self._transport.shut())"),
-        "an instance that changes over cuts off whoever still uses its former address",
+        "an instance that switches listeners cuts off peers that still use its previous address",
         {"secure/under-load": "exactly-once"},
     ),
     Planted(
         "workers-keep-to-the-former-address",
         "core.parallel.worker:LeaderLink.work_for",
         first("if leader and self.leader and leader.term == self.leader.term: self.leader = leader; return []"),
-        "a worker does not follow its leader to where that listens now",
+        "a worker does not follow its leader to a new address",
         {"secure/leaders": "custom"},
     ),
     Planted(
         "copies-sought-at-the-former-address",
         "core.store.backups:Backups.link_to",
         never("instance"),
-        "a store's primary does not follow the other copies to where they listen now",
+        "a store's primary does not follow its replicas to their new addresses",
         {"secure/leaders": "custom"},
     ),
     Planted(
         "revoked-and-still-served",
         "runtime.security.membership:Membership._on_member_record",
         first("if value is None: return"),
-        "whose record is gone stays a member",
+        "a peer stays a member after its record is deleted",
         {"secure/revoked": "custom"},
     ),
     Planted(
         "later-keys-unknown",
         "runtime.security.membership:Membership._on_member_record",
         first("if self._knows_members: return"),
-        "only those are members who were there when the cluster became secure",
+        "peers that join after the cluster became secure are not recognized as members",
         {"secure/new-keys": "exactly-once"},
     ),
 )
