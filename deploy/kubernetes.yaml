@@ -97,7 +97,7 @@ spec:
             periodSeconds: 5
             failureThreshold: 120
           readinessProbe:
-            exec: { command: [palm, health] }
+            exec: { command: [palm, health, --ready] }
             timeoutSeconds: 5
           livenessProbe:
             exec: { command: [palm, health] }

@@ -1,27 +1,37 @@
-"""Reads etcd's storage quota from its Prometheus metrics, because the API reports it only since etcd 3.6."""
+"""Reads etcd's database size and quota from its Prometheus metrics.
+
+The Status request is not always enough: it reports the quota only since etcd 3.6, and 3.5.30 denies it to all users
+but administrators. The metrics need no token.
+"""
 
 from __future__ import annotations
 
-import re
 import ssl
 from contextlib import closing
 from http.client import HTTPConnection, HTTPException, HTTPSConnection
 
 from palm.net.etcd.settings import EtcdSettings
+from palm.ports.registry import StorageUsage
 
 MAX_RESPONSE_BYTES = 4 * 2**20  # etcd's metrics take about 150 kB
-_QUOTA = re.compile(rb"^etcd_server_quota_backend_bytes (\d[\d.e+]*)$", re.MULTILINE)
+_GAUGES = (b"mvcc_db_total_size_in_bytes", b"mvcc_db_total_size_in_use_in_bytes", b"server_quota_backend_bytes")
 
 
-def read_quota_bytes(settings: EtcdSettings, target: str) -> int:
-    """Return the quota of the member at `target`, or 0 if it has none or does not tell. Blocks."""
+def read_usage(settings: EtcdSettings, target: str) -> StorageUsage | None:
+    """Return the storage usage of the member at `target`, or None if its metrics are unavailable. Blocks."""
     try:
         with closing(_connect(settings, target)) as connection:
             connection.request("GET", "/metrics")
-            found = _QUOTA.search(connection.getresponse().read(MAX_RESPONSE_BYTES))
-        return int(float(found[1])) if found else 0
+            text = connection.getresponse().read(MAX_RESPONSE_BYTES)
+        size, in_use, quota = (_gauge(text, name) for name in _GAUGES)
     except (OSError, HTTPException, ValueError, OverflowError):
-        return 0
+        return None
+    return StorageUsage(size_bytes=size, in_use_bytes=in_use, quota_bytes=max(0, quota))
+
+
+def _gauge(text: bytes, name: bytes) -> int:
+    """Raises `ValueError` if the gauge is missing."""
+    return int(float(text.partition(b"\netcd_" + name + b" ")[2].partition(b"\n")[0]))
 
 
 def _connect(settings: EtcdSettings, target: str) -> HTTPConnection:

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 
-from palm.errors import RegistryError
+from palm.errors import AuthRefused, RegistryError
 from palm.net.etcd.connection import Dialer
 from palm.net.etcd.scheduler import AsyncioScheduler
 from palm.net.etcd.settings import UNAVAILABLE_ADVICE, EtcdSettings
@@ -51,13 +51,13 @@ class EtcdRegistry(EtcdClient):
         super().__init__(settings.targets, Dialer(settings).dial, self._scheduler, client_settings)
 
     async def usage(self) -> StorageUsage:
-        usage = await super().usage()
-        if usage.quota_bytes:
-            return usage
-        from palm.net.etcd.metrics import read_quota_bytes  # most processes never need ssl and http.client
-
-        quota_bytes = await asyncio.to_thread(read_quota_bytes, self._settings, self.calls.endpoints.current.name)
-        return replace(usage, quota_bytes=quota_bytes)
+        try:
+            usage = await super().usage()
+        except AuthRefused:
+            if (from_metrics := await self._usage_from_metrics()) is None:
+                raise
+            return from_metrics
+        return usage if usage.quota_bytes else await self._usage_from_metrics() or usage
 
     async def client_urls(self) -> list[str]:
         """Return the URLs that etcd's members advertise to clients."""
@@ -71,6 +71,11 @@ class EtcdRegistry(EtcdClient):
     async def aclose(self) -> None:
         await super().aclose()
         await self._scheduler.aclose()
+
+    async def _usage_from_metrics(self) -> StorageUsage | None:
+        from palm.net.etcd.metrics import read_usage  # most processes never need ssl and http.client
+
+        return await asyncio.to_thread(read_usage, self._settings, self.calls.endpoints.current.name)
 
     async def _status_of(self, endpoint: str) -> MemberStatus:
         member = EtcdRegistry(self._settings.only(endpoint))
