@@ -252,7 +252,9 @@ class _ServerProcess:
             supervisor.send(Ready(options.name))
 
     def _probe(self, instance: ServerInstance) -> ProbeState:
-        return ProbeState(self._stop.done(), instance.health.reason, instance.health.hang)
+        lockout = "" if instance.registration is None else instance.registration.lockout
+        lockout = lockout and f"it {lockout}"
+        return ProbeState(self._stop.done(), instance.health.reason, instance.health.hang or lockout)
 
     async def _report_first_health(self, health: InstanceHealth) -> None:
         """Tell the supervisor once the health checks pass, so that it can drain the worker that this one replaces."""
