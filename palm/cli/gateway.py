@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import asyncio
 import gc
+from contextlib import suppress
 from importlib.util import find_spec
 from logging import ERROR
 from typing import Any
@@ -28,6 +29,9 @@ from palm.process.stopping import stop_signal_handler, stop_signals
 from palm.process.terminal import announce, print_in_background, print_json, say, settle
 
 ABOUT = SUBCOMMANDS["gateway"]
+
+DEREGISTER_S = 0.5
+"""How long the exit waits for the registry. If that is down, the gateway's record expires with its lease."""
 
 
 def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:
@@ -168,4 +172,5 @@ async def _serve(args: argparse.Namespace) -> None:
     except asyncio.CancelledError:
         pass  # a second Ctrl-C
     finally:
-        await client.aclose()
+        with suppress(TimeoutError):
+            await asyncio.wait_for(client.aclose(), DEREGISTER_S)

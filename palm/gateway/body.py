@@ -150,6 +150,8 @@ class _Inflater:
 
 
 def _inflater_for(request: web.Request) -> _Inflater | None:
+    if "Content-Encoding" not in request.headers and "Transfer-Encoding" not in request.headers:
+        return None
     transfer = ", ".join(request.headers.getall("Transfer-Encoding", ["chunked"]))
     if transfer.strip().lower() != "chunked":
         raise RequestRejected(

@@ -41,7 +41,7 @@ class CallRoutes:
         """Send the body as one message, and respond with its result."""
         route, timeout = request_params.route(request), request_params.timeout(request)
         with self._memory.reservation() as reservation:
-            async with self._drain.interruptible():
+            with self._drain.interruptible():
                 payload = await read_payload(request, reservation)
                 result = await self._client.call(route, payload, timeout=timeout, trace=request_params.trace(request))
             del payload
@@ -63,7 +63,7 @@ class CallRoutes:
                 )
                 if not is_text:
                     runner_of(job).values = NumberedResults(bytes)
-                async with self._drain.interruptible():
+                with self._drain.interruptible():
                     runner_of(job).window_bytes = await reservation.reserve_window()
                     await upload.start()
                 results = self._client.submit(job, timeout=timeout)
@@ -74,7 +74,7 @@ class CallRoutes:
         route, timeout = request_params.route(request), request_params.timeout(request)
         is_text = request_params.prefers_text(request)
         with self._memory.reservation() as reservation:
-            async with self._drain.interruptible():
+            with self._drain.interruptible():
                 payload = await read_payload(request, reservation)
             results = self._client.stream(route, payload, timeout=timeout, trace=request_params.trace(request))
             return await self._send_results(request, results, bytes if is_text else _stream_line, is_text)
@@ -84,12 +84,12 @@ class CallRoutes:
     ) -> web.StreamResponse:
         """Start the response with the first result, so that an earlier error can have its own HTTP status."""
         async with aclosing(results):
-            async with self._drain.interruptible():
+            with self._drain.interruptible():
                 first = await anext(results, None)
             content_type = "text/plain; charset=utf-8" if is_text else "application/x-ndjson"
             async with ResponseStream(request, content_type) as stream:
                 try:
-                    async with self._drain.interruptible():
+                    with self._drain.interruptible():
                         if first is not None:
                             await stream.write(encode(first))
                         del first

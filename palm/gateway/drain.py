@@ -6,8 +6,8 @@ aiohttp's own shutdown stops reading from connections at once, which would stall
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from collections.abc import Iterator
+from contextlib import contextmanager
 
 from aiohttp import web
 from aiohttp.typedefs import Handler
@@ -15,6 +15,7 @@ from aiohttp.typedefs import Handler
 from palm.errors import JobCancelled
 
 _POLL_S = 0.05
+_INTERRUPTED = "the gateway shut down before the request finished; messages without a result may or may not have run"
 
 
 class Drain:
@@ -24,7 +25,7 @@ class Drain:
         self.has_started = False
         self._requests = 0
         self._has_expired = False
-        self._timeouts: set[asyncio.Timeout] = set()
+        self._interruptible: set[asyncio.Task[object]] = set()
 
     @web.middleware
     async def count_requests(self, request: web.Request, handler: Handler) -> web.StreamResponse:
@@ -37,28 +38,28 @@ class Drain:
             response.force_close()  # the client's next request must go to another gateway
         return response
 
-    @asynccontextmanager
-    async def interruptible(self) -> AsyncIterator[None]:
+    @contextmanager
+    def interruptible(self) -> Iterator[None]:
         """Run a block that is cancelled, and raises JobCancelled, if the drain time runs out."""
+        task = asyncio.current_task()
+        assert task is not None, "handlers run in tasks"
+        if self._has_expired:
+            raise JobCancelled(_INTERRUPTED)
+        self._interruptible.add(task)
         try:
-            async with asyncio.timeout(0 if self._has_expired else None) as timeout:
-                self._timeouts.add(timeout)
-                try:
-                    yield
-                finally:
-                    self._timeouts.remove(timeout)
-        except TimeoutError:
-            if not timeout.expired():
-                raise
-            raise JobCancelled(
-                "the gateway shut down before the request finished; messages without a result may or may not have run"
-            ) from None
+            yield
+        except asyncio.CancelledError:
+            if self._has_expired and not task.uncancel():  # otherwise the client has disconnected as well
+                raise JobCancelled(_INTERRUPTED) from None
+            raise
+        finally:
+            self._interruptible.remove(task)
 
     def expire(self) -> None:
         """Interrupt all `interruptible` blocks, so that their requests can report an error."""
         self._has_expired = True
-        for timeout in self._timeouts:
-            timeout.reschedule(0)
+        for task in self._interruptible:
+            task.cancel()
 
     async def wait_until_idle(self, server: web.Server, timeout_s: float) -> None:
         """Wait until no request is in progress and all responses are sent, or until the timeout."""

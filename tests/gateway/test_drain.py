@@ -13,6 +13,8 @@ import grpc.aio
 import pytest
 from aiohttp import ClientSession, WSCloseCode
 
+from palm.errors import JobCancelled
+from palm.gateway.drain import Drain
 from palm.wire import gateway_pb2 as pb
 from tests.gateway.conftest import Served, gateway
 from tests.gateway.raw_http import CHUNKED, RawPost
@@ -101,3 +103,12 @@ async def test_work_that_outlasts_the_drain_time_fails_visibly(served: Served) -
                 await rpc_call
             assert failed.value.code() == grpc.StatusCode.UNAVAILABLE
     assert "Traceback" not in draining.gateway.said
+
+
+@in_loop
+async def test_requests_that_start_after_the_drain_time_are_interrupted_at_once() -> None:
+    """A request can still arrive on a connection that was kept alive."""
+    drain = Drain()
+    drain.expire()
+    with pytest.raises(JobCancelled), drain.interruptible():
+        await asyncio.Event().wait()
