@@ -93,7 +93,15 @@ def _call_paths(functions: list[str]) -> Json:
 
 def _operator_paths() -> Json:
     letter = [_parameter("path", "id", "The id that `palm dlq` shows", {"type": "integer"})]
+    instance = [_parameter("path", "id", "The id that GET /instances shows", _STRING)]
+    job = [
+        _parameter("path", "client", "The part of the job's id before the slash", _STRING),
+        _parameter("path", "number", "The part of the job's id after the slash", {"type": "integer"}),
+    ]
     return {
+        "/instances/{id}/logs": {"get": _operation("get_logs", "Read an instance's recent log", _OBJECTS, instance)},
+        "/instances/{id}/drain": {"post": _operation("drain_instance", "Drain an instance", _OBJECT, instance)},
+        "/jobs/{client}/{number}/cancel": {"post": _operation("cancel_job", "Cancel a job", _OBJECT, job)},
         "/dead-letters/{id}": {
             "get": _operation("get_dead_letter", "Read a dead letter of the gateway's machine", _OBJECT, letter),
             "delete": _operation("purge_dead_letter", "Delete a dead letter", None, letter, status="204"),
@@ -108,6 +116,7 @@ def _monitoring_paths() -> Json:
     events = {"text/event-stream": {"schema": _STRING}}
     return {
         "/instances": {"get": _operation("list_instances", "List the live instances and their state", _OBJECTS)},
+        "/jobs": {"get": _operation("list_jobs", "List the running jobs", _OBJECTS)},
         "/events": {"get": _operation("events", "Stream the dashboard's data as server-sent events", events)},
         "/metrics": {"get": _operation("metrics", "Get metrics in the Prometheus format", _TEXT)},
         "/healthz": {"get": _operation("health", "Check that the gateway is running", _TEXT)},

@@ -1,4 +1,4 @@
-"""One cluster with a `letters` server, and a gateway to it, for all tests of a module."""
+"""A cluster with a `letters` server and a gateway, shared by the tests of a module."""
 
 from __future__ import annotations
 
@@ -14,10 +14,11 @@ class Served(NamedTuple):
     cluster: Cluster
     gateway: Running
     url: str
-    """Without a slash at its end."""
+    """The gateway's URL, without a trailing slash."""
 
 
 def gateway(of: Cluster, *options: str) -> Served:
+    """Start a gateway on a free port, and wait until it listens."""
     running = of.start("gateway", "--port", "0", *options)
     said = running.wait_for("serves at")
     return Served(of, running, said.partition("serves at ")[2].split()[0].rstrip("/"))

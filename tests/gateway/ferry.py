@@ -1,4 +1,6 @@
-"""What clients may meet beside `letters`: several results, functions that never run twice, and a reduction."""
+"""Servers for client tests: generators, an at-most-once function, a reduction, and a record of the messages that
+ran.
+"""
 
 from palm import ReduceServer, RegisteredServer, function
 

@@ -1,4 +1,4 @@
-"""A JSON array is taken apart the same wherever its pieces are cut."""
+"""Splitting a JSON array gives the same elements wherever the chunk boundaries fall."""
 
 from __future__ import annotations
 
@@ -20,8 +20,8 @@ VALUES = st.recursive(
 
 @settings(max_examples=40)
 @given(st.lists(VALUES, max_size=5), st.booleans(), st.integers(1, 9))
-def test_elements_are_those_that_json_has(values: list[object], is_ascii: bool, size: int) -> None:
-    """Strings as text, all else as JSON; in pieces of any size."""
+def test_elements_match_the_json_module(values: list[object], is_ascii: bool, size: int) -> None:
+    """Strings become their text and other elements stay JSON, for any chunk size."""
     text = json.dumps(values, ensure_ascii=is_ascii, indent=1).encode()
     found = list(elements((text[at : at + size] for at in range(0, len(text), size)), 1 << 20))
     assert len(found) == len(values)
@@ -32,14 +32,14 @@ def test_elements_are_those_that_json_has(values: list[object], is_ascii: bool, 
 @pytest.mark.parametrize(
     "text", ["", " ", "1", "{}", "]", '"[1]"', "[1", "[1,]", "[,1]", "[1] 2", "[1]]", "[1}", "[1}2", "x[1]"]
 )
-def test_what_is_no_array_is_refused(text: str) -> None:
-    """Also where only its end is wrong."""
+def test_body_that_is_not_an_array_is_rejected(text: str) -> None:
+    """That includes bodies in which only the end is wrong."""
     with pytest.raises(BadRequest):
         list(elements([text.encode()], 100))
 
 
-def test_an_element_without_end_is_not_gathered() -> None:
-    """Nobody holds more of it than a message may have."""
+def test_endless_element_is_not_buffered() -> None:
+    """Reading stops soon after the element exceeds the limit."""
     taken = 0
 
     def endless() -> object:

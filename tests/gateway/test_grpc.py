@@ -1,4 +1,4 @@
-"""The gateway's gRPC service, by a plain client of grpcio that knows protos/gateway.proto and nothing else."""
+"""The gateway's gRPC service, tested with a plain grpcio client that knows only protos/gateway.proto."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from tests.support.etcd import make_certificates
 
 
 class Stub:
-    """What `protoc` makes of the service."""
+    """The equivalent of the stub that `protoc` generates."""
 
     def __init__(self, channel: grpc.aio.Channel) -> None:
         def method(kind: Callable[..., Any], name: str) -> Any:
@@ -58,8 +58,8 @@ def message(payload: bytes, *route: str, **options: Any) -> pb.Message:
 
 
 @in_loop
-async def test_a_call_gives_its_result_or_says_why_there_is_none(served: Served) -> None:
-    """By the status, and by the same error that other clients get."""
+async def test_call_returns_its_result_or_a_status(served: Served) -> None:
+    """A failure has a gRPC status, and the same `Error` message that WebSocket clients get."""
     async with stub(served) as client:
         assert (await client.call(message(b"two", "letters.echo", "letters.shout"))).result == b"TWO"
         with pytest.raises(grpc.aio.AioRpcError) as caught:
@@ -97,8 +97,8 @@ async def test_long_error_fits_in_the_trailers(served: Served, letter: str) -> N
 
 
 @in_loop
-async def test_a_job_gives_what_became_of_each_message(served: Served) -> None:
-    """In order where that is wanted; one that fails leaves the others alone."""
+async def test_job_returns_an_outcome_for_each_message(served: Served) -> None:
+    """Results can be ordered, and one failed message does not affect the others."""
 
     async def messages() -> AsyncIterator[pb.Message]:
         yield pb.Message(begin=pb.Begin(route=["letters.odd"], ordered=True))
@@ -113,8 +113,8 @@ async def test_a_job_gives_what_became_of_each_message(served: Served) -> None:
 
 
 @in_loop
-async def test_a_caller_who_takes_no_results_stops_the_source(served: Served) -> None:
-    """Somewhere before 200 MB; when it goes on, all of them come."""
+async def test_unread_results_stop_the_source(served: Served) -> None:
+    """The source stops well before its 200 MB are sent. All results arrive once the client reads on."""
     read = 0
 
     async def messages() -> AsyncIterator[pb.Message]:
@@ -135,8 +135,8 @@ async def test_a_caller_who_takes_no_results_stops_the_source(served: Served) ->
 
 
 @in_loop
-async def test_what_is_cancelled_and_has_not_begun_is_not_run(served: Served) -> None:
-    """Of six messages that take 6 s each, one or two: a job's, and those of calls whose caller waits no longer."""
+async def test_cancelled_messages_that_have_not_started_are_not_run(served: Served) -> None:
+    """Six messages of 6 s each are queued, by a job and then by calls that time out. At most two of them run."""
 
     async def messages() -> AsyncIterator[pb.Message]:
         for number in range(6):
@@ -145,25 +145,25 @@ async def test_what_is_cancelled_and_has_not_begun_is_not_run(served: Served) ->
 
     async with stub(served) as client, ClientSession() as http:
 
-        async def are_under_way(count: int) -> None:
-            async def is_so() -> bool:
+        async def wait_for_in_flight(count: int) -> None:
+            async def has_that_count() -> bool:
                 return await in_flight(http, served) == count
 
-            await until(is_so, 24)
+            await until(has_that_count, 24)
 
         job = client.job(messages())
-        await are_under_way(6)
+        await wait_for_in_flight(6)
         job.cancel()
-        await are_under_way(0)
+        await wait_for_in_flight(0)
         calls = [client.call(message(b"6", "letters.nap"), timeout=2) for _ in range(6)]
         ends = await asyncio.gather(*calls, return_exceptions=True)
         assert {end.code() for end in ends} == {grpc.StatusCode.DEADLINE_EXCEEDED}
-        await are_under_way(0)
+        await wait_for_in_flight(0)
 
 
 @in_loop
-async def test_a_token_is_asked_for_where_there_is_one(served: Served, tmp_path: Path) -> None:
-    """As of HTTP, and with the same certificate."""
+async def test_token_is_required_if_one_is_set(served: Served, tmp_path: Path) -> None:
+    """gRPC uses the same token and certificate as HTTP."""
     (tmp_path / "token").write_text("right")
     certificates = make_certificates(tmp_path)
     tls = "--tls-cert", certificates.cert, "--tls-key", certificates.key
@@ -179,8 +179,8 @@ async def test_a_token_is_asked_for_where_there_is_one(served: Served, tmp_path:
         ).result == b"x"
 
 
-def test_a_port_that_is_taken_is_named(served: Served) -> None:
-    """In one line."""
+def test_port_in_use_is_reported(served: Served) -> None:
+    """The message is one line."""
     taken = address(served)
     ended = palm("gateway", "--port", "0", "--grpc-port", taken.rpartition(":")[2], "--etcd", served.cluster.endpoint)
     assert ended.returncode == 2

@@ -1,4 +1,4 @@
-"""Who is let in: on loopback everybody but other pages, elsewhere who has the token."""
+"""Access control: on loopback anyone but a page of another origin, and on other addresses only clients with a token."""
 
 from __future__ import annotations
 
@@ -45,22 +45,22 @@ TOKEN = "correct-horse"
         ({"Sec-Fetch-Site": "same-site", "Sec-Fetch-Mode": "navigate"}, 403),
     ],
 )
-def test_pages_of_other_origins_are_refused(served: Served, headers: dict[str, str], status: int) -> None:
-    """By what a browser says of them, and by the name that it was sent to."""
+def test_cross_origin_requests_are_rejected(served: Served, headers: dict[str, str], status: int) -> None:
+    """The gateway decides by the browser's Origin and Sec-Fetch-Site headers, and by the Host header."""
 
     @in_loop
     async def ask() -> None:
         said = {name: served.url if value == "OWN" else value for name, value in headers.items()}
         async with ClientSession() as http:
-            async with http.post(f"{served.url}/call/letters.echo", data=b"x", headers=said) as answer:
-                assert answer.status == status
-                assert (await answer.read() == b"x") == (status == 200)
+            async with http.post(f"{served.url}/call/letters.echo", data=b"x", headers=said) as response:
+                assert response.status == status
+                assert (await response.read() == b"x") == (status == 200)
 
     ask()
 
 
-def test_with_a_token_and_a_certificate(tmp_path: Path) -> None:
-    """Only its holders may ask, under any name; probes need none."""
+def test_https_gateway_requires_its_token(tmp_path: Path) -> None:
+    """Any Host is accepted with the right token. Probes do not need one."""
     certificates = make_certificates(tmp_path)
     file = tmp_path / "token"
     file.write_text(f"{TOKEN}\n")
@@ -77,11 +77,11 @@ def test_with_a_token_and_a_certificate(tmp_path: Path) -> None:
                 ({"Authorization": f"bearer {TOKEN}", "Host": "palm.example"}, 200),
                 ({"Authorization": f"Bearer {TOKEN}", "Origin": "https://other.example"}, 403),
             ):
-                async with http.get(f"{url}/instances", headers=said) as answer:
-                    assert answer.status == status, said
-                    assert ("WWW-Authenticate" in answer.headers) == (status == 401)
-            async with http.get(f"{url}/healthz") as answer:
-                assert answer.status == 200
+                async with http.get(f"{url}/instances", headers=said) as response:
+                    assert response.status == status, said
+                    assert ("WWW-Authenticate" in response.headers) == (status == 401)
+            async with http.get(f"{url}/healthz") as response:
+                assert response.status == 200
 
     with cluster() as made:
         tls = ("--tls-cert", certificates.cert, "--tls-key", certificates.key)
@@ -91,8 +91,8 @@ def test_with_a_token_and_a_certificate(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("host", ["0.0.0.0", "::", "", "192.0.2.1", "palm.example", "localhost.example"])
-def test_it_lets_others_in_only_with_a_token_and_tls(host: str) -> None:
-    """What is no loopback address for sure may be any other."""
+def test_public_address_requires_a_token_and_tls(host: str) -> None:
+    """A host counts as public unless it is certainly a loopback address."""
     with pytest.raises(BadRequest, match="--token-file"):
         Listening(host=host, port=0)
     with pytest.raises(BadRequest, match="--tls-cert"):
@@ -103,15 +103,15 @@ def test_it_lets_others_in_only_with_a_token_and_tls(host: str) -> None:
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
-def test_a_token_is_read_as_people_save_it(encoding: str, tmp_path: Path) -> None:
-    """The mark that an editor puts before it is no part of it."""
+def test_token_file_may_have_any_common_encoding(encoding: str, tmp_path: Path) -> None:
+    """A byte order mark and a Windows line ending are not part of the token."""
     file = tmp_path / "token"
     file.write_text("0123abcd\n", encoding=encoding, newline="\r\n")
     assert read_token(str(file)) == "0123abcd"
 
 
 @pytest.mark.parametrize(
-    ("options", "says"),
+    ("options", "detail"),
     [
         (["--token-file", "nowhere"], "nowhere"),
         (["--token-file", "/dev/null"], "does not contain a token"),
@@ -120,15 +120,15 @@ def test_a_token_is_read_as_people_save_it(encoding: str, tmp_path: Path) -> Non
         (["--tls-cert", "/dev/null"], "cannot be used"),
     ],
 )
-def test_it_does_not_start_without_what_it_needs(options: list[str], says: str) -> None:
-    """One line says what that is; nothing listens before."""
+def test_invalid_options_prevent_the_start(options: list[str], detail: str) -> None:
+    """The gateway exits with one line that names the problem."""
     ended = palm("gateway", "--port", "0", *options)
     assert ended.returncode == 2
-    assert ended.stderr.decode().count("\n") == 1 and says in ended.stderr.decode()
+    assert ended.stderr.decode().count("\n") == 1 and detail in ended.stderr.decode()
 
 
-def test_without_its_extra_it_says_what_to_install() -> None:
-    """In one line."""
+def test_missing_aiohttp_names_the_extra_to_install() -> None:
+    """The message is one line."""
     code = "import sys; sys.modules['aiohttp'] = None; from palm.cli.main import main; sys.exit(main(['gateway']))"
     ended = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60)
     assert ended.returncode == 2

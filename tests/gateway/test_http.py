@@ -1,4 +1,4 @@
-"""The gateway's calls and jobs, on real processes and with an HTTP client of its own."""
+"""Calls and jobs over HTTP, against real processes."""
 
 from __future__ import annotations
 
@@ -23,28 +23,28 @@ TEXT = {"Accept": "text/plain"}
 JSON = {"Content-Type": "application/json"}
 
 
-def asking() -> ClientSession:
+def session() -> ClientSession:
     return ClientSession(timeout=ClientTimeout(total=60))
 
 
-async def lines_of(answer: Any) -> list[Any]:
-    return [json.loads(line) async for line in answer.content]
+async def lines_of(response: Any) -> list[Any]:
+    return [json.loads(line) async for line in response.content]
 
 
 @in_loop
-async def test_a_call_takes_bytes_and_gives_bytes(served: Served) -> None:
-    """Whatever they are, and no browser is to guess what they mean."""
-    async with asking() as http:
-        async with http.post(f"{served.url}/call/letters.shout", data=b"\xff<b>harbour") as answer:
-            assert (answer.status, await answer.read()) == (200, b"\xff<B>HARBOUR")
-            assert answer.content_type == "application/octet-stream"
-            assert answer.headers["X-Content-Type-Options"] == "nosniff"
-        async with http.post(f"{served.url}/call/letters.shout,letters.echo", data=b"two stages") as answer:
-            assert await answer.read() == b"TWO STAGES"
+async def test_call_passes_bytes_unchanged(served: Served) -> None:
+    """Any bytes pass, and browsers are told not to guess their type."""
+    async with session() as http:
+        async with http.post(f"{served.url}/call/letters.shout", data=b"\xff<b>harbour") as response:
+            assert (response.status, await response.read()) == (200, b"\xff<B>HARBOUR")
+            assert response.content_type == "application/octet-stream"
+            assert response.headers["X-Content-Type-Options"] == "nosniff"
+        async with http.post(f"{served.url}/call/letters.shout,letters.echo", data=b"two stages") as response:
+            assert await response.read() == b"TWO STAGES"
 
 
 @pytest.mark.parametrize(
-    ("path", "headers", "status", "error", "says"),
+    ("path", "headers", "status", "error", "detail"),
     [
         ("/call/letters.fail", {}, 500, "HandlerFailed", "KeyError"),
         ("/call/letters.shuot", {}, 404, "NoSuchFunction", "shout"),
@@ -61,84 +61,90 @@ async def test_a_call_takes_bytes_and_gives_bytes(served: Served) -> None:
         ("/nowhere", {}, 404, None, "/nowhere"),
     ],
 )
-def test_what_goes_wrong_has_its_status_and_says_why(
-    served: Served, path: str, headers: dict[str, str], status: int, error: str | None, says: str
+def test_error_has_its_status_and_names_the_cause(
+    served: Served, path: str, headers: dict[str, str], status: int, error: str | None, detail: str
 ) -> None:
-    """As problem details."""
+    """The body has the format of RFC 9457, and a 503 has Retry-After."""
 
     @in_loop
     async def ask() -> None:
-        async with asking() as http, http.post(f"{served.url}{path}", data=b"2", headers=headers) as answer:
-            problem = await answer.json(content_type="application/problem+json")
-            assert (answer.status, problem["status"], problem.get("error")) == (status, status, error)
-            assert says in problem["detail"]
-            assert ("Retry-After" in answer.headers) == (status == 503)
+        async with session() as http, http.post(f"{served.url}{path}", data=b"2", headers=headers) as response:
+            problem = await response.json(content_type="application/problem+json")
+            assert (response.status, problem["status"], problem.get("error")) == (status, status, error)
+            assert detail in problem["detail"]
+            assert ("Retry-After" in response.headers) == (status == 503)
 
     ask()
 
 
 @in_loop
-async def test_a_job_streams_lines_or_an_array(served: Served) -> None:
-    """Each result has the place of its message; failures stand among them."""
+async def test_job_accepts_lines_or_a_json_array(served: Served) -> None:
+    """Each result carries the index of its message, and failures appear among the results."""
     url = f"{served.url}/job/letters.odd"
-    async with asking() as http:
-        async with http.post(url, data=b"0\r\n1\n2", params=ORDERED) as answer:
-            first, failed, last = await lines_of(answer)
+    async with session() as http:
+        async with http.post(url, data=b"0\r\n1\n2", params=ORDERED) as response:
+            first, failed, last = await lines_of(response)
             assert (first, last) == ({"message": 0, "text": "0"}, {"message": 2, "text": "2"})
             assert (failed["message"], failed["error"]["kind"], failed["error"]["status"]) == (1, "ValueError", 500)
-        async with http.post(url, data=b'[4, "6"]', headers=JSON | TEXT, params=ORDERED) as answer:
-            assert await answer.read() == b"4\n6\n"
-        async with http.post(url, data=b"[4, 6", headers=JSON, params=ORDERED) as answer:
-            whole, broken = await lines_of(answer)
+        async with http.post(url, data=b'[4, "6"]', headers=JSON | TEXT, params=ORDERED) as response:
+            assert await response.read() == b"4\n6\n"
+        async with http.post(url, data=b"[4, 6", headers=JSON, params=ORDERED) as response:
+            whole, broken = await lines_of(response)
             assert (whole["text"], broken["error"]["error"]) == ("4", "BadRequest")
 
 
 @in_loop
-async def test_the_results_of_one_message_come_while_its_function_goes_on(served: Served) -> None:
-    """It waits after each result until the caller has it. As lines of JSON, and bare."""
+async def test_stream_sends_results_while_the_function_runs(served: Served) -> None:
+    """The function waits after each result until the client has it. This holds for JSON lines and for plain text."""
     chat = served.cluster.serve(script=CHAT)
-    async with asking() as http, AsyncClient(served.cluster.endpoint) as client:
+    async with session() as http, AsyncClient(served.cluster.endpoint) as client:
 
-        async def heard(said: bytes) -> bytes:
+        async def acknowledge(said: bytes) -> bytes:
             await client.store("chat").put(said.decode(), b"heard")
             return said
 
-        async with http.post(f"{served.url}/stream/chat.answer", data=b"json") as answer:
-            assert answer.content_type == "application/x-ndjson"
-            came = [await heard(json.loads(line)["text"].encode()) async for line in answer.content]
+        async with http.post(f"{served.url}/stream/chat.answer", data=b"json") as response:
+            assert response.content_type == "application/x-ndjson"
+            came = [await acknowledge(json.loads(line)["text"].encode()) async for line in response.content]
             assert came == [b"json 0", b"json 1", b"json 2"]
-        async with http.post(f"{served.url}/stream/chat.answer", data=b"bare", headers=TEXT) as answer:
-            assert [await heard(some) async for some in answer.content.iter_any()] == [b"bare 0", b"bare 1", b"bare 2"]
+        async with http.post(f"{served.url}/stream/chat.answer", data=b"bare", headers=TEXT) as response:
+            assert [await acknowledge(some) async for some in response.content.iter_any()] == [
+                b"bare 0",
+                b"bare 1",
+                b"bare 2",
+            ]
     chat.interrupt()
     assert chat.wait() == 0
 
 
 @in_loop
-async def test_what_is_too_large_is_refused_and_names_the_limit(served: Served) -> None:
-    """A call before it is read to its end; a job where it comes to that message."""
+async def test_oversized_payload_is_rejected_with_the_limit(served: Served) -> None:
+    """A call is rejected at once, and a job when it reaches the oversized message."""
     large = b"x" * (32 * 1024 * 1024 + 1)
-    async with asking() as http:
-        async with http.post(f"{served.url}/call/letters.echo", data=large) as answer:
-            assert (answer.status, str(32 * 1024 * 1024) in await answer.text()) == (413, True)
-        async with http.post(f"{served.url}/job/letters.echo", data=large) as answer:
-            assert (answer.status, (await answer.json(content_type=None))["error"]) == (413, "PayloadTooLarge")
-        async with http.post(f"{served.url}/job/letters.echo", data=b"small\n" + large) as answer:
-            small, refused = await lines_of(answer)
+    async with session() as http:
+        async with http.post(f"{served.url}/call/letters.echo", data=large) as response:
+            assert (response.status, str(32 * 1024 * 1024) in await response.text()) == (413, True)
+        async with http.post(f"{served.url}/job/letters.echo", data=large) as response:
+            assert (response.status, (await response.json(content_type=None))["error"]) == (413, "PayloadTooLarge")
+        async with http.post(f"{served.url}/job/letters.echo", data=b"small\n" + large) as response:
+            small, refused = await lines_of(response)
             assert (small["text"], refused["error"]["error"]) == ("small", "PayloadTooLarge")
 
 
 @in_loop
-async def test_an_answer_in_bare_lines_breaks_off_where_a_message_fails(served: Served) -> None:
-    """Nobody takes it for whole."""
-    async with asking() as http:
-        async with http.post(f"{served.url}/job/letters.odd", data=b"2\n3\n4", headers=TEXT, params=ORDERED) as answer:
-            assert await answer.content.readline() == b"2\n"
+async def test_plain_text_response_breaks_off_at_a_failed_message(served: Served) -> None:
+    """The client reports an incomplete response."""
+    async with session() as http:
+        async with http.post(
+            f"{served.url}/job/letters.odd", data=b"2\n3\n4", headers=TEXT, params=ORDERED
+        ) as response:
+            assert await response.content.readline() == b"2\n"
             with pytest.raises(Exception, match="not completed|ConnectionReset|Not enough data"):
-                await answer.read()
+                await response.read()
 
 
 class Endless:
-    """A body that never ends, and counts what is taken of it."""
+    """A body that never ends, and counts the bytes that are read from it."""
 
     def __init__(self, line: bytes) -> None:
         self.line = line
@@ -151,23 +157,23 @@ class Endless:
 
 
 async def in_flight(http: ClientSession, served: Served) -> int:
-    async with http.get(f"{served.url}/instances") as answer:
-        return sum(one["in_flight"] or 0 for one in await answer.json())
+    async with http.get(f"{served.url}/instances") as response:
+        return sum(one["in_flight"] or 0 for one in await response.json())
 
 
 @in_loop
-async def test_a_slow_reader_slows_the_job_and_one_that_leaves_ends_it(served: Served) -> None:
-    """Of an endless body no more is read than some buffers hold, until the reader goes on."""
+async def test_slow_reader_slows_the_job_and_disconnecting_cancels_it(served: Served) -> None:
+    """The gateway reads only a bounded part of an endless body until the client reads more results."""
     body = Endless(b"x" * 9_999 + b"\n")
-    async with asking() as http:
-        async with http.post(f"{served.url}/job/letters.echo", data=body, headers=TEXT) as answer:
-            assert len(await answer.content.readline()) == 10_000
+    async with session() as http:
+        async with http.post(f"{served.url}/job/letters.echo", data=body, headers=TEXT) as response:
+            assert len(await response.content.readline()) == 10_000
             seen = -1
-            while seen != body.taken_bytes:  # until it stands still
+            while seen != body.taken_bytes:  # until the upload stops
                 seen = body.taken_bytes
                 await asyncio.sleep(1.0)
-            assert seen < 50e6  # a window is 10 MB; the rest is in buffers, most of them the sockets'
-            await answer.content.readexactly(400 * 10_000)  # more than the quarter of a window that is told at once
+            assert seen < 50e6  # a window is 10 MB; the rest is mostly in socket buffers
+            await response.content.readexactly(400 * 10_000)  # the job reports progress every quarter window
             await until(lambda: grown(body, seen), 20)
         await until(lambda: idle(http, served), 20)
 
@@ -181,16 +187,16 @@ async def idle(http: ClientSession, served: Served) -> bool:
 
 
 @in_loop
-async def test_a_call_that_nobody_waits_for_is_not_run(served: Served) -> None:
-    """Its client has gone while it waited behind another."""
-    async with asking() as http, asking() as hasty:
+async def test_abandoned_call_is_not_run(served: Served) -> None:
+    """The client disconnects while its call is queued behind another one."""
+    async with session() as http, session() as hasty:
         first = asyncio.create_task(http.post(f"{served.url}/call/letters.nap", data=b"1.5"))
         await until(lambda: busy(http, served), 10)
         with pytest.raises(TimeoutError):
             await hasty.post(f"{served.url}/call/letters.nap", data=b"300", timeout=ClientTimeout(total=0.2))
         assert await (await first).read() == b"1.5"
-        async with http.post(f"{served.url}/call/letters.nap", data=b"0") as answer:
-            assert await answer.read() == b"0"
+        async with http.post(f"{served.url}/call/letters.nap", data=b"0") as response:
+            assert await response.read() == b"0"
 
 
 async def busy(http: ClientSession, served: Served) -> bool:
@@ -199,40 +205,40 @@ async def busy(http: ClientSession, served: Served) -> bool:
 
 @in_loop
 async def test_functions_see_the_trace_of_traceparent(served: Served) -> None:
-    """The server's log finds it by that."""
+    """The server's log can be searched by the trace id."""
     trace = "4bf92f3577b34da6a3ce929d0e0e4736"
-    async with asking() as http:
+    async with session() as http:
         traced = {"traceparent": f"00-{trace}-00f067aa0ba902b7-01"}
-        async with http.post(f"{served.url}/call/letters.odd", data=b"traced", headers=traced) as answer:
-            assert answer.status == 500
+        async with http.post(f"{served.url}/call/letters.odd", data=b"traced", headers=traced) as response:
+            assert response.status == 500
         query = json.dumps({"trace": trace})
-        async with http.post(f"{served.url}/call/letters._log_query", data=query) as answer:
-            assert "traced" in await answer.text()
+        async with http.post(f"{served.url}/call/letters._log_query", data=query) as response:
+            assert "traced" in await response.text()
 
 
 @in_loop
-async def test_it_says_who_lives_and_what_it_can_do(served: Served) -> None:
-    """Instances as `palm ps --json` has them; probes; its own description, with the functions that there are."""
-    async with asking() as http:
-        async with http.get(f"{served.url}/instances") as answer:
-            (one,) = await answer.json()
+async def test_instances_probes_and_openapi_describe_the_cluster(served: Served) -> None:
+    """Instances have the format of `palm ps --json`, and the OpenAPI document lists the current functions."""
+    async with session() as http:
+        async with http.get(f"{served.url}/instances") as response:
+            (one,) = await response.json()
             assert (one["server"], one["state"]) == ("letters", "idle")
         for probe in ("healthz", "readyz"):
-            async with http.get(f"{served.url}/{probe}") as answer:
-                assert answer.status == 200
-        async with http.get(f"{served.url}/openapi.json") as answer:
-            described = await answer.json()
+            async with http.get(f"{served.url}/{probe}") as response:
+                assert response.status == 200
+        async with http.get(f"{served.url}/openapi.json") as response:
+            described = await response.json()
             assert "letters.shout" in described["paths"]["/call/{route}"]["post"]["parameters"][0]["schema"]["examples"]
 
 
-def test_a_killed_instance_costs_no_result_and_doubles_none() -> None:
-    """`kill -9` in the middle of two thousand lines."""
+def test_killed_instance_neither_loses_nor_duplicates_results() -> None:
+    """One of two instances is killed in the middle of two thousand lines."""
 
     async def run(one: Served, victim: Any) -> Counter[int]:
         body = b"\n".join(b"%d" % n for n in range(2000))
         seen: Counter[int] = Counter()
-        async with asking() as http, http.post(f"{one.url}/job/letters.step", data=body) as answer:
-            async for line in answer.content:
+        async with session() as http, http.post(f"{one.url}/job/letters.step", data=body) as response:
+            async for line in response.content:
                 result = json.loads(line)
                 assert result["text"] == str(result["message"])
                 seen[result["message"]] += 1
@@ -247,20 +253,20 @@ def test_a_killed_instance_costs_no_result_and_doubles_none() -> None:
 
 
 async def ready(http: ClientSession, one: Served) -> bool:
-    async with http.get(f"{one.url}/readyz") as answer:
-        return answer.status == 200
+    async with http.get(f"{one.url}/readyz") as response:
+        return response.status == 200
 
 
-def test_without_its_registry_it_lives_and_is_not_ready() -> None:
-    """A probe of its life restarts it for nothing; it is ready as soon as there is a registry."""
+def test_gateway_without_a_registry_is_healthy_but_not_ready() -> None:
+    """Restarting the gateway would not help, so only readiness fails. It recovers when the registry starts."""
 
     async def run(one: Served) -> None:
-        async with asking() as http:
-            async with http.get(f"{one.url}/healthz") as answer:
-                assert answer.status == 200
-            async with http.get(f"{one.url}/readyz") as answer:
-                assert answer.status == 503
-                assert "registry" in (await answer.json(content_type=None))["detail"]
+        async with session() as http:
+            async with http.get(f"{one.url}/healthz") as response:
+                assert response.status == 200
+            async with http.get(f"{one.url}/readyz") as response:
+                assert response.status == 503
+                assert "registry" in (await response.json(content_type=None))["detail"]
             one.cluster.start_registry()
             await until(lambda: ready(http, one), 20)
 

@@ -1,4 +1,4 @@
-"""The commands of docs/gateway.md answer what the page says."""
+"""The commands in docs/gateway.md print what the page says they print."""
 
 from __future__ import annotations
 
@@ -13,8 +13,10 @@ PAGE = Path(__file__).parents[2] / "docs/gateway.md"
 _BLOCK = re.compile(r"^```(\w*)\n(.*?)^```", re.DOTALL | re.MULTILINE)
 
 
-def test_its_curl_commands_answer_what_stands_behind_them(tmp_path: Path) -> None:
-    """With the page's own server; what is expected is a comment on the line, or the comments below it."""
+def test_curl_commands_print_the_documented_output(tmp_path: Path) -> None:
+    """They run against the page's own server. The expected output is the comment on the line, or the comments below
+    it.
+    """
     blocks = _BLOCK.findall(PAGE.read_text())
     server = tmp_path / "server.py"
     server.write_text(next(text for kind, text in blocks if kind == "python"))

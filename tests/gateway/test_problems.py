@@ -1,4 +1,4 @@
-"""Every exception of PALM has a status that tells an HTTP client what to do next."""
+"""Each PALM exception maps to an HTTP status that tells the client what to do next."""
 
 from __future__ import annotations
 
@@ -32,8 +32,10 @@ from palm.gateway.problems import details, status_of
     ],
     ids=lambda value: type(value).__name__ if isinstance(value, PalmError) else str(value),
 )
-def test_the_status_says_whose_turn_it_is(error: PalmError, status: int, definite: bool) -> None:
-    """4xx: the caller's; 503: to try again; 502 and 504: it may have run, where it is not definite."""
+def test_error_maps_to_its_http_status(error: PalmError, status: int, definite: bool) -> None:
+    """4xx is the client's mistake and 503 invites a retry. `definite` says whether the function certainly did not
+    run.
+    """
     said = details(error)
     assert (status_of(error), said["status"], said["definite"]) == (status, status, definite)
     assert said["error"] == type(error).__name__

@@ -1,4 +1,4 @@
-"""The WebSocket for clients in other languages, heard as such a client hears it."""
+"""The WebSocket protocol that the Java and JavaScript clients use, tested from the client's side."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def served() -> Iterator[Served]:
 
 
 class WebSocketClient:
-    """One connection. A job that it is told of runs as its own client would have it."""
+    """A minimal client of the WebSocket protocol."""
 
     def __init__(self, socket: ClientWebSocketResponse) -> None:
         self.socket = socket
@@ -46,14 +46,14 @@ class WebSocketClient:
         return pb.Down.FromString(message.data)
 
     async def job(self, payloads: list[bytes], route: str, **options: Any) -> list[tuple[int, Any]]:
-        """Places, and results or errors; the last has the place -1 where the job as a whole failed."""
+        """Run a job, and return `(index, result or error)` pairs. An error of the whole job comes last, at index -1."""
         self.latest += 1
         number = self.latest
         await self.send(number, begin=pb.Begin(route=route.split(","), **options))
         left, ended = list(payloads), list[tuple[int, Any]]()
         while not (down := await self.receive()).over:
             if down.job != number:
-                continue  # of one that was cancelled
+                continue  # belongs to a cancelled job
             if down.demand:
                 now, left = left[: down.demand], left[down.demand :]
                 await self.send(number, payload=now, end=not left)
@@ -66,8 +66,8 @@ class WebSocketClient:
 def outcomes(down: pb.Down) -> list[tuple[int, Any]]:
     kinds = down.outcome or [pb.RESULT] * len(down.sequence)
     return [
-        (place, {pb.RESULT: bytes, pb.SEVERAL: pb.Results.FromString, pb.FAILED: pb.Error.FromString}[kind](payload))
-        for place, kind, payload in zip(down.sequence, kinds, down.payload, strict=True)
+        (index, {pb.RESULT: bytes, pb.SEVERAL: pb.Results.FromString, pb.FAILED: pb.Error.FromString}[kind](payload))
+        for index, kind, payload in zip(down.sequence, kinds, down.payload, strict=True)
     ]
 
 
@@ -79,8 +79,8 @@ async def connected(served: Served, **headers: str) -> AsyncIterator[WebSocketCl
 
 
 @in_loop
-async def test_each_message_of_a_job_ends_once_with_its_place(served: Served) -> None:
-    """Thousands, and in order where that is wanted."""
+async def test_each_message_has_one_outcome_with_its_index(served: Served) -> None:
+    """This holds for thousands of messages, unordered and ordered."""
     messages = [b"%d" % number for number in range(5_000)]
     async with connected(served) as one:
         assert sorted(await one.job(messages, "letters.echo")) == list(enumerate(messages))
@@ -90,19 +90,19 @@ async def test_each_message_of_a_job_ends_once_with_its_place(served: Served) ->
 
 
 @in_loop
-async def test_several_results_come_together_and_failures_with_their_fields(served: Served) -> None:
-    """As a message that is lost with a gateway is to come again as a whole."""
+async def test_results_of_a_message_are_grouped_and_errors_have_details(served: Served) -> None:
+    """Grouping lets a client resend the whole message after a failover without getting a result twice."""
     async with connected(served) as one:
         several = await one.job([b"two boats", b"", b"one"], "ferry.words", ordered=True)
         assert several == [(0, pb.Results(result=[b"two", b"boats"])), (1, pb.Results()), (2, b"one")]
-        [(_, even), (place, error)] = await one.job([b"2", b"3"], "letters.odd", ordered=True)
-        assert (even, place, error.name, error.definite) == (b"2", 1, "HandlerFailed", True)
+        [(_, even), (index, error)] = await one.job([b"2", b"3"], "letters.odd", ordered=True)
+        assert (even, index, error.name, error.definite) == (b"2", 1, "HandlerFailed", True)
         assert (error.handler.kind, error.handler.text, error.handler.attempt) == ("ValueError", "3 is odd", 1)
         assert "letters.py" in error.handler.place and "Traceback" in error.handler.traceback
 
 
 @pytest.mark.parametrize(
-    ("route", "options", "name", "says"),
+    ("route", "options", "name", "detail"),
     [
         ("letters", {}, "BadRequest", "server.function"),
         ("letters.shuot", {}, "NoSuchFunction", "shout"),
@@ -113,28 +113,28 @@ async def test_several_results_come_together_and_failures_with_their_fields(serv
         ("sum.add", {"next": 3}, "BadRequest", "cannot be resumed at another gateway"),
     ],
 )
-def test_what_is_wrong_with_a_job_or_a_call_ends_it_with_the_reason(
-    served: Served, route: str, options: dict[str, Any], name: str, says: str
+def test_failed_job_or_call_ends_with_its_error(
+    served: Served, route: str, options: dict[str, Any], name: str, detail: str
 ) -> None:
-    """The connection goes on."""
+    """The connection stays usable."""
 
     @in_loop
     async def ask() -> None:
         async with connected(served) as one:
-            [(place, error)] = await one.job([b"5"], route, **options)
-            assert (place, error.name) == (-1, name) and says in error.text
+            [(index, error)] = await one.job([b"5"], route, **options)
+            assert (index, error.name) == (-1, name) and detail in error.text
             if "again" not in options and route != "sum.add":
                 await one.send(2, begin=pb.Begin(route=[route], call=True, **options), payload=[b"5"])
                 down = await one.receive()
-                assert (down.job, down.over, down.error.name) == (2, True, name) and says in down.error.text
+                assert (down.job, down.over, down.error.name) == (2, True, name) and detail in down.error.text
             assert await one.job([b"still here"], "letters.echo") == [(0, b"still here")]
 
     ask()
 
 
 @in_loop
-async def test_calls_share_the_connection_and_none_waits_for_another(served: Served) -> None:
-    """With the trace of each."""
+async def test_calls_on_one_connection_run_concurrently(served: Served) -> None:
+    """Each call also keeps its own trace id."""
     async with connected(served) as one:
         await one.send(7, begin=pb.Begin(route=["letters.doze"], call=True), payload=[b"0.5"])
         await one.send(8, begin=pb.Begin(route=["ferry.trace"], call=True, trace=b"0123456789abcdef"), payload=[b""])
@@ -144,8 +144,8 @@ async def test_calls_share_the_connection_and_none_waits_for_another(served: Ser
 
 
 @in_loop
-async def test_who_takes_nothing_is_asked_for_nothing_more(served: Served) -> None:
-    """However quick the server is; and goes on as soon as something was taken."""
+async def test_unacknowledged_outcomes_stop_the_demand(served: Served) -> None:
+    """Demand stops after one window, and resumes as soon as the client acknowledges outcomes."""
     async with connected(served) as one:
         await one.send(begin=pb.Begin(route=["letters.echo"]))
         sent = came = messages = 0
@@ -156,7 +156,7 @@ async def test_who_takes_nothing_is_asked_for_nothing_more(served: Served) -> No
             if down.demand:
                 sent += down.demand
                 await one.send(payload=[b"x"] * down.demand)
-        assert sent == 1024  # the window, as Client has it
+        assert sent == 1024  # the default window
         with pytest.raises(TimeoutError):
             await one.socket.receive(0.5)
         await one.send(taken=messages)
@@ -164,8 +164,8 @@ async def test_who_takes_nothing_is_asked_for_nothing_more(served: Served) -> No
 
 
 @in_loop
-async def test_what_is_withheld_is_demanded_again(served: Served) -> None:
-    """A source stops where its payloads have the bytes that the gateway has room for: 64 MiB, as with Client."""
+async def test_withheld_payloads_are_demanded_again(served: Served) -> None:
+    """A client withholds payloads at the byte limit of the window, which is 32 MiB for a gateway's only job."""
     async with connected(served) as one:
         await one.send(begin=pb.Begin(route=["letters.echo"]))
         down = await one.receive()
@@ -178,8 +178,8 @@ async def test_what_is_withheld_is_demanded_again(served: Served) -> None:
 
 
 @pytest.mark.parametrize("how", ["cancel", "leave"])
-def test_who_cancels_or_leaves_ends_the_job(served: Served, how: str) -> None:
-    """What has not begun is not run: else it would take 48 s. Others on the connection go on."""
+def test_cancelling_or_disconnecting_ends_the_job(served: Served, how: str) -> None:
+    """Running the queued messages would take 48 s. Cancelling a job leaves the connection usable."""
 
     @in_loop
     async def ask() -> None:
@@ -204,8 +204,8 @@ async def busy(http: ClientSession, served: Served) -> bool:
 
 
 @in_loop
-async def test_what_may_have_run_at_a_lost_gateway_runs_again_only_where_it_may(served: Served) -> None:
-    """Under its old place; else its fate is unknown, and its payload is not asked for."""
+async def test_resumed_job_reruns_messages_unless_they_are_at_most_once(served: Served) -> None:
+    """A resent message keeps its index. An at-most-once message fails with FateUnknown, and is not demanded."""
     async with connected(served) as one:
         again = {"again": [3, 5], "next": 9}
         ended = await one.job([b"three", b"five", b"nine"], "letters.echo", **again)
@@ -216,7 +216,7 @@ async def test_what_may_have_run_at_a_lost_gateway_runs_again_only_where_it_may(
             assert three[1].name == five[1].name == "FateUnknown" and not three[1].definite
             assert "message 3 to" in three[1].text
             ordered = await one.job([b"seven"], route, ordered=True, again=[6], next=7, **options)
-            assert [place for place, _ in ordered] == [6, 7]
+            assert [index for index, _ in ordered] == [6, 7]
         for number, route, options in ((2, "ferry.pay", {}), (3, "letters.echo", {"at_most_once": True})):
             call = pb.Begin(route=[route], call=True, again=[0], **options)
             await one.send(number, begin=call, payload=[b"x"])
@@ -236,8 +236,8 @@ async def test_what_may_have_run_at_a_lost_gateway_runs_again_only_where_it_may(
         [pb.Up(job=1, begin=pb.Begin(route=["letters.doze"])), None, pb.Up(job=1, withheld=17)],
     ],
 )
-def test_who_does_not_keep_to_the_protocol_is_put_out(served: Served, said: list[Any]) -> None:
-    """With a word why, and nobody else is."""
+def test_protocol_violation_closes_the_connection(served: Served, said: list[Any]) -> None:
+    """The close frame has a reason, and other connections are not affected."""
 
     @in_loop
     async def ask() -> None:
@@ -250,7 +250,7 @@ def test_who_does_not_keep_to_the_protocol_is_put_out(served: Served, said: list
                 else:
                     await one.socket.send_bytes(word if isinstance(word, bytes) else word.SerializeToString())
             while (message := await one.socket.receive(RECEIVE_S)).type == WSMsgType.BINARY:
-                pass  # what it was told before
+                pass  # messages from before the violation
             assert (message.type, message.data, bool(message.extra)) == (WSMsgType.CLOSE, 1008, True)
             assert await other.job([b"on"], "letters.echo") == [(0, b"on")]
 
@@ -258,16 +258,16 @@ def test_who_does_not_keep_to_the_protocol_is_put_out(served: Served, said: list
 
 
 @in_loop
-async def test_a_page_of_another_origin_gets_no_connection(served: Served) -> None:
-    """WebSockets know no same-origin policy of their own."""
+async def test_cross_origin_websocket_is_rejected(served: Served) -> None:
+    """Browsers do not apply the same-origin policy to WebSockets, so the gateway must."""
     with pytest.raises(WSServerHandshakeError) as refused:
         async with connected(served, Origin="https://other.example"):
             pass
     assert refused.value.status == 403
 
 
-def test_a_gateway_that_is_told_to_stop_ends_what_runs_and_then_the_connection(served: Served) -> None:
-    """One that has nothing to do ends at once."""
+def test_draining_gateway_finishes_calls_and_then_closes_the_connection(served: Served) -> None:
+    """An idle connection is closed at once."""
     one = gateway(served.cluster)
 
     async def ask() -> None:

@@ -57,6 +57,8 @@ def served(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Served]:
         ("POST", "/call/letters._ping", {"call"}),
         ("POST", "/call/letters._log_query", set()),
         ("POST", "/job/letters.echo,letters._store", set()),
+        ("POST", "/instances/nobody/drain", {"operator"}),
+        ("POST", "/jobs/nobody/1/cancel", {"operator"}),
         ("GET", "/dead-letters/999999", {"operator"}),
         ("DELETE", "/dead-letters/999999", {"operator"}),
         ("POST", "/dead-letters/999999/replay", {"operator"}),
