@@ -1,15 +1,10 @@
-"""The pytest plugin, installed with PALM: the fixture `palm_sim`, and scenario files as tests.
+"""The pytest plugin that is installed with PALM.
 
-    def test_every_line_is_counted(palm_sim):                   # pytest --palm-seeds 20: twenty courses of events
-        sim = palm_sim(WordServer, name="words", instances=3)
-        assert sorted(sim.client().map(lines, ["words.count"])) == expected
+It connects `palm.testing.explore` to pytest, provides the fixtures `sim` and `palm_sim`, and explains failed tests that
+used the simulator. It also collects the scenario files in the folders of the ini option `palm_scenarios`, as one test
+for each pinned seed. Reports and shrunk scenarios are written to `scenarios/found` below pytest's root.
 
-A test that fails prints the command that replays its seed. What it told the simulator, with or without that fixture, is
-written to `scenarios/found` below pytest's root, to be replayed and looked at without the test.
-
-Files `*.yaml` that begin a scenario (`palm: scenario/1`) and lie in a folder of the ini option `palm_scenarios` are
-collected where pytest looks (name that folder in `testpaths`, too): a test for each pinned seed. One that breaks is
-made as small as it goes, and that is written to `found` as well. What lies there is a test when it is named, or moved.
+pytest loads this file in every project of the environment, so it imports the rest of PALM only when a test needs it.
 """
 
 from __future__ import annotations
@@ -26,32 +21,82 @@ import pytest
 if TYPE_CHECKING:
     from palm.scenario.run.simulation import Result
     from palm.scenario.scenario import Scenario
+    from palm.testing.explorer.pytest_session import PytestSession
     from palm.testing.recorder import Recorded
     from palm.testing.simulate import Simulation
 
 _SCENARIO = re.compile(r"^palm:\s*scenario/", re.MULTILINE)
 _LOOKED_AT = 4096
-"""Characters of a file in which it must say that it is a scenario."""
+"""A scenario file declares itself within this many characters."""
 
 SHRINK_S = 60
 FOUND = "found"
+MAX_WARNINGS_SHOWN = 10
 
-_SIMULATIONS = pytest.StashKey[list["Simulation"]]()
+_EXPLORE_SESSION: pytest.StashKey[PytestSession] = pytest.StashKey()
 _FAILED = pytest.StashKey[bool]()
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     group = parser.getgroup("palm", "PALM's simulator")
-    group.addoption("--palm-seeds", type=int, default=1, metavar="N", help="run tests of palm_sim with N seeds, from 0")
-    group.addoption("--palm-seed", type=int, metavar="N", help="run them, and scenarios, with this seed only")
+    group.addoption(
+        "--palm-budget", type=float, metavar="SECONDS", help="CPU time for each @explore test (default: 10)"
+    )
+    group.addoption("--palm-replay", metavar="RUN", help="repeat one run of an @explore test, as its failure names it")
+    group.addoption("--palm-debug", action="store_true", help="with --palm-replay, open pdb just before each fault")
+    group.addoption("--palm-seeds", type=int, default=1, metavar="N", help="run palm_sim tests with seeds 0 to N-1")
+    group.addoption("--palm-seed", type=int, metavar="N", help="run simulations and scenarios with this seed only")
     group.addoption(
         "--palm-shrink-for",
         type=int,
         default=SHRINK_S,
         metavar="SECONDS",
-        help=f"how long a broken scenario may be made smaller (default: {SHRINK_S}; 0: not at all)",
+        help=f"time limit for shrinking a broken scenario (default: {SHRINK_S}; 0 switches shrinking off)",
     )
     parser.addini("palm_scenarios", "folders whose scenario files are tests", type="paths", default=[])
+
+
+# -- explore ----------------------------------------------------------------------------------------------------------
+
+
+def _is_explored(item: pytest.Item) -> bool:
+    return isinstance(item, pytest.Function) and getattr(item.obj, "is_explored", False)
+
+
+def pytest_itemcollected(item: pytest.Item) -> None:
+    if isinstance(item, pytest.Function) and _is_explored(item):
+        from palm.testing.explorer import examples
+
+        if examples.is_given_test(item.obj):
+            examples.adjust_settings(item.obj)
+            if blob := (item.config.getoption("--palm-replay") or "").partition("@")[2]:
+                examples.reproduce_example(item.obj, blob)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> Generator[None, object, object]:
+    __tracebackhide__ = True
+    if not _is_explored(pyfuncitem):
+        return (yield)
+    from palm.testing.explorer.pytest_session import PytestSession
+
+    session = pyfuncitem.stash[_EXPLORE_SESSION] = PytestSession(pyfuncitem)
+    with session.activated():
+        return (yield)
+
+
+@pytest.fixture
+def sim(request: pytest.FixtureRequest) -> Iterator[Simulation]:
+    """An empty simulated cluster. In a test with `@explore`, other fixtures get the current run's simulation."""
+    from palm.testing.simulate import Simulation
+
+    session = request.node.stash.get(_EXPLORE_SESSION, None)
+    if session is not None and session.sim is not None:
+        yield session.sim
+        return
+    simulation = Simulation(seed=request.config.getoption("--palm-seed") or 0).__enter__()
+    yield simulation
+    _end_simulations([simulation], request.node)
 
 
 # -- tests that ask for a simulation ----------------------------------------------------------------------------------
@@ -70,12 +115,13 @@ def _seeds(config: pytest.Config, otherwise: Iterable[int]) -> list[int]:
 
 @pytest.fixture
 def palm_sim(request: pytest.FixtureRequest, palm_seed: int) -> Iterator[Callable[..., Simulation]]:
-    """Makes simulated clusters: `palm_sim(Server, name="server", instances=2)`, as `palm.testing.simulate` does, from
-    the seed of this test. They end with it."""
+    """Creates simulated clusters with this test's seed: `palm_sim(Server, name="server", instances=2)`.
+
+    It takes the arguments of `palm.testing.simulate`. The clusters end with the test.
+    """
     from palm.testing.simulate import simulate
 
     made: list[Simulation] = []
-    request.node.stash[_SIMULATIONS] = made
 
     def make(server: Callable[[], object], *, name: str, **options: Any) -> Simulation:
         sim = simulate(server, name=name, seed=palm_seed, **options)
@@ -83,10 +129,17 @@ def palm_sim(request: pytest.FixtureRequest, palm_seed: int) -> Iterator[Callabl
         return sim
 
     yield make
-    # The clients of a world in which a test failed may never end well; its own error is the one to show.
-    kind = AssertionError if request.node.stash.get(_FAILED, False) else None
-    for sim in reversed(made):
-        sim.__exit__(kind, None, None)
+    _end_simulations(made, request.node)
+
+
+def _end_simulations(simulations: list[Simulation], item: pytest.Item) -> None:
+    # After a failure the clients may be unable to close, and the test's own error is the one to show.
+    kind = AssertionError if item.stash.get(_FAILED, False) else None
+    for simulation in reversed(simulations):
+        simulation.__exit__(kind, None, None)
+
+
+# -- reports ----------------------------------------------------------------------------------------------------------
 
 
 @pytest.hookimpl(wrapper=True)
@@ -96,25 +149,31 @@ def pytest_runtest_makereport(
     report = yield
     if call.when != "call":
         return report
-    latest = _forget_latest()
-    if report.failed and not isinstance(item, ScenarioItem):
-        lines = []
-        seed = getattr(getattr(item, "callspec", None), "params", {}).get("palm_seed")
-        if seed is not None:
-            item.stash[_FAILED] = True
-            lines.append(f"replay: pytest {shlex.quote(item.nodeid)} --palm-seed {seed}")
-            for sim in item.stash.get(_SIMULATIONS, []):
-                lines.append(f"simulated {sim.now:.6f} s, trace {sim.trace_hash}")
-        if latest is not None and call.excinfo is not None:
-            lines.append(_write_down(latest, item, call.excinfo.exconly().partition("\n")[0]))
-        if lines:
-            report.sections.append(("palm", "\n".join(lines)))
+    item.stash[_FAILED] = report.failed
+    latest, session = _pop_latest(), item.stash.get(_EXPLORE_SESSION, None)
+    if latest is None or isinstance(item, ScenarioItem):
+        return report
+    from palm.testing import reports
+
+    seed = getattr(getattr(item, "callspec", None), "params", {}).get("palm_seed")
+    lines = []
+    if session is not None:
+        lines = reports.explored_failure(session, item) if report.failed else []
+        if session.exploration is not None and not session.replay:
+            vars(report)["palm_coverage"] = str(session.exploration.coverage)
+        del item.stash[_EXPLORE_SESSION]
+    elif report.failed and call.excinfo is not None:
+        lines = reports.scripted_failure(latest, item, seed, call.excinfo.exconly())
+    elif report.passed and not getattr(getattr(item, "obj", None), "is_hypothesis_test", False):
+        vars(report)["palm_warnings"] = reports.weaknesses(latest)
+    if lines:
+        report.sections.append(("palm", "\n".join(lines)))
     return report
 
 
-def _forget_latest() -> Recorded | None:
-    """What the last simulation of this test was told; the next test begins without."""
-    module = sys.modules.get("palm.testing.recorder")  # a test that never asked for it has none
+def _pop_latest() -> Recorded | None:
+    """Return the record of this test's last simulation, and forget it."""
+    module = sys.modules.get("palm.testing.recorder")
     if module is None:
         return None
     latest: Recorded | None = module.Recorded.latest
@@ -122,19 +181,22 @@ def _forget_latest() -> Recorded | None:
     return latest
 
 
-def _write_down(told: Recorded, item: pytest.Item, error: str) -> str:
-    """What it was told, as a scenario; the line that says where, or why not."""
-    from palm.errors import PalmError
-    from palm.testing.recorder import write_recorded
-
-    root = item.config.rootpath
-    test = re.sub(r"[^a-z0-9]+", "-", item.nodeid.partition("::")[2].lower()).strip("-")
-    name, about = f"{test[:80]}-{told.trace_hash[:8]}", f"What {item.nodeid} did before it failed: {error:.200}"
-    try:
-        file = write_recorded(told, name, about, root / "scenarios" / FOUND)
-    except (PalmError, ValueError, OSError) as why:
-        return f"not written as a scenario: {why}"
-    return f"what it did: palm simulate {shlex.quote(os.path.relpath(file))} --html run.html"
+def pytest_terminal_summary(terminalreporter: Any) -> None:
+    """Print the coverage of explored tests, and the warnings that apply to every seed of another test."""
+    lines, warnings = [], dict[str, list[str]]()
+    for report in [*terminalreporter.stats.get("passed", []), *terminalreporter.stats.get("failed", [])]:
+        if hasattr(report, "palm_coverage"):
+            lines.append(f"{report.nodeid}: {report.palm_coverage}")
+        if hasattr(report, "palm_warnings"):
+            test = re.sub(r"\[seed-\d+\]|seed-\d+-|-seed-\d+", "", report.nodeid)
+            warnings[test] = [one for one in warnings.get(test, report.palm_warnings) if one in report.palm_warnings]
+    weak = [f"warning: {test} proved little: {'; '.join(found)}" for test, found in warnings.items() if found]
+    if len(weak) > MAX_WARNINGS_SHOWN and terminalreporter.verbosity < 1:
+        weak[MAX_WARNINGS_SHOWN:] = [f"({len(weak) - MAX_WARNINGS_SHOWN} more warnings are shown with -v)"]
+    if lines or weak:
+        terminalreporter.write_sep("=", "palm")
+        for line in [*lines, *weak]:
+            terminalreporter.write_line(line)
 
 
 # -- scenario files ---------------------------------------------------------------------------------------------------
@@ -169,17 +231,17 @@ class ScenarioFile(pytest.File):
 
 
 class NotHeld(Exception):
-    """The run came to another verdict than `holds`."""
+    """The verdict of a run was not `holds`."""
 
     def __init__(self, result: Result, found: str) -> None:
         super().__init__(result.verdict.value)
         self.result = result
         self.found = found
-        """What came of making it smaller."""
+        """The outcome of shrinking it."""
 
 
 class ScenarioItem(pytest.Item):
-    """One run. Fails unless everything that the scenario expects holds; inconclusive is no success."""
+    """One run. Fails unless everything that the scenario expects holds; an inconclusive run fails too."""
 
     def __init__(self, *, scenario: Scenario, seed: int, **rest: Any) -> None:
         super().__init__(**rest)

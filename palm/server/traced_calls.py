@@ -15,11 +15,9 @@ from palm.server.nested import Nested
 from palm.sim.cluster import Cluster
 from palm.sim.kernel import NANOSECONDS
 from palm.sim.timeline.functions import FunctionTracer
-from palm.sim.timeline.model import CALL, STORE, Timeline, show
+from palm.sim.timeline.model import CALL, STORE, STORE_NOT_READY, Timeline, show
 from palm.sim.user_code import effects
 from palm.wire.store import read_reply, read_request
-
-STORE_NOT_READY = "not ready, tried again"
 
 
 def record_timeline(cluster: Cluster, *, shuffles_tasks: bool = False) -> Timeline:

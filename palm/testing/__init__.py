@@ -7,6 +7,9 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 from palm.sim.linearizable import Operation, linearizable
+from palm.sim.rollout import Rollout
+from palm.testing.explorer.decorator import explore
+from palm.testing.explorer.session import WeakTestWarning
 from palm.testing.faults import Crash, Cut, Freeze, RegistryDown, befall, inject_faults
 from palm.testing.harness import Harness
 from palm.testing.reduction import check_reduction
@@ -26,9 +29,12 @@ __all__ = [
     "Operation",
     "PalmMachine",
     "RegistryDown",
+    "Rollout",
     "Simulation",
+    "WeakTestWarning",
     "befall",
     "check_reduction",
+    "explore",
     "fault_scripts",
     "inject_faults",
     "ledger_is_exact",

@@ -36,6 +36,7 @@ class FaultControls:
         self.told = Recorded(cluster.world.kernel, cluster.recorder, self.timeline)
         self.is_settled: Callable[[], bool] = lambda: True
         """False while a fault that `explore` injected is in progress."""
+        self.on_server_module: Callable[[ModuleType], None] = lambda module: None
         self._kernel = cluster.world.kernel
         self._lasting: dict[object, Undos] = {}
         self._cuts: dict[Rule, Fault] = {}
@@ -96,8 +97,10 @@ class FaultControls:
         """
 
         def act() -> None:
+            self.told.scheduled -= 1
             action()
 
+        self.told.scheduled += 1
         self._kernel.call_at(round(seconds * NANOSECONDS), act)
 
     def when(self, event: str, action: Callable[[str], object], *, nth: int = 1, who: str | None = None) -> None:
@@ -330,6 +333,7 @@ class FaultControls:
             self._modules[module.__name__] = module
             for one in modules_around([module]):
                 sandbox.adopt(one)
+            self.on_server_module(module)
 
     def _listen(self, listener: Callable[[Entry], None]) -> None:
         self._listeners.append(listener)

@@ -38,7 +38,7 @@ class Crash:
         """Schedule this fault in `sim`."""
 
         def begin() -> None:
-            if self.after_message is None or not _has_last_replica(sim, self.who):
+            if self.after_message is None or not has_last_replica(sim, self.who):
                 sim.crash(self.who)
                 sim.at(sim.now + self.back_after, lambda: sim.restart(self.who))
 
@@ -145,7 +145,7 @@ def _schedule(sim: Simulation, fault: Fault, who: str | None, begin: Callable[[]
     sim.when("handling", on_message, nth=fault.after_message, who=who)
 
 
-def _has_last_replica(sim: Simulation, who: str) -> bool:
+def has_last_replica(sim: Simulation, who: str) -> bool:
     """Whether the instance has the only replica of an in-memory store that its functions use."""
     instance = sim.instance(who)
     others = [one for one in sim.cluster.instances[instance.server] if one is not instance]

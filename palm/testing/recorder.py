@@ -1,18 +1,19 @@
-"""What a test has told a simulated cluster, as a scenario: who was there, what was sent, and what went wrong, when.
+"""Records what a test tells a simulated cluster, and writes it as a scenario file: servers, load and faults.
 
-So the course of a test that failed can be replayed, looked at (`--html`) and given away without the test. What the test
-itself asserts is not in it, and delays are drawn anew: it is the same story, and not the same trace.
+The scenario tells the same story as the test, but its delays are sampled again, so it is not the same trace.
 """
 
 from __future__ import annotations
 
 import re
 import sys
+from bisect import bisect_right
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, Callable, ClassVar
+from typing import Any, Callable, ClassVar, Sequence
 
 from palm.client.jobs import Job
+from palm.core.kinds import kind_named
 from palm.core.message import JobId
 from palm.core.route import RouteText
 from palm.errors import PalmError
@@ -22,7 +23,8 @@ from palm.scenario.scenario import load
 from palm.scenario.script import Step
 from palm.scenario.units import show_duration
 from palm.sim.cluster import ServerSpec
-from palm.sim.kernel import Kernel
+from palm.sim.history import ENDS, EntryKind
+from palm.sim.kernel import FOREVER, Kernel
 from palm.sim.network import Link
 from palm.sim.recorder import Recorder
 from palm.sim.timeline.model import Timeline
@@ -79,7 +81,10 @@ class Recorded:
         """The steps of `Simulation.inject`, as a scenario file has them."""
         self.jobs: list[Sent] = []
         self.named_jobs: dict[str, Sent] = {}
+        self.scheduled = 0
+        """The number of actions of `Simulation.at` whose time has not come."""
         self.seed = kernel.seed
+        self._entries = recorder.entries
         self.timeline = timeline
         self._kernel: Kernel | None = kernel
         self._job_names = recorder.jobs
@@ -88,6 +93,37 @@ class Recorded:
     @property
     def trace_hash(self) -> str:
         return self._trace_hash if self._kernel is None else self._kernel.trace.hexdigest()
+
+    @property
+    def workers(self) -> list[str]:
+        """The instances that can expect work. A leader only hands it out, and a sink gets all of a job on one."""
+        leaders = {one.instance for one in self._entries if one.kind is EntryKind.ELECTED}
+        return [
+            name
+            for spec in self.servers
+            for name in (f"{spec.name}[{index}]" for index in range(len(spec.places)))
+            if not (kind := kind_named(getattr(spec.make, "kind", "RegisteredServer"))).meets
+            and not (kind.parallel and name in leaders)
+        ]
+
+    @property
+    def have_faults_missed(self) -> bool:
+        """Whether the test has faults of its own, and none of them met a message."""
+        faults = [one for one in self.faults if one.server is None]
+        if not (faults or self.scheduled) or self.steps or self.timeline.is_full:
+            return False
+        executions = self.timeline.executions
+        if len({one.message for one in executions}) < len(executions):
+            return False
+        if any(one.kind is EntryKind.REDELIVERED for one in self._entries):
+            return False
+        sent = [one.at for one in self._entries if one.kind is EntryKind.SENT]
+        ended = [one.at for one in self._entries if one.kind in ENDS or one.kind is EntryKind.ABSORBED]
+        for fault in faults:
+            until = fault.until or (FOREVER if fault.do == "cut" else fault.at)
+            if bisect_right(sent, until) > bisect_right(ended, fault.at) and fault.do not in ("crash", "restart"):
+                return False
+        return not any(one.outcome == "killed" for one in executions)
 
     def end(self) -> None:
         """Stop recording, because the simulation is over."""
@@ -161,16 +197,20 @@ def _bytes_of(payload: Any) -> list[bytes]:
         return []
 
 
-def write_recorded(told: Recorded, name: str, about: str, folder: Path) -> Path:
-    """Write it as `name`.yaml, and the messages to a file beside it, which pytest does not take for tests.
+def write_recorded(told: Recorded, name: str, about: str, folder: Path, test: Sequence[str] = ()) -> Path:
+    """Write the scenario to `name`.yaml, and its messages to a Python file beside it.
 
-    ValueError or ScenarioError where it cannot be said: then nothing is left of it.
+    `test` holds the arguments with which pytest runs the test again. The scenario then has a check that does so.
+    Raises ValueError or ScenarioError, and leaves no file, if a scenario cannot express what the test did.
     """
     file, messages = folder / f"{name}.yaml", folder / f"messages_of_{name.replace('-', '_')}.py"
     jobs = [one for one in told.jobs if one.payloads]
     tree = _tree(told, jobs, name, about, messages.name, folder)
     folder.mkdir(parents=True, exist_ok=True)
-    messages.write_text(_messages(jobs, file.name), encoding="utf-8")
+    if test:
+        tree["expect"]["finally"].append({"check": "custom", "run": quoted(f"{messages.name}:original_test")})
+    check = _ORIGINAL_TEST.format(list(test)) if test else ""
+    messages.write_text(_messages(jobs, file.name) + check, encoding="utf-8")
     file.write_text(_HEADER + write(tree), encoding="utf-8")
     try:
         load(file)
@@ -182,8 +222,18 @@ def write_recorded(told: Recorded, name: str, about: str, folder: Path) -> Path:
 
 
 _HEADER = """\
-# What a test that failed had told the simulator, up to then. What the test asserts is not in here: it can be said under
-# `expect`. Look at it with `palm simulate FILE --html run.html`.
+# The cluster, load and faults of a failed test. To see the messages, run `palm simulate FILE --html run.html`.
+# The check `original_test` runs the test itself. To use this file without the test, replace that check with your own.
+"""
+
+_ORIGINAL_TEST = """
+
+def original_test(history):
+    from pathlib import Path
+
+    from palm.testing.rerun import rerun_test
+
+    return rerun_test(Path(__file__).resolve().parents[2], {!r})
 """
 
 

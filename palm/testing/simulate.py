@@ -93,8 +93,8 @@ class Simulation(OutsideServices):
                 swallowed = self._swallowed()
         finally:
             self.told.end()
-            self.cluster.world.close()
-            self._stack.close()
+            with self._stack:
+                self.cluster.world.close()
         if swallowed:
             lines = "".join(f"\n  {one}" for one in swallowed)
             raise HarnessError(f"user code was refused this, and went on as it would not on real processes:{lines}")

@@ -59,7 +59,16 @@ class FunctionTracer:
         job, stage, sequence = (message.header.job, message.header.stage, message.sequence) if message else (None, 0, 0)
         identity = (job, stage, sequence, function, payload)
         execution = Execution(
-            identity, job, int(sequence), instance, function, version, payload, self._kernel.now, line
+            identity,
+            job,
+            int(sequence),
+            instance,
+            function,
+            version,
+            payload,
+            self._kernel.now,
+            line,
+            len(payloads) == 2,
         )
         self._timeline.begin(execution, process, message)
         return execution

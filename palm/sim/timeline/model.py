@@ -9,6 +9,7 @@ from collections import Counter
 from collections.abc import Callable, Hashable
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import count
 
 from palm.sim.user_code.effects import Effect, Fault, Phase, Process
 from palm.sim.user_code.origin import Message, SourceLine
@@ -20,6 +21,8 @@ MAX_SHOWN_CHARACTERS = 60
 
 # The kinds of step that PALM reports itself. Other kinds, such as `sqlite` and `http`, come from the sandbox.
 SEND, START, RETURN, AWAIT, STORE, CALL = "send", "start", "return", "await", "store", "call"
+STORE_NOT_READY = "not ready"
+"""The outcome of a store operation that PALM will repeat by itself."""
 EVENT = "event"
 """Something that happened to the cluster, such as a crash, and not a step of user code."""
 
@@ -52,6 +55,7 @@ class Execution:
     payload: str
     began_ns: int
     line: SourceLine | None = None
+    is_reduction: bool = False
     ended_ns: int | None = None
     outcome: str = ""
     result: str = ""
@@ -73,6 +77,7 @@ class Step:
         index: Its position in the timeline.
         number: Its position among the steps of its kind, from 1. Kind and number identify it in a replay.
         is_done: False if its process died before it had finished.
+        done_index: Orders its end among the starts (`index`) and the ends of other steps.
         is_fault: Whether the event is a fault.
     """
 
@@ -87,6 +92,7 @@ class Step:
     execution: Execution | None = None
     outcome: str = ""
     is_done: bool = False
+    done_index: float = 0
     is_fault: bool = False
 
 
@@ -102,6 +108,7 @@ class Timeline:
         self.running: dict[Execution, Process] = {}
         self.injector: Injector | None = None
         self._now: Callable[[], int] = lambda: world.kernel.now
+        self._finishes = count(1)
         self._counts = Counter[str]()
         self._latest: dict[Hashable, Execution] = {}
         self._open: dict[Effect, Step] = {}
@@ -164,6 +171,7 @@ class Timeline:
         step = self._open.pop(effect, None)
         if step is not None:
             step.outcome, step.is_done = effect.outcome, True
+            step.done_index = len(self.steps) - 1 + next(self._finishes) / (MAX_STEPS + 1)
             if step.execution is not None:
                 step.execution.open_effects -= 1
         return step

@@ -9,7 +9,8 @@ from __future__ import annotations
 
 import ast
 import copy
-from collections.abc import Iterator, MutableMapping, MutableSequence, MutableSet
+from collections.abc import Container, Iterator, MutableMapping, MutableSequence, MutableSet
+from functools import lru_cache
 from pathlib import Path
 from types import ModuleType
 from typing import Any
@@ -32,9 +33,10 @@ class Apart:
         """By process, in the order of the holders."""
         self._present: object = None
 
-    def watch(self, module: ModuleType) -> None:
-        """From now on each process has its own."""
-        for holder, names in _changing(module):
+    def watch(self, module: ModuleType, only: Container[str] | None = None) -> None:
+        """Give each process its own copy of the module's variables, or of those named in `only`."""
+        for holder, changing in _changing(module):
+            names = {name: value for name, value in changing.items() if only is None or name in only}
             try:
                 loaded = copy.deepcopy(names)
             except Exception:  # whatever cannot be copied is shared
@@ -59,13 +61,18 @@ class Apart:
         self._present = process
 
 
+@lru_cache(maxsize=64)
+def _rebound_names(source: bytes) -> frozenset[str]:
+    nodes = ast.walk(ast.parse(source))
+    return frozenset(name for node in nodes if isinstance(node, ast.Global) for name in node.names)
+
+
 def _changing(module: ModuleType) -> Iterator[tuple[ModuleType | type, Names]]:
     """Where something can be changed in place, or is rebound by functions; and that."""
     try:
-        tree = ast.parse(Path(module.__file__ or "").read_bytes())
+        rebound = _rebound_names(Path(module.__file__ or "").read_bytes())
     except (OSError, SyntaxError, ValueError):
         return
-    rebound = {name for node in ast.walk(tree) if isinstance(node, ast.Global) for name in node.names}
     classes = [one for one in vars(module).values() if isinstance(one, type) and one.__module__ == module.__name__]
     holders: list[ModuleType | type] = [module, *classes]
     for holder in holders:

@@ -24,7 +24,7 @@ import threading
 import time
 import typing
 import uuid
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Container, Iterable, Iterator
 from contextlib import contextmanager
 from datetime import date as _RealDate
 from datetime import datetime as _RealDatetime
@@ -92,9 +92,9 @@ def installed(modules: Iterable[ModuleType] = ()) -> Iterator[None]:
             _uninstall()
 
 
-def keep_apart(module: ModuleType) -> None:
+def keep_apart(module: ModuleType, only: Container[str] | None = None) -> None:
     """What it keeps is each process's own, until the last `installed` ends."""
-    _apart.watch(module)
+    _apart.watch(module, only)
 
 
 def at_end(undo: Callable[[], object]) -> None:

@@ -1,0 +1,193 @@
+"""The `explore` decorator."""
+
+from __future__ import annotations
+
+import inspect
+import sys
+import warnings
+from collections.abc import Callable, Collection, Mapping
+from functools import partial, wraps
+from typing import Any, overload
+
+from palm.errors import BadRequest, did_you_mean
+from palm.testing.explorer import examples
+from palm.testing.explorer.exploration import Exploration, Failure, Options
+from palm.testing.explorer.module_state import ModuleState
+from palm.testing.explorer.plan import FAULTS, Plan
+from palm.testing.explorer.runner import Runner
+from palm.testing.explorer.session import Session, WeakTestWarning
+from palm.testing.simulate import Simulation
+
+Test = Callable[..., Any]
+
+
+@overload
+def explore(test: Test, /) -> Callable[..., None]: ...
+
+
+@overload
+def explore(
+    *,
+    budget_s: float = 10.0,
+    faults: Collection[str] = FAULTS,
+    pairs: bool = True,
+    pause_s: float = 8.0,
+    seed: int = 0,
+    registry: Mapping[str, Any] | None = None,
+    can_be_secure: bool = False,
+) -> Callable[[Test], Callable[..., None]]: ...
+
+
+def explore(
+    test: Test | None = None,
+    /,
+    *,
+    budget_s: float = 10.0,
+    faults: Collection[str] = FAULTS,
+    pairs: bool = True,
+    pause_s: float = 8.0,
+    seed: int = 0,
+    registry: Mapping[str, Any] | None = None,
+    can_be_secure: bool = False,
+) -> Any:
+    """Run a test many times, with a fault at each point where its servers do something.
+
+    The test gets a new `Simulation` as its argument `sim` in every run. The first run has no faults, and records the
+    commits, requests, file writes, store operations, calls and awaits of the servers. Later runs inject one fault at
+    one of those steps, or use other timings. Pairs of faults follow while the budget lasts. The first failure is raised
+    with an explanation and a command that replays it.
+
+    Each run starts with fresh function-scoped fixtures and the original `os.environ`. A run does not count as a failure
+    if it ends because the fault reached the caller as an error, such as `HandlerFailed` for a refused connection.
+
+    Args:
+        test: The test function, which may be `async`. Omit it to pass options: `@explore(budget_s=60)`.
+        budget_s: The CPU time to spend. With Hypothesis's `@given`, the examples share it.
+        faults: The kinds of fault to inject. The default is all of `kill`, `duplicate`, `pause`, `delay`, `reorder`,
+            `slow`, `refuse` and `lose-reply`.
+        pairs: Whether to go on to pairs of faults. Without them, the test ends once every point has been tried.
+        pause_s: The length of a pause and of a slow request. The default outlasts PALM's lease of 5 s.
+        seed: The seed of the first run.
+        registry: Passed to `Simulation`.
+        can_be_secure: Passed to `Simulation`.
+
+    Returns:
+        An ordinary test function without the argument `sim`.
+
+    Raises:
+        BadRequest: If a fault is unknown, or a time is not positive.
+
+    Example:
+        @explore
+        def test_no_points_are_lost(sim):
+            sim.serve(Points, name="points", instances=2)
+            client = sim.client()
+            list(client.map([1, 2, 3], "points.earn"))
+            assert client.call("points.total", "", returns=int) == 6
+    """
+    for fault in [faults] if isinstance(faults, str) else faults:
+        if fault not in FAULTS:
+            raise BadRequest(f"no fault {fault!r}{did_you_mean(fault, FAULTS)}; there are {', '.join(FAULTS)}")
+    if not (budget_s > 0 and pause_s > 0):
+        raise BadRequest(f"budget_s and pause_s must be above 0, not {budget_s!r} and {pause_s!r}")
+    if test is not None and not callable(test):
+        raise BadRequest(f"explore takes its options by name, as in explore(budget_s={test!r})")
+    chosen = {faults} if isinstance(faults, str) else set(faults)
+    options = Options(budget_s=budget_s, seed=seed, faults=chosen, pairs=pairs, pause_s=pause_s)
+    decorate = partial(_decorate, options=options, sim_options={"registry": registry, "can_be_secure": can_be_secure})
+    return decorate if test is None else decorate(test)
+
+
+def _decorate(test: Any, options: Options, sim_options: Mapping[str, Any]) -> Callable[..., None]:
+    signature = inspect.signature(test)
+    if examples.is_given_test(test):
+        wrapper = _around_given(test, options, sim_options)
+    else:
+        wrapper = _around_function(test, options, sim_options)
+        examples.adjust_settings(wrapper)  # in case `@given` comes next
+    parameters = [one for one in signature.parameters.values() if one.name != "sim"]
+    vars(wrapper).update(__signature__=signature.replace(parameters=parameters), is_explored=True)
+    return wrapper
+
+
+def _around_given(test: Any, options: Options, sim_options: Mapping[str, Any]) -> Callable[..., None]:
+    """Hypothesis stays on the outside, so that each example is explored."""
+    test.hypothesis.inner_test = _around_function(test.hypothesis.inner_test, options, sim_options, has_sim=True)
+    placeholder = {"sim": None} if "sim" in inspect.signature(test).parameters else {}
+
+    @wraps(test)
+    def run(*args: Any, **kwargs: Any) -> None:
+        __tracebackhide__ = True
+        examples.copy_settings(run, test)
+        examples.adjust_settings(test)
+        test(*args, **kwargs, **placeholder)
+
+    return run
+
+
+def _around_function(
+    test: Test, options: Options, sim_options: Mapping[str, Any], *, has_sim: bool = False
+) -> Callable[..., None]:
+    signature = inspect.signature(test)
+    outer = signature.replace(parameters=[one for one in signature.parameters.values() if has_sim or one.name != "sim"])
+    own_session = Session()
+
+    @wraps(test)
+    def run(*args: Any, **kwargs: Any) -> None:
+        __tracebackhide__ = True
+        arguments = _by_name(outer.bind(*args, **kwargs))
+
+        def body(sim: Simulation, fixtures: Mapping[str, Any]) -> None:
+            __tracebackhide__ = True
+            fresh = {name: fixtures.get(name, value) for name, value in arguments.items()}
+            result = test(**{**fresh, **({"sim": sim} if "sim" in signature.parameters else {})})
+            if inspect.iscoroutine(result):
+                sim.complete(result)
+
+        session = Session.current or (own_session if examples.example_count() else Session())
+        session.before_runs()
+        runner = Runner(body, session.fixtures, ModuleState(sys.modules.get(test.__module__)), sim_options)
+        _explore(runner, options, session, arguments)
+
+    return run
+
+
+def _by_name(bound: inspect.BoundArguments) -> dict[str, Any]:
+    named: dict[str, Any] = {}
+    for name, value in bound.arguments.items():
+        named |= value if bound.signature.parameters[name].kind is inspect.Parameter.VAR_KEYWORD else {name: value}
+    return named
+
+
+def _explore(runner: Runner, options: Options, session: Session, arguments: Mapping[str, Any]) -> None:
+    __tracebackhide__ = True
+    example_count = examples.example_count()
+    if session.exploration is None or example_count is None:
+        session.exploration = Exploration(session.override(options))
+    exploration, blob = session.exploration, examples.current_example() if example_count else ""
+    example = blob or repr(arguments) if example_count else None
+    if session.replay or example in session.failed_examples:
+        plan = Plan.parse(session.replay.partition("@")[0]) if session.replay else session.failed_examples[example]
+        failure, is_complete = exploration.replay(runner, plan, session.on_fault)
+        if not is_complete and failure is None:
+            text = f"the replay did not reach all faults of {plan}, because the code now takes other steps"
+            warnings.warn(text, WeakTestWarning, stacklevel=3)
+    else:
+        failure = exploration.search(runner, exploration.options.budget_s / (example_count or 1))
+    if failure is not None:
+        if example is not None:
+            session.failed_examples[example] = failure.plan
+        session.failure, session.replay_token = failure, f"{failure.plan}@{blob}" if blob else str(failure.plan)
+        failure.error.add_note(_note(failure, session))
+        raise failure.error
+    if example_count is None and not session.replay:
+        session.on_passed()
+
+
+def _note(failure: Failure, session: Session) -> str:
+    plan = failure.plan
+    lines = [""] if plan.points else ["", f"explore injected no fault in this run (seed {plan.seed})."]
+    lines += [failure.explanation.as_text(), ""]
+    if not failure.repeats:
+        lines.append("The test passed when this run was repeated, so it depends on something outside the simulation.")
+    return "\n".join([*lines, f"replay: {session.replay_command()}"])

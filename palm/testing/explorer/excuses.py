@@ -1,0 +1,83 @@
+"""Decides whether a test ended with an error that a correct server may also produce under the injected faults.
+
+If the bank refuses a connection, a correct server may fail that message. The caller gets `HandlerFailed`, knows about
+it, and can retry. Such a run ends before the test's assertion and proves nothing, but it has not found a bug either.
+A failed assertion is never excused.
+"""
+
+from __future__ import annotations
+
+from palm import errors
+from palm.sim.kernel import NANOSECONDS
+from palm.sim.timeline.functions import causes
+from palm.sim.timeline.model import Execution
+from palm.testing.explorer.injector import Hang, Injected
+from palm.testing.explorer.plan import LONG_FAULTS
+from palm.testing.simulate import Simulation
+
+RECOVERY_NS = 30 * NANOSECONDS
+"""A timeout that expires later than this after the last fault is not caused by that fault alone."""
+
+_DOCUMENTED = (errors.FateUnknown, errors.DeadLettered)
+"""PALM's documented answers to a crash, for at-most-once jobs and for a message that has met three crashes."""
+_TIMEOUTS = (errors.WaitTimeout, errors.DeadlineExpired, errors.StoreUnavailable, errors.RegistryUnavailable)
+_PALM_ERROR_NAMES = frozenset(kind.__name__ for kind in (*_DOCUMENTED, *_TIMEOUTS))
+
+
+def is_excused(error: BaseException, sim: Simulation, faults: list[Injected]) -> bool:
+    """Judge the exception that ended a test. This may run the simulation further."""
+    if not faults or not isinstance(error, Exception) or isinstance(error, AssertionError | Hang):
+        return False
+    for cause in causes(error):
+        if isinstance(cause, _DOCUMENTED):
+            return True
+        if isinstance(cause, errors.HandlerFailed):
+            return _is_failure_excused(cause, sim, faults)
+        if isinstance(cause, (*_TIMEOUTS, TimeoutError)):
+            return _recovers(sim, faults)
+    return False
+
+
+def _is_failure_excused(failure: errors.HandlerFailed, sim: Simulation, faults: list[Injected]) -> bool:
+    raised = [one for one in sim.timeline.executions if one.outcome == "raised"]
+    # A function that passes on the failure of another function is judged by the original one.
+    kind_matters = failure.kind != errors.HandlerFailed.__name__
+    candidates = [one for one in raised if failure.kind == one.error_types[0] or not kind_matters]
+    candidates += raised if any(errors.HandlerFailed.__name__ in one.error_types for one in candidates) else []
+    if not candidates:  # PALM itself failed the message, for the function's `timeout`
+        return "Timeout" in failure.kind and _recovers(sim, faults)
+    return any(_may_raise(execution, fault) for execution in candidates for fault in faults)
+
+
+def _may_raise(execution: Execution, fault: Injected) -> bool:
+    ended_ns, name = execution.ended_ns or 0, fault.point.fault
+    if ended_ns < fault.event.at_ns:
+        return False
+    is_hit = execution is fault.step.execution
+    if name == "refuse" and is_hit:
+        return True
+    if name in LONG_FAULTS and (is_hit or execution.began_ns <= _over_at(fault)):
+        return True  # it was the slow party, gave up waiting for it, or collided with it
+    if ended_ns > _over_at(fault) + RECOVERY_NS:
+        return False
+    is_timeout = any("Timeout" in kind for kind in execution.error_types) or "is locked" in execution.result
+    return bool(_PALM_ERROR_NAMES.intersection(execution.error_types)) or (name == "delay" and is_timeout)
+
+
+def _over_at(fault: Injected) -> int:
+    execution = fault.step.execution
+    return max(fault.until_ns, 0 if execution is None else execution.ended_ns or execution.steps[-1].at_ns)
+
+
+def _recovers(sim: Simulation, faults: list[Injected]) -> bool:
+    """Whether a timeout expired during the faults, and the functions that were running then finish normally."""
+    kernel, running = sim.cluster.world.kernel, list(sim.timeline.running)
+    is_still_hit = any(one.point.fault in LONG_FAULTS and one.step.execution in running for one in faults)
+    if not is_still_hit and kernel.now > max(map(_over_at, faults)) + RECOVERY_NS:
+        return False
+    try:
+        kernel.run_until(lambda: all(one.outcome for one in running))
+    except Hang:
+        return False
+    failed = [one for one in running if one.outcome == "raised" and "CancelledError" not in one.error_types]
+    return all(any(_may_raise(one, fault) for fault in faults) for one in failed)

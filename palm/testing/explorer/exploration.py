@@ -1,0 +1,172 @@
+"""Explores one test: the run without faults, the search, and the report of a failure."""
+
+from __future__ import annotations
+
+import gc
+import sys
+import time
+from collections.abc import Callable, Collection, Hashable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+
+from palm.errors import HarnessError
+from palm.sim.timeline.explain import Explanation, explain, have_versions_met, idle_instances
+from palm.sim.timeline.model import Step
+from palm.testing.explorer.injector import Limits
+from palm.testing.explorer.plan import Plan
+from palm.testing.explorer.runner import Run, Runner
+from palm.testing.explorer.search import Coverage, Search, longest_function_ns
+from palm.testing.explorer.wording import describe_faults
+
+MIN_RUNS = 3
+"""Even the smallest budget tries this many runs after the first."""
+MAX_RUNS_WHILE_SHRINKING = 6
+MIN_HANG_CPU_S = 10.0
+GC_THRESHOLDS = (200_000, 20, 20)
+RUNS_PER_COLLECTION = 10
+"""Garbage is collected between runs, and only the young generations. Full collections took an eighth of the time."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Options:
+    budget_s: float
+    seed: int
+    faults: Collection[str]
+    pairs: bool
+    pause_s: float
+
+
+@dataclass(frozen=True, slots=True)
+class Failure:
+    """A failed run. `repeats` is False if the same plan passed when it was run again."""
+
+    plan: Plan
+    error: BaseException
+    explanation: Explanation
+    repeats: bool = True
+
+
+@dataclass(slots=True)
+class Exploration:
+    """The state of one test. Under Hypothesis it is shared by all examples."""
+
+    options: Options
+    coverage: Coverage = field(default_factory=Coverage)
+    failed_group: Hashable | None = None
+    """The group of points in which a failure was found. Only that group is searched while Hypothesis shrinks."""
+    _idle: set[str] | None = None
+    _has_unmet_upgrade: bool | None = None
+    _has_executions: bool = False
+
+    def search(self, runner: Runner, budget_s: float) -> Failure | None:
+        """Run the test until it fails, no plan is left, or the budget is spent."""
+        __tracebackhide__ = True
+        options, began_s, is_shrinking = self.options, time.process_time(), self.failed_group is not None
+        collecting = gc.get_threshold()
+        gc.set_threshold(*GC_THRESHOLDS)
+        try:
+            baseline = self._run(runner, Plan(options.seed), self._first_limits)
+            if baseline.error is not None:
+                self.failed_group = "no fault"
+                return Failure(baseline.plan, baseline.error, explain(baseline.timeline))
+            self._note_work(baseline)
+            limits = self._limits_after(baseline)
+            search = Search(baseline, self.coverage, options.faults, round(1000 * options.pause_s), options.pairs)
+            if is_shrinking:
+                search.keep_only(self.failed_group)
+            runs = 0
+            while not (is_shrinking and runs >= MAX_RUNS_WHILE_SHRINKING):
+                spent_share = (time.process_time() - began_s) / budget_s
+                candidate = search.pop(spent_share) if spent_share < 1 or runs < MIN_RUNS else None
+                if candidate is None:
+                    break
+                run, runs = self._run(runner, candidate.plan, limits), runs + 1
+                search.learn(candidate, run)
+                if run.has_failed:
+                    self.failed_group = candidate.group
+                    return self._confirm(runner, run)
+                if not run.plan.points:
+                    self._note_work(run)
+            return None
+        finally:
+            gc.set_threshold(*collecting)
+            self.coverage.cpu_s += time.process_time() - began_s
+
+    def replay(
+        self, runner: Runner, plan: Plan, on_fault: Callable[[Step], None] | None = None
+    ) -> tuple[Failure | None, bool]:
+        """Run one plan. Returns its failure, if any, and whether all of its faults were injected."""
+        __tracebackhide__ = True
+        reference = None
+        if plan.points:
+            with _breakpoints_disabled():
+                reference = self._run(runner, Plan(plan.seed), self._first_limits)
+        run = self._run(runner, plan, self._limits_after(reference) if reference else self._first_limits, on_fault)
+        return self._failure(run, reference) if run.has_failed else None, len(run.injected) == len(plan.points)
+
+    def warnings(self) -> list[str]:
+        """Return the reasons why a passing test may have proved little."""
+        coverage = self.coverage
+        if not self._has_executions:
+            return ["no server function ran, so there was nothing to explore"]
+        found = []
+        if self._idle:
+            names = ", ".join(sorted(self._idle))
+            found.append(f"{names} got no work in any run without faults: send more messages, or send them at once")
+        if not coverage.messages_hit:
+            found.append("no fault touched a message")
+        elif coverage.excused.total() > coverage.runs / 2:
+            found.append("most runs ended with an error before the test's assertion")
+        if self._has_unmet_upgrade:
+            found.append("the old and the new version never both handled messages: send more of them after sim.upgrade")
+        return found
+
+    def _confirm(self, runner: Runner, failed: Run) -> Failure:
+        """Check that the failure is due to its plan, and run that plan last, so that its output is shown."""
+        __tracebackhide__ = True
+        baseline = self._run(runner, Plan(self.options.seed), self._first_limits)
+        if baseline.error is not None:
+            raise HarnessError(
+                "this test passes the first time and fails when it is run again without faults, so something survives "
+                "from one run to the next. Create fakes and other state inside the test or in a function-scoped "
+                "fixture, and put files in sim.folder."
+            ) from baseline.error
+        is_same_seed = failed.plan.seed == baseline.plan.seed or not failed.plan.points
+        reference = baseline if is_same_seed else self._run(runner, Plan(failed.plan.seed), self._first_limits)
+        again = self._run(runner, failed.plan, self._limits_after(reference))
+        return self._failure(again if again.has_failed else failed, reference, repeats=again.has_failed)
+
+    def _failure(self, run: Run, reference: Run | None, *, repeats: bool = True) -> Failure:
+        assert run.error is not None, "only a failed run is explained"
+        usual = (reference or run).timeline
+        describe_faults(run.injected, usual)
+        return Failure(run.plan, run.error, explain(run.timeline, usual if run.injected else None), repeats)
+
+    def _run(self, runner: Runner, plan: Plan, limits: Limits, on_fault: Callable[[Step], None] | None = None) -> Run:
+        __tracebackhide__ = True
+        self.coverage.runs += 1
+        gc.collect(0 if self.coverage.runs % RUNS_PER_COLLECTION else 1)
+        return runner.run(plan, limits, on_fault)
+
+    def _note_work(self, run: Run) -> None:
+        idle = idle_instances(run.timeline, run.instances)
+        self._idle = idle if self._idle is None else self._idle & idle
+        self._has_executions |= bool(run.timeline.executions)
+        if run.has_upgrade and self._has_unmet_upgrade is not False:
+            self._has_unmet_upgrade = not have_versions_met(run.timeline)
+
+    @property
+    def _first_limits(self) -> Limits:
+        return Limits(max(MIN_HANG_CPU_S, self.options.budget_s))
+
+    def _limits_after(self, baseline: Run) -> Limits:
+        return Limits(self._first_limits.cpu_s, longest_function_ns(baseline), baseline.duration_ns)
+
+
+@contextmanager
+def _breakpoints_disabled() -> Iterator[None]:
+    hook, sys.breakpointhook = sys.breakpointhook, lambda *args, **named: None
+    try:
+        yield
+    finally:
+        sys.breakpointhook = hook

@@ -1,0 +1,198 @@
+"""Injects the faults of a plan into one simulation, and notes every point at which another fault could go."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Hashable
+from dataclasses import dataclass
+from functools import partial
+from typing import NamedTuple
+
+from palm.errors import HarnessError
+from palm.sim.cluster import SimInstance
+from palm.sim.kernel import NANOSECONDS
+from palm.sim.network import Ends, Lose
+from palm.sim.timeline.explain import cite
+from palm.sim.timeline.model import CALL, RETURN, SEND, STORE, Execution, Step
+from palm.sim.user_code import effects
+from palm.sim.user_code.effects import Effect, Phase
+from palm.testing.explorer.plan import Plan, Point
+from palm.testing.faults import has_last_replica
+from palm.testing.simulate import Simulation
+
+MILLISECONDS = 1_000_000
+RESTART_AFTER_NS = NANOSECONDS
+HTTP_RESET_AFTER_NS = 35 * NANOSECONDS
+"""A lost HTTP reply outlasts the usual client timeouts, which go up to 30 s."""
+BACKGROUND_RECOVERY_NS = 10 * NANOSECONDS
+"""Nobody waits for a background task, so the test is held back for this long while the task recovers."""
+MAX_SETTLE_NS = 5 * NANOSECONDS
+"""How long, beyond the usual duration of a function, the test is held back for functions that a fault has delayed."""
+SEND_GAP_NS = 20 * MILLISECONDS
+"""Separates a message from its neighbours, so that it travels in a frame of its own."""
+WATCHDOG_INTERVAL_NS = 20 * NANOSECONDS
+HANG_AFTER_NS = 120 * NANOSECONDS
+
+
+class Hang(HarnessError):
+    """A function has run for much longer than it does without faults."""
+
+
+class Opportunity(NamedTuple):
+    """A moment of a run at which a fault could be injected. `site` is equal for all passes through the same code."""
+
+    step: Step
+    phase: Phase
+    site: Hashable
+
+
+@dataclass(slots=True)
+class Injected:
+    """A fault that has been injected. `event` is its entry in the timeline."""
+
+    point: Point
+    step: Step
+    event: Step
+    until_ns: int
+    instance: SimInstance | None
+
+
+@dataclass(frozen=True, slots=True)
+class Limits:
+    """When to give a run up. The run without faults has only `cpu_s`, because nothing is known about the test yet."""
+
+    cpu_s: float
+    longest_function_ns: int | None = None
+    run_ns: int = 0
+
+
+class Injector:
+    def __init__(self, sim: Simulation, plan: Plan, limits: Limits, on_fault: Callable[[Step], None] | None) -> None:
+        self.injected: list[Injected] = []
+        self.opportunities: list[Opportunity] = []
+        """Those after the last injected fault."""
+        self._sim = sim
+        self._kernel = sim.cluster.world.kernel
+        self._limits = limits
+        self._on_fault = on_fault
+        self._waiting = {(point.kind, point.number, point.phase): point for point in plan.points}
+        self._unsettled: list[Injected] = []
+        self._reordered: Step | None = None
+        self._began_cpu_s = time.process_time()
+        sim.timeline.injector = self._on_step
+        sim.is_settled = self._is_settled
+        self._watch()
+
+    def disarm(self) -> None:
+        """Inject nothing more, because the test's body has ended."""
+        self._sim.timeline.injector = None
+
+    def _on_step(self, step: Step, phase: Phase, effect: Effect) -> effects.Fault | None:
+        if step is self._reordered and phase == "after":
+            return effects.Delay(SEND_GAP_NS)
+        instance = self._instance_of(step)
+        if instance is None and step.kind != SEND:
+            return None
+        point = self._waiting.pop((step.kind, step.number, phase), None)
+        if point is None:
+            execution = step.execution
+            verb = step.description.partition(" ")[0]  # one line can both INSERT and COMMIT
+            site = step.kind, phase, step.source, verb, execution and (execution.function, execution.version)
+            self.opportunities.append(Opportunity(step, phase, site))
+            return None
+        if point.fault in ("kill", "duplicate") and has_last_replica(self._sim, step.instance):
+            return None
+        self.opportunities.clear()
+        if self._on_fault is not None:
+            self._on_fault(step)
+        return self._inject(point, step, effect, instance)
+
+    def _instance_of(self, step: Step) -> SimInstance | None:
+        """Return the instance that performs a step. None for the test's own code, and for an instance's start-up."""
+        for instance in self._sim.cluster.instances.get(step.instance.partition("[")[0], ()):
+            if instance.name == step.instance and (
+                step.execution is not None or self._sim.cluster.is_serving(instance)
+            ):
+                return instance
+        return None
+
+    def _inject(self, point: Point, step: Step, effect: Effect, instance: SimInstance | None) -> effects.Fault | None:
+        now, duration_ns = self._kernel.now, point.duration_ms * MILLISECONDS
+        event = self._sim.timeline.note(point.fault, instance=step.instance, is_fault=True)
+        event.execution = step.execution
+        injected = Injected(point, step, event, now + duration_ns, instance)
+        self.injected.append(injected)
+        self._unsettled.append(injected)
+        fault: effects.Delay | effects.Refuse | effects.LoseReply | None = None
+        match point.fault:
+            case "kill" | "duplicate" if instance is not None:
+                injected.until_ns = now + RESTART_AFTER_NS
+                self._kernel.call_at(injected.until_ns, partial(self._restart, instance, instance.host))
+                self._sim.cluster.crash(instance)
+            case "pause" if instance is not None and instance.host is not None:
+                instance.host.freeze()
+                self._kernel.call_at(injected.until_ns, instance.host.thaw)
+            case "delay" | "slow":
+                fault = effects.Delay(duration_ns)
+            case "refuse":
+                fault = effects.Refuse()
+            case "lose-reply":
+                fault = effects.LoseReply(max(duration_ns, HTTP_RESET_AFTER_NS if step.kind == "http" else 0))
+            case "reorder":
+                self._reordered, fault = step, effects.Delay(SEND_GAP_NS)
+                self._kernel.call_at(now + SEND_GAP_NS - 1, partial(self._lose_frames, effect.process.place))
+        if step.kind in (STORE, CALL):
+            effect.fault = fault  # applied by `palm.server.traced_calls`, which does not block the event loop
+            return None
+        return fault
+
+    def _restart(self, instance: SimInstance, killed: object) -> None:
+        is_wanted = instance.index < self._sim.cluster.sizes[instance.server]
+        if instance.host is killed and is_wanted:
+            self._sim.timeline.note(f"`{instance.name}` was restarted", instance=instance.name)
+            self._sim.cluster.start(instance)
+
+    def _lose_frames(self, client_place: str) -> None:
+        network = self._sim.cluster.world.network
+        for place in dict.fromkeys(one.place for group in self._sim.cluster.instances.values() for one in group):
+            rule = network.lay(Ends(client_place, place), Lose(1.0))
+            self._kernel.call_at(self._kernel.now + SEND_GAP_NS // 2, partial(network.lift, rule))
+
+    # -- holding the test back ----------------------------------------------------------------------------------------
+
+    def _is_settled(self) -> bool:
+        while self._unsettled and self._is_over(self._unsettled[-1]):
+            self._unsettled.pop()
+        return not self._unsettled
+
+    def _is_over(self, injected: Injected) -> bool:
+        execution, instance = injected.step.execution, injected.instance
+        since_ns = self._kernel.now - injected.until_ns
+        if instance is None:
+            return True
+        if since_ns <= (BACKGROUND_RECOVERY_NS if _is_in_background(injected.step, execution) else SEND_GAP_NS):
+            return False
+        if since_ns > MAX_SETTLE_NS + 3 * (self._limits.longest_function_ns or 0):
+            return True
+        is_starting = instance.is_up and not self._sim.cluster.is_serving(instance)
+        return not is_starting and not any(one.instance == instance.name for one in self._sim.timeline.running)
+
+    def _watch(self) -> None:
+        limits, now = self._limits, self._kernel.now
+        allowed_ns = HANG_AFTER_NS + 3 * limits.run_ns
+        may_give_up = limits.longest_function_ns is not None or time.process_time() - self._began_cpu_s > limits.cpu_s
+        for one in self._sim.timeline.running if may_give_up else ():
+            if now - one.began_ns > allowed_ns:
+                where = f"; its last step was {cite(one.steps[-1])}" if one.steps else ""
+                raise Hang(
+                    f"{one.function} has been running for {(now - one.began_ns) / NANOSECONDS:.0f} simulated seconds "
+                    f"with `{one.payload}` on {one.instance}{where}"
+                )
+        self._kernel.call_at(now + WATCHDOG_INTERVAL_NS, self._watch)
+
+
+def _is_in_background(step: Step, execution: Execution | None) -> bool:
+    """Whether a step belongs to a hook, or to a task or thread that has outlived its function."""
+    if execution is None:
+        return True
+    return any(one.kind == RETURN and one.index < step.index for one in execution.steps[-50:])

@@ -1,0 +1,153 @@
+"""Keeps the global variables of a server's module from leaking between instances and between runs.
+
+In production each process has its own globals and loses them in a crash. Tests, however, often use a global list to see
+what the servers did, or a global dict in place of a database. So a global is shared if the test's code can reach it by
+name. Every other global belongs to one process, and starts afresh in each run.
+"""
+
+from __future__ import annotations
+
+import ast
+import copy
+import sys
+from collections.abc import Callable, Iterator, MutableMapping, MutableSequence, MutableSet
+from contextlib import contextmanager
+from pathlib import Path
+from types import ModuleType
+
+from palm.sim.user_code import sandbox
+from palm.sim.user_code.blame import is_users
+
+_FUNCTIONS = (ast.FunctionDef, ast.AsyncFunctionDef)
+_CONTAINERS = (MutableMapping, MutableSequence, MutableSet)
+
+
+class ModuleState:
+    """The globals of the server modules of one test."""
+
+    def __init__(self, test_module: ModuleType | None) -> None:
+        conftests = [module for name, module in sys.modules.items() if name.rpartition(".")[2] == "conftest"]
+        self._test_modules = [module for module in (test_module, *conftests) if module is not None]
+        self._per_process: dict[ModuleType, set[str]] = {}
+        self._resets: list[Callable[[], object]] = []
+        self._watched_in_run: set[ModuleType] = set()
+
+    def watch(self, module: ModuleType) -> None:
+        """Give each process of the current run its own copy of the module's private globals."""
+        if module not in self._per_process:
+            self._per_process[module] = self._inspect(module)
+        if module not in self._watched_in_run and self._per_process[module]:
+            self._watched_in_run.add(module)
+            sandbox.keep_apart(module, self._per_process[module])
+
+    @contextmanager
+    def restored(self) -> Iterator[None]:
+        """Reset the private globals at the end of a run."""
+        try:
+            yield
+        finally:
+            self._watched_in_run.clear()
+            for reset in self._resets:
+                reset()
+
+    def _inspect(self, module: ModuleType) -> set[str]:
+        tree = _parse(module)
+        servers = [one for one in vars(module).values() if _is_server(one) and one.__module__ == module.__name__]
+        server_names = {one.__name__ for one in servers}
+        others = [_parse(one) for one in self._test_modules if one is not module]
+        shared = _reachable(tree, {name for other in others for name in _names(other)}, server_names)
+        # An object such as a decorator's cache is referred to from elsewhere, so it cannot be swapped for a copy.
+        aliased, rebound = _used_at_import(tree), _rebound(tree)
+        defined = {name for node in _definitions(tree) for name in _defined_by(node)}
+        per_process = set()
+        for holder in (module, *servers):
+            for name, value in vars(holder).items():
+                if name in shared or name not in defined | rebound or name.startswith("__"):
+                    continue
+                is_container = isinstance(value, _CONTAINERS)
+                if (is_container or name in rebound) and name not in aliased and _can_copy(value):
+                    per_process.add(name)
+                    self._resets.append(_resetter(holder, name, copy.deepcopy(value)))
+                elif is_container and not value:
+                    self._resets.append(value.clear)
+                elif callable(value) and hasattr(value, "cache_clear"):
+                    self._resets.append(value.cache_clear)
+        return per_process
+
+
+def _resetter(holder: object, name: str, value: object) -> Callable[[], None]:
+    return lambda: setattr(holder, name, copy.deepcopy(value))
+
+
+def _can_copy(value: object) -> bool:
+    try:
+        return bool(copy.deepcopy(value) == value)
+    except Exception:  # connections, locks and the like stay shared
+        return False
+
+
+def _is_server(value: object) -> bool:
+    return isinstance(value, type) and any(base.__name__ == "RegisteredServer" for base in value.__mro__)
+
+
+def _parse(module: ModuleType) -> ast.Module:
+    file = getattr(module, "__file__", None) or "<none>"
+    try:
+        return ast.parse(Path(file).read_bytes() if is_users(file) else "")
+    except (OSError, SyntaxError, ValueError):
+        return ast.parse("")
+
+
+def _names(node: ast.AST) -> set[str]:
+    """Return every identifier in the code, and its strings, which `monkeypatch.setattr` takes as names."""
+    found = set()
+    for one in ast.walk(node):
+        match one:
+            case ast.Name(id=name) | ast.Attribute(attr=name) | ast.alias(name=name) | ast.Constant(value=str(name)):
+                found.add(name.rpartition(".")[2])
+    return found
+
+
+def _reachable(tree: ast.Module, names: set[str], servers: set[str]) -> set[str]:
+    """Return the names that a test can reach from `names` and from the module's own tests, but not through a server."""
+    for node in tree.body:
+        is_named_test = isinstance(node, (*_FUNCTIONS, ast.ClassDef)) and node.name.lower().startswith("test")
+        is_registered = isinstance(node, _FUNCTIONS) and node.decorator_list  # a fixture, or a route of a fake service
+        if is_named_test or is_registered or isinstance(node, ast.If | ast.With | ast.For | ast.Try | ast.Expr):
+            names = names | _names(node)
+    while True:
+        reached = [node for node in tree.body if (_defined_by(node) - servers) & names]
+        more = {name for node in reached for name in _names(node)} - names
+        if not more:
+            return names
+        names = names | more
+
+
+def _definitions(tree: ast.Module) -> list[ast.stmt]:
+    return [*tree.body, *(node for one in tree.body if isinstance(one, ast.ClassDef) for node in one.body)]
+
+
+def _defined_by(node: ast.stmt) -> set[str]:
+    match node:
+        case ast.FunctionDef(name=name) | ast.AsyncFunctionDef(name=name) | ast.ClassDef(name=name):
+            return {name}
+        case ast.Assign(targets=targets):
+            return {target.id for target in targets if isinstance(target, ast.Name)}
+        case ast.AnnAssign(target=ast.Name(id=name)):
+            return {name}
+    return set()
+
+
+def _used_at_import(tree: ast.Module) -> set[str]:
+    parts: list[ast.AST] = []
+    for node in _definitions(tree):
+        if isinstance(node, _FUNCTIONS):
+            parts += [*node.decorator_list, node.args]
+        elif not isinstance(node, ast.ClassDef):
+            parts.append(node)
+    loads = (one for part in parts for one in ast.walk(part) if isinstance(one, ast.Name))
+    return {one.id for one in loads if isinstance(one.ctx, ast.Load)}
+
+
+def _rebound(tree: ast.Module) -> set[str]:
+    return {name for node in ast.walk(tree) if isinstance(node, ast.Global) for name in node.names}

@@ -1,0 +1,79 @@
+"""A `Plan` identifies one run of a test: a seed, and faults that are addressed by the steps at which they happen.
+
+A step is addressed by its kind and number, such as the 12th SQLite statement. Unlike a line number, this stays valid
+when the user adds a breakpoint or a log line.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import NamedTuple, cast
+
+from palm.errors import BadRequest
+from palm.sim.timeline.model import AWAIT, CALL, RETURN, SEND, START, Step
+from palm.sim.user_code.effects import REQUEST_KINDS, Phase
+
+FAULTS = ("kill", "duplicate", "pause", "delay", "reorder", "slow", "refuse", "lose-reply")
+LONG_FAULTS = frozenset({"pause", "slow", "lose-reply"})
+"""The faults that make something wait for seconds."""
+
+_POINT = re.compile(rf"({'|'.join(FAULTS)})-(before|after):([a-z_-]+):(\d{{1,9}})(?::(\d{{1,9}})ms)?")
+
+
+class Point(NamedTuple):
+    """One fault at one step."""
+
+    fault: str
+    phase: Phase
+    kind: str
+    number: int
+    duration_ms: int = 0
+
+    def __str__(self) -> str:
+        duration = f":{self.duration_ms}ms" if self.duration_ms else ""
+        return f"{self.fault}-{self.phase}:{self.kind}:{self.number}{duration}"
+
+
+class Plan(NamedTuple):
+    """Written as `0/kill-after:sqlite:12`, which is the value of `--palm-replay`."""
+
+    seed: int
+    points: tuple[Point, ...] = ()
+
+    def __str__(self) -> str:
+        return "/".join(map(str, (self.seed, *self.points)))
+
+    @classmethod
+    def parse(cls, text: str) -> Plan:
+        seed, *words = text.split("/")
+        matches = [match for word in words if (match := _POINT.fullmatch(word))]
+        if not (seed.isascii() and seed.isdecimal()) or len(matches) < len(words):
+            raise BadRequest(
+                f"{text!r:.200} is not a run to replay; a failed test prints one, such as 0/kill-after:http:2"
+            )
+        points = (Point(one[1], cast(Phase, one[2]), one[3], int(one[4]), int(one[5] or 0)) for one in matches)
+        return cls(int(seed), tuple(points))
+
+
+def faults_at(step: Step, phase: Phase) -> dict[str, float]:
+    """Return the faults that apply at a step, each with a weight from 0 to 1. Lower weights are tried first.
+
+    The weights put the classic mistakes first: a kill right after a write, and a delay between a read and a write.
+    """
+    if step.kind == SEND:
+        return {"delay": 0.5, "reorder": 0.3} if phase == "before" else {}
+    if step.kind == START:
+        return {"delay": 0.1, "pause": 0.4, "kill": 0.8} if phase == "before" else {}
+    if step.kind == AWAIT:
+        return {"delay": 0.1, "kill": 0.3, "pause": 0.6} if phase == "before" else {}
+    if step.kind == RETURN:
+        return {"duplicate": 0.05, "delay": 0.7} if phase == "after" else {}
+    reads = 0.0 if step.writes else 0.3
+    if phase == "after":
+        return {"kill": reads, "pause": 0.6, "delay": 0.5}
+    faults = {"delay": 0.1 + reads, "pause": 0.25 + reads, "kill": 0.6 + reads}
+    if step.kind in REQUEST_KINDS:
+        faults |= {"lose-reply": 0.15 + reads, "refuse": 0.2 + reads, "slow": 0.3 + reads}
+    elif step.kind == CALL:
+        faults["lose-reply"] = 0.15
+    return faults

@@ -1,0 +1,114 @@
+"""Connects `explore` to pytest: fresh fixtures for each run, command-line options, and the debugger.
+
+pytest has no public way to set up a test's fixtures again, so this file uses the same internals as plugins that rerun
+tests.
+"""
+
+from __future__ import annotations
+
+import os
+import pdb
+import shlex
+import sys
+import warnings
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from types import FrameType
+from typing import Any
+
+import pytest
+
+from palm.sim.timeline.explain import describe
+from palm.sim.timeline.model import Step
+from palm.sim.user_code.blame import is_users
+from palm.sim.user_code.surroundings import outside_user_code
+from palm.testing.explorer.session import Session, WeakTestWarning
+from palm.testing.simulate import Simulation
+
+
+class PytestSession(Session):
+    def __init__(self, item: pytest.Function) -> None:
+        super().__init__()
+        self.sim: Simulation | None = None
+        """The simulation of the current run, which the fixture `sim` returns."""
+        self.budget_s = item.config.getoption("--palm-budget")
+        self.seed = item.config.getoption("--palm-seed")
+        self.replay = item.config.getoption("--palm-replay") or self.replay
+        self._item = item
+        self._plugins = item.config.pluginmanager
+
+    @contextmanager
+    def activated(self) -> Iterator[None]:
+        """Make this the current session while pytest calls the test."""
+        __tracebackhide__ = True
+        Session.current = self
+        try:
+            yield
+        finally:
+            Session.current = None
+        if self.exploration is not None and not self.replay:
+            path, line, _ = self._item.reportinfo()
+            for text in self.exploration.warnings():
+                warnings.warn_explicit(text, WeakTestWarning, str(path), (line or 0) + 1)
+
+    @contextmanager
+    def fixtures(self, sim: Simulation) -> Iterator[Mapping[str, Any]]:
+        __tracebackhide__ = True
+        self._forget_output()
+        self.sim = sim
+        try:
+            self._item._request._fillfixtures()
+            yield dict(self._item.funcargs)
+        finally:
+            self._tear_down()
+
+    def before_runs(self) -> None:
+        self._tear_down()  # the fixtures that pytest has set up belong to no run
+
+    def _tear_down(self) -> None:
+        """Finish the function-scoped fixtures, so that the next run gets new ones."""
+        request: Any = self._item._request
+        stash = dict(self._item.stash._storage)
+        try:
+            for name, definition in reversed(list(request._fixture_defs.items())):
+                if name != "request" and definition.scope == "function":
+                    del request._fixture_defs[name]
+                    self._item.funcargs.pop(name, None)
+                    definition.finish(request)
+        finally:
+            self._item.stash._storage.update(stash)  # `tmp_path` removes an entry that it needs each time
+
+    def on_fault(self, step: Step) -> None:
+        if not self._item.config.getoption("--palm-debug"):
+            return
+        frame: FrameType | None = sys._getframe()
+        while frame is not None and not is_users(frame.f_code.co_filename):
+            frame = frame.f_back
+        if (capture := self._plugins.getplugin("capturemanager")) is not None:
+            capture.suspend_global_capture(in_=True)
+        debugger = pdb.Pdb(nosigint=True)
+        debugger.message(f"\nAbout to inject a fault into {step.instance} at: {describe(step)}. Type c to continue.")
+        with outside_user_code():
+            debugger.reset()
+            debugger.interaction(frame or sys._getframe(), None)
+        if capture is not None:
+            capture.resume_global_capture()
+
+    def on_passed(self) -> None:
+        """Coverage and warnings are reported later, once Hypothesis has run all examples."""
+
+    def replay_command(self) -> str:
+        return f"pytest {shlex.quote(node_argument(self._item))} --palm-replay {shlex.quote(self.replay_token)}"
+
+    def _forget_output(self) -> None:
+        """Drop what earlier runs have printed and logged, so that a failure shows the output of one run."""
+        if (capture := self._plugins.getplugin("capturemanager")) is not None and capture.is_globally_capturing():
+            capture.read_global_capture()
+        if (logs := self._plugins.getplugin("logging-plugin")) is not None:
+            logs.caplog_handler.clear()
+            logs.report_handler.clear()
+
+
+def node_argument(item: pytest.Item) -> str:
+    """Return the argument that selects the test, from the directory in which pytest was started."""
+    return f"{os.path.relpath(item.path, item.config.invocation_params.dir)}::{item.nodeid.partition('::')[2]}"

@@ -1,0 +1,107 @@
+"""Runs a test once, under one plan, and leaves the process as it found it."""
+
+from __future__ import annotations
+
+import os
+import random
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import AbstractContextManager, contextmanager
+from dataclasses import dataclass
+from typing import Any
+
+from palm.sim.timeline.model import Step, Timeline
+from palm.sim.user_code.journal import files_restored
+from palm.testing.explorer.excuses import is_excused
+from palm.testing.explorer.injector import Injected, Injector, Limits, Opportunity
+from palm.testing.explorer.module_state import ModuleState
+from palm.testing.explorer.plan import Plan
+from palm.testing.simulate import Simulation
+
+Fixtures = Callable[[Simulation], AbstractContextManager[Mapping[str, Any]]]
+"""Sets up a test's fixtures for one run, and tears them down afterwards."""
+
+_NOT_FAILURES = frozenset({"Skipped", "XFailed", "Exit", "HypothesisException", "StopTest"})
+"""The exceptions by which pytest and Hypothesis end a test without a verdict. Neither needs to be installed."""
+
+
+@dataclass(slots=True)
+class Run:
+    """The record of one run. `error` is the exception that ended the test, if any."""
+
+    plan: Plan
+    timeline: Timeline
+    injected: list[Injected]
+    opportunities: list[Opportunity]
+    instances: list[str]
+    has_upgrade: bool
+    duration_ns: int
+    error: BaseException | None
+    is_excused: bool
+
+    @property
+    def has_failed(self) -> bool:
+        return self.error is not None and not self.is_excused
+
+
+@dataclass(slots=True)
+class Runner:
+    body: Callable[[Simulation, Mapping[str, Any]], None]
+    fixtures: Fixtures
+    modules: ModuleState
+    options: Mapping[str, Any]
+    """Arguments for `Simulation`."""
+
+    def run(self, plan: Plan, limits: Limits, on_fault: Callable[[Step], None] | None = None) -> Run:
+        __tracebackhide__ = True
+        sim = Simulation(seed=plan.seed, durable=True, **self.options)
+        sim.on_server_module = self.modules.watch
+        injector = Injector(sim, plan, limits, on_fault)
+        error, excused, duration_ns = None, False, 0
+        try:
+            with (
+                _restored_environment(plan.seed),
+                self.modules.restored(),
+                files_restored(),
+                sim,
+                self.fixtures(sim) as fixtures,
+            ):
+                try:
+                    self.body(sim, fixtures)
+                except BaseException as raised:  # judged while the simulation can still run, and raised again
+                    injector.disarm()
+                    excused = is_excused(raised, sim, injector.injected)
+                    raise
+                finally:
+                    injector.disarm()
+                    duration_ns = sim.cluster.world.kernel.now
+        except (KeyboardInterrupt, SystemExit):
+            raise
+        except BaseException as raised:  # `pytest.fail` raises a BaseException
+            if _NOT_FAILURES.intersection(kind.__name__ for kind in type(raised).__mro__):
+                raise
+            error = raised
+        return Run(
+            plan,
+            sim.timeline,
+            injector.injected,
+            injector.opportunities,
+            sim.told.workers,
+            any(fault.server is not None for fault in sim.told.faults),
+            duration_ns,
+            error,
+            excused,
+        )
+
+
+@contextmanager
+def _restored_environment(seed: int) -> Iterator[None]:
+    """Restore `os.environ` afterwards. Seed `random` meanwhile, so that a test with random load can be replayed."""
+    variables, state = dict(os.environ), random.getstate()
+    random.seed(seed)
+    try:
+        yield
+    finally:
+        random.setstate(state)
+        for name in os.environ.keys() - variables.keys():
+            del os.environ[name]
+        os.environ.update({name: value for name, value in variables.items() if os.environ.get(name) != value})

@@ -1,0 +1,173 @@
+"""The order in which runs are tried, and the count of what has been covered.
+
+Most points of a run are the same source line with another message. The search therefore groups the points by fault and
+source line, and tries one point of every group before a second point of any group. A bug in any line is thus found
+early, however large the load is.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Collection, Hashable, Iterator
+from dataclasses import dataclass, field
+from heapq import heappop, heappush
+from itertools import count
+from typing import NamedTuple
+
+from palm.sim.timeline.model import STORE_NOT_READY
+from palm.testing.explorer.injector import MILLISECONDS, Opportunity
+from palm.testing.explorer.plan import LONG_FAULTS, Plan, Point, faults_at
+from palm.testing.explorer.runner import Run
+
+OTHER_SEEDS = 20
+SEED_WEIGHT = 0.2
+SINGLES_SHARE = 0.7
+"""The share of the budget after which pairs get their turn, even if some single faults are left."""
+MIN_ROUNDS_BEFORE_PAIRS = 3
+MIN_DELAY_MS, MAX_DELAY_MS = 250, 2_000
+"""A delay is long enough for other messages to overtake, and short enough not to look like a failure."""
+MAX_SECOND_FAULTS = 300
+"""The number of moments after a first fault that are considered for a second one."""
+
+
+class Candidate(NamedTuple):
+    priority: float
+    order: int
+    plan: Plan
+    group: Hashable
+
+
+@dataclass(slots=True)
+class Coverage:
+    """How much of a test has been explored."""
+
+    points: int = 0
+    points_tried: int = 0
+    pairs_tried: int = 0
+    seeds_tried: int = 0
+    runs: int = 0
+    excused: Counter[str] = field(default_factory=Counter)
+    """The number of runs that ended with an acceptable error, by the name of that error."""
+    messages_hit: int = 0
+    cpu_s: float = 0.0
+    tried: Counter[Hashable] = field(default_factory=Counter)
+    """The number of runs for each group of points. Hypothesis examples share it, so that each tries other groups."""
+
+    def __str__(self) -> str:
+        text = (
+            f"covered {self.points_tried} of {self.points} fault points, {self.pairs_tried} pairs of faults and "
+            f"{self.seeds_tried} other timings in {self.runs} runs ({self.cpu_s:.1f} s of CPU time)"
+        )
+        if not self.excused:
+            return text
+        return f"{text}; in {self.excused.total()} runs the fault reached the caller as {', '.join(self.excused)}"
+
+
+class Search:
+    """Hands out plans. Each finished run is given back to `learn`, which may add further plans."""
+
+    def __init__(self, baseline: Run, coverage: Coverage, faults: Collection[str], pause_ms: int, pairs: bool) -> None:
+        self._coverage = coverage
+        self._faults = faults
+        self._pairs_wanted = pairs
+        delay_ms = min(MAX_DELAY_MS, max(MIN_DELAY_MS, 2 * longest_function_ns(baseline) // MILLISECONDS))
+        self._durations = {"delay": delay_ms, **dict.fromkeys(LONG_FAULTS, pause_ms)}
+        self._order = count()
+        self._singles: list[Candidate] = []
+        self._pairs: list[Candidate] = []
+        self._known_sites: set[Hashable] = set()
+        self._pair_counts = Counter[Hashable]()
+        self._add_singles(baseline)
+        for number in range(1, OTHER_SEEDS + 1):
+            priority = (number + coverage.tried["seed"]) * SEED_WEIGHT
+            heappush(self._singles, Candidate(priority, next(self._order), Plan(baseline.plan.seed + number), "seed"))
+
+    def pop(self, spent_share: float) -> Candidate | None:
+        """Return the next run to try, or None if there is none left."""
+        is_pairs_turn = not self._singles or (
+            spent_share > SINGLES_SHARE and self._singles[0].priority >= MIN_ROUNDS_BEFORE_PAIRS
+        )
+        queue = self._pairs if self._pairs and is_pairs_turn else self._singles
+        return heappop(queue) if queue else None
+
+    def keep_only(self, group: Hashable) -> None:
+        """Try only the given group, in which a failure is known to be."""
+        wanted = group[0] if isinstance(group, PairGroup) else group
+        self._singles = sorted(one for one in self._singles if one.group == wanted)
+        self._pairs_wanted = isinstance(group, PairGroup)
+
+    def learn(self, candidate: Candidate, run: Run) -> None:
+        coverage, faults = self._coverage, len(run.plan.points)
+        coverage.tried[candidate.group] += 1
+        coverage.seeds_tried += faults == 0
+        coverage.points_tried += faults == 1
+        coverage.pairs_tried += faults == 2
+        if run.is_excused:
+            coverage.excused[getattr(run.error, "kind", None) or type(run.error).__name__] += 1
+        coverage.messages_hit += any(one.step.execution is not None for one in run.injected)
+        if faults == 0:
+            self._add_singles(run)
+        elif faults == 1 and run.injected and self._pairs_wanted:
+            self._add_pairs(candidate, run)
+
+    def _add_singles(self, run: Run) -> None:
+        """Add the points in code that no earlier run without faults has reached."""
+        groups: dict[Hashable, list[tuple[Point, float]]] = defaultdict(list)
+        for moment in run.opportunities:
+            if moment.site not in self._known_sites:
+                for point, weight in self._points_at(moment):
+                    groups[point.fault, moment.site].append((point, weight))
+        self._known_sites.update(moment.site for moment in run.opportunities)
+        for group, points in groups.items():
+            self._coverage.points += len(points)
+            for rank, index in enumerate(_spread(len(points)), self._coverage.tried[group]):
+                point, weight = points[index]
+                heappush(
+                    self._singles, Candidate(rank + weight, next(self._order), Plan(run.plan.seed, (point,)), group)
+                )
+
+    def _add_pairs(self, first: Candidate, run: Run) -> None:
+        """Add second faults. Recovery code comes first, which only runs after a fault, and then the same message."""
+        [injected] = run.injected
+        hit = injected.step.execution
+
+        def tier(moment: Opportunity) -> int:
+            execution = moment.step.execution
+            if moment.site not in self._known_sites:
+                return 0
+            return 1 if hit is not None and execution is not None and execution.message == hit.message else 3
+
+        for moment in sorted(run.opportunities, key=tier)[:MAX_SECOND_FAULTS]:
+            for point, weight in self._points_at(moment):
+                if injected.point.fault in LONG_FAULTS and point.fault in LONG_FAULTS:
+                    continue  # together they would be one much longer pause than the test has asked for
+                group = PairGroup(first.group, (point.fault, moment.site, tier(moment)))
+                priority = tier(moment) + weight + first.priority % 1 + 2 * self._pair_counts[group]
+                self._pair_counts[group] += 1
+                plan = Plan(run.plan.seed, (injected.point, point))
+                heappush(self._pairs, Candidate(priority, next(self._order), plan, group))
+
+    def _points_at(self, moment: Opportunity) -> Iterator[tuple[Point, float]]:
+        step = moment.step
+        for fault, weight in faults_at(step, moment.phase).items():
+            if fault in self._faults and step.outcome != STORE_NOT_READY:
+                yield Point(fault, moment.phase, step.kind, step.number, self._durations.get(fault, 0)), weight
+
+
+class PairGroup(NamedTuple):
+    first: Hashable
+    second: Hashable
+
+
+def longest_function_ns(run: Run) -> int:
+    return max((one.ended_ns - one.began_ns for one in run.timeline.executions if one.ended_ns is not None), default=0)
+
+
+def _spread(size: int) -> list[int]:
+    """Return the indices below `size` so that every prefix is spread out: first, last, middle, and so on."""
+    order, gaps = [0, size - 1][:size], [(0, size - 1)]
+    for low, high in gaps:
+        if high - low > 1:
+            order.append(middle := (low + high) // 2)
+            gaps += [(low, middle), (middle, high)]
+    return order

@@ -1,0 +1,73 @@
+"""Describes the injected faults of a failed run, for its explanation."""
+
+from __future__ import annotations
+
+from palm.sim.timeline.explain import cite, usual_execution
+from palm.sim.timeline.model import AWAIT, RETURN, SEND, START, Step, Timeline
+from palm.sim.user_code.effects import REQUEST_KINDS
+from palm.testing.explorer.injector import Injected
+
+_LABELS = {
+    "kill": "killed",
+    "duplicate": "killed before the reply was sent",
+    "pause": "paused for {:g} s",
+    "delay": "delayed by {:g} s",
+    "reorder": "a message is lost and will be resent",
+    "slow": "the request takes {:g} s to arrive",
+    "refuse": "the connection is refused",
+    "lose-reply": "the request is executed, but its reply is lost",
+}
+
+
+def describe_faults(faults: list[Injected], reference: Timeline) -> None:
+    """Write a sentence into each fault's timeline event. `reference` shows what the function would have done next."""
+    for fault in faults:
+        fault.event.outcome = _LABELS[fault.point.fault].format(fault.point.duration_ms / 1000)
+        fault.event.description = _sentence(fault, reference)
+
+
+def _sentence(fault: Injected, reference: Timeline) -> str:
+    step, name, seconds = fault.step, fault.point.fault, f"{fault.point.duration_ms / 1000:g} s"
+    if step.kind == SEND:
+        payload = step.description.removeprefix("sends ")
+        if name == "reorder":
+            return f"the message `{payload}` was lost on the network and sent again later"
+        return f"the client waited {seconds} before it sent `{payload}`"
+    if step.kind in REQUEST_KINDS and fault.point.phase == "before" and name not in ("kill", "pause"):
+        fates = {"refuse": "was refused", "lose-reply": "was executed, but its reply was lost"}
+        fate = fates.get(name, f"took {seconds} to arrive, and was then executed")
+        return f"the request `{step.description}` at {cite(step)} {fate}"
+    if name == "lose-reply":
+        return f"the call at {cite(step)} was executed, but its reply was lost"
+    handling = "" if step.execution is None else f" while it handled `{step.execution.payload}`"
+    what = {"pause": f"was paused for {seconds}", "delay": f"was delayed by {seconds}"}.get(name, "was killed")
+    return f"`{step.instance}` {what}{handling}: {_position(fault, reference)}"
+
+
+def _position(fault: Injected, reference: Timeline) -> str:
+    step = fault.step
+    if step.kind == START:
+        return "before the function started"
+    if step.kind == RETURN:
+        return "after the function had finished, before its reply was sent"
+    if fault.point.phase == "before" and step.kind != AWAIT:
+        earlier = [] if step.execution is None else [one for one in step.execution.effects if one.index < step.index]
+        return _between(earlier[-1], step) if earlier else f"before {cite(step)}"
+    following = _next_effect(step, reference)
+    return f"after {cite(step)}" if following is None else _between(step, following)
+
+
+def _between(earlier: Step, later: Step) -> str:
+    if earlier.source == later.source:
+        return f"at {cite(later)}, before `{later.description}`"
+    return f"after {cite(earlier)}, before {cite(later)}"
+
+
+def _next_effect(step: Step, reference: Timeline) -> Step | None:
+    usual = None if step.execution is None else usual_execution(step.execution, reference.executions)
+    if usual is None or step.execution is None:
+        return None
+    position = step.execution.steps.index(step)
+    if position >= len(usual.steps) or usual.steps[position].source != step.source:
+        return None
+    return next((one for one in usual.effects if one.index > usual.steps[position].index), None)

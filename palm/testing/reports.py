@@ -1,0 +1,71 @@
+"""What the pytest plugin says about a test that used the simulator: why it failed, or why its passing proves little."""
+
+from __future__ import annotations
+
+import os
+import re
+import shlex
+from pathlib import Path
+
+import pytest
+
+from palm.errors import PalmError
+from palm.sim.timeline.explain import Explanation, explain, idle_instances
+from palm.sim.timeline.page import failure_page
+from palm.testing.explorer.pytest_session import node_argument
+from palm.testing.explorer.session import Session
+from palm.testing.recorder import Recorded, write_recorded
+
+FOUND = Path("scenarios", "found")
+
+
+def explored_failure(session: Session, item: pytest.Item) -> list[str]:
+    """Return the lines that follow a failure of `explore`. Its explanation is part of the exception."""
+    if session.failure is None:
+        return []
+    command, error = session.replay_command(), session.failure.error
+    return [
+        *([f"debug: {command} --palm-debug"] if session.failure.plan.points else []),
+        _write_page(session.failure.explanation, item, _slug(item), f"{type(error).__name__}: {error}", command),
+    ]
+
+
+def scripted_failure(told: Recorded, item: pytest.Item, seed: int | None, error: str) -> list[str]:
+    """Explain the last simulation of a failed test, and write it to files."""
+    options = [] if seed is None else ["--palm-seed", str(seed)]
+    command = shlex.join(["pytest", node_argument(item), *options])
+    explanation, name = explain(told.timeline), f"{_slug(item)}-{told.trace_hash[:8]}"
+    lines = [explanation.as_text(), ""] if told.timeline.steps else []
+    lines += [f"replay: {command}", f"trace {told.trace_hash}"]
+    if told.timeline.steps:
+        lines.append(_write_page(explanation, item, name, error, command))
+    plugin = [] if item.config.pluginmanager.has_plugin("palm") else ["-p", "palm.testing.plugin"]
+    first_line = error.partition("\n")[0]
+    about = f"What {item.nodeid} did before it failed: {first_line:.200}"
+    try:
+        file = write_recorded(told, name, about, item.config.rootpath / FOUND, [item.nodeid, *options, *plugin])
+    except (PalmError, ValueError, OSError) as why:
+        return [*lines, f"not written as a scenario: {why}"]
+    return [*lines, f"what it did: palm simulate {shlex.quote(os.path.relpath(file))} --html run.html"]
+
+
+def weaknesses(told: Recorded) -> list[str]:
+    """Return the reasons why a passing test with its own faults may have proved little."""
+    if not told.timeline.executions:
+        return []
+    found = [f"{name} got no work" for name in sorted(idle_instances(told.timeline, told.workers))]
+    return [*found, "no fault touched a message"] if told.have_faults_missed else found
+
+
+def _slug(item: pytest.Item) -> str:
+    return re.sub(r"[^a-z0-9]+", "-", item.nodeid.partition("::")[2].lower()).strip("-")[:80]
+
+
+def _write_page(explanation: Explanation, item: pytest.Item, name: str, error: str, command: str) -> str:
+    file = item.config.rootpath / FOUND / f"{name}.html"
+    try:
+        file.parent.mkdir(parents=True, exist_ok=True)
+        file.write_text(failure_page(explanation, item.nodeid, error, command), encoding="utf-8", errors="replace")
+    except OSError as why:
+        return f"no report was written: {why}"
+    return f"report: {os.path.relpath(file)}"

@@ -1,0 +1,27 @@
+"""Runs a failed test again on behalf of the scenario file that was written for it.
+
+A scenario cannot contain a test's assertions. Without them, its replay would report that everything holds.
+"""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+
+TIMEOUT_S = 600
+TESTS_FAILED = 1
+
+
+def rerun_test(root: Path, arguments: Sequence[str]) -> str | None:
+    """Run pytest in `root`. Returns what went wrong, or None if the test now passes."""
+    command = [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", "--tb=short", "--color=no", *arguments]
+    done = subprocess.run(command, cwd=root, capture_output=True, text=True, timeout=TIMEOUT_S, check=False)
+    if done.returncode == 0:
+        return None
+    if done.returncode != TESTS_FAILED:
+        last_line = (done.stderr.strip() or done.stdout.strip()).rpartition("\n")[2]
+        return f"{arguments[0]} could not be run: {last_line}"
+    errors = [line.removeprefix("E").strip() for line in done.stdout.splitlines() if line.startswith("E ")]
+    return f"{arguments[0]} fails: {errors[0] if errors else 'see its output under pytest'}"
