@@ -81,7 +81,7 @@ class FaultControls:
         self.settle()
 
     def settle(self) -> None:
-        """Run until the faults that `explore` injected are over. Every wait of the test ends with this.
+        """Internal: run until the faults that `explore` injected are over. Every wait of the test ends with this.
 
         Otherwise an assertion would miss what a paused instance does when it wakes up.
         """

@@ -35,7 +35,7 @@ class Crash:
     after_message: int | None = None
 
     def befall(self, sim: Simulation) -> None:
-        """Schedule this fault in `sim`."""
+        """Internal: schedule this fault. Tests call `inject_faults`."""
 
         def begin() -> None:
             if self.after_message is None or not has_last_replica(sim, self.who):
@@ -62,7 +62,7 @@ class Freeze:
     after_message: int | None = None
 
     def befall(self, sim: Simulation) -> None:
-        """Schedule this fault in `sim`."""
+        """Internal: schedule this fault. Tests call `inject_faults`."""
         _schedule(sim, self, self.who, lambda: sim.freeze(self.who, self.lasts))
 
 
@@ -83,7 +83,7 @@ class Cut:
     after_message: int | None = None
 
     def befall(self, sim: Simulation) -> None:
-        """Schedule this fault in `sim`."""
+        """Internal: schedule this fault. Tests call `inject_faults`."""
 
         def begin() -> None:
             rule = sim.cut(self.between, self.lasts)
@@ -108,7 +108,7 @@ class RegistryDown:
     after_message: int | None = None
 
     def befall(self, sim: Simulation) -> None:
-        """Schedule this fault in `sim`."""
+        """Internal: schedule this fault. Tests call `inject_faults`."""
 
         def begin() -> None:
             end = sim.registry_down(self.lasts)
@@ -166,5 +166,10 @@ def inject_faults(sim: Simulation, script: Iterable[Fault]) -> None:
 
 
 def befall(sim: Simulation, script: Iterable[Fault]) -> None:
-    """An older name for `inject_faults`."""
+    """An older name for `inject_faults`.
+
+    Args:
+        sim: The simulation.
+        script: The faults.
+    """
     inject_faults(sim, script)

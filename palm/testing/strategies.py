@@ -1,10 +1,10 @@
-"""Hypothesis strategies for users' own properties: what is sent, who is there, and what goes wrong.
+"""Hypothesis strategies for payloads, cluster layouts and faults.
 
     @given(payloads(), topologies(), fault_scripts(["words[0]", "words[1]"]), st.integers(0, 2**32))
     def test_every_line_is_counted_once(lines, topology, script, seed): ...
 
-They shrink to what a reader can hold: fewer messages, one instance, no delay; fewer faults, earlier, of whole seconds,
-of the plainer kinds first. What they draw is the script only: every delay and loss in the run is drawn from the seed.
+They shrink towards fewer messages, one instance, and fewer, earlier and shorter faults. They generate only the script.
+Delays and losses within the run come from its seed.
 """
 
 from __future__ import annotations
@@ -20,36 +20,52 @@ from palm.testing.simulate import CLIENT_PLACE, Link, Simulation, simulate
 
 NS = 1_000_000_000
 LONGEST_S = 30
-"""Of one fault: longer than a lease, a retry and a reconnection together."""
+"""The longest fault. It outlasts a lease, a retry and a reconnection together."""
 MAX_LOST_INSTANCES = 2
 
 
 def payloads(*, least: int = 1, most: int = 20, most_bytes: int = 16) -> st.SearchStrategy[list[bytes]]:
-    """The messages of a job, in the order in which they are sent; some of them alike, some empty."""
+    """Generate the payloads of a job. Some of them are equal, and some are empty.
+
+    Args:
+        least: The minimum number of payloads.
+        most: The maximum number of payloads.
+        most_bytes: The maximum size of one.
+
+    Returns:
+        A strategy for lists of bytes.
+    """
     return st.lists(st.binary(max_size=most_bytes), min_size=least, max_size=most)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Topology:
-    """How one server is laid out."""
+    """The number of instances of a server, their service time and their network latency."""
 
     instances: int
     service_s: float
     delay_s: float
 
     def simulate(self, server: Callable[[], object], *, name: str, seed: int) -> Simulation:
-        """`palm.testing.simulate` with this many instances, each as slow and as far away as it says."""
+        """Create a simulation with this layout."""
         sim = simulate(server, name=name, instances=self.instances, seed=seed, service_s=self.service_s)
         sim.link("* <-> *", Link(delay=Fixed(round(self.delay_s * NS))))
         return sim
 
     def names(self, name: str) -> list[str]:
-        """Of the instances, as faults want them."""
+        """Return the names of the instances, for `fault_scripts`."""
         return [f"{name}[{index}]" for index in range(self.instances)]
 
 
 def topologies(*, most_instances: int = 3) -> st.SearchStrategy[Topology]:
-    """From one instance that answers at once to several that are slow and far away."""
+    """Generate layouts of a server, from one instance that answers at once to several slow and distant ones.
+
+    Args:
+        most_instances: The maximum number of instances.
+
+    Returns:
+        A strategy for objects whose `simulate(server, name=..., seed=...)` creates the cluster.
+    """
     return st.builds(
         Topology,
         instances=st.integers(1, most_instances),

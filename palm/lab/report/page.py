@@ -19,6 +19,8 @@ from palm.scenario.run.frame_log import FrameLog
 from palm.scenario.run.simulation import Result
 from palm.scenario.scenario import Scenario
 from palm.scenario.units import moment
+from palm.sim.timeline import page as user_code
+from palm.sim.timeline.explain import explain
 
 _SCRIPTS = ("data.js", "words.js", "view.js", "canvas.js", "diagram.js", "plots.js", "page.js")
 CONTEXT_NS = 250_000_000
@@ -34,7 +36,8 @@ def page(scenario: Scenario, result: Result, frame_log: FrameLog, replay: str) -
         _resource("page.html"),
         {
             "title": escape(f"{result.scenario}, seed {result.seed}: {result.verdict.value}"),
-            "style": _resource("page.css"),
+            "style": _resource("page.css") + user_code.STYLE,
+            "user_code": "" if frame_log.timeline is None else user_code.section(explain(frame_log.timeline)),
             "replay": escape(replay),
             "name": escape(result.scenario),
             "verdict": escape(result.verdict.value),

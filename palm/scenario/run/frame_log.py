@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-from typing import Any, Mapping, NamedTuple, cast
+from typing import Any, Callable, Mapping, NamedTuple, cast
 
 from palm.core.message import Frame, JobId
 from palm.scenario.run.steps import Script
+from palm.scenario.script import Step
 from palm.sim.cluster import Cluster, SimInstance
 from palm.sim.network import Pipe
+from palm.sim.timeline.model import Timeline
 
 FRAMES_MAX = 400_000
 """Later frames are only counted. The page still answers with this many; with ten times as many it would not open."""
@@ -32,7 +34,10 @@ class LoggedFrame(NamedTuple):
 class FrameLog:
     """Observes the network during one run. `finish` adds what else a report needs, before the world is closed."""
 
-    def __init__(self, *, frames_max: int = FRAMES_MAX) -> None:
+    def __init__(self, *, frames_max: int = FRAMES_MAX, record: Callable[[Cluster], Timeline] | None = None) -> None:
+        """`record` starts a timeline of what user code does."""
+        self.timeline: Timeline | None = None
+        self._record = record
         self.left_out = 0
         self.jobs: Mapping[JobId, str] = {}
         self.subjects: Mapping[str, tuple[str, ...]] = {}
@@ -40,6 +45,14 @@ class FrameLog:
         self._frames_max = frames_max
         self._frames: list[LoggedFrame] = []
         self._missed: dict[tuple[str, int], None] = {}
+
+    def begin(self, cluster: Cluster) -> None:
+        cluster.world.network.observer = self
+        self.timeline = None if self._record is None else self._record(cluster)
+
+    def on_step(self, step: Step) -> None:
+        if self.timeline is not None:
+            self.timeline.note(f"the script's step `{step.id}` injected `{step.do}`", is_fault=True)
 
     def frame(self, pipe: Pipe[Any], now: int, fate: str, arrival: int, parts: tuple[bytes, ...]) -> None:
         if len(self._frames) == self._frames_max:
@@ -53,6 +66,8 @@ class FrameLog:
     def finish(self, cluster: Cluster, script: Script[SimInstance]) -> None:
         self.jobs = dict(cluster.recorder.jobs)
         self.subjects = script.subjects()
+        if self.timeline is not None:
+            self.timeline.stop()
 
     @property
     def frames(self) -> list[LoggedFrame]:

@@ -154,7 +154,9 @@ class _Run:
         self._kernel.trace.sink = trace
         if wrap is not None:
             self._cluster.wrap = wrap
-        self._frame_log = self._cluster.world.network.observer = frame_log
+        self._frame_log = frame_log
+        if frame_log is not None:
+            frame_log.begin(self._cluster)
         self._build_network()
         try:
             start_services(scenario, self._cluster.world)
@@ -167,6 +169,8 @@ class _Run:
             self._cluster, lambda job: sum(load.cancel() for load in self._loads if load.job.id == job)
         )
         self._script = Script(scenario.script, testbed, zones, seed)
+        if frame_log is not None:
+            self._script.on_step = frame_log.on_step
         self._loads = [
             JobLoad(job, name, self._kernel, self._cluster.recorder) for job in scenario.load for name in job.parts
         ]

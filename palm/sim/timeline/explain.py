@@ -145,7 +145,7 @@ def _races(executions: list[Execution]) -> Iterator[Fact]:
         for resumed in [step for step in one.steps if step.kind == AWAIT]:
             for other in executions:
                 is_neighbour = other is not one and other.instance == one.instance and other.steps
-                if is_neighbour and one.steps[0].index < other.steps[0].index < resumed.index:
+                if is_neighbour and one.steps[0].index < other.steps[0].index < resumed.done_index:
                     yield f"`{other.payload}` started while {_who(one)} was waiting at {cite(resumed)}.", (one, other)
 
 

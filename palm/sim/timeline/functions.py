@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 from collections.abc import AsyncIterator, Callable, Generator, Iterator
+from contextlib import aclosing
 from functools import wraps
 from types import coroutine
 from typing import Any
@@ -115,6 +116,8 @@ class FunctionTracer:
             raise
         except GeneratorExit:
             self._timeline.end(execution, "returned", show(first))
+            if isinstance(results, Generator):
+                results.close()
             raise
         self._returned(execution, show(first))
 
@@ -143,26 +146,27 @@ class FunctionTracer:
     ) -> Function:
         async def traced(*payloads: Any) -> AsyncIterator[Any]:
             await self._shuffle()
-            execution, results = begin(payloads), function(*payloads)
-            if execution is None:
-                async for result in results:
-                    yield result
-                return
-            first: list[Any] = []
-            try:
-                await _report(START, f"starts {execution.function}")
-                while True:
-                    result = await _report_awaits(execution, anext(results), results)
-                    first += [result][: MAX_SHOWN_RESULTS - len(first)]
-                    yield result
-            except StopAsyncIteration:
-                self._returned(execution, show(first))
-            except (Exception, asyncio.CancelledError) as error:  # recorded, and raised again
-                self._raised(execution, error)
-                raise
-            except GeneratorExit:
-                self._timeline.end(execution, "returned", show(first))
-                raise
+            execution = begin(payloads)
+            async with aclosing(function(*payloads)) as results:
+                if execution is None:
+                    async for result in results:
+                        yield result
+                    return
+                first: list[Any] = []
+                try:
+                    await _report(START, f"starts {execution.function}")
+                    while True:
+                        result = await _report_awaits(execution, anext(results), results)
+                        first += [result][: MAX_SHOWN_RESULTS - len(first)]
+                        yield result
+                except StopAsyncIteration:
+                    self._returned(execution, show(first))
+                except (Exception, asyncio.CancelledError) as error:  # recorded, and raised again
+                    self._raised(execution, error)
+                    raise
+                except GeneratorExit:
+                    self._timeline.end(execution, "returned", show(first))
+                    raise
 
         return traced
 
