@@ -20,7 +20,13 @@ RECOVERY_NS = 30 * NANOSECONDS
 
 _DOCUMENTED = (errors.FateUnknown, errors.DeadLettered)
 """PALM's documented answers to a crash, for at-most-once jobs and for a message that has met three crashes."""
-_TIMEOUTS = (errors.WaitTimeout, errors.DeadlineExpired, errors.NoSuchServer, errors.StoreUnavailable, errors.RegistryUnavailable)
+_TIMEOUTS = (
+    errors.WaitTimeout,
+    errors.DeadlineExpired,
+    errors.NoSuchServer,
+    errors.StoreUnavailable,
+    errors.RegistryUnavailable,
+)
 _PALM_ERROR_NAMES = frozenset(kind.__name__ for kind in (*_DOCUMENTED, *_TIMEOUTS))
 
 
