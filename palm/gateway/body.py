@@ -42,6 +42,8 @@ async def read_payload(request: web.Request, reservation: Reservation) -> bytes:
     if announced > MAX_PAYLOAD_BYTES:
         raise _too_large(f"of {announced} bytes ")
     await reservation.reserve(announced)
+    if announced and body.is_verbatim and request.content.is_eof():
+        return request.content.read_nowait()  # the usual case: a small body arrives with its headers
     await body.request_content()
     payload = io.BytesIO()
     while chunk := await body.read_within(STALL_S):
@@ -75,6 +77,11 @@ class RequestBody:
         self._transcoder = _transcoder_for(request)
         self._decoded: Iterator[bytes] = iter(())
         self._has_ended = False
+
+    @property
+    def is_verbatim(self) -> bool:
+        """Whether the body needs no decoding."""
+        return self._inflater is None and self._transcoder is None
 
     async def request_content(self) -> None:
         """Send `100 Continue` if the client waits for it."""
