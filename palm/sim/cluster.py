@@ -42,7 +42,7 @@ from palm.sim.user_code.children import SimChild
 from palm.sim.user_code.executor import UserSurroundings
 from palm.sim.user_code.import_time import ImportTimeEnvironment
 from palm.sim.user_code.surroundings import Surroundings
-from palm.sim.user_code.unwinding import disable_finalizers
+from palm.sim.user_code.unwinding import use_up_finalizers
 from palm.sim.world import World
 from palm.wire.record import instances_prefix
 
@@ -241,7 +241,7 @@ class Cluster:
             return
         peer = host.transport.peer
         inside = ProcessContext(lambda name: self.client_world(f"{instance.name}/{name}", host, spec.name))
-        host.at_end(lambda: None if host.state.exits_cleanly else disable_finalizers(server))
+        host.stacks.at_close(lambda: None if host.state.exits_cleanly else use_up_finalizers(server))
         self._lives[peer] = instance
         disk = self.disks.setdefault(instance.name, Disk()) if spec.durable else None
         if disk is not None:

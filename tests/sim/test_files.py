@@ -16,6 +16,7 @@ import aiosqlite
 import filelock
 import pytest
 import sqlalchemy
+from sqlalchemy.ext.asyncio import create_async_engine
 
 from palm import RegisteredServer, function
 from palm.sim.kernel import NANOSECONDS
@@ -210,6 +211,13 @@ class Orders(RegisteredServer):
             await connection.commit()
         return self._publish(order)
 
+    async def by_async_sqlalchemy(self, order: str) -> str:
+        engine = create_async_engine(f"sqlite+aiosqlite:///{self.folder}/shop.db")
+        async with engine.begin() as connection:
+            await connection.exec_driver_sql("INSERT INTO t VALUES (?)", (order,))
+        await engine.dispose()
+        return self._publish(order)
+
     def _publish(self, order: str) -> str:
         (self.folder / "draft").write_text(order)
         os.rename(self.folder / "draft", self.folder / "event")
@@ -222,7 +230,7 @@ def orders_in(sim: Simulation, **options: Any) -> None:
     sim.serve(type("Orders", (Orders,), {"folder": sim.folder}), name="orders", **options)
 
 
-@pytest.mark.parametrize("name", ["by_sqlite", "by_sqlalchemy", "by_aiosqlite"])
+@pytest.mark.parametrize("name", ["by_sqlite", "by_sqlalchemy", "by_aiosqlite", "by_async_sqlalchemy"])
 def test_statements_commits_writes_and_renames_are_effects(name: str) -> None:
     """Each has its message and a line of the user's code, also when a library's thread performs it."""
     seen = []
@@ -231,7 +239,7 @@ def test_statements_commits_writes_and_renames_are_effects(name: str) -> None:
         observe(sim, lambda effect, phase: seen.append(effect) if phase == "after" else None, "sqlite", "file")
         sim.client().call(f"orders.{name}", "o-1")
     assert [effect.description for effect in seen] == [
-        "INSERT INTO t VALUES (?) " + ("('o-1',)" if name == "by_sqlalchemy" else "['o-1']"),
+        "INSERT INTO t VALUES (?) " + ("('o-1',)" if "sqlalchemy" in name else "['o-1']"),
         "COMMIT",
         "open draft (w)",
         "write draft b'o-1'",

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import json
 import os
 import socket
@@ -161,6 +162,17 @@ def test_a_fault_reaches_the_client_as_its_own_exception(sim, client, fault, see
     sim.run(2)
     assert len(orders) == executed
     assert phases == [(phase, 'POST http://bank/orders {"order":1}', __file__) for phase in ("before", "after")]
+
+
+@pytest.mark.filterwarnings("error:Unclosed:ResourceWarning")
+def test_the_open_session_of_a_killed_process_causes_no_warning_later() -> None:
+    with Simulation() as sim:
+        sim.http("http://bank", wsgi_bank([]))
+        sim.serve(Shop, name="shop")
+        sim.at(1, lambda: sim.restart("shop[0]"))
+        ask(sim, "by_aiohttp", "http://bank/orders?sleep=1.5")
+    with Simulation() as sim:
+        gc.collect()
 
 
 @pytest.mark.parametrize("client", CLIENTS)

@@ -24,8 +24,10 @@ from palm.sim.services.transport import open_transport
 from palm.sim.user_code import sandbox
 from palm.sim.user_code.effects import Process
 from palm.sim.user_code.origin import INHERITED, current_origin
+from palm.sim.user_code.orphans import OwnedByProcess, silence_finalizers
 from palm.sim.user_code.refusals import NO_NETWORK
 from palm.sim.user_code.refused import refusal
+from palm.sim.user_code.stacks import greenlet
 from palm.sim.user_code.surroundings import Surroundings
 from palm.sim.user_code.threads import thread_identity
 
@@ -39,11 +41,11 @@ class _TimerHandle(asyncio.TimerHandle):
     timer: Timer
 
 
-class SimEventLoop(asyncio.AbstractEventLoop):
+class SimEventLoop(OwnedByProcess, asyncio.AbstractEventLoop):
     """The loop of one simulated process. It runs when the world runs; nobody runs it."""
 
     def __init__(self, scheduler: Process, surroundings: Surroundings) -> None:
-        self._scheduler = scheduler
+        self._scheduler = self.process = scheduler
         self._surroundings = surroundings
         self._tasks: dict[asyncio.Task[Any], None] = {}
         self._numbers = count(1)
@@ -51,6 +53,7 @@ class SimEventLoop(asyncio.AbstractEventLoop):
         """The callback that is running, followed by those that became due while it was blocked."""
         self._outer: tuple[asyncio.AbstractEventLoop | None, asyncio.Task[Any] | None] = (None, None)
         self._blocked_task: asyncio.Task[Any] | None = None
+        self._stack: greenlet | None = None
         self._default_executor: Any = None
         self._running = False
         self._closed = False
@@ -72,6 +75,7 @@ class SimEventLoop(asyncio.AbstractEventLoop):
     def crash(self) -> None:
         """Stop for good. The coroutines stay suspended until the world is closed."""
         self._closed = True
+        silence_finalizers()
         for task in self._tasks:
             task._log_destroy_pending = False  # type: ignore[attr-defined]  # of asyncio.Task: it dies on purpose
         self._scheduler.stacks.at_close(self._close_coroutines)
@@ -239,21 +243,29 @@ class SimEventLoop(asyncio.AbstractEventLoop):
         if handle.cancelled() or self._closed:
             return
         self._ready.append(handle)
-        if len(self._ready) == 1:
-            self._scheduler.stacks.start(self._run_ready, is_loop=True)
+        if self._stack is None:
+            self._scheduler.stacks.start(self._run_callbacks, is_loop=True)
+        elif len(self._ready) == 1:
+            self._scheduler.stacks.resume(self._stack)
 
-    def _run_ready(self) -> None:
-        """Run callbacks on a stack, so that a blocking effect such as a commit blocks this loop and nothing else."""
+    def _run_callbacks(self) -> None:
+        """Run callbacks on a stack, so that a blocking effect such as a commit blocks this loop and nothing else.
+
+        It is always the same stack, because SQLAlchemy's greenlets switch back to the one that created them.
+        """
+        self._stack = self._scheduler.stacks.current()
         previous = sandbox.enter(self._surroundings)
         self.enter()
         try:
-            while self._ready and not self._closed:
-                try:
-                    if not self._ready[0].cancelled():
-                        self._ready[0]._run()
-                finally:
-                    self._ready.popleft()
+            while not self._closed:
+                if not self._ready[0].cancelled():
+                    self._ready[0]._run()
+                self._ready.popleft()
+                if not self._ready:
+                    self._scheduler.park()
         finally:
+            self._stack = None
+            self._ready.clear()
             self.leave()
             sandbox.enter(previous)
 

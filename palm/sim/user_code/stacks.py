@@ -18,6 +18,8 @@ from palm.sim.user_code.unwinding import skip_frames, user_code_skipped
 
 MAX_IDLE_STACKS = 64
 """Size of the pool. Reusing a stack saves 10 us, and an idle one holds about 10 KB."""
+MAX_EXITS = 100
+"""How often a stack may swallow GreenletExit and wait again while the world closes. After that it is left parked."""
 
 
 class RunningLoop(Protocol):
@@ -36,6 +38,7 @@ class Stacks:
         """For each running or parked stack, whether it runs a callback of an event loop."""
         self._finalizers: list[Callable[[], object]] = []
         self._is_closing = False
+        self._exits_left = MAX_EXITS
 
     def start(self, body: Callable[[], None], *, is_loop: bool = False) -> greenlet:
         """Run `body` on its own stack until it parks or ends. Its exceptions are raised here, or by `resume`."""
@@ -63,7 +66,8 @@ class Stacks:
 
     def park(self) -> None:
         """Leave the current stack until it is resumed."""
-        if self._is_closing:
+        if self._is_closing and self._exits_left > 0:
+            self._exits_left -= 1
             raise GreenletExit
         stack = getcurrent()
         assert stack.parent is not None, "only a running body has a stack"
@@ -100,6 +104,7 @@ class Stacks:
             for stack in [*self._busy, *self._idle]:
                 if stack is not getcurrent():
                     stack.parent = getcurrent()
+                    self._exits_left = MAX_EXITS
                     skip_frames(stack.gr_frame)
                     try:
                         stack.throw(GreenletExit)
@@ -107,6 +112,7 @@ class Stacks:
                         pass
                     stack.gr_context = None  # the collector misses cycles through a stack that it saw parked
             for finalize in self._finalizers:
+                self._exits_left = MAX_EXITS
                 finalize()
         self._busy.clear()
         self._idle.clear()

@@ -19,6 +19,7 @@ from typing import Any
 from palm.sim.user_code.effects import Process, current_process
 from palm.sim.user_code.locks import Lock, RLock, allocate, lock_factory
 from palm.sim.user_code.origin import INHERITED, current_origin, is_importing
+from palm.sim.user_code.orphans import OwnedByProcess
 from palm.sim.user_code.patches import Patches
 from palm.sim.user_code.refusals import WAIT
 from palm.sim.user_code.refused import refusal
@@ -62,6 +63,8 @@ class _SimThread:
         try:
             self._thread.run()
         except (Exception, SystemExit):  # reported by `threading.excepthook`, as in a real thread
+            if self._process is not None and not self._process.alive:
+                return
             self._thread._invoke_excepthook(self._thread)  # type: ignore[attr-defined]  # private
         self._running.release()
 
@@ -155,7 +158,7 @@ def _wait(real: Callable[..., bool]) -> Callable[..., bool]:
     return wait
 
 
-class SimpleQueue(queue._PySimpleQueue):  # type: ignore[name-defined, misc]  # the one in C blocks the real thread
+class SimpleQueue(OwnedByProcess, queue._PySimpleQueue):  # type: ignore[name-defined, misc]  # the C one would block
     """A `queue.SimpleQueue` that passes on the origin of each item.
 
     A worker thread's effects are then attributed to the message and source line that queued the work.

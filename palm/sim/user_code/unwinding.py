@@ -8,12 +8,14 @@ state that all simulated processes share, such as a connection pool or the impor
 
 from __future__ import annotations
 
+import ctypes
 import gc
 import logging
 import sys
+import warnings
 from collections.abc import Iterator
 from contextlib import contextmanager
-from types import FrameType
+from types import FrameType, FunctionType
 from typing import Any
 
 from greenlet import GreenletExit
@@ -33,7 +35,8 @@ def user_code_skipped() -> Iterator[None]:
     _Abort.is_armed = True
     sys.settrace(_on_call)
     try:
-        yield
+        with warnings.catch_warnings(action="ignore"):
+            yield
     finally:
         _Abort.is_armed = False
         sys.settrace(tracer)
@@ -49,25 +52,21 @@ def skip_frames(innermost: FrameType | None) -> None:
         frame = frame.f_back
 
 
-def disable_finalizers(server: object) -> None:
-    """Keep the `__del__` methods of a killed server, and of the user's objects in it, from running after the run."""
+def use_up_finalizers(server: object) -> None:
+    """Call the `__del__` methods of the user's objects in a killed server, so that they do not run after the run.
+
+    Call this in `user_code_skipped`, which aborts them.
+    """
     pending, seen = [server], {id(server)}
     for one in pending:
-        kind = type(one)
-        if kind in (dict, list, set, tuple) or has_users_class(one):
+        is_own = has_users_class(one)
+        if is_own and isinstance(getattr(type(one), "__del__", None), FunctionType):
+            ctypes.pythonapi.PyObject_CallFinalizer(ctypes.py_object(one))  # it marks the object as finalized
+        if is_own or type(one) in (dict, list, set, tuple):
             for part in gc.get_referents(one):
                 if id(part) not in seen and gc.is_tracked(part) and len(seen) < MAX_SEARCHED_OBJECTS:
                     seen.add(id(part))
                     pending.append(part)
-            if hasattr(kind, "__del__"):
-                try:
-                    object.__setattr__(one, "__class__", _without_finalizer(kind))
-                except TypeError:  # the class cannot be subclassed
-                    pass
-
-
-def _without_finalizer(kind: type) -> type:
-    return type(kind.__name__, (kind,), {"__slots__": (), "__del__": lambda self: None, "__module__": kind.__module__})
 
 
 def _on_call(frame: FrameType, event: str, arg: object) -> Any:

@@ -1,0 +1,47 @@
+"""Keeps async clients of dead processes from warning, during some later test, that they were never closed."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable
+from typing import Any
+
+CLASSES = {
+    "aiohttp.client": ("ClientSession",),
+    "aiohttp.client_reqrep": ("ClientResponse",),
+    "aiohttp.connector": ("BaseConnector", "Connection"),
+    "aiosqlite.core": ("Connection",),
+    "asyncio.streams": ("StreamWriter",),
+    "redis.asyncio.client": ("Redis",),
+    "redis.asyncio.connection": ("AbstractConnection",),
+}
+_LINKS = ("connection", "_writer", "_loop", "_tx")
+"""The attributes that lead from these classes to their event loop or to the queue of their thread."""
+_silenced: set[type] = set()
+
+
+class OwnedByProcess:
+    """An object that belongs to one simulated process, if `process` is not None."""
+
+    process: Any
+
+
+def silence_finalizers() -> None:
+    """Wrap the finalizers of the classes that are loaded. This is never undone, because they run at any later time."""
+    for module, names in CLASSES.items():
+        for name in names:
+            kind = getattr(sys.modules.get(module), name, None)
+            if kind is not None and kind not in _silenced and "__del__" in vars(kind):
+                _silenced.add(kind)
+                kind.__del__ = _unless_orphaned(kind.__del__)
+
+
+def _unless_orphaned(real: Callable[[Any], None]) -> Callable[[Any], None]:
+    def __del__(self: Any) -> None:
+        owner = self
+        for link in _LINKS:
+            owner = getattr(owner, link, owner)
+        if not isinstance(owner, OwnedByProcess) or owner.process is None or owner.process.alive:
+            real(self)
+
+    return __del__
