@@ -69,10 +69,10 @@ class ClientConnection:
             finalize(self, _close_discarded, self._core).atexit = False
 
     @classmethod
-    def of(cls, core: ClientCore) -> Self:
+    def of(cls, session: ClientCore) -> Self:
         """Create a client on an existing `ClientCore`. The core's owner remains responsible for closing it."""
         client = cls.__new__(cls)
-        client._core = core
+        client._core = session
         return client
 
     def __repr__(self) -> str:
