@@ -179,6 +179,7 @@ async def test_compressed_body_is_limited_by_its_decompressed_size(served: Serve
         assert (await post(served, f"/{route}/letters.echo", body, {"Content-Encoding": "gzip"}))[0] == 413
 
 
+@pytest.mark.long
 def test_client_may_send_a_whole_job_before_it_reads(served: Served) -> None:
     """Python's `requests` does that. The results exceed the job's window and the buffers of the connection."""
     body = (b"x" * 99_999 + b"\n") * 600

@@ -55,7 +55,12 @@ async def post_megabytes(http: ClientSession, url: str, count: int, *, is_chunke
 
 @pytest.mark.parametrize(
     ("route", "megabytes", "is_chunked", "status"),
-    [("call", 40, False, 413), ("call", 40, True, 413), ("job", 40, False, 413), ("call", 30, False, 200)],
+    [
+        ("call", 40, False, 413),
+        pytest.param("call", 40, True, 413, marks=pytest.mark.long),
+        ("job", 40, False, 413),
+        ("call", 30, False, 200),
+    ],
 )
 @in_loop
 async def test_twelve_large_requests_at_once_stay_under_the_cap(
@@ -70,6 +75,7 @@ async def test_twelve_large_requests_at_once_stay_under_the_cap(
     assert set(statuses) - {503} == {status}
 
 
+@pytest.mark.long
 @in_loop
 async def test_twelve_large_grpc_calls_at_once_stay_under_the_cap(capped: Served) -> None:
     """They share the budget with HTTP."""
