@@ -1,0 +1,91 @@
+"""Every public class, function and method has a complete docstring, so that docs/api.md is a complete reference."""
+
+from __future__ import annotations
+
+import ast
+import inspect
+import re
+import textwrap
+from collections.abc import Iterator
+from typing import Any
+
+import palm
+from palm.testing import Simulation
+from tools import api
+
+SEE_TWIN = re.compile(r"See\s+`(\w+)\.(\w+)`")
+"""An asyncio method may refer to its blocking twin instead of repeating the sections."""
+
+
+def public() -> Iterator[tuple[str, Any]]:
+    for module in api.modules():
+        for name in module.__all__:
+            value = getattr(module, name)
+            if inspect.isclass(value) or inspect.isfunction(value):
+                yield name, value
+                yield from ((f"{name}.{member}", method) for member, method in api.members(value))
+
+
+def parameters(value: Any) -> list[str]:
+    return [name for name in inspect.signature(value).parameters if name not in ("self", "cls") and name[0] != "_"]
+
+
+def problems(name: str, value: Any) -> Iterator[str]:
+    if not value.__doc__:
+        yield "no docstring"
+        return
+    if isinstance(value, property) or name in api.NOT_CONSTRUCTED:
+        return
+    if inspect.isclass(value) and issubclass(value, Exception):
+        return
+    twin = SEE_TWIN.search(value.__doc__)
+    documented = getattr(getattr(palm, twin[1], None), twin[2], value) if twin and not api.sections(value) else value
+    sections = api.sections(palm.Client if value is palm.AsyncClient else documented)
+    listed = "\n".join(sections.get(title, "") for title in ("Args", "Attributes"))
+    described = {one.strip("*") for names, _ in api.ITEM.findall(listed) for one in names.split(", ")}
+    yield from (f"{one} is not in Args" for one in parameters(value) if one not in described)
+    if inspect.isclass(value):
+        return
+    yield from (f"{one} is in Args but is not a parameter" for one in described - set(parameters(value)))
+    if not str(value.__annotations__.get("return")).endswith("None") and not {"Returns", "Yields"} & set(sections):
+        yield "no Returns"
+    body = ast.parse(textwrap.dedent(inspect.getsource(value)))
+    if any(isinstance(node, ast.Raise) and node.exc for node in ast.walk(body)) and "Raises" not in sections:
+        yield "no Raises"
+
+
+def test_public_docstrings_have_args_returns_and_raises() -> None:
+    assert {name: found for name, value in public() if (found := list(problems(name, value)))} == {}
+
+
+def test_an_incomplete_docstring_is_reported() -> None:
+    def divide(top: int, bottom: int) -> float:
+        """Divide.
+
+        Args:
+            top: The numerator.
+            base: The denominator.
+        """
+        if not bottom:
+            raise ValueError("bottom is zero")
+        return top / bottom
+
+    expected = ["bottom is not in Args", "base is in Args but is not a parameter", "no Returns", "no Raises"]
+    assert list(problems("divide", divide)) == expected
+
+
+def test_examples_in_docstrings_compile() -> None:
+    for name, value in public():
+        compile(api.sections(value).get("Example", ""), name, "exec", flags=ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)
+
+
+def test_job_exposes_only_its_documented_members() -> None:
+    with Simulation(seed=1) as sim:
+        job = sim.client().job([], "text.upper")
+    assert [name for name in dir(job) if not name.startswith("_")] == [
+        "cancel",
+        "dead_letters",
+        "emitted",
+        "ledger",
+        "wait",
+    ]
