@@ -74,7 +74,7 @@ def _ordered(module: ModuleType) -> list[str]:
 def _entry(name: str, value: Any) -> Iterator[str]:
     yield f"### {name}\n"
     if inspect.isclass(value) and issubclass(value, Exception):
-        yield f"Subclass of `{value.__base__.__name__}`.\n"
+        yield f"Subclass of `{value.__bases__[0].__name__}`.\n"
     elif name not in NOT_CONSTRUCTED:
         yield _signature(name, value)
     yield _markdown(value)
