@@ -15,7 +15,7 @@ import sys
 import warnings
 from collections.abc import Iterator
 from contextlib import contextmanager
-from types import FrameType, FunctionType
+from types import CodeType, FrameType, FunctionType
 from typing import Any
 
 from greenlet import GreenletExit
@@ -49,7 +49,19 @@ def skip_frames(innermost: FrameType | None) -> None:
     frame = innermost
     while frame is not None:
         _on_call(frame, "call", None)
+        if sys.version_info[:2] == (3, 12) and frame.f_trace is not None:
+            _instrument(frame.f_code)
         frame = frame.f_back
+
+
+def _instrument(code: CodeType) -> None:
+    """Python 3.12 prepares code for tracing when it is called, or when its events change, but not on a parked stack."""
+    monitoring = vars(sys)["monitoring"]
+    tool = next(tool for tool in reversed(range(6)) if monitoring.get_tool(tool) is None)
+    monitoring.use_tool_id(tool, "palm")
+    monitoring.set_local_events(tool, code, monitoring.events.PY_RETURN)
+    monitoring.set_local_events(tool, code, 0)
+    monitoring.free_tool_id(tool)
 
 
 def use_up_finalizers(server: object) -> None:
