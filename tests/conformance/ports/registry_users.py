@@ -72,7 +72,7 @@ async def check_who_shows_nothing_is_refused(world: UsersWorld) -> None:
 
 
 async def check_a_renewal_needs_no_password(world: UsersWorld) -> None:
-    """etcd 3.4 and 3.5 renew a lease for whoever knows its number, and grant one to users only."""
+    """Before 3.4.42 and 3.5.28, etcd renews a lease for anybody who knows its id."""
     lease = await world.registry("palm", "secret").grant(30)
     assert await world.registry("", "").keep_alive(lease.id) == 30
     assert await world.registry("palm", "secret").keep_alive(lease.id) == 30
