@@ -1,4 +1,4 @@
-"""A worker process by protos/worker.proto that does not do as it should: the argument says how."""
+"""A worker process (see protos/worker.proto) that misbehaves in the way named by its argument."""
 
 import os
 import socket

@@ -1,4 +1,4 @@
-"""Who sends faster than we read is held back by TCP, and goes on when we have caught up."""
+"""A peer that sends faster than we read is throttled through TCP until we catch up."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def connected(listener: socket.socket) -> Iterator[tuple[socket.socket, socket.s
 
 
 def pass_on(far: socket.socket, near: socket.socket) -> None:
-    """One piece, as fast as the connection takes it; `near` is read as ZeroMQ does."""
+    """Send as much of one chunk as the connection accepts, and drain `near` as ZeroMQ would."""
     for call in (lambda: far.send(CHUNK), lambda: near.recv(len(CHUNK))):
         try:
             call()
@@ -46,7 +46,7 @@ on_linux = pytest.mark.skipif(sys.platform != "linux", reason="others do not tel
 
 
 @on_linux
-def test_only_who_sends_faster_than_we_read_is_slowed_until_we_have_caught_up() -> None:
+def test_only_the_fast_sender_is_throttled_until_reader_catches_up() -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener:
         port = listener.getsockname()[1]
         with connected(listener) as (hasty, near), connected(listener) as (calm, beside):
@@ -57,7 +57,7 @@ def test_only_who_sends_faster_than_we_read_is_slowed_until_we_have_caught_up() 
             while tcp.received(near.fileno(), port) <= THROTTLE_ABOVE_BYTES:
                 assert room(near) >= usual
                 pass_on(hasty, near)
-            while room(near) >= usual:  # it looks now and then
+            while room(near) >= usual:  # the check runs periodically
                 pressure.after_read(was_dry=False)
             assert room(beside) == usual and counters.slowed_connections == 1
 
@@ -70,8 +70,8 @@ def test_only_who_sends_faster_than_we_read_is_slowed_until_we_have_caught_up() 
 
 
 @on_linux
-def test_nobody_stays_slow_once_nothing_is_left_to_read() -> None:
-    """What does not count as read, as what is dropped, makes it look as if much waited."""
+def test_throttling_ends_when_nothing_is_left_to_read() -> None:
+    """Dropped bytes do not count as read, so they can look like a large backlog."""
     with socket.create_server(("127.0.0.1", 0)) as listener, connected(listener) as (hasty, near):
         port, usual = listener.getsockname()[1], room(near)
         pressure = Backpressure(port, {near.fileno()}, TransportCounters())
@@ -85,10 +85,8 @@ def test_nobody_stays_slow_once_nothing_is_left_to_read() -> None:
 
 @on_linux
 @pytest.mark.parametrize("dropped", [0, 1])
-def test_what_comes_at_once_after_a_pause_counts_from_its_first_byte(
-    monkeypatch: pytest.MonkeyPatch, dropped: int
-) -> None:
-    """Unless something was dropped meanwhile: it may have been that."""
+def test_burst_after_a_pause_is_counted_from_its_first_byte(monkeypatch: pytest.MonkeyPatch, dropped: int) -> None:
+    """The exception is a frame dropped in the meantime, which could account for the bytes."""
     monkeypatch.setattr(backpressure, "COUNT_VALID_S", 3600)
     with socket.create_server(("127.0.0.1", 0)) as listener, connected(listener) as (hasty, near):
         port, usual, counters = listener.getsockname()[1], room(near), TransportCounters()
@@ -102,8 +100,8 @@ def test_what_comes_at_once_after_a_pause_counts_from_its_first_byte(
         assert (room(near) < usual) == (not dropped)
 
 
-def test_a_connection_is_touched_only_where_it_is_ours() -> None:
-    """The number of one that ZeroMQ has closed may be anything by now."""
+def test_descriptors_of_other_connections_are_left_alone() -> None:
+    """A descriptor number that ZeroMQ has closed may have been reused."""
     ours, theirs = socket.socketpair()
     with socket.create_server(("127.0.0.1", 0)) as listener, connected(listener) as (far, near), ours, theirs:
         for descriptor in (ours.fileno(), near.fileno(), 1 << 20):
@@ -115,7 +113,7 @@ def test_a_connection_is_touched_only_where_it_is_ours() -> None:
         assert far.recv(2) + far.recv(2) == b"x"
 
 
-def test_after_a_huge_part_newcomers_have_a_small_buffer_until_they_speak_as_palm_does() -> None:
+def test_new_connections_are_throttled_after_a_huge_part_until_they_send_a_palm_frame() -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener, connected(listener) as (_, near):
         throttle, usual, one = ReceiveThrottle(listener.getsockname()[1]), room(near), near.fileno()
         throttle.on_connected(one)
@@ -131,8 +129,8 @@ def test_after_a_huge_part_newcomers_have_a_small_buffer_until_they_speak_as_pal
             assert room(near) >= usual and not throttle.throttled
 
 
-def test_who_sends_what_no_release_does_is_slowed_until_it_speaks_as_palm_does() -> None:
-    """The part is dropped unread. ZeroMQ tells of which connection it was, and of which the next words are."""
+def test_sender_of_an_oversized_part_is_throttled_until_it_sends_a_palm_frame() -> None:
+    """The part is dropped unread. ZeroMQ reports which connection it and the following frames came from."""
     greeting, arrivals, wide = pack(Body.CONTROL, b"hello"), list[Arrival](), 1 << 16
     with zmq.Context() as context, context.socket(zmq.ROUTER) as router, context.socket(zmq.DEALER) as dealer:
         port = router.bind_to_random_port("tcp://127.0.0.1")

@@ -1,4 +1,4 @@
-"""What an instance and a process that runs its functions read in the memory that they share."""
+"""The memory shared between an instance and a child process that runs its functions."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from palm.net.children.shared_memory import ALLOWED, BEGUN, OUTCOMES, WRITTEN, C
 
 
 class Process:
-    """The other end, step by step."""
+    """The child's side of the shared memory, driven step by step."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -47,8 +47,8 @@ def memory(path: Path) -> Iterator[CallMemory]:
         yield made
 
 
-def test_nothing_is_left_of_it_but_a_link(path: Path) -> None:
-    """So nothing piles up where an instance is killed."""
+def test_closed_memory_leaves_only_a_symlink(path: Path) -> None:
+    """Files therefore do not accumulate when instances are killed."""
     memory = CallMemory(str(path))
     assert path.read_bytes()[OUTCOMES:].startswith(os.fsencode(path))
     memory.close()
@@ -56,7 +56,7 @@ def test_nothing_is_left_of_it_but_a_link(path: Path) -> None:
 
 
 @pytest.mark.parametrize("written", [-1, 2, 1 << 62])
-def test_a_number_that_cannot_be_is_refused(memory: CallMemory, path: Path, written: int) -> None:
+def test_impossible_byte_count_is_rejected(memory: CallMemory, path: Path, written: int) -> None:
     process = Process(path)
     memory.allow(2)
     process.tell(0, b"one")
@@ -68,7 +68,7 @@ def test_a_number_that_cannot_be_is_refused(memory: CallMemory, path: Path, writ
     assert memory.take_back() == 2
 
 
-def test_what_has_not_begun_is_taken_back_once(memory: CallMemory, path: Path) -> None:
+def test_unstarted_calls_are_taken_back_once(memory: CallMemory, path: Path) -> None:
     process = Process(path)
     memory.allow(5)
     process.write(BEGUN, 2)
@@ -77,8 +77,8 @@ def test_what_has_not_begun_is_taken_back_once(memory: CallMemory, path: Path) -
     assert memory.take_back() == 0
 
 
-def test_a_claim_that_came_too_late_gives_nothing_back(memory: CallMemory, path: Path) -> None:
-    """The process makes its claim, and only then reads that the call is no longer its own."""
+def test_late_claim_does_not_change_what_was_taken_back(memory: CallMemory, path: Path) -> None:
+    """The child first claims a call, and only then reads that the call was taken back."""
     process = Process(path)
     memory.allow(2)
     process.write(BEGUN, 1)
@@ -88,7 +88,7 @@ def test_a_claim_that_came_too_late_gives_nothing_back(memory: CallMemory, path:
     assert process.read(ALLOWED) == 1
 
 
-def test_outcomes_are_read_once_and_begin_anew_with_each_work(memory: CallMemory, path: Path) -> None:
+def test_outcomes_are_read_once_and_reset_for_each_batch(memory: CallMemory, path: Path) -> None:
     process = Process(path)
     memory.allow(2)
     process.tell(0, b"one")

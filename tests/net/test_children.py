@@ -1,4 +1,4 @@
-"""What an instance makes of a child process that does not do as it should."""
+"""How an instance handles a misbehaving child process."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ ODD = sys.executable, str(Path(__file__).with_name("odd_child.py"))
 
 
 class Heard:
-    """`palm.ports.child.Parent`."""
+    """A `palm.ports.child.Parent` that records the child's events."""
 
     def __init__(self) -> None:
         self.words: asyncio.Queue[str] = asyncio.Queue()
@@ -70,8 +70,8 @@ def start(*command: str) -> tuple[ChildProcess, asyncio.Queue[str]]:
     return ChildProcess(command, os.environ, ExternalAdapter(DUTY, _answer, "", None), heard), heard.words
 
 
-def test_a_program_that_connects_and_says_nothing_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
-    """As one that was stopped there."""
+def test_program_that_connects_but_stays_silent_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
+    """This happens if the program is stopped right after it connects."""
     monkeypatch.setattr(other_languages, "START_S", 0.1)
 
     def start(command: Sequence[str], environment: Mapping[str, str]) -> Process:
@@ -85,8 +85,10 @@ def test_a_program_that_connects_and_says_nothing_is_refused(monkeypatch: pytest
 @pytest.mark.parametrize(
     ("does", "how"), [("leaves", "was ended: it had closed its socket"), ("fails", "did not start: no model")]
 )
-def test_one_that_says_nothing_more_is_ended(does: str, how: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """It would live on."""
+def test_child_that_disconnects_or_fails_to_start_is_killed(
+    does: str, how: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The child would otherwise keep running."""
     monkeypatch.setattr(children, "LEAVE_S", 0.0)
 
     async def live() -> None:
@@ -96,7 +98,7 @@ def test_one_that_says_nothing_more_is_ended(does: str, how: str, monkeypatch: p
     asyncio.run(asyncio.wait_for(live(), 30))
 
 
-def test_one_whose_program_is_gone_says_so() -> None:
+def test_missing_child_program_is_reported() -> None:
     async def live() -> None:
         _, words = start("/no/such/program")
         assert await words.get() == "cannot be made: [Errno 2] No such file or directory: '/no/such/program'"
@@ -105,8 +107,8 @@ def test_one_whose_program_is_gone_says_so() -> None:
 
 
 @pytest.mark.parametrize("sizes", [None, [1, 1]])
-def test_one_that_tells_of_a_call_that_it_has_not_begun_is_ended(sizes: list[int] | None) -> None:
-    """That call is not given to another one."""
+def test_child_that_reports_an_unstarted_call_is_killed(sizes: list[int] | None) -> None:
+    """The reported call is not handed to another child."""
 
     async def live() -> None:
         child, words = start(*ODD, "guesses")
@@ -119,8 +121,8 @@ def test_one_that_tells_of_a_call_that_it_has_not_begun_is_ended(sizes: list[int
     asyncio.run(asyncio.wait_for(live(), 30))
 
 
-def test_one_that_was_late_and_stands_still_keeps_no_work(monkeypatch: pytest.MonkeyPatch) -> None:
-    """It has some time to begin, as it may with large payloads, and not for ever."""
+def test_work_is_taken_back_from_a_frozen_child(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A child has a limited time to start a call, which allows for large payloads."""
     monkeypatch.setattr(driver, "BEGIN_TIMEOUT_S", 0.1)
 
     async def live() -> None:

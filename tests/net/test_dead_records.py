@@ -1,4 +1,4 @@
-"""A record of an instance that nobody is behind, beside a living one: clients do not wait for it."""
+"""Clients do not wait for a stale registry record when a live instance is also registered."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.net.test_server_under_fire import Running, running_server
 
 
 async def _add_record(running: Running, address: str) -> None:
-    """Of one more instance, the first in the registry's order."""
+    """Register a stale record that sorts first in the registry."""
     registry = EtcdRegistry(EtcdSettings(endpoints=(running.etcd,)))
     [record] = (await registry.get(instances_prefix("palm", "target"))).records
     living = decode_instance(record.key, record.value)
@@ -32,8 +32,8 @@ async def _add_record(running: Running, address: str) -> None:
     await registry.aclose()
 
 
-def test_a_new_client_does_not_wait_for_an_address_that_is_silent(monkeypatch: pytest.MonkeyPatch) -> None:
-    """What is sent there would stay for an hour, and a message that may run once is sent to nobody else meanwhile."""
+def test_new_client_does_not_wait_for_a_silent_address(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Frames for that address would be held for an hour, during which an at-most-once message cannot go elsewhere."""
     patient = partial(TransportSettings, connect_timeout_s=3600.0)
     with running_server() as running, socket.create_server(("127.0.0.1", 0)) as silent:
         asyncio.run(_add_record(running, f"tcp://127.0.0.1:{silent.getsockname()[1]}"))
@@ -43,8 +43,8 @@ def test_a_new_client_does_not_wait_for_an_address_that_is_silent(monkeypatch: p
             assert list(client.submit(job, timeout=20)) == [b"here"]
 
 
-def test_a_client_that_closes_does_not_wait_for_an_address_that_is_silent(monkeypatch: pytest.MonkeyPatch) -> None:
-    """It is given an hour for its last words to those who have never answered."""
+def test_closing_client_does_not_wait_for_a_silent_address(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The close timeout is set to an hour, so flushing to a peer that never answered would hang the test."""
 
     async def call(etcd: str) -> bytes:
         async with asyncio.timeout(20), AsyncClient(etcd, timeout=20) as client:

@@ -1,4 +1,4 @@
-"""A process has as many descriptors as the system lets it, says when they run out, and lives on without."""
+"""A process raises its file descriptor limit, warns when descriptors run out, and keeps running."""
 
 from __future__ import annotations
 
@@ -59,8 +59,7 @@ async def until_it_rests(file, times, counters):
         while rests(file) < begun + times:
             await asyncio.sleep(0.01)
 """
-"""How often ZeroMQ's thread waits for something to do, once somebody was refused. One that tries the same without a
-pause never does."""
+"""This script counts how often ZeroMQ's thread sleeps after a connection was refused. A busy loop never sleeps."""
 
 FULL = f"""
 import asyncio, logging, os, resource, sys
@@ -129,8 +128,10 @@ asyncio.run(main())
 
 
 def code_of(server: subprocess.Popen[str], peer: zmq.Socket[bytes]) -> int:
-    """Of a server that ends once it hears `peer`, which may have to say hello again: what it has said on a connection
-    that is hung up on is lost."""
+    """Return the exit code of a server that exits once it receives from `peer`.
+
+    The greeting is repeated, because it is lost if the server closes the connection.
+    """
     for _ in range(600):
         peer.send(b"hello")
         with suppress(subprocess.TimeoutExpired):
@@ -138,8 +139,8 @@ def code_of(server: subprocess.Popen[str], peer: zmq.Socket[bytes]) -> int:
     raise AssertionError("the server hears nobody new")
 
 
-def test_who_uses_up_all_descriptors_does_not_use_up_the_processor() -> None:
-    """ZeroMQ would try to accept whoever dials, again and again. It says what is wrong, and takes them later."""
+def test_descriptor_exhaustion_does_not_cause_a_busy_loop() -> None:
+    """ZeroMQ would retry `accept` endlessly. The server logs the problem and accepts the peer later."""
     with (
         zmq.Context() as context,
         context.socket(zmq.DEALER) as first,
@@ -159,9 +160,10 @@ def test_who_uses_up_all_descriptors_does_not_use_up_the_processor() -> None:
         assert "out of file descriptors" in said and rests == "it rests\n"
 
 
-def test_a_listener_without_descriptors_says_so_and_takes_who_comes_later() -> None:
-    """It warns before, says once when nobody new comes in, leaves the processor alone, keeps whom it has, and lets
-    others in as soon as some are free."""
+def test_listener_out_of_descriptors_warns_and_recovers() -> None:
+    """The listener warns early, logs the exhaustion once, stays idle, keeps its existing peers, and accepts new ones
+    when descriptors are free.
+    """
     command = [sys.executable, "-c", FULL]
     with (
         zmq.Context() as context,
@@ -199,8 +201,10 @@ def test_a_listener_without_descriptors_says_so_and_takes_who_comes_later() -> N
         assert lines[2] == "it rests\n"
 
 
-def test_links_without_descriptors_are_refused_and_announced() -> None:
-    """The soft limit is raised to the hard one; one warning comes before the first refusal, and nothing falls."""
+def test_connect_without_descriptors_fails_after_a_warning() -> None:
+    """The soft limit is raised to the hard limit, one warning precedes the first failure, and the process does not
+    crash.
+    """
     run = subprocess.run([sys.executable, "-c", RUNS_OUT], capture_output=True, text=True, timeout=60)
     assert run.returncode == 0, run.stderr
     limit, warning, refused = run.stdout.splitlines()
@@ -208,8 +212,8 @@ def test_links_without_descriptors_are_refused_and_announced() -> None:
     assert "of 128 file descriptors are in use" in warning
 
 
-def test_a_client_has_links_to_a_thousand_instances() -> None:
-    """All come up, each takes four descriptors, and none is left."""
+def test_client_connects_to_a_thousand_instances() -> None:
+    """Every link comes up and uses four descriptors, and none leaks."""
 
     async def run() -> None:
         transport = ZmqTransport(new_peer())
@@ -227,7 +231,7 @@ def test_a_client_has_links_to_a_thousand_instances() -> None:
                 transport.connect(peer, address)
             while not all(transport.link_state(peer) == "up" for peer in peers):
                 await asyncio.sleep(0.02)
-            # The other end of each connection is in this process, too; and the context has some.
+            # The far end of each connection is also in this process, and the context uses a few descriptors.
             assert len(os.listdir("/proc/self/fd")) - beside < 5 * len(peers) + 20
             await transport.aclose()
             for listener in listeners:

@@ -26,14 +26,14 @@ TOKEN_TTL_S = 2
 
 @pytest.fixture(scope="module", params=FLAVOURS)
 def guarded(request: pytest.FixtureRequest) -> Iterator[Cluster]:
-    """Authentication is on, and a token that is not used dies after two seconds."""
+    """An etcd with authentication enabled, whose unused tokens expire after two seconds."""
     with etcd_with_auth(request.param, flags=[f"--auth-token-ttl={TOKEN_TTL_S}"]) as cluster:
         yield cluster
 
 
 @pytest.fixture(scope="module", params=FLAVOURS)
 def secure(request: pytest.FixtureRequest) -> Iterator[Cluster]:
-    """Speaks TLS, and wants a client certificate."""
+    """An etcd that uses TLS and requires a client certificate."""
     with etcd(request.param, tls=True, client_cert=True) as cluster:
         yield cluster
 
@@ -52,8 +52,8 @@ def authentications(cluster: Cluster) -> int:
 
 
 @in_loop
-async def test_rule_10_a_token_that_expired_is_replaced_unseen(guarded: Cluster) -> None:
-    """Idle past the token's life, then many calls at once: no error, and one authentication more."""
+async def test_rule_10_expired_token_is_replaced_transparently(guarded: Cluster) -> None:
+    """Concurrent calls after the token expires cause no error and exactly one new authentication."""
     async with opened(guarded.settings(user="palm", password="secret")) as registry:
         await registry.put(PREFIX + "k", b"")
         before = authentications(guarded)
@@ -63,8 +63,10 @@ async def test_rule_10_a_token_that_expired_is_replaced_unseen(guarded: Cluster)
 
 
 @in_loop
-async def test_rule_10_a_watch_begins_with_a_fresh_token(guarded: Cluster) -> None:
-    """These versions say "permission denied" to a watch whose token has expired: it is not taken for the truth."""
+async def test_rule_10_watch_starts_with_a_fresh_token(guarded: Cluster) -> None:
+    """These etcd versions answer "permission denied" to a watch with an expired token, which must not count as a real
+    denial.
+    """
     async with opened(guarded.settings(user="palm", password="secret")) as registry:
         revision = await registry.put(PREFIX + "watched", b"")
         before = authentications(guarded)
@@ -78,8 +80,8 @@ async def test_rule_10_a_watch_begins_with_a_fresh_token(guarded: Cluster) -> No
 
 @pytest.mark.parametrize("flavour", FLAVOURS)
 @in_loop
-async def test_rule_10_a_restarted_etcd_has_forgotten_tokens(flavour: Flavour) -> None:
-    """Calls, renewals and a watch go on after a restart, without an error."""
+async def test_rule_10_client_reauthenticates_after_etcd_restarts(flavour: Flavour) -> None:
+    """A restart invalidates tokens, but calls, renewals and watches continue without an error."""
     with etcd_with_auth(flavour) as cluster:
         async with opened(cluster.settings(user="palm", password="secret", probe_s=0.5)) as registry:
             lease = await registry.grant(30)
@@ -95,8 +97,10 @@ async def test_rule_10_a_restarted_etcd_has_forgotten_tokens(flavour: Flavour) -
 
 
 @in_loop
-async def test_rule_10_a_refused_password_is_said_once(guarded: Cluster) -> None:
-    """Definite, names endpoint, cause and way out; etcd is asked once, however often the caller tries, and fast."""
+async def test_rule_10_wrong_password_is_tried_only_once(guarded: Cluster) -> None:
+    """The error is definite and immediate, and names the endpoint, cause and fix. Later calls do not authenticate
+    again.
+    """
     before = authentications(guarded)
     async with opened(guarded.settings(user="palm", password="wrong", timeout_s=60)) as registry:
         for call in (registry.get(PREFIX), registry.put(PREFIX + "k", b""), anext(registry.watch(PREFIX, Revision(0)))):
@@ -111,8 +115,8 @@ async def test_rule_10_a_refused_password_is_said_once(guarded: Cluster) -> None
 
 
 @in_loop
-async def test_rule_10_an_etcd_that_wants_a_user_says_so(guarded: Cluster) -> None:
-    """No user was given: calls and watches are refused, with what to give."""
+async def test_rule_10_missing_credentials_are_reported(guarded: Cluster) -> None:
+    """Calls and watches both fail, and the error asks for a user and password."""
     async with opened(guarded.settings()) as registry:
         with pytest.raises(AuthRefused, match="give user and password"):
             await registry.get(PREFIX)
@@ -121,7 +125,7 @@ async def test_rule_10_an_etcd_that_wants_a_user_says_so(guarded: Cluster) -> No
 
 
 @in_loop
-async def test_rule_10_keys_outside_of_the_role_are_refused(guarded: Cluster) -> None:
+async def test_rule_10_keys_outside_the_role_are_denied(guarded: Cluster) -> None:
     """Permission denied is definite, for calls and for watches."""
     async with opened(guarded.settings(user="palm", password="secret")) as registry:
         with pytest.raises(AuthRefused, match="permission denied"):
@@ -132,8 +136,8 @@ async def test_rule_10_keys_outside_of_the_role_are_refused(guarded: Cluster) ->
 
 
 @in_loop
-async def test_rule_10_credentials_are_harmless_where_none_are_wanted() -> None:
-    """etcd without authentication is used without a token, and with one as soon as it is switched on."""
+async def test_rule_10_credentials_work_with_authentication_disabled() -> None:
+    """The client uses no token at first, and gets one as soon as authentication is enabled."""
     with etcd() as cluster:
         async with opened(cluster.settings(user="root", password="later")) as registry:
             await registry.put(PREFIX + "k", b"")
@@ -144,8 +148,7 @@ async def test_rule_10_credentials_are_harmless_where_none_are_wanted() -> None:
 
 
 @in_loop
-async def test_tls_with_both_certificates_works(secure: Cluster) -> None:
-    """Calls and a watch, over TLS, with a client certificate."""
+async def test_calls_and_watches_work_over_mutual_tls(secure: Cluster) -> None:
     certificates = secure.certificates
     assert certificates is not None
     settings = secure.settings(cert=certificates.client_cert, key=certificates.client_key)
@@ -156,8 +159,8 @@ async def test_tls_with_both_certificates_works(secure: Cluster) -> None:
 
 
 @in_loop
-async def test_certificates_are_read_as_windows_saves_them(secure: Cluster, tmp_path: Path) -> None:
-    """With a byte order mark, or in UTF-16, as `openssl ... > ca.pem` makes them in PowerShell."""
+async def test_certificates_in_windows_encodings_are_accepted(secure: Cluster, tmp_path: Path) -> None:
+    """The files have a byte order mark or are UTF-16, as `openssl ... > ca.pem` writes them in PowerShell."""
     certificates = secure.certificates
     assert certificates is not None
     given: dict[str, Any] = {}
@@ -172,7 +175,7 @@ async def test_certificates_are_read_as_windows_saves_them(secure: Cluster, tmp_
         await registry.put(PREFIX + "k", b"")
 
 
-# What a user's program does; it runs in a process of its own, so that all that reaches stderr is seen.
+# A user's program. It runs in its own process so that the test sees all of its stderr.
 _WRONG_CA = """
 import asyncio, sys, time
 from palm.errors import AuthRefused
@@ -194,8 +197,8 @@ asyncio.run(main())
 """
 
 
-def test_rule_15_a_failed_handshake_is_said_once_and_by_us(secure: Cluster) -> None:
-    """A CA that signed nothing: one error long before the time is up, with endpoint, cause, way out; no stderr."""
+def test_rule_15_failed_handshake_gives_one_error_and_no_stderr(secure: Cluster) -> None:
+    """With the wrong CA, the error comes long before the timeout and names the endpoint, cause and fix."""
     assert secure.certificates is not None
     ran = subprocess.run(
         [sys.executable, "-c", _WRONG_CA, secure.endpoints[0], secure.certificates.other_ca],
@@ -211,9 +214,10 @@ def test_rule_15_a_failed_handshake_is_said_once_and_by_us(secure: Cluster) -> N
 
 
 @in_loop
-async def test_rule_15_a_missing_client_certificate_is_refused_in_time(secure: Cluster) -> None:
-    """etcd wants a certificate and gets none: an error within the deadline that names the endpoint, and the cause,
-    whether it says so in the handshake (TLS 1.2) or after it (TLS 1.3)."""
+async def test_rule_15_missing_client_certificate_fails_before_the_deadline(secure: Cluster) -> None:
+    """The error names the endpoint and cause, whether etcd rejects during the handshake (TLS 1.2) or after it (TLS
+    1.3).
+    """
     async with opened(secure.settings(timeout_s=60)) as registry:
         begun_at = time.monotonic()
         with pytest.raises(AuthRefused, match=f"{secure.endpoints[0]}.*(?i:certificate).*check the .*cert and key"):
@@ -222,8 +226,8 @@ async def test_rule_15_a_missing_client_certificate_is_refused_in_time(secure: C
 
 
 @in_loop
-async def test_certificates_that_were_renewed_on_disk_are_read_again(secure: Cluster, tmp_path: Path) -> None:
-    """One that etcd refuses is replaced in its file, and the registry that is open works from then on."""
+async def test_renewed_client_certificate_is_reloaded(secure: Cluster, tmp_path: Path) -> None:
+    """An open registry starts working once a rejected certificate is replaced on disk."""
     certificates = secure.certificates
     assert certificates is not None
     stranger = make_certificates(tmp_path)
@@ -237,9 +241,8 @@ async def test_certificates_that_were_renewed_on_disk_are_read_again(secure: Clu
 
 
 @in_loop
-async def test_an_authority_that_was_renewed_is_trusted_without_a_restart() -> None:
-    """A month later etcd, this client and who signed both have new certificates in the old files: neither the next call
-    nor a watch that is open fails."""
+async def test_renewed_ca_is_trusted_without_a_restart() -> None:
+    """After the CA, server and client certificates are all replaced in place, calls and open watches still work."""
     with etcd(tls=True, client_cert=True) as cluster:
         certificates = cluster.certificates
         assert certificates is not None
@@ -256,8 +259,8 @@ async def test_an_authority_that_was_renewed_is_trusted_without_a_restart() -> N
 
 
 @in_loop
-async def test_a_key_that_does_not_belong_to_its_certificate_is_named(secure: Cluster, tmp_path: Path) -> None:
-    """As while only one of the files is renewed."""
+async def test_mismatched_key_and_certificate_are_reported(secure: Cluster, tmp_path: Path) -> None:
+    """This happens while only one of the two files has been renewed."""
     assert secure.certificates is not None
     settings = secure.settings(cert=secure.certificates.client_cert, key=make_certificates(tmp_path).client_key)
     async with opened(settings) as registry:
@@ -266,8 +269,8 @@ async def test_a_key_that_does_not_belong_to_its_certificate_is_named(secure: Cl
 
 
 @pytest.mark.parametrize(("given", "seen"), [({}, "NONE"), ({"GRPC_VERBOSITY": "ERROR"}, "ERROR")])
-def test_rule_15_grpc_is_silent_unless_the_user_wants_it(given: dict[str, str], seen: str) -> None:
-    """The variable is set before grpc is imported, and never over the user's own."""
+def test_rule_15_grpc_logging_is_off_unless_the_user_enables_it(given: dict[str, str], seen: str) -> None:
+    """`GRPC_VERBOSITY` is set before grpc is imported, and never overrides the user's value."""
     code = "import palm.net.etcd.registry, os; print(os.environ['GRPC_VERBOSITY'])"
     environment = {"PYTHONPATH": ".", "PATH": "", **given}
     ran = subprocess.run([sys.executable, "-c", code], env=environment, capture_output=True, text=True, timeout=100)
@@ -275,7 +278,7 @@ def test_rule_15_grpc_is_silent_unless_the_user_wants_it(given: dict[str, str], 
 
 
 @in_loop
-async def test_a_user_without_admin_rights_learns_the_size_and_the_default_quota(guarded: Cluster) -> None:
+async def test_non_admin_user_gets_database_size_and_default_quota(guarded: Cluster) -> None:
     async with opened(guarded.settings(user="palm", password="secret")) as registry:
         usage = await registry.usage()
     assert 0 < usage.in_use_bytes <= usage.size_bytes < usage.quota_bytes == 2 * 2**30

@@ -1,5 +1,4 @@
-"""What calls do when connections, members and etcd itself fail, against real etcd: rules 6 to 9 and 11 to 14 of
-docs/internals/registry.md."""
+"""Calls to a real etcd when connections or members fail: rules 6 to 9 and 11 to 14 of docs/internals/registry.md."""
 
 from __future__ import annotations
 
@@ -27,12 +26,12 @@ from tests.support.etcd import FLAVOURS, Cluster, etcd, free_ports
 from tests.support.proxy import Proxy, proxy_to
 
 PREFIX = "/palm/"
-GRPC_NOTICES_S = 14.0  # that a line is dead, by its own pings: who is quicker has a deadline
+GRPC_NOTICES_S = 14.0  # when gRPC's pings detect a dead connection; anything faster is our own deadline
 
 
 @pytest.fixture(scope="module", params=FLAVOURS)
 def one(request: pytest.FixtureRequest) -> Iterator[Cluster]:
-    """Not stopped and not compacted by its tests."""
+    """A shared single-member etcd. Tests must not stop or compact it."""
     with etcd(request.param) as cluster:
         yield cluster
 
@@ -53,8 +52,8 @@ async def opened(settings: EtcdSettings) -> AsyncIterator[EtcdRegistry]:
 
 
 @in_loop
-async def test_a_short_silence_ends_no_connection(one: Cluster, proxy: Proxy) -> None:
-    """A call that had a tenth of a second fails alone; the connection, which others may use, stays."""
+async def test_short_timeout_does_not_close_the_connection(one: Cluster, proxy: Proxy) -> None:
+    """Only the call with the 0.1 s timeout fails, because other calls may be using the connection."""
     async with opened(one.settings(endpoints=(proxy.endpoint,), timeout_s=0.1)) as hasty:
         await until(lambda: _answered(hasty), within_s=20)
         before = proxy.connections
@@ -67,8 +66,8 @@ async def test_a_short_silence_ends_no_connection(one: Cluster, proxy: Proxy) ->
 
 
 @in_loop
-async def test_rule_06_a_channel_thrown_away_cancels_nobody(one: Cluster, proxy: Proxy) -> None:
-    """A call that waits on a dead connection, when a watch finds that out, goes on over the new one."""
+async def test_rule_06_discarding_a_channel_does_not_cancel_pending_calls(one: Cluster, proxy: Proxy) -> None:
+    """When a watch detects a dead connection, a call waiting on it continues on the new one."""
     async with opened(one.settings(endpoints=(proxy.endpoint,), probe_s=0.3, timeout_s=8)) as registry:
         watch = registry.watch(PREFIX, Revision(0))
         await registry.put(PREFIX + "k", b"")
@@ -81,8 +80,8 @@ async def test_rule_06_a_channel_thrown_away_cancels_nobody(one: Cluster, proxy:
 
 
 @in_loop
-async def test_rule_06_a_real_cancel_is_one(one: Cluster, proxy: Proxy) -> None:
-    """A cancelled task ends as cancelled, at once, and may still use the registry to clean up."""
+async def test_rule_06_task_cancellation_propagates(one: Cluster, proxy: Proxy) -> None:
+    """A cancelled task ends as cancelled at once, and can still use the registry to clean up."""
     async with opened(one.settings(endpoints=(proxy.endpoint,), timeout_s=8)) as registry:
         lease = await registry.grant(60)
         begun, cleaned = asyncio.Event(), asyncio.Event()
@@ -111,8 +110,8 @@ async def _true(value: bool) -> bool:
 
 
 @in_loop
-async def test_rule_06_a_cancelled_task_that_cleans_up_survives_a_dead_connection(one: Cluster, proxy: Proxy) -> None:
-    """Cancelled before, it is not taken for cancelled again when its last call's channel is thrown away."""
+async def test_rule_06_cleanup_in_a_cancelled_task_survives_a_dead_connection(one: Cluster, proxy: Proxy) -> None:
+    """Discarding the channel during the cleanup call is not mistaken for a second cancellation."""
     async with opened(one.settings(endpoints=(proxy.endpoint,), probe_s=0.3, timeout_s=8)) as registry:
         watch = registry.watch(PREFIX, Revision(0))
         await registry.put(PREFIX + "k", b"")
@@ -139,7 +138,7 @@ async def test_rule_06_a_cancelled_task_that_cleans_up_survives_a_dead_connectio
 
 @in_loop
 async def test_rule_07_every_call_has_a_deadline(one: Cluster, proxy: Proxy) -> None:
-    """On a line that has gone dead each operation ends within its time, with an error that says so."""
+    """On a dead connection, each operation fails within its timeout with an indefinite error."""
     async with opened(one.settings(endpoints=(proxy.endpoint,), timeout_s=0.6)) as registry:
         lease = await registry.grant(4)
         calls: dict[str, Callable[[], Coroutine[Any, Any, object]]] = {
@@ -161,8 +160,8 @@ async def test_rule_07_every_call_has_a_deadline(one: Cluster, proxy: Proxy) -> 
 
 
 @in_loop
-async def test_rule_07_a_transaction_whose_answer_is_lost_is_indefinite(one: Cluster, proxy: Proxy) -> None:
-    """It was applied, once; the error says that it may have been."""
+async def test_rule_07_transaction_with_a_lost_response_is_indefinite(one: Cluster, proxy: Proxy) -> None:
+    """The transaction is applied once, and the error says that it may have been applied."""
     async with opened(one.settings(endpoints=(proxy.endpoint,), timeout_s=1)) as registry:
         await registry.get(PREFIX)
         proxy.hold_answers()
@@ -174,7 +173,7 @@ async def test_rule_07_a_transaction_whose_answer_is_lost_is_indefinite(one: Clu
 
 
 @in_loop
-async def test_rule_07_a_put_whose_answer_is_lost_is_repeated(one: Cluster, proxy: Proxy) -> None:
+async def test_rule_07_put_with_a_lost_response_is_retried(one: Cluster, proxy: Proxy) -> None:
     """The caller sees no error, and the key has two versions."""
     with proxy_to(one.endpoints[0]) as second:
         settings = one.settings(endpoints=(proxy.endpoint, second.endpoint), timeout_s=2)
@@ -188,8 +187,8 @@ async def test_rule_07_a_put_whose_answer_is_lost_is_repeated(one: Cluster, prox
 
 
 @in_loop
-async def test_rule_07_a_revoke_whose_answer_is_lost_succeeds(one: Cluster, proxy: Proxy) -> None:
-    """The second try finds no lease, because the first has ended it."""
+async def test_rule_07_revoke_with_a_lost_response_succeeds(one: Cluster, proxy: Proxy) -> None:
+    """The retry finds no lease, because the first attempt revoked it."""
     with proxy_to(one.endpoints[0]) as second:
         settings = one.settings(endpoints=(proxy.endpoint, second.endpoint), timeout_s=2)
         async with opened(settings) as registry:
@@ -200,8 +199,8 @@ async def test_rule_07_a_revoke_whose_answer_is_lost_succeeds(one: Cluster, prox
 
 
 @in_loop
-async def test_rule_07_a_transaction_that_was_not_sent_is_no_riddle() -> None:
-    """Nobody listens: it certainly was not applied, so the error is not Indefinite."""
+async def test_rule_07_unsent_transaction_fails_definitely() -> None:
+    """With nothing listening, the transaction cannot have been applied, so the error is not `Indefinite`."""
     (port,) = free_ports(1)
     async with opened(EtcdSettings(endpoints=(f"127.0.0.1:{port}",), timeout_s=0.5)) as registry:
         with pytest.raises(RegistryUnavailable):
@@ -210,7 +209,7 @@ async def test_rule_07_a_transaction_that_was_not_sent_is_no_riddle() -> None:
 
 @in_loop
 async def test_rule_08_calls_fail_over() -> None:
-    """With one of three members killed, then one frozen in its place, every call is answered."""
+    """Every call succeeds while one of three members is killed or frozen."""
     with etcd(members=3) as cluster:
         async with opened(cluster.settings()) as registry:
             for member in cluster.members:
@@ -224,14 +223,14 @@ async def test_rule_08_calls_fail_over() -> None:
 
 
 async def _serves(registry: EtcdRegistry, puts: int) -> None:
-    """Puts are answered within the deadline of one call each, an election included."""
+    """Check that each put succeeds within one call's deadline, even during an election."""
     for number in range(puts):
         await registry.put(f"{PREFIX}{number}", b"")
 
 
 @in_loop
-async def test_rule_08_time_is_shared_among_the_members(one: Cluster, proxy: Proxy) -> None:
-    """Two dead lines before a live one cost two shares of the time, not all of it: there is an answer."""
+async def test_rule_08_timeout_is_divided_among_the_members(one: Cluster, proxy: Proxy) -> None:
+    """Two dead endpoints use only their shares of the timeout, so the third still answers."""
     with proxy_to(one.endpoints[0]) as other:
         settings = one.settings(endpoints=(proxy.endpoint, other.endpoint, one.endpoints[0]), timeout_s=3)
         proxy.stall()
@@ -241,8 +240,8 @@ async def test_rule_08_time_is_shared_among_the_members(one: Cluster, proxy: Pro
 
 
 @in_loop
-async def test_rule_09_a_renewal_takes_a_quarter_of_the_lease_at_most(one: Cluster, proxy: Proxy) -> None:
-    """On a dead line it ends after ttl/4, whatever `timeout_s` says."""
+async def test_rule_09_renewal_times_out_after_a_quarter_of_the_ttl(one: Cluster, proxy: Proxy) -> None:
+    """This limit applies regardless of `timeout_s`."""
     async with opened(one.settings(endpoints=(proxy.endpoint,), timeout_s=30)) as registry:
         lease = await registry.grant(4)
         assert await registry.keep_alive(lease.id) == 4
@@ -254,8 +253,8 @@ async def test_rule_09_a_renewal_takes_a_quarter_of_the_lease_at_most(one: Clust
 
 
 @in_loop
-async def test_rule_09_a_renewal_ends_in_time_whatever_becomes_of_its_channel(one: Cluster, proxy: Proxy) -> None:
-    """Another call throws the channel away while the renewal begins: grpc never wakes who waits to write then."""
+async def test_rule_09_renewal_does_not_hang_when_its_channel_is_closed(one: Cluster, proxy: Proxy) -> None:
+    """If another call discards the channel as the renewal starts, grpc never wakes the pending write."""
 
     async def close_after(moment: int) -> None:
         async with opened(one.settings(endpoints=(proxy.endpoint,), timeout_s=1)) as registry:
@@ -274,9 +273,10 @@ async def test_rule_09_a_renewal_ends_in_time_whatever_becomes_of_its_channel(on
 
 
 @in_loop
-async def test_rule_09_a_renewal_leaves_before_the_loop_turns_again(one: Cluster) -> None:
-    """A loop with much to do, on a machine with more, turns but a few times in the time of a lease. Renewals at the
-    same time have a stream each, and one stays open."""
+async def test_rule_09_renewal_is_sent_in_one_loop_iteration(one: Cluster) -> None:
+    """A busy loop on a busy machine iterates only a few times per lease. Concurrent renewals use a stream each, and one
+    stream stays open.
+    """
     member = one.members[0]
     async with opened(one.settings()) as registry:
         lease = await registry.grant(60)
@@ -285,16 +285,17 @@ async def test_rule_09_a_renewal_leaves_before_the_loop_turns_again(one: Cluster
         renewal = asyncio.ensure_future(registry.keep_alive(lease.id))
         await asyncio.sleep(0)
         end = time.monotonic() + 10
-        while member.calls("LeaseKeepAlive", "msg_received") == came:  # the loop stands still
+        while member.calls("LeaseKeepAlive", "msg_received") == came:  # this blocks the event loop
             assert time.monotonic() < end, "the request waits for the loop"
             time.sleep(0.01)
         assert await renewal == 60
 
 
 @in_loop
-async def test_rule_09_a_busy_loop_misses_no_answer(one: Cluster) -> None:
-    """Each turn of the loop takes as long as a renewal may: the answer came in the first, and needs some more to be
-    heard."""
+async def test_rule_09_busy_loop_does_not_miss_a_renewal_response(one: Cluster) -> None:
+    """Each loop iteration lasts a whole timeout. The response arrives in the first, but takes several more to
+    process.
+    """
     async with opened(one.settings()) as other, opened(one.settings(timeout_s=0.15)) as registry:
         lease = await other.grant(60)
         await until(lambda: _answered(registry), within_s=20)
@@ -312,8 +313,10 @@ async def test_rule_09_a_busy_loop_misses_no_answer(one: Cluster) -> None:
 
 
 @in_loop
-async def test_rule_09_renewals_go_round_the_endpoints(one: Cluster, proxy: Proxy) -> None:
-    """A dead line costs a part of the quarter; the next endpoint renews in the same call, and is asked first after."""
+async def test_rule_09_renewals_rotate_through_the_endpoints(one: Cluster, proxy: Proxy) -> None:
+    """A dead endpoint uses only part of the timeout. The next one renews within the same call, and is tried first
+    afterwards.
+    """
     settings = one.settings(endpoints=(proxy.endpoint, one.endpoints[0]), timeout_s=30)
     async with opened(settings) as registry:
         lease = await registry.grant(16)
@@ -325,8 +328,8 @@ async def test_rule_09_renewals_go_round_the_endpoints(one: Cluster, proxy: Prox
 
 
 @in_loop
-async def test_rule_11_listings_of_any_size_come_in_pages(one: Cluster) -> None:
-    """A page that is over 16 MiB is asked for again in smaller parts."""
+async def test_rule_11_large_listings_are_paginated(one: Cluster) -> None:
+    """A page over 16 MiB is requested again in smaller parts."""
     async with opened(one.settings()) as registry:
         for at in range(0, 900, 30):
             puts = [Put(key=f"{PREFIX}large/{number:04}", value=b"x" * 25_000) for number in range(at, at + 30)]
@@ -338,7 +341,7 @@ async def test_rule_11_listings_of_any_size_come_in_pages(one: Cluster) -> None:
 
 @in_loop
 async def test_rule_12_listings_are_linearizable() -> None:
-    """What one member has confirmed is in the very next listing of every other: anti-entropy can rely on it."""
+    """A write confirmed by one member appears in the next listing from any other, which anti-entropy relies on."""
     with etcd(members=3) as cluster:
         async with (
             opened(cluster.settings(endpoints=cluster.endpoints[:1])) as writer,
@@ -353,8 +356,8 @@ async def test_rule_12_listings_are_linearizable() -> None:
 
 
 @in_loop
-async def test_rule_13_a_forked_child_is_refused(one: Cluster) -> None:
-    """It is told to be spawned instead; the parent's registry is unharmed."""
+async def test_rule_13_use_after_fork_is_rejected(one: Cluster) -> None:
+    """The error recommends spawning, and the parent's registry keeps working."""
     async with opened(one.settings()) as registry:
         await registry.get(PREFIX)
         reads, writes = os.pipe()
@@ -376,23 +379,23 @@ async def test_rule_13_a_forked_child_is_refused(one: Cluster) -> None:
 
 
 @in_loop
-async def test_rule_13_calls_are_answered_after_etcd_is_back() -> None:
-    """Away for five seconds, in which grpc has backed off: there are answers again, how soon is the next test's."""
+async def test_rule_13_calls_succeed_after_etcd_restarts() -> None:
+    """A five-second outage makes grpc back off. The next test checks how quickly it reconnects."""
     with etcd() as cluster:
         async with opened(cluster.settings(timeout_s=1.0)) as registry:
             await registry.put(PREFIX + "k", b"")
             (member,) = cluster.members
             member.kill()
             for _ in range(5):
-                with pytest.raises((RegistryUnavailable, RegistryTimeout)):  # the first may have been sent before
+                with pytest.raises((RegistryUnavailable, RegistryTimeout)):  # the first call may already have been sent
                     await registry.get(PREFIX)
             await asyncio.to_thread(member.restart)
             await until(lambda: _answered(registry), within_s=20)
 
 
 @in_loop
-async def test_rule_13_connecting_is_tried_every_two_seconds() -> None:
-    """However long etcd is away, no pause between two tries to connect is longer (grpc's default grows to minutes)."""
+async def test_rule_13_reconnection_is_attempted_every_two_seconds() -> None:
+    """The pause stays bounded however long etcd is down, while grpc's default backoff grows to minutes."""
     with proxy_to("127.0.0.1:9") as proxy:
         proxy.cut(refuse=True)
         async with opened(EtcdSettings(endpoints=(proxy.endpoint,), timeout_s=1.0)) as registry:
@@ -407,7 +410,7 @@ async def test_rule_13_connecting_is_tried_every_two_seconds() -> None:
                 tried_at = now
             asking.cancel()
             await asyncio.wait({asking})
-    assert max(pauses) < 4.5, pauses  # with grpc's default one of the first ten seconds' is over 4.9
+    assert max(pauses) < 4.5, pauses  # with grpc's default, a pause in the first ten seconds exceeds 4.9 s
 
 
 async def _ask_for_ever(registry: EtcdRegistry) -> None:
@@ -424,8 +427,10 @@ async def _answered(registry: EtcdRegistry) -> bool:
 
 
 @in_loop
-async def test_rule_14_unavailable_says_what_was_tried_and_what_to_do() -> None:
-    """Endpoints with their causes, operation, time spent, way out; once, within the deadline."""
+async def test_rule_14_unavailable_error_explains_attempts_and_fix() -> None:
+    """One error, raised within the deadline, lists each endpoint with its cause, the operation, the time spent and the
+    fix.
+    """
     endpoints = tuple(f"127.0.0.1:{port}" for port in free_ports(2))
     async with opened(EtcdSettings(endpoints=endpoints, timeout_s=0.7)) as registry:
         with pytest.raises(RegistryUnavailable) as told:
@@ -440,8 +445,10 @@ async def test_rule_14_unavailable_says_what_was_tried_and_what_to_do() -> None:
 
 
 @in_loop
-async def test_rule_14_a_silent_endpoint_is_a_timeout(one: Cluster, proxy: Proxy) -> None:
-    """Somebody was there and did not answer: another error, with another way out."""
+async def test_rule_14_silent_endpoint_raises_timeout(one: Cluster, proxy: Proxy) -> None:
+    """An endpoint that accepts connections but does not answer gets a different error and fix than one that refuses
+    them.
+    """
     async with opened(one.settings(endpoints=(proxy.endpoint,), timeout_s=0.6)) as registry:
         await registry.get(PREFIX)
         proxy.stall()
@@ -450,21 +457,21 @@ async def test_rule_14_a_silent_endpoint_is_a_timeout(one: Cluster, proxy: Proxy
 
 
 @in_loop
-async def test_rule_14_a_refusal_names_the_limit(one: Cluster) -> None:
-    """Too large a value: endpoint, operation, and etcd's option."""
+async def test_rule_14_oversized_value_error_names_the_limit(one: Cluster) -> None:
+    """The error names the endpoint, the operation and the etcd option."""
     async with opened(one.settings()) as registry:
         with pytest.raises(RegistryRefused, match=f"{one.endpoints[0]} refused Put .*--max-request-bytes"):
             await registry.put(PREFIX + "k", b"x" * 1_600_000)
 
 
 @in_loop
-async def test_a_full_etcd_refuses_writes_and_says_how_to_go_on() -> None:
-    """NOSPACE is definite and names its cure; reads and renewals go on."""
+async def test_full_etcd_rejects_writes_and_names_the_fix() -> None:
+    """NOSPACE is a definite error. Reads and renewals keep working."""
     with etcd(flags=[f"--quota-backend-bytes={16 * 2**20}"]) as cluster:
         async with opened(cluster.settings()) as registry:
             lease = await registry.grant(60)
             with pytest.raises(RegistryRefused, match="--quota-backend-bytes"):
-                # etcd counts its size when it commits a batch, a tenth of a second late: more than 16 may pass.
+                # etcd updates its size when it commits a batch, 0.1 s late, so more than 16 puts may succeed.
                 for number in range(300):
                     await registry.put(f"{PREFIX}{number}", b"x" * 1_000_000)
             assert await registry.keep_alive(lease.id) == 60
@@ -473,8 +480,8 @@ async def test_a_full_etcd_refuses_writes_and_says_how_to_go_on() -> None:
 
 
 @in_loop
-async def test_a_closed_registry_says_so(one: Cluster) -> None:
-    """Calls after `aclose` are refused; closing twice is harmless."""
+async def test_closed_registry_rejects_calls(one: Cluster) -> None:
+    """Closing twice is harmless."""
     registry = EtcdRegistry(one.settings())
     await registry.get(PREFIX)
     await registry.aclose()
@@ -484,8 +491,8 @@ async def test_a_closed_registry_says_so(one: Cluster) -> None:
 
 
 @in_loop
-async def test_keys_in_bad_utf8_are_listed_and_can_be_deleted(one: Cluster) -> None:
-    """A foreign key that is no text does not break a listing."""
+async def test_non_utf8_keys_can_be_listed_and_deleted(one: Cluster) -> None:
+    """A binary key written by another program must not break a listing."""
     await asyncio.to_thread(one.etcdctl, "put", b"/palm/bad\xff".decode("utf-8", "surrogateescape"), "value")
     async with opened(one.settings()) as registry:
         (record,) = (await registry.get("/palm/bad")).records
@@ -494,8 +501,8 @@ async def test_keys_in_bad_utf8_are_listed_and_can_be_deleted(one: Cluster) -> N
 
 
 @in_loop
-async def test_status_tells_of_each_member(one: Cluster) -> None:
-    """Version and leader of one that is up; of one that is down, why."""
+async def test_status_reports_each_member(one: Cluster) -> None:
+    """A live member reports its version and leader, and an unreachable one reports the cause."""
     (port,) = free_ports(1)
     async with opened(one.settings(endpoints=(*one.endpoints, f"127.0.0.1:{port}"), timeout_s=0.5)) as registry:
         up, down = await registry.status()

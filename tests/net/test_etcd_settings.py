@@ -1,4 +1,4 @@
-"""Settings are checked when they are made, and verdicts looked up without a server."""
+"""Validation of etcd settings and classification of gRPC statuses, without a server."""
 
 from __future__ import annotations
 
@@ -28,26 +28,25 @@ from palm.runtime.etcd.failures import Fate
         ({"probe_s": -1}, "probe_s"),
     ],
 )
-def test_settings_that_cannot_work_are_refused_by_name(wrong: dict[str, object], named: str) -> None:
-    """The error names the field and what it should be."""
+def test_invalid_settings_are_rejected(wrong: dict[str, object], named: str) -> None:
+    """The error names the field and the expected value."""
     with pytest.raises(BadRequest, match=named):
         EtcdSettings(**wrong)  # type: ignore[arg-type]  # wrong on purpose
 
 
 def test_endpoints_may_have_a_scheme() -> None:
-    """What is dialed is host:port; https means TLS."""
+    """The dialed target is host:port, and https enables TLS."""
     settings = EtcdSettings(endpoints=("https://one:1", "https://[::1]:2/"))
     assert settings.targets == ("one:1", "[::1]:2")
     assert settings.secure
     assert not EtcdSettings(endpoints=("one:1", "http://two:2")).secure
 
 
-def test_settings_do_not_show_the_password() -> None:
-    """Neither repr nor str holds it."""
+def test_settings_repr_hides_the_password() -> None:
     assert "secret" not in repr(EtcdSettings(user="palm", password="secret"))
 
 
-def test_a_certificate_that_cannot_be_read_is_told_at_once() -> None:
+def test_unreadable_certificate_fails_at_construction() -> None:
     """The error names the field and the file."""
     with pytest.raises(BadRequest, match="ca file 'no-such.pem'"):
         EtcdRegistry(EtcdSettings(ca="no-such.pem"))
@@ -87,8 +86,10 @@ def test_a_certificate_that_cannot_be_read_is_told_at_once() -> None:
         ),
     ],
 )
-def test_rule_08_answers_are_told_apart(code: grpc.StatusCode, text: str, fate: Fate, error: type[Exception]) -> None:
-    """What another endpoint may still answer is not what etcd has refused; Go's own deadline error is the former."""
+def test_rule_08_retryable_statuses_are_distinguished_from_refusals(
+    code: grpc.StatusCode, text: str, fate: Fate, error: type[Exception]
+) -> None:
+    """Go's own deadline error counts as retryable on another endpoint."""
     verdict = classify_status(code, text)
     assert (verdict.fate, verdict.error) == (fate, error)
 
@@ -114,6 +115,6 @@ def test_rule_08_answers_are_told_apart(code: grpc.StatusCode, text: str, fate: 
         ),
     ],
 )
-def test_what_keeps_us_from_an_endpoint_is_told_in_few_words(text: str, told: str) -> None:
-    """The endpoint stands before it in every error."""
+def test_connection_errors_are_summarized(text: str, told: str) -> None:
+    """The summary omits the endpoint, which every error message puts before it."""
     assert classify_status(grpc.StatusCode.UNAVAILABLE, text).text == told

@@ -1,4 +1,4 @@
-"""The tools of the etcd tests do what they say: members live as long as they should, and the proxy's faults bite."""
+"""The helpers for etcd tests: the lifetime of members, and the proxy's faults."""
 
 from __future__ import annotations
 
@@ -17,8 +17,7 @@ from tests.support.etcd import call, etcd
 from tests.support.proxy import proxy_to
 
 
-def test_a_member_outlives_the_thread_that_restarted_it() -> None:
-    """Restarted by a worker thread that is gone, it serves on."""
+def test_member_outlives_the_thread_that_restarted_it() -> None:
     with etcd() as cluster:
         (member,) = cluster.members
         worker = threading.Thread(target=member.restart)
@@ -27,8 +26,8 @@ def test_a_member_outlives_the_thread_that_restarted_it() -> None:
         assert call(member.endpoint, wire.STATUS, wire.StatusRequest()).version
 
 
-def test_members_die_with_tests_that_are_killed() -> None:
-    """`os._exit` in mid test, as pytest-timeout does it, leaves no etcd behind."""
+def test_members_exit_when_the_test_process_is_killed() -> None:
+    """`os._exit` during a test, as pytest-timeout calls it, leaves no etcd running."""
     code = (
         "import os\nfrom tests.support.etcd import etcd\n"
         "with etcd() as cluster:\n    print(cluster.members[0].pid, flush=True)\n    os._exit(1)"
@@ -40,7 +39,7 @@ def test_members_die_with_tests_that_are_killed() -> None:
 
 @contextmanager
 def echo() -> Iterator[str]:
-    """A server that sends back what it gets, one thread for each connection."""
+    """Run an echo server with one thread per connection."""
     listener = socket.create_server(("127.0.0.1", 0))
 
     def serve(connection: socket.socket) -> None:
@@ -76,8 +75,8 @@ def connected(endpoint: str) -> socket.socket:
     return connection
 
 
-def test_the_proxy_carries_cuts_and_refuses() -> None:
-    """A cut is a reset; refusing lasts until resumed."""
+def test_proxy_forwards_cuts_and_refuses() -> None:
+    """A cut resets the connection, and new connections are refused until `resume`."""
     with echo() as target, proxy_to(target) as proxy:
         with connected(proxy.endpoint) as one:
             one.sendall(b"hello")
@@ -93,8 +92,8 @@ def test_the_proxy_carries_cuts_and_refuses() -> None:
             assert three.recv(10) == b"again"
 
 
-def test_the_proxy_stalls_without_a_reset_and_resumes() -> None:
-    """Nothing comes, nothing is lost: what was sent while stalled arrives once it is resumed."""
+def test_proxy_stalls_without_a_reset_and_resumes() -> None:
+    """Data sent during the stall arrives after `resume`."""
     with echo() as target, proxy_to(target) as proxy, connected(proxy.endpoint) as one:
         one.sendall(b"a")
         assert one.recv(10) == b"a"
@@ -110,8 +109,8 @@ def test_the_proxy_stalls_without_a_reset_and_resumes() -> None:
             assert (one.recv(10), two.recv(10)) == (b"b", b"c")
 
 
-def test_the_proxy_kills_a_line_for_ever_and_lets_new_ones_pass() -> None:
-    """After `stall(new_too=False)` resuming does not bring the old connection back."""
+def test_proxy_can_stall_only_existing_connections() -> None:
+    """After `stall(new_too=False)`, `resume` does not revive the old connection."""
     with echo() as target, proxy_to(target) as proxy, connected(proxy.endpoint) as dead:
         dead.sendall(b"a")
         assert dead.recv(10) == b"a"
@@ -126,8 +125,7 @@ def test_the_proxy_kills_a_line_for_ever_and_lets_new_ones_pass() -> None:
         assert proxy.held_bytes == 1
 
 
-def test_the_proxy_resets_at_its_limit() -> None:
-    """About so many bytes reach the client, then a reset."""
+def test_proxy_resets_the_connection_at_its_byte_limit() -> None:
     with echo() as target, proxy_to(target) as proxy, connected(proxy.endpoint) as one:
         proxy.limit(20_000)
         one.sendall(b"x" * 40_000)

@@ -1,5 +1,6 @@
-"""Watches that outlive cut, stalled and dead connections, members and compactions, against real etcd: rules 2 to 5 of
-docs/internals/registry.md."""
+"""Watches on a real etcd survive connection faults, member failures and compaction: rules 2 to 5 of
+docs/internals/registry.md.
+"""
 
 from __future__ import annotations
 
@@ -23,13 +24,13 @@ from tests.support.etcd import FLAVOURS, Cluster, Flavour, etcd
 from tests.support.proxy import Proxy, proxy_to
 
 PREFIX = "/palm/"
-PROBE_S = 0.5  # a quarter of the real one, so that tests are short
-GRPC_NOTICES_S = 14.0  # by its own pings: who is quicker has noticed by itself
+PROBE_S = 0.5  # a quarter of the default, to keep the tests short
+GRPC_NOTICES_S = 14.0  # when gRPC's pings detect a dead connection; anything faster is our own probe
 
 
 @pytest.fixture(scope="module", params=FLAVOURS)
 def one(request: pytest.FixtureRequest) -> Iterator[Cluster]:
-    """Not stopped and not compacted by its tests."""
+    """A shared single-member etcd. Tests must not stop or compact it."""
     with etcd(request.param) as cluster:
         yield cluster
 
@@ -52,7 +53,7 @@ async def changes(watch: Watch, count: int, within_s: float = 20.0) -> list[Watc
 
 
 async def write(registry: EtcdRegistry, count: int) -> list[tuple[str, int]]:
-    """`count` puts, fifty in each revision; keys and their revisions."""
+    """Put `count` keys, fifty per revision, and return the keys with their revisions."""
     written: list[tuple[str, int]] = []
     for at in range(0, count, 50):
         puts = [Put(key=f"{PREFIX}{number:05}", value=b"") for number in range(at, at + 50)]
@@ -66,10 +67,10 @@ def seen(got: list[WatchEvent]) -> list[tuple[str, int]]:
 
 
 @in_loop
-async def test_rule_02_a_watch_cut_in_mid_catch_up_is_exact(one: Cluster) -> None:
-    """6,000 events of the past over a connection that is reset after each 450 kB come once each, in order.
+async def test_rule_02_watch_cut_during_catch_up_delivers_each_event_once(one: Cluster) -> None:
+    """6,000 past events arrive once and in order over a connection that is reset every 450 kB.
 
-    etcd catches up by a thousand revisions in one answer, here 300 kB: the second answer of each connection is torn.
+    etcd sends a thousand revisions per response (300 kB here), so each connection is cut during its second response.
     """
     async with opened(one.settings()) as writer:
         after = (await writer.get(PREFIX)).revision
@@ -87,8 +88,8 @@ async def test_rule_02_a_watch_cut_in_mid_catch_up_is_exact(one: Cluster) -> Non
 
 
 @in_loop
-async def test_rule_02_a_watch_resumes_after_its_server_was_killed() -> None:
-    """kill -9, writes by nobody, restart, writes: nothing lost, nothing twice."""
+async def test_rule_02_watch_resumes_after_etcd_is_killed() -> None:
+    """No event is lost or duplicated across the restart."""
     with etcd("debian") as cluster:
         async with opened(cluster.settings(probe_s=PROBE_S)) as registry:
             after = (await registry.get(PREFIX)).revision
@@ -101,8 +102,10 @@ async def test_rule_02_a_watch_resumes_after_its_server_was_killed() -> None:
 
 
 @in_loop
-async def test_rule_03_a_watch_from_a_listing_misses_nothing() -> None:
-    """Cut off while a hundred changes are made and compacted, it says so; listing and watching from there goes on."""
+async def test_rule_03_compacted_watch_recovers_from_a_new_listing() -> None:
+    """A watch that was cut off while 100 changes were compacted raises an error. A watch from a new listing then
+    works.
+    """
     with etcd() as cluster, proxy_to(cluster.endpoints[0]) as proxy:
         async with (
             opened(cluster.settings()) as near,
@@ -129,8 +132,8 @@ async def test_rule_03_a_watch_from_a_listing_misses_nothing() -> None:
 
 
 @in_loop
-async def test_rule_04_a_frozen_member_is_left() -> None:
-    """The member that serves the watch is stopped by SIGSTOP: another serves it long before TCP would notice."""
+async def test_rule_04_watch_leaves_a_frozen_member() -> None:
+    """After SIGSTOP, another member serves the watch long before TCP would notice."""
     with etcd(members=3) as cluster:
         proxies = [Proxy(endpoint) for endpoint in cluster.endpoints]
         try:
@@ -145,7 +148,7 @@ async def test_rule_04_a_frozen_member_is_left() -> None:
                 try:
                     revision = await writer.put(PREFIX + "b", b"")
                     ((key, at),) = seen(await changes(watch, 1, within_s=GRPC_NOTICES_S - 2))
-                    # An answer that the election took with it makes the put go out once more, at a later revision.
+                    # If the election loses the response, the put is retried and gets a later revision.
                     assert key == PREFIX + "b" and after + 1 < at <= revision
                 finally:
                     cluster.members[served].thaw()
@@ -155,8 +158,8 @@ async def test_rule_04_a_frozen_member_is_left() -> None:
 
 
 @in_loop
-async def test_rule_04_a_quiet_watch_keeps_its_stream(one: Cluster) -> None:
-    """Silence that is answered when asked is no fault: in four probes nothing is connected anew."""
+async def test_rule_04_idle_watch_keeps_its_stream(one: Cluster) -> None:
+    """An idle stream that answers probes is healthy, so four probes cause no reconnection."""
     with proxy_to(one.endpoints[0]) as proxy:
         async with opened(one.settings(endpoints=(proxy.endpoint,), probe_s=2 * PROBE_S)) as registry:
             first = await registry.put(PREFIX + "quiet", b"")
@@ -171,7 +174,7 @@ async def test_rule_04_a_quiet_watch_keeps_its_stream(one: Cluster) -> None:
 
 
 class MuteServer:
-    """An etcd that leaves progress requests unanswered, as 3.4.25-30 and 3.5.8-12 do; with `reads` it answers reads."""
+    """An etcd that ignores progress requests, as 3.4.25-30 and 3.5.8-12 do. It answers reads if `reads` is true."""
 
     def __init__(self, *, reads: bool) -> None:
         self.streams = 0
@@ -216,8 +219,8 @@ class MuteServer:
 
 
 @in_loop
-async def test_rule_04_a_server_that_answers_no_progress_is_kept_while_it_answers_reads() -> None:
-    """Asked by a read on the same channel, it shows that it lives, and the stream stays."""
+async def test_rule_04_server_that_ignores_progress_requests_is_kept_if_it_answers_reads() -> None:
+    """A read on the same channel proves that the server is alive."""
     async with MuteServer(reads=True) as server:
         async with opened(EtcdSettings(endpoints=(server.endpoint,), probe_s=0.2)) as registry:
             watch = registry.watch(PREFIX, Revision(10))
@@ -229,8 +232,8 @@ async def test_rule_04_a_server_that_answers_no_progress_is_kept_while_it_answer
 
 
 @in_loop
-async def test_rule_04_a_server_that_answers_nothing_is_left() -> None:
-    """No progress and no read within two probes: the watch is made anew, from what was delivered."""
+async def test_rule_04_watch_leaves_an_unresponsive_server() -> None:
+    """After two unanswered probes, the watch restarts from the last delivered revision."""
     async with MuteServer(reads=False) as server:
         async with opened(EtcdSettings(endpoints=(server.endpoint,), probe_s=0.2)) as registry:
             watch = registry.watch(PREFIX, Revision(10))
@@ -242,8 +245,8 @@ async def test_rule_04_a_server_that_answers_nothing_is_left() -> None:
 
 
 @in_loop
-async def test_rule_05_a_dead_connection_is_replaced_by_a_new_one(one: Cluster) -> None:
-    """The line goes dead without a reset: after a probe or two the watch goes on, over a new connection."""
+async def test_rule_05_watch_replaces_a_dead_connection(one: Cluster) -> None:
+    """When the connection dies without a reset, the watch reconnects after one or two probes."""
     with proxy_to(one.endpoints[0]) as proxy:
         async with (
             opened(one.settings(endpoints=(proxy.endpoint,), probe_s=PROBE_S)) as registry,
@@ -263,8 +266,8 @@ async def test_rule_05_a_dead_connection_is_replaced_by_a_new_one(one: Cluster) 
 
 
 @in_loop
-async def test_rule_05_calls_leave_a_dead_connection_too(one: Cluster) -> None:
-    """A call that gets no answer throws the channel away, so that the next one is answered over a new connection."""
+async def test_rule_05_call_replaces_a_dead_connection(one: Cluster) -> None:
+    """An unanswered call discards the channel, so the next call uses a new connection."""
     with proxy_to(one.endpoints[0]) as proxy:
         async with opened(one.settings(endpoints=(proxy.endpoint,), timeout_s=1.0)) as registry:
             await registry.get(PREFIX)
@@ -276,8 +279,8 @@ async def test_rule_05_calls_leave_a_dead_connection_too(one: Cluster) -> None:
 
 
 @in_loop
-async def test_rule_05_two_registries_of_one_process_share_no_connection(one: Cluster) -> None:
-    """Else throwing one's channel away would leave the other's dead connection in use."""
+async def test_rule_05_registries_in_one_process_do_not_share_a_connection(one: Cluster) -> None:
+    """If they did, discarding one registry's channel would leave the dead connection in use."""
     with proxy_to(one.endpoints[0]) as proxy:
         settings = one.settings(endpoints=(proxy.endpoint,))
         async with opened(settings) as first, opened(settings) as second:
@@ -288,8 +291,8 @@ async def test_rule_05_two_registries_of_one_process_share_no_connection(one: Cl
 
 @pytest.mark.parametrize("flavour", FLAVOURS)
 @in_loop
-async def test_rule_08_a_member_without_quorum_ends_the_watch(flavour: Flavour) -> None:
-    """The other two members are killed: the third ends the stream by itself; once they are back the watch goes on."""
+async def test_rule_08_watch_survives_loss_of_quorum(flavour: Flavour) -> None:
+    """With two of three members killed, the third ends the stream. The watch continues when they return."""
     with etcd(flavour, members=3) as cluster:
         left, *others = cluster.members
         async with opened(cluster.settings(endpoints=(left.endpoint,), probe_s=PROBE_S, timeout_s=1)) as registry:
@@ -313,8 +316,8 @@ async def test_rule_08_a_member_without_quorum_ends_the_watch(flavour: Flavour) 
 
 
 @in_loop
-async def test_another_store_behind_the_same_address_is_told() -> None:
-    """etcd lost its data: revisions begin anew, so the place to resume from is gone."""
+async def test_watch_raises_compacted_when_etcd_lost_its_data() -> None:
+    """Revisions restart from the beginning, so the watch has no position to resume from."""
     with etcd() as cluster:
         async with opened(cluster.settings(probe_s=PROBE_S)) as registry:
             watch = registry.watch(PREFIX, (await registry.get(PREFIX)).revision)
@@ -330,8 +333,7 @@ async def test_another_store_behind_the_same_address_is_told() -> None:
 
 
 @in_loop
-async def test_a_cancelled_reader_loses_nothing(one: Cluster) -> None:
-    """Readers that give up waiting, again and again, take nothing with them."""
+async def test_cancelled_reads_lose_no_events(one: Cluster) -> None:
     async with opened(one.settings()) as registry:
         watch = registry.watch(PREFIX, (await registry.get(PREFIX)).revision)
         writing = asyncio.create_task(write(registry, 2_000))
@@ -346,8 +348,8 @@ async def test_a_cancelled_reader_loses_nothing(one: Cluster) -> None:
 
 
 @in_loop
-async def test_closing_a_watch_ends_a_reader_that_waits(one: Cluster) -> None:
-    """Its iteration ends; nothing is raised."""
+async def test_closing_a_watch_ends_a_pending_read(one: Cluster) -> None:
+    """The iteration stops without an exception."""
     async with opened(one.settings()) as registry:
         watch = registry.watch(PREFIX + "never/", Revision(0))
 
@@ -362,15 +364,15 @@ async def test_closing_a_watch_ends_a_reader_that_waits(one: Cluster) -> None:
 
 
 @in_loop
-async def test_the_socket_of_a_closed_watch_waits_for_no_garbage_collector(one: Cluster) -> None:
-    """A program that opens and closes clients keeps none of their descriptors."""
+async def test_closed_watch_releases_its_socket_without_garbage_collection(one: Cluster) -> None:
+    """A program that opens and closes clients must not leak descriptors."""
 
     async def watch_and_close() -> None:
         async with opened(one.settings()) as registry:
             revision = await registry.put(PREFIX + "k", b"")
             await changes(registry.watch(PREFIX, Revision(revision - 1)), 1)
 
-    await watch_and_close()  # what grpc opens once
+    await watch_and_close()  # let grpc open its one-time descriptors
     gc.collect()
     gc.disable()
     try:
@@ -385,7 +387,7 @@ async def test_the_socket_of_a_closed_watch_waits_for_no_garbage_collector(one: 
 
 
 def _sockets() -> int:
-    """What this process has open. Other threads may close theirs while it is read."""
+    """Count this process's open sockets, allowing for other threads that close theirs meanwhile."""
     count = 0
     for fd in os.listdir("/proc/self/fd"):
         with suppress(FileNotFoundError):

@@ -1,4 +1,4 @@
-"""PALM's own etcd messages against etcd's public ones, as the `etcd3` package carries them."""
+"""Compares PALM's etcd messages with etcd's public API, as shipped in the `etcd3` package."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from google.protobuf.descriptor import Descriptor
 from palm.wire import etcd as wire
 from palm.wire import etcd_pb2
 
-# `etcd3` 0.12 was generated for an old protobuf; it loads in pure Python only, so in a process of its own.
+# `etcd3` 0.12 was generated for an old protobuf and loads only in pure-Python mode, so it runs in a subprocess.
 _DUMP = """
 import json
 from etcd3.etcdrpc import auth_pb2, kv_pb2, rpc_pb2
@@ -52,7 +52,7 @@ _RENAMED_IN = {
 }
 
 
-def public_messages() -> dict[str, dict[str, dict[str, Any]]]:  # numbers and kinds of fields, values of enums
+def public_messages() -> dict[str, dict[str, dict[str, Any]]]:  # field numbers and types, and enum values
     environment = {**os.environ, "PROTOCOL_BUFFERS_PYTHON_IMPLEMENTATION": "python"}
     dumped = subprocess.run(
         [sys.executable, "-W", "ignore", "-c", _DUMP], env=environment, capture_output=True, text=True, check=True
@@ -66,7 +66,7 @@ def their_name(message: Descriptor, name: str) -> str:
     return _RENAMED_IN.get(message.name, _RENAMED).get(name, name)
 
 
-def test_rule_01_own_messages_have_etcds_field_numbers_and_types() -> None:
+def test_rule_01_messages_match_etcd_field_numbers_and_types() -> None:
     """Every field of every message has the number, type and label that etcd's public API gives it."""
     public = public_messages()
     compared = 0
@@ -89,20 +89,19 @@ def test_rule_01_own_messages_have_etcds_field_numbers_and_types() -> None:
     assert compared > 90
 
 
-def test_rule_01_messages_live_in_a_package_of_their_own() -> None:
-    """So that another etcd client's messages can be in the same process."""
+def test_rule_01_messages_have_their_own_protobuf_package() -> None:
+    """This lets another etcd client load its messages in the same process."""
     assert etcd_pb2.DESCRIPTOR.package == "palm.etcd"
     assert not etcd_pb2.DESCRIPTOR.services_by_name
 
 
-def test_rule_01_methods_are_called_by_etcds_paths() -> None:
-    """The table has each method under the path that etcd serves it at."""
+def test_rule_01_methods_use_etcd_paths() -> None:
     assert wire.METHODS["/etcdserverpb.KV/Range"] is wire.RANGE
     assert wire.METHODS["/etcdserverpb.Watch/Watch"].streaming
     assert all(path == method.path for path, method in wire.METHODS.items())
 
 
 def test_prefix_end_is_the_first_key_after_the_prefix() -> None:
-    """The last byte is counted up; trailing 0xff are dropped; nothing left means to the end."""
+    """The last byte is incremented after dropping trailing 0xff bytes. If nothing remains, the range is unbounded."""
     ends = {b"/palm/": b"/palm0", b"a\xff": b"b", b"\xff\xff": b"\0", b"": b"\0", "é".encode(): b"\xc3\xaa"}
     assert {prefix: wire.prefix_end(prefix) for prefix in ends} == ends

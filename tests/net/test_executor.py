@@ -1,4 +1,6 @@
-"""Where user code runs: quick work on the loop, which goes on meanwhile; and threads, of whose end the host is told."""
+"""The executor runs quick work on the event loop without starving it, and other work on threads whose death it
+reports.
+"""
 
 from __future__ import annotations
 
@@ -22,8 +24,10 @@ async def _interrupted_later(item: object) -> object:
 
 
 @pytest.mark.parametrize("way", ["execute", "execute_beside", "execute_async"])
-def test_a_thread_that_user_code_ends_is_the_end_of_the_host(way: str) -> None:
-    """What no function may be caught for (KeyboardInterrupt) leaves its thread, and reaches the loop's handler."""
+def test_thread_killed_by_user_code_is_reported_to_the_loop(way: str) -> None:
+    """An exception that PALM does not catch (KeyboardInterrupt) ends the thread and reaches the loop's exception
+    handler.
+    """
 
     async def main() -> dict[str, Any]:
         loop = asyncio.get_running_loop()
@@ -43,7 +47,7 @@ def test_a_thread_that_user_code_ends_is_the_end_of_the_host(way: str) -> None:
 
 
 async def _threads_of(executor: ThreadExecutor, run: Callable[[int], object], items: int) -> tuple[list[int], int]:
-    """The threads that ran so many items, in order, and how often the loop had its turn meanwhile."""
+    """Run `items` items. Return the thread of each, in order, and the number of loop iterations meanwhile."""
     ended: list[Any] = []
     over = asyncio.Event()
 
@@ -66,7 +70,7 @@ async def _threads_of(executor: ThreadExecutor, run: Callable[[int], object], it
 
 
 async def _seen_to_be_quick(executor: ThreadExecutor) -> None:
-    """A few hundred items do, unless others take the processor at that moment."""
+    """Run work until the executor classifies it as quick. A few hundred items suffice unless the CPU is contended."""
     for _ in range(50):
         threads, _ = await _threads_of(executor, abs, 300)
         if set(threads) == {get_ident()}:
@@ -74,11 +78,10 @@ async def _seen_to_be_quick(executor: ThreadExecutor) -> None:
     raise AssertionError("quick work never came to the loop")
 
 
-def test_quick_work_runs_on_the_loop_in_turns(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Once it was seen to be quick, all of it does, however much comes at once; timers and sockets are looked after in
-    between."""
+def test_quick_work_runs_on_the_loop_in_slices(monkeypatch: pytest.MonkeyPatch) -> None:
+    """All work classified as quick runs on the loop, even in a burst. Timers and sockets are served between slices."""
     clock_ns = count(step=100_000)
-    # What others take of a virtual machine's processor counts as this thread's time.
+    # On a virtual machine, steal time counts as this thread's CPU time.
     monkeypatch.setattr("palm.net.threads.executor.thread_time_ns", lambda: 0)
 
     async def main() -> tuple[list[int], int]:
@@ -91,8 +94,8 @@ def test_quick_work_runs_on_the_loop_in_turns(monkeypatch: pytest.MonkeyPatch) -
     assert set(threads) == {get_ident()} and turns >= 5
 
 
-def test_a_batch_stays_whole_where_the_processor_is_taken_away_before_it(monkeypatch: pytest.MonkeyPatch) -> None:
-    """What ends together goes on in one frame. Time that passes before the first item is none that the items take."""
+def test_batch_is_not_split_by_preemption_before_its_first_item(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Results that finish together share a frame. Time lost before the first item is not charged to the items."""
     clock_ns = 0
 
     def taken_away() -> int:
@@ -111,8 +114,8 @@ def test_a_batch_stays_whole_where_the_processor_is_taken_away_before_it(monkeyp
     assert asyncio.run(main()) == [512]
 
 
-def test_work_that_stood_still_is_not_slow() -> None:
-    """A busy machine stops a process for longer than any quick item may take; that says nothing of the work."""
+def test_preempted_work_is_not_classified_as_slow() -> None:
+    """A busy machine can pause a process for longer than a quick item may take, which says nothing about the work."""
 
     async def main() -> list[int]:
         executor = ThreadExecutor(asyncio.get_running_loop(), "letters")
@@ -124,8 +127,8 @@ def test_work_that_stood_still_is_not_slow() -> None:
     assert set(asyncio.run(main())) == {get_ident()}
 
 
-def test_work_that_takes_long_goes_back_to_the_thread() -> None:
-    """Items that compute for as long as the loop must not stand still: a few, and their kind never runs there again."""
+def test_slow_work_moves_back_to_the_thread() -> None:
+    """After a few items that would block the loop for too long, that function never runs on the loop again."""
 
     async def main() -> list[int]:
         executor = ThreadExecutor(asyncio.get_running_loop(), "letters")
@@ -137,8 +140,7 @@ def test_work_that_takes_long_goes_back_to_the_thread() -> None:
     assert get_ident() not in asyncio.run(main())
 
 
-def test_quick_work_waits_for_no_coroutine() -> None:
-    """It goes on while others of the same server await something."""
+def test_quick_work_does_not_wait_for_pending_coroutines() -> None:
 
     async def main() -> list[int]:
         executor = ThreadExecutor(asyncio.get_running_loop(), "letters")
@@ -151,8 +153,8 @@ def test_quick_work_waits_for_no_coroutine() -> None:
     assert set(asyncio.run(main())) == {get_ident()}
 
 
-def test_outcomes_that_come_without_end_leave_the_loop_its_turns() -> None:
-    """What threads bring while others are looked at waits for the next turn, and heartbeats go out in between."""
+def test_endless_outcomes_do_not_starve_the_loop() -> None:
+    """Outcomes that arrive during processing wait for the next iteration, so heartbeats can go out in between."""
 
     async def main() -> int:
         executor, left, turns = ThreadExecutor(asyncio.get_running_loop(), "letters"), 100, 0

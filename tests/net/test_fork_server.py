@@ -1,4 +1,4 @@
-"""Processes that begin as copies of one: each is told what is its own, ends by itself, and none outlives its server."""
+"""The fork server: each child gets its own arguments and exit code, and none outlives the server."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def server() -> Iterator[ForkServer]:
 
 
 def told(server: ForkServer, word: bytes) -> Forked:
-    """A child that has read and said it."""
+    """Start a child and wait until it has echoed `word`."""
     (told, tells), (hears, says) = os.pipe(), os.pipe()
     child = server.start([told, says])
     os.write(tells, word)
@@ -45,8 +45,8 @@ def told(server: ForkServer, word: bytes) -> Forked:
     return child
 
 
-def test_each_child_has_its_own_words_and_exit_code(server: ForkServer) -> None:
-    """They go on side by side; who asks twice hears the same."""
+def test_each_child_has_its_own_input_and_exit_code(server: ForkServer) -> None:
+    """Children run concurrently, and repeated waits return the same code."""
     stays, ends = told(server, b"stay"), told(server, b"go")
     assert ends.wait() == ends.wait(0) == ends.returncode == 2
     assert stays.poll() is None
@@ -58,8 +58,8 @@ def test_each_child_has_its_own_words_and_exit_code(server: ForkServer) -> None:
     stays.kill()
 
 
-def test_all_end_with_their_server(server: ForkServer) -> None:
-    """Also one that stands still."""
+def test_children_end_with_the_server(server: ForkServer) -> None:
+    """This includes a frozen child."""
     child = told(server, b"stay")
     process = psutil.Process(child.pid)
     child.send_signal(signal.SIGSTOP)
@@ -68,8 +68,8 @@ def test_all_end_with_their_server(server: ForkServer) -> None:
     assert child.wait() == -signal.SIGKILL
 
 
-def test_a_server_that_does_not_start_is_named(capfd: pytest.CaptureFixture[str]) -> None:
-    """What it printed is there for whoever looks."""
+def test_server_that_fails_to_start_is_reported(capfd: pytest.CaptureFixture[str]) -> None:
+    """The server's error output stays visible on stderr."""
     broken = ForkServer([sys.executable, "-c", "import nothing_of_that_name"])
     with pytest.raises(ChildProcessError, match="fork server has ended"):
         broken.start([])

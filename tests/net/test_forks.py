@@ -1,4 +1,4 @@
-"""User code is an ordinary program: it forks, starts processes, sets signals, and keeps what belongs to a thread."""
+"""User code can fork, start processes, set signal handlers and keep thread-bound objects, like any program."""
 
 from __future__ import annotations
 
@@ -45,41 +45,41 @@ def client(made: Cluster, server: Running) -> Iterator[Client]:
         ("commands", b"", b"[-15, -15]"),
     ],
 )
-def test_a_function_starts_and_ends_processes(
+def test_function_can_start_and_stop_processes(
     client: Client, server: Running, function: str, message: bytes, result: bytes
 ) -> None:
-    """They end as they would anywhere, by a signal, too, and the server goes on."""
+    """The processes end normally or by a signal, and the server keeps running."""
     assert client.call(f"ordinary.{function}", message) == result
     assert client.call("ordinary.pid", b"") == b"%d" % server.pid
 
 
-def test_a_child_of_a_function_may_have_a_client(made: Cluster, client: Client, server: Running) -> None:
-    """It asks the very server that has forked it."""
+def test_forked_child_can_create_a_client(made: Cluster, client: Client, server: Running) -> None:
+    """The child calls the server that forked it."""
     assert client.call("ordinary.asks", made.endpoint.encode()) == b"%d" % server.pid
 
 
 @pytest.mark.parametrize("function", ["forks", "forks_async", "forks_apart"])
-def test_a_forked_child_ends_with_its_function(client: Client, function: str) -> None:
-    """As a program would that ends so; it takes no message, and answers none."""
+def test_forked_child_exits_when_its_function_ends(client: Client, function: str) -> None:
+    """The child exits as a normal program would, and never receives or answers a message."""
     own, zeros, ones = [repr(codes).encode() for codes in ([*range(20)], [0] * 20, [1] * 20)]
     messages = [b"_exit", b"exit", b"return", b"raise"]
     assert list(client.map(messages, f"ordinary.{function}", ordered=True)) == [own, own, zeros, ones]
 
 
-def test_what_init_makes_may_be_used_in_functions(client: Client) -> None:
-    """A database that belongs to the thread that opened it; `on_start` has used it, too."""
+def test_thread_bound_object_from_init_is_usable_in_functions(client: Client) -> None:
+    """The object is a database connection bound to the thread that opened it, and `on_start` uses it too."""
     assert list(client.map([b"x"] * 3, "ordinary.add", ordered=True)) == [
         b"%d made in __init__" % count for count in (2, 3, 4)
     ]
 
 
-def test_a_function_may_set_an_alarm(client: Client) -> None:
-    """Signals of its own work, which only the main thread can have; and they are not taken for PALM's."""
+def test_function_can_set_an_alarm(client: Client) -> None:
+    """Only the main thread can handle signals, and PALM must not mistake the function's signals for its own."""
     assert client.call("ordinary.alarm", b"") == b"rang after 1"
 
 
-def test_a_child_that_outlives_its_server_keeps_no_port_taken(made: Cluster, client: Client) -> None:
-    """Else clients would connect to a server that is gone."""
+def test_child_that_outlives_the_server_does_not_hold_its_port(made: Cluster, client: Client) -> None:
+    """Clients would otherwise connect to a server that no longer exists."""
     server = made.serve("--name", "parent", script=ordinary.__file__)
     [address] = [instance.address for instance in client.instances() if instance.server == "parent"]
     host, _, port = address.removeprefix("tcp://").rpartition(":")
@@ -93,8 +93,8 @@ def test_a_child_that_outlives_its_server_keeps_no_port_taken(made: Cluster, cli
         os.kill(child, signal.SIGKILL)
 
 
-def test_a_child_process_leaves_nothing_behind(made: Cluster, client: Client) -> None:
-    """What functions with `process=True` have started ends with their process, also when the server is killed."""
+def test_processes_started_in_a_child_end_with_it(made: Cluster, client: Client) -> None:
+    """Processes started by a `process=True` function end even if the server is killed."""
     server = made.serve("--name", "killed", script=ordinary.__file__)
     started = [int(pid) for pid in client.call("killed.leaves_behind", b"").split()]
     assert all(map(is_alive, started))

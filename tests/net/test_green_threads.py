@@ -1,4 +1,4 @@
-"""Programs whose threads gevent or eventlet has replaced: told at once, where they used to hang."""
+"""Programs whose threads gevent or eventlet has patched get an error instead of hanging."""
 
 from __future__ import annotations
 
@@ -21,8 +21,8 @@ PATCHES = {
 }
 
 
-def test_a_client_among_green_threads_is_told_the_way_out() -> None:
-    """Which is one."""
+def test_client_under_green_threads_fails_with_a_working_fix() -> None:
+    """The test also applies the fix that the error suggests."""
 
     def last_line(program: str) -> str:
         done = subprocess.run([sys.executable, "-W", "ignore", "-c", program], capture_output=True, timeout=60)
@@ -36,8 +36,8 @@ def test_a_client_among_green_threads_is_told_the_way_out() -> None:
 
 
 @pytest.mark.parametrize("workers", ["1", "2"])
-def test_a_server_among_green_threads_does_not_start(workers: str, tmp_path: Path) -> None:
-    """Nor does its supervisor."""
+def test_server_under_green_threads_refuses_to_start(workers: str, tmp_path: Path) -> None:
+    """The same holds for the supervisor."""
     file = tmp_path / "green.py"
     file.write_text(PATCHES["gevent"].format("") + SERVER)
     done = palm("run", str(file), "--workers", workers, "--etcd", "127.0.0.1:1")

@@ -1,4 +1,4 @@
-"""What only real sockets can show of guarded links: keys, ids and a judge that fails."""
+"""Authenticated links on real sockets: keys, peer ids and a failing admission callback."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ from tests.conformance.ports.transport_world import PATIENCE_S, arrived, linked
 from tests.support.zmq_world import ZmqWorld
 
 
-def test_a_member_that_gives_another_id_is_heard_under_its_own() -> None:
-    """The id follows from the key: to know a living peer's id is of no use."""
+def test_member_that_claims_another_id_is_identified_by_its_key() -> None:
+    """The id is derived from the key, so knowing a live peer's id does not allow impersonation."""
 
     async def run() -> None:
         async with ZmqWorld(guarded=True) as world:
@@ -41,8 +41,7 @@ def test_a_member_that_gives_another_id_is_heard_under_its_own() -> None:
     asyncio.run(run())
 
 
-def test_a_judge_that_raises_lets_nobody_in_and_goes_on(caplog: pytest.LogCaptureFixture) -> None:
-    """An error while it is told who may join is a refusal of that one; the next is judged as ever."""
+def test_exception_in_admission_callback_rejects_only_that_peer(caplog: pytest.LogCaptureFixture) -> None:
 
     async def run() -> None:
         async with ZmqWorld(guarded=True) as world:
@@ -70,8 +69,8 @@ def test_a_judge_that_raises_lets_nobody_in_and_goes_on(caplog: pytest.LogCaptur
     assert "no idea" in caplog.text
 
 
-def test_a_secret_key_is_neither_shown_nor_copied_nor_pickled() -> None:
-    """What errors, logs and other processes could get of a pair of keys is its peer's id."""
+def test_secret_key_cannot_be_printed_copied_or_pickled() -> None:
+    """Errors, logs and other processes can see only the peer id of a key pair."""
     keys = KeyPair()
     assert repr(keys) == str(keys) == f"KeyPair({peer_of(keys.key)})"
     for leave in (pickle.dumps, copy.copy, copy.deepcopy):
@@ -79,8 +78,8 @@ def test_a_secret_key_is_neither_shown_nor_copied_nor_pickled() -> None:
             leave(keys)
 
 
-def test_nothing_is_lost_on_the_way_back_to_a_port_that_was_told() -> None:
-    """A peer moves over to each new address while it sends, and all arrives, by one link or the next."""
+def test_no_frame_is_lost_when_returning_to_an_advertised_port() -> None:
+    """A peer switches to each new address while it is sending, and every frame is accounted for."""
 
     async def run() -> None:
         async with ZmqWorld() as world:

@@ -1,4 +1,4 @@
-"""Bytes that are no ZeroMQ, or nearly ZeroMQ, on the port of a transport: the good peer goes on being served."""
+"""A transport keeps serving a well-behaved peer while its port receives invalid or almost valid ZeroMQ traffic."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.support.examples import drawn
 from tests.support.zmq_world import Siege
 
 GREETING = b"\xff" + bytes(8) + b"\x7f\x03\x01" + b"NULL".ljust(20, b"\0") + bytes(32)
-"""What a ZMTP 3.1 peer without security says first."""
+"""The greeting of a ZMTP 3.1 peer without security."""
 
 
 @pytest.fixture(scope="module")
@@ -25,7 +25,7 @@ def siege() -> Iterator[Siege]:
 
 
 def ready(socket_type: bytes, routing_id: bytes) -> bytes:
-    """The command that ends the handshake."""
+    """Build the READY command that ends the handshake."""
     body = b"\x05READY"
     for name, value in ((b"Socket-Type", socket_type), (b"Identity", routing_id)):
         body += bytes([len(name)]) + name + struct.pack(">I", len(value)) + value
@@ -33,7 +33,7 @@ def ready(socket_type: bytes, routing_id: bytes) -> bytes:
 
 
 def part(flags: int, body: bytes) -> bytes:
-    """A ZMTP frame as its flags announce it: short or long, command or message, more or last."""
+    """Build a ZMTP frame according to its flags: short or long, command or message, more or last."""
     size = struct.pack(">Q", len(body)) if flags & 2 else struct.pack(">B", len(body) % 256)
     return bytes([flags]) + size + body
 
@@ -42,14 +42,14 @@ def throw(siege: Siege, data: bytes) -> None:
     with socket.create_connection(("127.0.0.1", siege.port), timeout=5) as connection:
         try:
             connection.sendall(data)
-        except ConnectionError:  # cut off in the middle of it: what it deserves
+        except ConnectionError:  # the server may close the connection midway
             pass
 
 
 @settings(max_examples=drawn(1500), deadline=None)
 @given(data=st.binary(max_size=3000))
-def test_noise_on_the_port_changes_nothing(siege: Siege, data: bytes) -> None:
-    """Random bytes reach nobody, and the good peer's next question is answered."""
+def test_random_bytes_are_ignored(siege: Siege, data: bytes) -> None:
+    """Nothing is delivered, and the good peer's next request is answered."""
     throw(siege, data)
     siege.good_is_served()
     assert siege.heard() == []
@@ -70,30 +70,29 @@ after_greeting = st.one_of(
 
 @settings(max_examples=drawn(2500), deadline=None)
 @given(rest=after_greeting, greeting=st.sampled_from([GREETING, GREETING[:10], GREETING[:40], GREETING[:63] + b"\1"]))
-def test_near_zmtp_on_the_port_changes_nothing(siege: Siege, rest: bytes, greeting: bytes) -> None:
-    """A peer that greets and then breaks the protocol, at any place, harms nobody but itself."""
+def test_malformed_zmtp_does_not_affect_other_peers(siege: Siege, rest: bytes, greeting: bytes) -> None:
+    """The bad peer sends a greeting and then violates the protocol at an arbitrary point."""
     throw(siege, greeting + rest)
     siege.good_is_served()
 
 
 @pytest.mark.parametrize("request_line", [b"GET / HTTP/1.1", b"PRI * HTTP/2.0", b"\x16\x03\x01\x02\x00\x01"])
-def test_other_protocols_on_the_port_change_nothing(siege: Siege, request_line: bytes) -> None:
-    """HTTP and TLS greetings are dropped; nothing is handed up for them."""
+def test_http_and_tls_greetings_are_dropped(siege: Siege, request_line: bytes) -> None:
     for _ in range(20):
         throw(siege, request_line + b"\r\nHost: x\r\nContent-Length: 100000\r\n\r\n" + b"z" * 100_000)
         siege.good_is_served()
     assert siege.heard() == []
 
 
-def test_silent_connections_are_closed_and_cost_nobody_else(siege: Siege) -> None:
-    """Two hundred connections that never say a word are cut, and counted; the good peer is served all along."""
+def test_silent_connections_are_closed_and_counted(siege: Siege) -> None:
+    """The good peer is served while 200 connections send nothing."""
     failed_before = siege.server.transport.counters.failed_handshakes
     silent = [socket.create_connection(("127.0.0.1", siege.port), timeout=10) for _ in range(200)]
     try:
         for _ in range(100):
             siege.good_is_served()
         for connection in silent:
-            while connection.recv(1000):  # the server's greeting, then its end
+            while connection.recv(1000):  # read the server's greeting, then EOF
                 pass
     finally:
         for connection in silent:
@@ -102,8 +101,8 @@ def test_silent_connections_are_closed_and_cost_nobody_else(siege: Siege) -> Non
     assert siege.server.transport.counters.failed_handshakes - failed_before == 200
 
 
-def test_an_announced_giant_is_cut_off_before_it_takes_memory(siege: Siege) -> None:
-    """A part that announces more than `max_frame_bytes` ends its connection; nothing is allocated for it."""
+def test_oversized_part_is_rejected_before_memory_is_allocated(siege: Siege) -> None:
+    """A part that announces more than `max_frame_bytes` closes its connection."""
     process = psutil.Process()
     before = process.memory_info().rss
     for announced in (siege.world.max_frame_bytes + 1, 1 << 40, (1 << 63) - 1, (1 << 64) - 1):
@@ -120,8 +119,7 @@ def test_an_announced_giant_is_cut_off_before_it_takes_memory(siege: Siege) -> N
     assert process.memory_info().rss - before < 32 * 1024 * 1024
 
 
-def test_a_siege_leaves_no_descriptors_behind() -> None:
-    """After a thousand hostile connections, descriptors are as many as before them."""
+def test_hostile_connections_leak_no_descriptors() -> None:
     with Siege() as siege:
         before = psutil.Process().num_fds()
         for number in range(1000):

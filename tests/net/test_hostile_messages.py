@@ -1,4 +1,4 @@
-"""Well-formed ZeroMQ from peers that keep no rule of PALM's: parts, routing ids and socket types of any kind."""
+"""Valid ZeroMQ traffic that violates PALM's rules for parts, routing ids and socket types."""
 
 from __future__ import annotations
 
@@ -45,17 +45,17 @@ def stranger(
 
 
 def frames_of(sent: list[Parts]) -> list[Frame]:
-    """What of it is frames: messages of one or two parts."""
+    """Return the messages that are valid frames, which have one or two parts."""
     return [tuple(parts) for parts in sent if len(parts) <= 2]  # type: ignore[misc]  # the length is checked
 
 
 @settings(max_examples=drawn(1000), deadline=None)
 @given(sent=messages)
 @example(sent=[[b""], [b"", b""], [b""] * 3, [b"x"], [b""] * 200, [b"y", b"z"]])
-def test_a_listener_takes_frames_of_one_or_two_parts_only(
+def test_listener_accepts_only_frames_of_one_or_two_parts(
     siege: Siege, context: zmq.Context[zmq.Socket[bytes]], sent: list[Parts]
 ) -> None:
-    """Whatever part counts a peer mixes: its one- and two-part messages arrive in order, each other one is counted."""
+    """Valid frames arrive in order, and every other message is counted as bad."""
     siege.heard()
     bad_before, peer = siege.bad_frames, new_peer("mixer")
     with stranger(context, siege, peer.encode()) as socket:
@@ -76,10 +76,9 @@ def test_a_listener_takes_frames_of_one_or_two_parts_only(
 
 @settings(max_examples=drawn(600), deadline=None)
 @given(sent=messages)
-def test_a_dialer_takes_frames_of_one_or_two_parts_only(
+def test_dialer_accepts_only_frames_of_one_or_two_parts(
     siege: Siege, context: zmq.Context[zmq.Socket[bytes]], sent: list[Parts]
 ) -> None:
-    """The same when it is the peer that we dialed who keeps no rules."""
     member, peer = siege.good, new_peer("bad-server")
     bad_before = member.transport.counters.bad_frames
     with context.socket(zmq.ROUTER) as router:
@@ -114,11 +113,11 @@ async def hang_up(siege: Siege, peer: Peer) -> None:
 @example(routing_id=b"only-15-bytes--")
 @example(routing_id=b"x" * 65)
 @example(routing_id=b"ends-with-newline\n")
-def test_only_a_peer_id_is_a_routing_id(
+def test_routing_id_must_be_a_valid_peer_id(
     siege: Siege, context: zmq.Context[zmq.Socket[bytes]], routing_id: bytes
 ) -> None:
-    """Frames from a routing id that is no Peer are counted and dropped, and those from one that is arrive under it."""
-    if routing_id[0] == 0:  # reserved: ZeroMQ itself refuses to set it, and makes such ids for peers without one
+    """Frames with any other routing id are counted and dropped."""
+    if routing_id[0] == 0:  # reserved: ZeroMQ refuses to set such an id, and generates them for anonymous peers
         routing_id = b"\xff" + routing_id[1:]
     siege.heard()
     bad_before = siege.bad_frames
@@ -141,7 +140,7 @@ def test_only_a_peer_id_is_a_routing_id(
 def test_two_hundred_thousand_parts_are_dropped_in_slices(
     siege: Siege, context: zmq.Context[zmq.Socket[bytes]]
 ) -> None:
-    """A message of 200,000 empty parts is one bad frame, and the loop turns between slices: timers get their turn."""
+    """A message of 200,000 empty parts counts as one bad frame, and timers still run while it is dropped."""
     siege.heard()
     parts, bad_before, peer = 200_000, siege.bad_frames, new_peer("hydra")
     turns = 0
@@ -164,9 +163,9 @@ def test_two_hundred_thousand_parts_are_dropped_in_slices(
     siege.good_is_served()
 
 
-def test_a_part_over_the_limit_never_arrives(context: zmq.Context[zmq.Socket[bytes]]) -> None:
-    """Who sends more than `max_frame_bytes` in one part is cut off; up to the limit it arrives."""
-    with Siege() as siege:  # of its own: the ends of other tests' connections may be counted late
+def test_part_over_the_limit_closes_the_connection(context: zmq.Context[zmq.Socket[bytes]]) -> None:
+    """A part of exactly `max_frame_bytes` still arrives."""
+    with Siege() as siege:  # not the shared one, which may count other tests' connections late
         peer, limit = new_peer("too-large"), siege.world.max_frame_bytes
         with stranger(context, siege, peer.encode()) as socket:
             socket.send(bytes(limit))
@@ -181,10 +180,10 @@ def test_a_part_over_the_limit_never_arrives(context: zmq.Context[zmq.Socket[byt
         assert siege.server.inbox.received(peer) == [(bytes(limit),)]
 
 
-def test_a_first_part_that_no_peer_would_send_is_dropped_unread(
+def test_oversized_first_part_is_dropped_unread(
     siege: Siege, context: zmq.Context[zmq.Socket[bytes]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """To copy 64 MiB would keep everybody waiting."""
+    """Copying 64 MiB would delay all other peers."""
     siege.heard()
     monkeypatch.setattr(zmq_reader, "MAX_ENVELOPE_BYTES", 10)
     peer, bad_before = new_peer("fat"), siege.bad_frames
@@ -197,10 +196,10 @@ def test_a_first_part_that_no_peer_would_send_is_dropped_unread(
 
 
 @pytest.mark.parametrize("kind", [zmq.REQ, zmq.ROUTER], ids=["REQ", "ROUTER"])
-def test_other_socket_types_do_not_desynchronise(
+def test_other_socket_types_do_not_confuse_the_listener(
     siege: Siege, context: zmq.Context[zmq.Socket[bytes]], kind: int
 ) -> None:
-    """A REQ adds an empty part of its own, a ROUTER can say nothing at first; neither confuses the listener."""
+    """A REQ socket adds an empty part, and a ROUTER socket cannot send first."""
     siege.heard()
     peer = new_peer("odd-type")
     with stranger(context, siege, peer.encode(), kind) as socket:
@@ -212,8 +211,12 @@ def test_other_socket_types_do_not_desynchronise(
             siege.good_is_served()
 
 
-def test_a_new_connection_under_a_living_id_is_heard(siege: Siege, context: zmq.Context[zmq.Socket[bytes]]) -> None:
-    """A peer that is back before its old connection's end was noticed is the one to talk to, in both directions."""
+def test_new_connection_replaces_an_old_one_with_the_same_id(
+    siege: Siege, context: zmq.Context[zmq.Socket[bytes]]
+) -> None:
+    """A peer may reconnect before its old connection is known to be dead. Both directions then use the new
+    connection.
+    """
     peer = new_peer("back-again")
     with stranger(context, siege, peer.encode()) as old:
         old.send(b"first life of the link")
@@ -227,8 +230,8 @@ def test_a_new_connection_under_a_living_id_is_heard(siege: Siege, context: zmq.
     siege.good_is_served()
 
 
-def test_a_thief_of_an_id_is_forgotten_when_it_leaves(siege: Siege, context: zmq.Context[zmq.Socket[bytes]]) -> None:
-    """Who knows the good peer's id can disturb it (only CURVE prevents that), but no longer than it stays."""
+def test_peer_recovers_after_an_impostor_disconnects(siege: Siege, context: zmq.Context[zmq.Socket[bytes]]) -> None:
+    """An impostor that knows a peer's id can disrupt it (only CURVE prevents that), but only while connected."""
     with stranger(context, siege, siege.good.peer.encode()) as thief:
         thief.send(b"it is me")
         assert siege.run_until(lambda: (b"it is me",) in siege.server.inbox.received(siege.good.peer))

@@ -1,4 +1,4 @@
-"""Folders of processes that were killed."""
+"""Cleanup of temporary folders left by killed processes."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ import pytest
 from palm.net.system.temp_folder import PREFIX, own_folder
 
 
-def test_only_what_a_killed_process_has_left_is_removed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Not the folder of one that lives, however old, nor one that is about to be locked, nor anybody else's."""
+def test_only_folders_of_killed_processes_are_removed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Folders stay if their process is alive, if they are about to be locked, or if they belong to another program."""
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
     left, new, other = tmp_path / f"{PREFIX}left", tmp_path / f"{PREFIX}new", tmp_path / "palm-other"
     for folder in (left, new, other):

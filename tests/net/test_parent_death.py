@@ -1,4 +1,4 @@
-"""Processes that end with the one that started them."""
+"""Child processes exit when their parent does."""
 
 from __future__ import annotations
 
@@ -22,8 +22,8 @@ MAC = Path(__file__).parents[1] / "support/mac"
 
 
 @pytest.mark.parametrize("system", ["linux", "mac"])
-def test_a_child_ends_with_a_parent_that_is_killed(system: str) -> None:
-    """By the kernel where it can, else by its own eyes."""
+def test_child_exits_when_its_parent_is_killed(system: str) -> None:
+    """The kernel ends the child on systems that support it. Elsewhere, the child watches its parent."""
     surroundings = environment()
     if system == "mac":
         surroundings["PYTHONPATH"] += f":{MAC}"

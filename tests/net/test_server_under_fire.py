@@ -1,5 +1,4 @@
-"""A whole server instance on a real port, under bytes that no peer of PALM's would send: it counts them, and serves
-on."""
+"""A server instance on a real port counts invalid frames and keeps serving."""
 
 from __future__ import annotations
 
@@ -95,7 +94,7 @@ def client(running: Running) -> Iterator[Client]:
 
 
 def _true_frames(running: Running) -> list[bytes]:
-    """Frames that the server would take, to be spoiled."""
+    """Return valid frames for the tests to corrupt."""
     me = Peer("attacker-0123456789")
     header = Header(JobId(me, 1, 1), parse_route("target.echo"), 0)
     frames = list(Codec().encode([Batch(header, 0, [0, 1, 2], [b"a", b"b" * 300, b""])]))
@@ -118,7 +117,6 @@ bodies = st.one_of(
 def test_random_truncated_and_flipped_frames_do_not_stop_a_server(
     running: Running, attacker: zmq.Socket[bytes], body: bytes, cut: int, flip: int, kind: str
 ) -> None:
-    """Whatever bytes come as a frame, the server takes the next one."""
     true = _true_frames(running)[flip % 2]
     if kind == "cut":
         body = true[: cut % len(true)]
@@ -129,17 +127,16 @@ def test_random_truncated_and_flipped_frames_do_not_stop_a_server(
     attacker.send(body)
 
 
-def test_a_server_counts_what_it_dropped_and_serves_on(
+def test_server_counts_bad_frames_and_keeps_serving(
     running: Running, attacker: zmq.Socket[bytes], client: Client
 ) -> None:
-    """After thousands of bad frames a good client is served, and each bad frame was counted."""
     before = _bad_frames(running)
     for n in range(3000):
         attacker.send(b"PM" + bytes([n % 256]) * (n % 40))
-    answered = client.call("target.echo", b"still here")  # behind the attack in the server's own order of reading
+    answered = client.call("target.echo", b"still here")  # the server reads this after the bad frames
     for _ in range(200):
         if _bad_frames(running) - before == 3000:
             break
-        client.call("target.echo", b"?")  # each answer means that the server has read on
+        client.call("target.echo", b"?")  # each answer shows that the server has read further
     assert answered == b"still here"
     assert _bad_frames(running) - before == 3000

@@ -1,4 +1,4 @@
-"""One event loop, run by its own thread and by callers in turn."""
+"""An event loop that its own thread and blocking callers take turns to run."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ from palm.net.threads import shared_loop
 from palm.net.threads.shared_loop import SharedLoop, Turn
 
 LONG_S = 20.0
-"""Nothing here takes as long, unless somebody was forgotten."""
+"""A timeout that is reached only if a wakeup was lost."""
 
 
 @contextmanager
 def running(
     ends: list[asyncio.Event] | None = None, prepare: Callable[[SharedLoop], object] = lambda made: None
 ) -> Iterator[SharedLoop]:
-    """A shared loop at work on a thread of its own, until the block ends or the event that comes into `ends` is set."""
+    """Run a shared loop on its own thread until the block ends, or until the event appended to `ends` is set."""
     made: list[SharedLoop] = []
     ends = [] if ends is None else ends
     ready = threading.Event()
@@ -56,14 +56,14 @@ def running(
 
 
 def heard(shared: SharedLoop, say: Callable[[Callable[[], None]], object]) -> bool:
-    """Whether a callback that `say` arranges for is called."""
+    """Return whether a callback scheduled through `say` is called."""
     called = threading.Event()
     say(called.set)
     return called.wait(LONG_S)
 
 
 def thread_of_a_turn(shared: SharedLoop) -> int:
-    """Which thread runs what a caller submits in its turn, and sees later on the loop."""
+    """Return the thread that runs the callbacks that a caller submits during its turn."""
     seen: list[int] = []
     with Turn(shared) as turn:
 
@@ -78,14 +78,14 @@ def thread_of_a_turn(shared: SharedLoop) -> int:
     return seen[0]
 
 
-def test_a_caller_runs_the_loop_while_it_waits() -> None:
-    """No other thread is involved, in the first turn and in those right behind it."""
+def test_caller_runs_the_loop_while_it_waits() -> None:
+    """No other thread is involved in consecutive turns."""
     with running() as shared:
         assert {thread_of_a_turn(shared) for _ in range(50)} == {threading.get_ident()}
 
 
-def test_the_loops_thread_takes_it_back_when_callers_stay_away() -> None:
-    """A timer that is due after the last turn fires, on the loop's own thread."""
+def test_loop_thread_resumes_when_callers_are_idle() -> None:
+    """A timer that is due after the last turn fires on the loop's own thread."""
     with running() as shared:
         threads: list[int] = []
         fired = threading.Event()
@@ -100,16 +100,15 @@ def test_the_loops_thread_takes_it_back_when_callers_stay_away() -> None:
         assert threads != [threading.get_ident()]
 
 
-def test_the_loops_thread_takes_it_back_after_a_long_turn() -> None:
-    """However long the turn was, its end is noticed."""
+def test_loop_thread_resumes_after_a_long_turn() -> None:
     with running() as shared:
         with Turn(shared) as turn:
             assert not turn.wait(20 * shared_loop.GRACE_S)
         assert heard(shared, shared.loop.call_soon_threadsafe)
 
 
-def test_who_else_needs_the_loop_does_not_wait_for_the_grace(monkeypatch: pytest.MonkeyPatch) -> None:
-    """What another thread submits between turns brings the loop's thread back at once."""
+def test_submit_from_another_thread_skips_the_grace_period(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A submission between turns wakes the loop's thread at once."""
     monkeypatch.setattr(shared_loop, "GRACE_S", 10 * LONG_S)
     with running() as shared:
         thread_of_a_turn(shared)
@@ -120,8 +119,8 @@ def test_who_else_needs_the_loop_does_not_wait_for_the_grace(monkeypatch: pytest
         assert time.monotonic() - begin < LONG_S
 
 
-def test_who_waits_during_a_turn_is_not_stranded_by_its_end(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The caller goes and never comes back; what another thread began in its turn goes on."""
+def test_other_waiters_are_served_after_a_turn_ends(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Work that another thread started during the turn continues even if the caller never returns."""
     monkeypatch.setattr(shared_loop, "GRACE_S", 10 * LONG_S)
     with running() as shared:
         ended = threading.Event()
@@ -142,8 +141,8 @@ def test_who_waits_during_a_turn_is_not_stranded_by_its_end(monkeypatch: pytest.
         assert answers == [True]
 
 
-def test_a_wait_ends_with_its_time() -> None:
-    """False, not before the time, and again for a shorter one."""
+def test_wait_returns_false_after_its_timeout() -> None:
+    """The wait never ends early, and a shorter timeout after a longer one also works."""
     with running() as shared, Turn(shared) as turn:
         for limit_s in (0.05, 0.02, 0.03):
             begin = time.monotonic()
@@ -151,8 +150,8 @@ def test_a_wait_ends_with_its_time() -> None:
             assert limit_s <= time.monotonic() - begin < LONG_S
 
 
-def test_an_interrupt_ends_a_wait_and_leaves_the_loop_usable() -> None:
-    """KeyboardInterrupt comes at once; the next turn is like any other, and so is the handler."""
+def test_interrupt_ends_a_wait_and_leaves_the_loop_usable() -> None:
+    """KeyboardInterrupt is raised at once, the signal handler is restored, and the next turn works normally."""
     before = signal.getsignal(signal.SIGINT)
     with running() as shared:
         begin = time.monotonic()
@@ -165,8 +164,7 @@ def test_an_interrupt_ends_a_wait_and_leaves_the_loop_usable() -> None:
         assert heard(shared, shared.loop.call_soon_threadsafe)
 
 
-def test_an_interrupt_never_cuts_a_callback_in_two() -> None:
-    """It waits until the callback has ended."""
+def test_interrupt_is_deferred_until_the_callback_ends() -> None:
     with running() as shared:
         steps: list[str] = []
 
@@ -180,8 +178,7 @@ def test_an_interrupt_never_cuts_a_callback_in_two() -> None:
         assert steps == ["whole"]
 
 
-def test_a_handler_that_does_not_raise_lets_the_wait_go_on() -> None:
-    """It is called, once, and the answer still comes."""
+def test_wait_continues_after_a_signal_handler_that_does_not_raise() -> None:
     called: list[int] = []
     before = signal.signal(signal.SIGINT, lambda number, frame: called.append(number))
     try:
@@ -194,8 +191,8 @@ def test_a_handler_that_does_not_raise_lets_the_wait_go_on() -> None:
         signal.signal(signal.SIGINT, before)
 
 
-def test_a_wait_in_somebody_elses_loop_does_not_run_ours() -> None:
-    """asyncio allows one running loop in a thread: such a caller waits for the loop's own thread."""
+def test_caller_inside_another_event_loop_does_not_run_the_shared_loop() -> None:
+    """asyncio allows one running loop per thread, so such a caller relies on the loop's own thread."""
     with running() as shared:
 
         async def call() -> bool:
@@ -206,8 +203,7 @@ def test_a_wait_in_somebody_elses_loop_does_not_run_ours() -> None:
         assert asyncio.run(call())
 
 
-def test_the_end_of_the_loop_ends_a_turn() -> None:
-    """Who runs the loop when it ends is told so."""
+def test_closing_the_loop_raises_in_the_current_turn() -> None:
     ends: list[asyncio.Event] = []
     with running(ends) as shared:
         with pytest.raises(ClientClosed), Turn(shared) as turn:
@@ -217,8 +213,7 @@ def test_the_end_of_the_loop_ends_a_turn() -> None:
             pass
 
 
-def test_an_error_in_a_callback_is_not_the_callers() -> None:
-    """It goes to the loop's handler, as it would from any other callback."""
+def test_callback_error_goes_to_the_loop_handler_and_not_the_caller() -> None:
     with running() as shared:
         told: list[object] = []
         shared.loop.set_exception_handler(lambda loop, context: told.append(context["exception"]))
@@ -227,8 +222,8 @@ def test_an_error_in_a_callback_is_not_the_callers() -> None:
         assert [type(error) for error in told] == [ZeroDivisionError]
 
 
-def test_many_callers_all_get_their_answers(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Some run the loop, the others are served by them; nobody waits for the grace."""
+def test_concurrent_callers_all_get_their_answers(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Some callers run the loop and serve the others, and none waits for the grace period."""
     monkeypatch.setattr(shared_loop, "GRACE_S", 10 * LONG_S)
     with running() as shared:
         answers: list[bool] = []
@@ -252,7 +247,7 @@ def test_many_callers_all_get_their_answers(monkeypatch: pytest.MonkeyPatch) -> 
 
 
 class LateLock:
-    """A lock that a caller who has to wait for it gets late: others take it and let it go in the meantime."""
+    """A lock that wakes a waiting caller late, so that other threads acquire and release it first."""
 
     def __init__(self, shared: SharedLoop) -> None:
         self._lock = threading.Lock()
@@ -265,7 +260,7 @@ class LateLock:
         self.was_late = True
         until = time.monotonic() + 0.3
         while time.monotonic() < until:
-            self._shared.submit(lambda: None)  # somebody has need of the loop: its own thread comes back at once
+            self._shared.submit(lambda: None)  # pending work wakes the loop's own thread at once
             time.sleep(0.001)
         self.came = self._lock.acquire(timeout=LONG_S / 4)
         if not self.came:
@@ -285,8 +280,10 @@ class LateLock:
         self._lock.release()
 
 
-def test_a_caller_who_has_asked_gets_the_loop_however_late_it_wakes() -> None:
-    """Its thread may be scheduled long after the loop was given up for it, and be overtaken by the loop's own."""
+def test_caller_that_wakes_late_still_gets_the_loop() -> None:
+    """The caller may be scheduled long after the loop was released for it, and be overtaken by the loop's own
+    thread.
+    """
     locks: list[LateLock] = []
 
     def prepare(made: SharedLoop) -> None:
@@ -299,8 +296,10 @@ def test_a_caller_who_has_asked_gets_the_loop_however_late_it_wakes() -> None:
             assert locks[0].was_late and locks[0].came
 
 
-def test_what_grpc_has_for_a_loop_that_is_closed_disturbs_no_other() -> None:
-    """A client that is closed while it connects leaves a call behind, whose end comes on any loop that uses gRPC."""
+def test_grpc_completion_for_a_closed_loop_does_not_disturb_other_loops() -> None:
+    """A client closed while connecting leaves a pending call, whose completion can arrive on any loop that uses
+    gRPC.
+    """
     wrong: list[dict[str, object]] = []
 
     with socket.create_server(("127.0.0.1", 0)) as silent:
@@ -317,7 +316,7 @@ def test_what_grpc_has_for_a_loop_that_is_closed_disturbs_no_other() -> None:
                 await (await asked(0.3))
 
         closed = shared_loop._Loop()
-        closed.set_exception_handler(lambda loop, context: None)  # it is closed with a task that has not ended
+        closed.set_exception_handler(lambda loop, context: None)  # the loop is closed with a pending task
         left = closed.run_until_complete(asked(0.1))
         closed.close()
         asyncio.run(other())

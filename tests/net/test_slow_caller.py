@@ -1,4 +1,4 @@
-"""A caller whose link is slower than the server: it gets every result, and none is made twice for it."""
+"""A caller whose link is slower than the server gets every result, and no message runs twice."""
 
 from __future__ import annotations
 
@@ -23,8 +23,8 @@ COUNT = 30
 RESULT = bytes(1_000_000)
 
 
-def test_a_slow_caller_gets_everything_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    """30 MB over a link of 10 MB/s. More than 1 MiB that stands still is given back to the server meanwhile."""
+def test_slow_caller_gets_every_result_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    """30 MB cross a 10 MB/s link, while a stalled backlog of more than 1 MiB is returned to the server."""
     monkeypatch.setattr(zmq_unsent, "STANDING_BYTES", 1 << 20)
     monkeypatch.setattr(zmq_unsent, "MARKS", 1024)
     monkeypatch.setattr(zmq_unsent, "STANDING_NS", 10_000_000)
@@ -32,7 +32,7 @@ def test_a_slow_caller_gets_everything_once(monkeypatch: pytest.MonkeyPatch) -> 
 
     def large(message: bytes) -> bytes:
         ran.append(message)
-        time.sleep(0.02)  # else all of them are made before any can be given back
+        time.sleep(0.02)  # otherwise all results are produced before any can be returned
         return RESULT
 
     def call(etcd: str) -> list[bytes]:

@@ -19,21 +19,21 @@ def kill(folder: Path, times: int, *more: str) -> subprocess.CompletedProcess[st
     return subprocess.run(words, env=environment(), capture_output=True, text=True, timeout=100)
 
 
-def test_kills_lose_nothing_that_was_confirmed_and_tear_no_pair(tmp_path: Path) -> None:
-    """Whatever moment of a batch it is."""
+def test_kill_loses_no_confirmed_write_and_tears_no_batch(tmp_path: Path) -> None:
+    """The process is killed at arbitrary points of a batch."""
     ran = kill(tmp_path, times := drawn(240))
     assert ran.returncode == 0, ran.stderr
     assert int(ran.stdout) >= times
 
 
-def test_the_kills_do_tear_pairs_that_are_written_in_two_batches(tmp_path: Path) -> None:
-    """So the moments are the right ones."""
+def test_kill_tears_pairs_written_in_two_batches(tmp_path: Path) -> None:
+    """This control shows that the kills happen at moments that matter."""
     ran = kill(tmp_path, 60, "torn")
     assert ran.returncode == 1 and "a torn pair" in ran.stderr
 
 
-def test_nor_do_kills_in_the_middle_of_large_batches(tmp_path: Path) -> None:
-    """Which take many transactions, and a file that takes the place of another."""
+def test_kill_during_a_large_batch_tears_nothing(tmp_path: Path) -> None:
+    """A large batch uses many transactions and replaces the database file."""
     ran = kill(tmp_path, times := drawn(160), "large")
     assert ran.returncode == 0, ran.stderr
     assert int(ran.stdout) >= times
@@ -65,8 +65,8 @@ asyncio.run(main())
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux tells a process's own peak")
-def test_a_large_batch_takes_little_memory(tmp_path: Path) -> None:
-    """Of 256 MiB some 64 are held at one time; all of it is there afterwards, and the next batch follows it."""
+def test_large_batch_uses_little_memory(tmp_path: Path) -> None:
+    """Only about 64 of 256 MiB are held at a time. All data is stored, and the next batch still works."""
     ran = subprocess.run(
         [sys.executable, "-c", WRITE_MUCH, str(tmp_path)],
         env=environment(),

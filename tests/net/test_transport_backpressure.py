@@ -1,4 +1,4 @@
-"""Peers that do not read, or are frozen: what the real transport cannot hand over comes back, and others are served."""
+"""With frozen or non-reading peers, the real transport returns unsendable frames and keeps serving other peers."""
 
 from __future__ import annotations
 
@@ -30,8 +30,8 @@ def in_a_world(test: Callable[[ZmqWorld], Awaitable[None]]) -> None:
     asyncio.run(run())
 
 
-def test_a_dialed_peer_that_does_not_read_gives_full() -> None:
-    """The link is up and ZeroMQ's marks are reached: what it takes no more is held, then comes back as "full"."""
+def test_frames_for_a_non_reading_listener_are_returned_as_full() -> None:
+    """Once ZeroMQ's high-water marks are reached, frames are held for a while and then returned."""
 
     async def test(world: ZmqWorld) -> None:
         with zmq.Context() as context, context.socket(zmq.ROUTER) as deaf:
@@ -63,8 +63,8 @@ def short_of_room() -> tuple[ZmqTransport, Inbox]:
     return transport, inbox
 
 
-def test_a_dialer_that_does_not_read_gives_full_and_others_are_served() -> None:
-    """A listener's frames for a deaf dialer come back at once when its pipe is full; the next peer gets its answers."""
+def test_frames_for_a_non_reading_dialer_are_returned_as_full() -> None:
+    """The frames come back as soon as the pipe is full, and other peers still get their answers."""
 
     async def test(world: ZmqWorld) -> None:
         server, good = await linked(world)
@@ -85,9 +85,8 @@ def test_a_dialer_that_does_not_read_gives_full_and_others_are_served() -> None:
     in_a_world(test)
 
 
-def test_a_peer_that_does_not_read_costs_no_more_than_the_mark_in_bytes() -> None:
-    """It dialed us, or we dialed it: of 200 frames of 1 MiB, 16 and what the system buffers are taken; the others come
-    back."""
+def test_non_reading_peer_costs_at_most_the_high_water_bytes() -> None:
+    """Of 200 frames of 1 MiB, only 16 plus the system's buffers are accepted, whichever side dialed."""
 
     async def test(world: ZmqWorld) -> None:
         member = await world.member("server")
@@ -112,8 +111,8 @@ def test_a_peer_that_does_not_read_costs_no_more_than_the_mark_in_bytes() -> Non
     in_a_world(test)
 
 
-def test_a_peer_that_reads_nothing_costs_far_less_than_one_that_is_slow() -> None:
-    """With marks as they are in a server: 256 MiB for who takes some all the time, however fast more comes."""
+def test_stalled_peer_gets_a_smaller_buffer_than_a_slow_one() -> None:
+    """With a server's default limits, only a peer that keeps reading can have 256 MiB queued."""
 
     async def test(world: ZmqWorld) -> None:
         transport, inbox = ZmqTransport(new_peer("server")), Inbox()
@@ -154,9 +153,10 @@ asyncio.run(serve())
 """
 
 
-def test_a_frozen_peer_is_noticed_and_found_again() -> None:
-    """A stopped process keeps its connection: heartbeats find out, then frames come back as "unreachable"; when it goes
-    on, the link is up again by itself."""
+def test_frozen_peer_becomes_unreachable_and_reconnects() -> None:
+    """A stopped process keeps its connection, so heartbeats must detect it. The link recovers when the process
+    resumes.
+    """
     process = subprocess.Popen([sys.executable, "-c", FROZEN_SERVER], stdout=subprocess.PIPE, text=True)
 
     async def test(world: ZmqWorld) -> None:

@@ -39,8 +39,8 @@ def with_a_channel(body: Body) -> None:
     asyncio.run(run())
 
 
-def test_an_arrival_whose_signal_was_eaten_by_a_send_is_not_left_asleep() -> None:
-    """`send` may take the descriptor's only signal away; what arrived is handed up all the same."""
+def test_frame_is_delivered_when_a_send_consumes_the_read_signal() -> None:
+    """`send` can consume the only edge of the descriptor."""
 
     async def body(channel: ZmqChannel, far: zmq.Socket[bytes], inbox: Inbox) -> None:
         await asyncio.sleep(0)
@@ -56,7 +56,7 @@ def test_an_arrival_whose_signal_was_eaten_by_a_send_is_not_left_asleep() -> Non
 
 
 def test_callbacks_run_between_drains() -> None:
-    """However fast frames come in, other callbacks of the loop get their turn between drains."""
+    """Other callbacks of the loop run however fast frames arrive."""
 
     async def body(channel: ZmqChannel, far: zmq.Socket[bytes], inbox: Inbox) -> None:
         loop, drains_seen, sent = asyncio.get_running_loop(), [0], 200
@@ -77,14 +77,14 @@ def test_callbacks_run_between_drains() -> None:
         assert inbox.received() == [(b"%d" % number,) for number in range(1000)]
         assert max(inbox.batches) <= 4
         between_turns = [after - before for before, after in zip(drains_seen, drains_seen[1:], strict=False)]
-        # Two, when the socket was read dry and told of a new arrival in one turn of the loop.
+        # Two drains happen if the socket is emptied and signals a new arrival in the same loop iteration.
         assert max(between_turns) <= 2, "drains without a turn for others"
 
     with_a_channel(body)
 
 
-def test_others_have_their_turn_between_full_frames() -> None:
-    """One may have 2,048 results of a message. To take in two at one time kept a busy loop for half a second."""
+def test_callbacks_run_between_full_frames() -> None:
+    """A frame can hold 2,048 results, and processing two in a row blocks a busy loop for half a second."""
 
     async def body(channel: ZmqChannel, far: zmq.Socket[bytes], inbox: Inbox) -> None:
         for _ in range(50):
@@ -95,8 +95,8 @@ def test_others_have_their_turn_between_full_frames() -> None:
     with_a_channel(body)
 
 
-def test_a_sink_that_raises_leaves_the_rest_to_be_read() -> None:
-    """An exception from the sink is the loop's to report; what arrives afterwards, and what was left, still comes."""
+def test_exception_in_the_sink_does_not_stop_delivery() -> None:
+    """The loop reports the exception, and both remaining and later frames still arrive."""
 
     async def body(channel: ZmqChannel, far: zmq.Socket[bytes], inbox: Inbox) -> None:
         reported: list[str] = []

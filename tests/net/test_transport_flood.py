@@ -1,4 +1,4 @@
-"""What comes faster than it is read, from a peer that is gone by then, does not end the process."""
+"""A flood from a peer that has since disconnected does not crash the process."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ asyncio.run(main())
 """
 
 
-def test_a_full_pipe_whose_peer_is_gone_does_not_end_the_process() -> None:
+def test_full_pipe_from_a_disconnected_peer_does_not_abort_the_process() -> None:
     """libzmq aborts at the first heartbeat on a connection that broke while its incoming pipe was full."""
     ran = subprocess.run([sys.executable, "-c", DEAF], capture_output=True, text=True, timeout=60)
     assert (ran.returncode, ran.stdout) == (0, "True\n"), ran.stderr

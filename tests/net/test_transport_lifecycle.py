@@ -18,8 +18,8 @@ from tests.conformance.ports.transport_world import PATIENCE_S
 from tests.support.zmq_world import ZmqWorld, new_peer
 
 
-def test_fifty_lives_in_a_row_leave_nothing_behind() -> None:
-    """Descriptors and threads are as many after fifty pairs that talked, large payload included, as after the first."""
+def test_repeated_open_and_close_leaks_nothing() -> None:
+    """Descriptor and thread counts do not grow over fifty pairs of transports that exchange a large payload."""
 
     async def live() -> None:
         async with ZmqWorld() as world:
@@ -35,18 +35,18 @@ def test_fifty_lives_in_a_row_leave_nothing_behind() -> None:
         return psutil.Process().num_fds(), psutil.Process().num_threads()
 
     async def lives() -> None:
-        await live()  # the first large payload starts pyzmq's collector thread, which stays for the process's life
+        await live()  # the first large payload starts pyzmq's collector thread, which never exits
         before = held()
         for _ in range(50):
             await live()
-        # A thread of the process's own may begin meanwhile; what a life leaves behind is there fifty times.
+        # An unrelated thread may start meanwhile, but a real leak would appear fifty times.
         assert all(now - then < 25 for now, then in zip(held(), before, strict=True))
 
     asyncio.run(lives())
 
 
-def test_closing_is_quick_with_peers_that_are_gone() -> None:
-    """Without linger, `aclose` takes no time for what can never be sent: nobody is there for any of twenty links."""
+def test_close_is_quick_with_unreachable_peers() -> None:
+    """Without linger, `aclose` does not wait for frames held on twenty dead links."""
 
     async def run() -> float:
         async with ZmqWorld() as world:
@@ -63,8 +63,7 @@ def test_closing_is_quick_with_peers_that_are_gone() -> None:
     assert asyncio.run(run()) < 5.0
 
 
-def test_two_closers_both_wait_for_the_end() -> None:
-    """A second `aclose` during the first returns when everything is let go, not before."""
+def test_concurrent_closes_both_wait_for_completion() -> None:
 
     async def run() -> None:
         before = psutil.Process().num_fds()
@@ -78,8 +77,7 @@ def test_two_closers_both_wait_for_the_end() -> None:
     asyncio.run(run())
 
 
-def test_a_transport_that_never_started_opens_nothing() -> None:
-    """Making and closing one costs no descriptor."""
+def test_unstarted_transport_opens_no_descriptors() -> None:
 
     async def run() -> None:
         before = psutil.Process().num_fds()
@@ -90,8 +88,8 @@ def test_a_transport_that_never_started_opens_nothing() -> None:
     asyncio.run(run())
 
 
-def test_a_transport_that_was_forgotten_holds_nobody_up() -> None:
-    """One that is dropped without `aclose`, as after an exception, never blocks the garbage collector: it warns."""
+def test_unclosed_transport_warns_without_blocking_garbage_collection() -> None:
+    """A transport can be dropped without `aclose`, for example after an exception."""
 
     async def forget() -> None:
         transport = ZmqTransport(new_peer("forgotten"))
@@ -104,8 +102,8 @@ def test_a_transport_that_was_forgotten_holds_nobody_up() -> None:
         gc.collect()
 
 
-def test_the_advertised_address_is_what_others_dial() -> None:
-    """A listener on all interfaces tells the address it was given, with the port that the system chose."""
+def test_peers_can_dial_the_advertised_address() -> None:
+    """A listener on all interfaces advertises the configured host with the port that the system chose."""
 
     async def run() -> None:
         async with ZmqWorld() as world:
@@ -124,14 +122,13 @@ def test_the_advertised_address_is_what_others_dial() -> None:
 
 
 @pytest.mark.parametrize("wildcard", ["*", "0.0.0.0", "::"])
-def test_a_wildcard_is_not_advertised(wildcard: str) -> None:
-    """An address that nobody can dial is refused at once, with the way out."""
+def test_wildcard_bind_requires_an_advertised_host(wildcard: str) -> None:
     with pytest.raises(BadRequest, match="advertise_host"):
         TransportSettings(bind_host=wildcard)
 
 
-def test_a_bind_that_fails_says_where() -> None:
-    """The OSError names the endpoint, and the transport is still usable."""
+def test_bind_error_names_the_endpoint() -> None:
+    """The transport remains usable afterwards."""
 
     async def run() -> None:
         transport = ZmqTransport(new_peer("homeless"), TransportSettings(bind_host="192.0.2.1"))
@@ -143,8 +140,8 @@ def test_a_bind_that_fails_says_where() -> None:
     asyncio.run(run())
 
 
-def test_a_forked_child_cannot_send() -> None:
-    """A child's inherited sockets would take frames that never leave; it is told so instead."""
+def test_forked_child_cannot_send() -> None:
+    """Inherited sockets would accept frames and never send them, so the child gets an error instead."""
 
     async def run() -> int:
         async with ZmqWorld() as world:
@@ -162,8 +159,8 @@ def test_a_forked_child_cannot_send() -> None:
     assert asyncio.run(run()) == 7
 
 
-def test_a_burst_in_both_directions_strands_nothing() -> None:
-    """ZeroMQ's descriptors tell once: with sends and arrivals mixed in every way, nothing is left asleep."""
+def test_bidirectional_burst_strands_no_frame() -> None:
+    """ZeroMQ's descriptors are edge-triggered, so any mix of sends and arrivals could lose a wakeup."""
 
     async def run() -> None:
         async with ZmqWorld() as world:
@@ -188,8 +185,8 @@ def test_a_burst_in_both_directions_strands_nothing() -> None:
     asyncio.run(run())
 
 
-def test_a_link_may_follow_another_at_once() -> None:
-    """ZeroMQ lets go of a closed link's monitor in its own time; the next one needs another name."""
+def test_link_can_be_reopened_immediately() -> None:
+    """ZeroMQ releases a closed link's monitor asynchronously, so the next monitor needs a new name."""
 
     async def run() -> None:
         async with ZmqWorld() as world:

@@ -1,4 +1,4 @@
-"""Large frames on slow links: they cross in parts, and so they arrive."""
+"""Large frames are split into parts so that they can cross slow links."""
 
 from __future__ import annotations
 
@@ -16,12 +16,14 @@ from tests.support.zmq_world import ZmqWorld, new_peer
 
 RATE = 1_000_000
 LARGE = bytes(range(256)) * (10 * 1024)
-"""2.5 MiB: longer on its way than a connection may be silent, and under the tests' limit for frames."""
+"""2.5 MiB takes longer to send than the heartbeat timeout, and is under the tests' frame size limit."""
 
 
 async def crosses(rate: int = RATE, *, was_fast: bool = False) -> bool:
-    """A large frame each way, at the same time; whether they arrive before the connection is given up. With `was_fast`
-    others went over the same link a second before, when it was not slow yet."""
+    """Send a large frame in both directions at once, and return whether both arrive without a reconnection.
+
+    With `was_fast`, the link carries other frames at full speed a second earlier.
+    """
     async with ZmqWorld() as world:
         server, client = await world.member("server"), await world.member("client")
         proxy = Proxy(server.transport.bind().removeprefix("tcp://"))
@@ -52,25 +54,26 @@ async def crosses(rate: int = RATE, *, was_fast: bool = False) -> bool:
             return proxy.connections == 1
 
 
-def test_a_frame_that_is_long_on_its_way_arrives() -> None:
-    """2.5 MiB at 1 MB/s."""
+def test_large_frame_crosses_a_slow_link() -> None:
+    """The frame has 2.5 MiB, and the link carries 1 MB/s."""
     assert asyncio.run(crosses())
 
 
-def test_in_one_part_it_would_not() -> None:
-    """libzmq gives the connection up while the part is on its way."""
+def test_unsplit_large_frame_breaks_a_slow_link() -> None:
+    """libzmq drops the connection while the single part is in transit."""
     with planted("large-frames-in-one-part"):
         assert not asyncio.run(crosses())
 
 
-def test_it_arrives_on_a_link_that_was_fast() -> None:
-    """Parts were larger then. One of that size would be 2 s on its way."""
+def test_large_frame_crosses_a_link_that_has_slowed_down() -> None:
+    """Parts grow while the link is fast, and one of that size would now take 2 s."""
     assert asyncio.run(crosses(RATE // 2, was_fast=True))
 
 
-def test_a_payload_in_parts_is_bounded() -> None:
-    """Together they may have what one frame may have, and only the last one may be small. What is not so is counted and
-    dropped, and the next frame arrives."""
+def test_split_payload_has_size_limits() -> None:
+    """The parts together must fit the frame limit, and only the last may be small. Violations are counted and dropped,
+    and the next frame arrives.
+    """
 
     async def run() -> None:
         async with ZmqWorld() as world:
@@ -89,8 +92,8 @@ def test_a_payload_in_parts_is_bounded() -> None:
     asyncio.run(run())
 
 
-def test_an_earlier_release_gets_a_payload_whole() -> None:
-    """Its id does not say that it joins parts."""
+def test_older_release_gets_the_payload_unsplit() -> None:
+    """The peer id of an older release does not advertise support for joining parts."""
 
     async def run() -> None:
         async with ZmqWorld() as world:
