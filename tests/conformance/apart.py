@@ -1,5 +1,4 @@
-"""What functions with `process=True` can be and do: checks on any client, whose cluster has `apart` once and `crew`
-twice."""
+"""Checks for functions with `process=True`. They need a cluster with one `apart` instance and two of `crew`."""
 
 from __future__ import annotations
 
@@ -13,16 +12,16 @@ from palm import Client, DeadLettered, DeadlineExpired, FateUnknown, HandlerFail
 Check = Callable[[Client], None]
 
 
-def it_runs_in_another_process_with_an_object_of_its_own(client: Client) -> None:
-    """What one has counted is not the other's; `on_start` has run in both."""
+def function_runs_in_a_child_with_its_own_server_object(client: Client) -> None:
+    """Parent and child keep separate state, and `on_start` runs in both."""
     here = [client.call("apart.here", b"x").split() for _ in range(2)]
     there = [client.call("apart.there", b"x").split() for _ in range(3)]
     assert here[0][0] != there[0][0] == there[2][0]
     assert int(there[2][1]) == int(there[0][1]) + 2 and there[0][2] == b"started"
 
 
-def results_and_errors_are_as_of_any_function(client: Client) -> None:
-    """Many results, types, batches, tries; and the place in the user's code where it raised."""
+def child_results_and_errors_match_ordinary_functions(client: Client) -> None:
+    """Generators, type hints, batches and retries all work, and tracebacks point to the user's code."""
     assert list(client.map([b"ab", b"", b"c"], "apart.each", ordered=True)) == [b"a", b"b", b"c"]
     assert client.call("apart.typed", b"[1, 2, 3]") == b"6"
     assert max(client.map([b"x"] * 40, "apart.together")) == b"4"
@@ -37,8 +36,8 @@ def results_and_errors_are_as_of_any_function(client: Client) -> None:
     assert trace[0].startswith("Traceback") and "in raises" in trace[1] and "ValueError: as asked" in trace[-1]
 
 
-def its_lines_are_in_the_instances_log(client: Client) -> None:
-    """With the message that they were written for."""
+def child_log_lines_reach_the_instance_log(client: Client) -> None:
+    """Each line names the message that it was logged for."""
     assert list(client.map([b"one", b"two"], "apart.says", ordered=True)) == [b"0 1", b"1 1"]
     lines = json.loads(client.call("apart._log_query", b'{"text": "it says"}'))
     assert [(line["level"], line["sequence"], line["text"][-3:]) for line in lines] == [
@@ -47,20 +46,19 @@ def its_lines_are_in_the_instances_log(client: Client) -> None:
     ]
 
 
-def it_may_call_servers_and_use_the_store(client: Client) -> None:
-    """As every function may."""
+def child_can_call_servers_and_use_the_store(client: Client) -> None:
     assert client.call("apart.asks", b"x").split()[0] == client.call("apart.here", b"x").split()[0]
 
 
-def one_that_takes_too_long_is_ended(client: Client) -> None:
-    """It does not hold up those behind it, as a plain function would."""
+def child_is_killed_on_timeout(client: Client) -> None:
+    """Unlike a plain function, the call does not block later messages."""
     job = client.job([b"0", b"3600", b"0"], "apart.overruns", ordered=True, errors="yield")
     first, error, last = list(client.submit(job))
     assert (first, last) == (b"0", b"0")
     assert isinstance(error, HandlerFailed) and "ran longer than its timeout of 0.3 s" in str(error)
 
 
-def what_nobody_waits_for_is_ended(client: Client) -> None:
+def child_is_killed_when_its_job_is_cancelled(client: Client) -> None:
     """The next message does not wait for an hour, as it would behind a plain function."""
     with pytest.raises(DeadlineExpired):
         client.call("apart.sleeps", b"3600", deadline=0.5)
@@ -71,8 +69,8 @@ def what_nobody_waits_for_is_ended(client: Client) -> None:
     assert client.call("apart.sleeps", b"0") == b"0"
 
 
-def several_run_in_as_many_processes(client: Client) -> None:
-    """As many as `concurrency` says, once there is work for them; to start one takes its time."""
+def concurrency_sets_the_number_of_children(client: Client) -> None:
+    """Children start on demand, and starting one takes time."""
     pids: set[bytes] = set()
 
     def work() -> Iterator[bytes]:
@@ -86,16 +84,16 @@ def several_run_in_as_many_processes(client: Client) -> None:
     assert 1 < len(pids) <= 3
 
 
-def a_slow_message_holds_up_no_quick_ones(client: Client) -> None:
-    """Also those that its process was given together with it: another one has time for them."""
+def slow_message_does_not_block_quick_ones(client: Client) -> None:
+    """Messages handed to the same child as the slow one move to an idle child."""
     quick = [b"quick"] * 300
     assert list(client.map(quick, "apart.mostly_quick")) == quick
     results = list(client.map([*quick[:40], b"3", *quick], "apart.mostly_quick"))
     assert len(results) == 341 and results[-1] == b"3"
 
 
-def what_kills_its_process_is_a_dead_letter(client: Client) -> None:
-    """After three deaths, with the evidence; the instance lives on, and so do the messages beside it."""
+def message_that_kills_its_child_is_dead_lettered(client: Client) -> None:
+    """This takes three crashes, which the error lists. The instance and the other messages are unaffected."""
     pid = client.call("apart.here", b"x").split()[0]
     for function in ("apart.dies", "apart.together", "crew.dies"):
         payloads = [b"1", b"2", b"die", *[b"3"] * 20]
@@ -108,22 +106,22 @@ def what_kills_its_process_is_a_dead_letter(client: Client) -> None:
     assert client.call("apart.here", b"x").split()[0] == pid
 
 
-def what_must_not_run_twice_has_an_unknown_fate(client: Client) -> None:
-    """Where its process dies; the others of its job are delivered."""
+def at_most_once_message_has_unknown_fate_if_its_child_dies(client: Client) -> None:
+    """The job's other messages are delivered."""
     job = client.job([b"1", b"die", b"2"], "apart.dies_once", ordered=True, errors="yield")
     first, error, last = list(client.submit(job))
     assert (first, last) == (b"1", b"2") and isinstance(error, FateUnknown)
 
 
 CHECKS: list[Check] = [
-    it_runs_in_another_process_with_an_object_of_its_own,
-    results_and_errors_are_as_of_any_function,
-    its_lines_are_in_the_instances_log,
-    it_may_call_servers_and_use_the_store,
-    one_that_takes_too_long_is_ended,
-    what_nobody_waits_for_is_ended,
-    several_run_in_as_many_processes,
-    a_slow_message_holds_up_no_quick_ones,
-    what_kills_its_process_is_a_dead_letter,
-    what_must_not_run_twice_has_an_unknown_fate,
+    function_runs_in_a_child_with_its_own_server_object,
+    child_results_and_errors_match_ordinary_functions,
+    child_log_lines_reach_the_instance_log,
+    child_can_call_servers_and_use_the_store,
+    child_is_killed_on_timeout,
+    child_is_killed_when_its_job_is_cancelled,
+    concurrency_sets_the_number_of_children,
+    slow_message_does_not_block_quick_ones,
+    message_that_kills_its_child_is_dead_lettered,
+    at_most_once_message_has_unknown_fate_if_its_child_dies,
 ]

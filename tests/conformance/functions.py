@@ -1,5 +1,6 @@
-"""What functions can be and do: checks on any client, whose cluster has `front`, `fitted` and `hooked` once, and `back`
-twice."""
+"""Checks for function features. They need a cluster with one instance each of `front`, `fitted` and `hooked`, and two
+of `back`.
+"""
 
 from __future__ import annotations
 
@@ -16,8 +17,8 @@ Check = Callable[[Client], None]
 TRACE = bytes(range(16))
 
 
-def a_handler_calls_other_servers(client: Client) -> None:
-    """From plain functions and from coroutines, one call or many, along a route."""
+def handler_can_call_other_servers(client: Client) -> None:
+    """Plain functions and coroutines can make one or many calls along a route."""
     assert client.call("front.ask", b"x") == b"front(back(x))"
     assert client.call("front.aask", b"x") == b"front(back(x))"
     assert client.call("front.ask_along", b"x") == b"back(back(x))"
@@ -28,30 +29,29 @@ def a_handler_calls_other_servers(client: Client) -> None:
     assert sorted(client.map([b"a"] * 100, "front.aask")) == [b"front(back(a))"] * 100
 
 
-def what_a_nested_call_raises_is_the_handlers(client: Client) -> None:
-    """The error of the stage behind, with its place; and the name of a server that is not there."""
+def nested_call_error_is_raised_in_the_handler(client: Client) -> None:
+    """The error names the failing stage and its source location, or the server that does not exist."""
     with pytest.raises(HandlerFailed, match="front.ask_what_fails raised HandlerFailed: back.fails raised ValueError"):
         client.call("front.ask_what_fails", b"x")
     with pytest.raises(HandlerFailed, match="NoSuchServer: no live instance of server 'nobody'"):
         client.call("front.ask_nobody", b"x")
 
 
-def a_server_that_calls_itself_hears_why_it_waits(client: Client) -> None:
-    """No deadlock without a word: the error names the stage and what keeps it busy. Then it works on."""
+def self_call_deadlock_is_explained(client: Client) -> None:
+    """The error names the stage and the function that keeps it busy, and the server then recovers."""
     said = "WaitTimeout: no answer from front.echo within 1 s: .*busy in ask_itself"
     with pytest.raises(HandlerFailed, match=said):
         client.call("front.ask_itself", b"x")
     assert client.call("front.ask", b"x") == b"front(back(x))"
 
 
-def a_blocking_call_in_a_coroutine_is_refused(client: Client) -> None:
-    """It would stop all others; the error says what to do instead."""
+def blocking_call_in_a_coroutine_is_rejected(client: Client) -> None:
+    """The call would block all other coroutines, so the error suggests `acall`."""
     with pytest.raises(HandlerFailed, match="use `await self.acall"):
         client.call("front.block", b"x")
 
 
-def a_nested_call_inherits_deadline_and_trace(client: Client) -> None:
-    """What is left of the one, and all of the other."""
+def nested_call_inherits_deadline_and_trace(client: Client) -> None:
     for function in ("what_arrives", "awhat_arrives"):
         left, trace = client.call(f"front.{function}", b"x", deadline=20, trace=TRACE).split()
         assert 15 <= int(left) <= 20 and trace == TRACE.hex().encode()
@@ -60,8 +60,8 @@ def a_nested_call_inherits_deadline_and_trace(client: Client) -> None:
         assert int(left) >= 55 and trace == TRACE.hex().encode(), "a call has a minute, unless somebody says less"
 
 
-def a_nested_call_ends_with_the_deadline_of_the_message_at_hand(client: Client) -> None:
-    """Not a minute later. Both end at one moment: on a busy machine the caller may hear of the inner end first."""
+def nested_call_ends_at_the_deadline_of_the_current_message(client: Client) -> None:
+    """Both calls expire together, so on a busy machine the caller may see the inner failure first."""
     job = client.job([b"x"], "front.ask_slow", deadline=1, errors="yield")
     [error] = list(client.submit(job))
     assert isinstance(error, DeadlineExpired | HandlerFailed)
@@ -70,13 +70,13 @@ def a_nested_call_ends_with_the_deadline_of_the_message_at_hand(client: Client) 
         client.call("front.ask_slow", b"x", deadline=1)
 
 
-def marks_do_no_harm(client: Client) -> None:
-    """In the simulator they are events; everywhere they are lines of the log."""
+def marks_do_not_affect_results(client: Client) -> None:
+    """Marks are log lines on every host, and also events in the simulator."""
     assert client.call("front.marked", b"x") == b"x"
 
 
-def errors_are_tried_again_as_often_as_asked(client: Client) -> None:
-    """Those that are named, with pauses; the last one tells how often."""
+def errors_are_retried_as_configured(client: Client) -> None:
+    """Only the listed exceptions are retried, with pauses. The final error gives the number of attempts."""
     assert client.call("fitted.third_time", b"x") == b"x at try 3"
     assert client.call("fitted.bare", b"x") == b"x"
     with pytest.raises(HandlerFailed, match=r"ConnectionError: never \(3 tries\)"):
@@ -88,8 +88,8 @@ def errors_are_tried_again_as_often_as_asked(client: Client) -> None:
     assert tuple(job.ledger) == (50, 50, 0, 0, 0, 0)
 
 
-def what_takes_too_long_fails(client: Client) -> None:
-    """A coroutine is cancelled, a plain function's late result dropped; both serve on."""
+def call_fails_after_its_timeout(client: Client) -> None:
+    """A coroutine is cancelled, and a plain function's late result is dropped. Both keep serving."""
     for function in ("slow", "slow_plain"):
         assert client.call(f"fitted.{function}", b"0.01") == b"0.01"
         with pytest.raises(HandlerFailed, match="TimeoutError: .*ran longer than its timeout of 0.3 s"):
@@ -98,22 +98,24 @@ def what_takes_too_long_fails(client: Client) -> None:
 
 
 def concurrency_is_bounded(client: Client) -> None:
-    """Coroutines to so many, plain functions to so many threads."""
+    """The limit applies to coroutines, and to the threads of plain functions."""
     assert max(client.map([b"x"] * 40, "fitted.three")) == b"3"
     assert sorted(client.map([b"%d" % number for number in range(8)], "fitted.threads")) == [
         b"%d" % number for number in range(8)
     ]
 
 
-def batches_have_what_is_ready(client: Client) -> None:
-    """At most so many at a time; each result is its message's."""
+def batches_contain_the_ready_messages(client: Client) -> None:
+    """A batch never exceeds its maximum size, and each result goes to the right message."""
     results = list(client.map([b"%d" % number for number in range(40)], "fitted.together", ordered=True))
     assert [int(result.split()[0]) for result in results] == list(range(40))
     assert 1 < max(int(result.split()[2]) for result in results) <= 8
 
 
-def what_a_batch_returns_is_each_messages_own(client: Client) -> None:
-    """A result, none, several, an error; a wrong number, and what is raised, is the error of all."""
+def batch_results_are_assigned_per_message(client: Client) -> None:
+    """Each message can get one result, none, several or an error. An exception or a wrong result count fails the whole
+    batch.
+    """
     job = client.job([b"a", b"error", b"none", b"two"], "fitted.mixed", ordered=True, errors="yield")
     first, error, *rest = list(client.submit(job))
     assert [first, *rest] == [b"a", b"1", b"2"] and isinstance(error, HandlerFailed) and error.text == "bad"
@@ -123,29 +125,29 @@ def what_a_batch_returns_is_each_messages_own(client: Client) -> None:
         client.call("fitted.raises", b"x")
 
 
-def what_fails_a_batch_fails_alone_when_tried_again(client: Client) -> None:
-    """The others of its batch have their results."""
+def message_that_fails_a_batch_fails_alone_on_retry(client: Client) -> None:
+    """The other messages of the batch get their results."""
     job = client.job([b"%d" % (number % 10) for number in range(20)], "fitted.picky", errors="skip")
     assert len(list(client.submit(job))) == 18
     assert (job.ledger.delivered, job.ledger.failed) == (18, 2)
 
 
-def a_function_may_be_at_most_once(client: Client) -> None:
-    """It works as any other while nobody is lost; the registry shows it."""
+def function_can_be_at_most_once(client: Client) -> None:
+    """Without faults the function behaves like any other, and the registry records the option."""
     assert client.call("fitted.once", b"x") == b"x"
     [fitted] = [instance for instance in client.instances() if instance.server == "fitted"]
     assert fitted.once == ("once",)
 
 
-def a_class_says_how_large_its_results_may_be(client: Client) -> None:
-    """Over the 32 MiB that others have; what is too large is told how to pass."""
+def server_class_can_raise_the_payload_limit(client: Client) -> None:
+    """Results can then exceed the default of 32 MiB. The error for a larger result says how to raise the limit."""
     assert client.call("fitted.zeros", b"%d" % (33 << 20)) == bytes(33 << 20)
     with pytest.raises(HandlerFailed, match="over the limit of 41943040 .*class max_payload_bytes = ..., up to 6606"):
         client.call("fitted.zeros", b"%d" % (41 << 20))
 
 
 def type_hints_choose_the_codec(client: Client) -> None:
-    """Text, JSON, protobuf; None and generators as without."""
+    """Text, JSON and protobuf are supported. None and generators behave as they do without hints."""
     assert client.call("fitted.shout", "grün".encode()) == "GRÜN".encode()
     assert client.call("fitted.total", b"[1, 2, 3]") == b"6"
     assert client.call("fitted.bill", b'{"item": "rope", "count": 2}') == b'{"rope":6}'
@@ -158,15 +160,15 @@ def type_hints_choose_the_codec(client: Client) -> None:
     assert list(client.map([b"[1,2]", b"[]", b"[5]"], "fitted.totals", ordered=True)) == [b"3", b"0", b"5"]
 
 
-def callers_may_name_types_too(client: Client) -> None:
-    """A value goes out by its own type, and a result comes back as the one that is asked for."""
+def callers_can_use_typed_values(client: Client) -> None:
+    """An argument is encoded by its own type, and a result is decoded as the requested type."""
     assert client.call("fitted.total", [1, 2, 3], returns=int) == 6
     assert client.call("fitted.wired", palm_pb2.Failure(text="loud"), returns=palm_pb2.Failure).text == "LOUD"
     assert list(client.map(["abc"], "fitted.letters", returns=str, ordered=True)) == ["a", "b", "c"]
 
 
-def a_payload_of_another_type_fails_with_its_place(client: Client) -> None:
-    """Function, type, position; and it is nobody's crash. A batch's others are not touched by it."""
+def undecodable_payload_fails_with_details(client: Client) -> None:
+    """The error names the function, type and position. Nothing crashes, and the rest of a batch is unaffected."""
     for function, payload, said in (
         ("total", b'[1, "2"]', r"'total' of server 'fitted' cannot read its payload as list\[int\]: .*\$\[1\]"),
         ("total", b"[1, 2", r"'total' .*list\[int\]: Input data was truncated"),
@@ -184,13 +186,12 @@ def a_payload_of_another_type_fails_with_its_place(client: Client) -> None:
     assert results[::2] == [b"1", b"2"] and isinstance(results[1], MessageFailed)
 
 
-def on_start_comes_first(client: Client) -> None:
-    """Before any message."""
+def on_start_runs_before_any_message(client: Client) -> None:
     assert client.call("hooked.steps_so_far", b"") == b"started"
 
 
-def who_leads_fills_the_store(client: Client) -> None:
-    """`on_term` runs at one of two instances, of a server that hands out no work, too."""
+def on_term_runs_on_one_instance(client: Client) -> None:
+    """This also holds for a server that does not distribute work."""
     store = client.store("back")
     for _ in range(1000):
         if store.get("terms") is not None:
@@ -198,8 +199,8 @@ def who_leads_fills_the_store(client: Client) -> None:
     assert store.get("terms") == b"led "
 
 
-def what_has_ended_does_not_wait_for_what_is_behind_it(client: Client) -> None:
-    """Quick messages of a batch are with the caller while the slow one after them still runs."""
+def finished_results_do_not_wait_for_later_messages(client: Client) -> None:
+    """The quick messages of a batch reach the caller while a slow one after them is still running."""
     for payloads in ([b"0", b"0", b"0", b"3"], [b"0", b"0.1", b"0", b"3"]):
         results = client.submit(client.job(payloads, "hooked.naps"))
         assert [next(results) for _ in range(3)] == payloads[:3]
@@ -208,7 +209,7 @@ def what_has_ended_does_not_wait_for_what_is_behind_it(client: Client) -> None:
 
 
 def built_in_functions_answer_while_user_code_is_busy(client: Client) -> None:
-    """They do not wait for the function that runs, and see it."""
+    """The built-in functions also report which user function is running."""
     results = client.submit(client.job([b"1.5"], "hooked.naps"))
     for _ in range(1000):
         stats = json.loads(client.call("hooked._stats", b""))
@@ -219,8 +220,8 @@ def built_in_functions_answer_while_user_code_is_busy(client: Client) -> None:
     assert list(results) == [b"1.5"]
 
 
-def stats_tell_what_each_function_did(client: Client) -> None:
-    """Counts, failures and quantiles; who it is that says so."""
+def stats_report_each_function(client: Client) -> None:
+    """The stats contain counts, failures, quantiles and the instance's identity."""
     for _ in range(3):
         with pytest.raises(HandlerFailed):
             client.call("hooked.fails", b"x")
@@ -234,8 +235,8 @@ def stats_tell_what_each_function_did(client: Client) -> None:
     assert identity["instance"] == stats["instance"] == hooked.peer and "_stats" not in hooked.functions
 
 
-def the_log_can_be_asked(client: Client) -> None:
-    """By level, text and trace; each line names its message."""
+def log_can_be_queried(client: Client) -> None:
+    """Queries filter by level, text and trace, and each line names its message."""
     list(client.submit(client.job([b"one", b"two"], "hooked.says", ordered=True, trace=TRACE)))
     client.call("hooked.asays", b"three")
 
@@ -265,8 +266,8 @@ def the_log_can_be_asked(client: Client) -> None:
         lines(level="loud")
 
 
-def what_a_function_raises_is_in_its_servers_log(client: Client) -> None:
-    """With its traceback, and the trace id of the message; the caller's error names the user's file and line."""
+def function_exception_is_logged_by_the_server(client: Client) -> None:
+    """The log has the traceback and trace id, and the caller's error names the user's file and line."""
     with pytest.raises(HandlerFailed, match=r"once \(.*functions\.py, line \d+; instance") as caught:
         client.call("hooked.stumbles", b"x", trace=TRACE)
     query = {"level": "ERROR", "text": "hooked.stumbles raised ValueError at message 0 of job ", "last": 1}
@@ -274,38 +275,38 @@ def what_a_function_raises_is_in_its_servers_log(client: Client) -> None:
     assert caught.value.remote_traceback.rstrip() in line["text"] and line["trace"] == TRACE.hex()
 
 
-def names_with_an_underscore_stay_palms_own(client: Client) -> None:
-    """A name that is not built in is no function, anywhere on a route; one that is may stand in the middle."""
+def underscore_names_are_reserved(client: Client) -> None:
+    """Only built-in functions can have such names, and they can appear anywhere on a route."""
     with pytest.raises(NoSuchFunction, match="no function '_secret'"):
         client.call("hooked._secret", b"x")
     assert client.call(["hooked._ping", "back.answer", "hooked._ping"], b"x") == b"back(x)"
 
 
 CHECKS: list[Check] = [
-    a_handler_calls_other_servers,
-    what_a_nested_call_raises_is_the_handlers,
-    a_server_that_calls_itself_hears_why_it_waits,
-    a_blocking_call_in_a_coroutine_is_refused,
-    a_nested_call_inherits_deadline_and_trace,
-    a_nested_call_ends_with_the_deadline_of_the_message_at_hand,
-    marks_do_no_harm,
-    errors_are_tried_again_as_often_as_asked,
-    what_takes_too_long_fails,
+    handler_can_call_other_servers,
+    nested_call_error_is_raised_in_the_handler,
+    self_call_deadlock_is_explained,
+    blocking_call_in_a_coroutine_is_rejected,
+    nested_call_inherits_deadline_and_trace,
+    nested_call_ends_at_the_deadline_of_the_current_message,
+    marks_do_not_affect_results,
+    errors_are_retried_as_configured,
+    call_fails_after_its_timeout,
     concurrency_is_bounded,
-    batches_have_what_is_ready,
-    what_a_batch_returns_is_each_messages_own,
-    what_fails_a_batch_fails_alone_when_tried_again,
-    a_function_may_be_at_most_once,
-    a_class_says_how_large_its_results_may_be,
+    batches_contain_the_ready_messages,
+    batch_results_are_assigned_per_message,
+    message_that_fails_a_batch_fails_alone_on_retry,
+    function_can_be_at_most_once,
+    server_class_can_raise_the_payload_limit,
     type_hints_choose_the_codec,
-    callers_may_name_types_too,
-    a_payload_of_another_type_fails_with_its_place,
-    on_start_comes_first,
-    who_leads_fills_the_store,
-    what_has_ended_does_not_wait_for_what_is_behind_it,
+    callers_can_use_typed_values,
+    undecodable_payload_fails_with_details,
+    on_start_runs_before_any_message,
+    on_term_runs_on_one_instance,
+    finished_results_do_not_wait_for_later_messages,
     built_in_functions_answer_while_user_code_is_busy,
-    stats_tell_what_each_function_did,
-    the_log_can_be_asked,
-    what_a_function_raises_is_in_its_servers_log,
-    names_with_an_underscore_stay_palms_own,
+    stats_report_each_function,
+    log_can_be_queried,
+    function_exception_is_logged_by_the_server,
+    underscore_names_are_reserved,
 ]

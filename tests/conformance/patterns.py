@@ -1,5 +1,8 @@
-"""What many results, branches, joins and reductions mean: checks on any client, whose cluster has `work`, `split`,
-`crew`, `parts` and `folded` twice, `skipping`, `showing`, `hanging`, `zipped`, `ended`, `ordered` and `tens` once."""
+"""Checks for multiple results, branches, joins and reductions.
+
+They need a cluster with two instances each of `work`, `split`, `crew`, `parts` and `folded`, and one each of
+`skipping`, `showing`, `hanging`, `zipped`, `ended`, `ordered` and `tens`.
+"""
 
 from __future__ import annotations
 
@@ -14,8 +17,8 @@ Check = Callable[[Client], None]
 NUMBERS = [b"%d" % number for number in range(30)]
 
 
-def many_results_come_in_the_order_of_their_paths(client: Client) -> None:
-    """A generator, sync or async, through a stage behind it."""
+def multiple_results_arrive_in_path_order(client: Client) -> None:
+    """The results come from a sync or async generator and pass through another stage."""
     for function in ("count", "count_async"):
         job = client.job(NUMBERS[:12], [f"work.{function}", "work.tag"], ordered=True)
         expected = [b"%d.%dt" % (number, place) for number in range(12) for place in range(number)]
@@ -23,8 +26,8 @@ def many_results_come_in_the_order_of_their_paths(client: Client) -> None:
         assert tuple(job.ledger) == (12, 12, 0, 0, 0, 0)
 
 
-def results_without_order_are_all_there(client: Client) -> None:
-    """Fan-out on fan-out, many times the window."""
+def unordered_results_are_complete(client: Client) -> None:
+    """Nested fan-out produces many times more results than the window holds."""
     route = ["work.count", "work.odd", "split.copy", [["work.tag"], ["work.tag"]]]
     job = client.job(NUMBERS[:10] * 60, route, window=16)
     odd = [b"%d.%dt" % (number, place) for number in range(10) for place in range(number) if place % 2]
@@ -32,8 +35,8 @@ def results_without_order_are_all_there(client: Client) -> None:
     assert tuple(job.ledger) == (600, 600, 0, 0, 0, 0)
 
 
-def a_message_may_end_without_a_result(client: Client) -> None:
-    """None, a generator that yields nothing, and a sink that consumes: delivered, with no result."""
+def message_can_end_without_a_result(client: Client) -> None:
+    """A message counts as delivered if a function returns None, a generator yields nothing, or a sink consumes it."""
     for route in (["work.none"], ["work.none", "work.tag"], ["work.tag", "ended.end"]):
         for ordered in (False, True):
             job = client.job(NUMBERS, route, ordered=ordered)
@@ -42,8 +45,8 @@ def a_message_may_end_without_a_result(client: Client) -> None:
     assert list(client.map([b"0", b"1"], "work.count", ordered=True)) == [b"1.0"]
 
 
-def a_part_that_fails_fails_its_message(client: Client) -> None:
-    """Once all parts have ended, with that part's reason; the other messages are delivered."""
+def failed_part_fails_its_message(client: Client) -> None:
+    """The message fails with that part's error once all its parts have ended. Other messages are delivered."""
     job = client.job([b"2", b"3", b"1"], ["work.count", "work.fails_on_two"], ordered=True, errors="yield")
     results = list(client.submit())
     assert results[:2] == [b"2.0", b"2.1"] and results[3:] == [b"1.0"]
@@ -51,14 +54,14 @@ def a_part_that_fails_fails_its_message(client: Client) -> None:
     assert tuple(job.ledger) == (3, 2, 1, 0, 0, 0)
 
 
-def a_generator_that_raises_fails_its_message(client: Client) -> None:
-    """What it yielded before is not handed over."""
+def generator_exception_fails_its_message(client: Client) -> None:
+    """Results yielded before the exception are not delivered."""
     with pytest.raises(HandlerFailed, match="in the middle"):
         client.call("work.breaks", b"x")
 
 
-def a_call_takes_one_result(client: Client) -> None:
-    """None and many are an error that says how many there were; a list says what to do instead."""
+def call_requires_exactly_one_result(client: Client) -> None:
+    """The error gives the number of results. If the function returned a list, it suggests yielding."""
     assert client.call("work.count", b"1") == b"1.0"
     with pytest.raises(MessageFailed, match="3 results"):
         client.call("work.count", b"3")
@@ -69,36 +72,38 @@ def a_call_takes_one_result(client: Client) -> None:
 
 
 def branches_get_copies_and_are_zipped(client: Client) -> None:
-    """One call for each message, the parts in the order of branches, None for what was filtered out."""
+    """The sink is called once per message with the parts in branch order, and None for a part that was filtered out."""
     route = ["split.copy", [["work.tag"], ["work.odd", "work.count"]], "zipped.all"]
     expected = [b"1t|1.0", b"2t|-", b"3t|3.0|3.1|3.2"]
     assert list(client.map([b"1", b"2", b"3"], route, ordered=True)) == expected
 
 
 def named_outputs_choose_their_branch(client: Client) -> None:
-    """By the names of the route's mapping; a name that no branch has is the message's error."""
+    """Names refer to the route's mapping, and an unknown name fails the message."""
     route = ["split.sort", {"odd": ["work.tag"], "even": ["work.count"]}]
     assert list(client.map([b"1", b"2", b"3"], route, ordered=True)) == [b"1t", b"2.0", b"2.1", b"3t"]
     with pytest.raises(HandlerFailed, match="named the output 'nowhere'; the route has 'odd', 'even'"):
         client.call(["split.wrong", {"odd": ["work.tag"], "even": ["work.count"]}], b"1")
 
 
-def an_ordered_sink_sees_messages_in_order(client: Client) -> None:
-    """Behind two instances of a stage that overtake each other."""
+def ordered_sink_sees_messages_in_order(client: Client) -> None:
+    """The two instances of the previous stage overtake each other."""
     job = client.job(NUMBERS * 10, ["work.tag", "split.copy", [["work.tag"], ["work.odd"]], "ordered.each"])
     assert len(list(client.submit())) == 300
     assert tuple(job.ledger) == (300, 300, 0, 0, 0, 0)
 
 
-def coroutines_of_an_ordered_sink_run_one_after_another(client: Client) -> None:
-    """Although those of other servers run beside each other, and would end in any order."""
+def ordered_sink_runs_coroutines_sequentially(client: Client) -> None:
+    """Other servers run coroutines concurrently, so theirs can finish in any order."""
     job = client.job(NUMBERS * 2, ["work.tag", "ordered.each_async"])
     assert len(list(client.submit())) == 60
     assert tuple(job.ledger) == (60, 60, 0, 0, 0, 0)
 
 
-def a_route_that_cannot_work_is_refused_before_its_first_message(client: Client) -> None:
-    """Branches behind what is no source, or that never join; an ordered sink in one; others than are declared."""
+def invalid_route_is_rejected_before_sending(client: Client) -> None:
+    """Routes are invalid if branches follow a non-source, never join, contain an ordered sink, or differ from the
+    declared outputs.
+    """
     for route, said in (
         (["work.tag", [["work.tag"], ["work.odd"]]], "branches begin behind work.tag, which is a RegisteredServer"),
         (["split.copy", [["work.tag"], ["work.odd"]], "work.tag"], "branches never join: they meet in work.tag"),
@@ -115,8 +120,8 @@ def a_route_that_cannot_work_is_refused_before_its_first_message(client: Client)
         assert job.ledger.sent == 0
 
 
-def a_handler_sees_its_message(client: Client) -> None:
-    """Place, part, stage, attempt, deadline, client; in plain functions and in coroutines."""
+def handler_can_inspect_its_message(client: Client) -> None:
+    """Plain functions and coroutines see the index, part, stage, attempt, deadline and client."""
     for function in ("who", "who_async"):
         assert list(client.map([b"x", b"y"], f"work.{function}", ordered=True)) == [
             b"0 () 0 1 True True",
@@ -126,8 +131,8 @@ def a_handler_sees_its_message(client: Client) -> None:
         assert list(client.submit(job)) == [b"0 (0,) 1 1 False True", b"0 (1,) 1 1 False True"]
 
 
-def workers_of_a_butterfly_may_have_many_results_or_none(client: Client) -> None:
-    """Through their leader: generators, sync and async, None, and named outputs."""
+def butterfly_workers_can_return_any_number_of_results(client: Client) -> None:
+    """Sync and async generators, None and named outputs all work through the leader."""
     expected = [b"%d.%dt" % (number, place) for number in range(12) for place in range(number)]
     for function in ("count", "count_async"):
         job = client.job(NUMBERS[:12], [f"crew.{function}", "work.tag"], ordered=True)
@@ -138,8 +143,8 @@ def workers_of_a_butterfly_may_have_many_results_or_none(client: Client) -> None
     assert list(client.map([b"1", b"2", b"3"], route, ordered=True)) == [b"1t", b"2.0", b"2.1", b"3t"]
 
 
-def a_message_is_taken_apart_and_gathered_in_order(client: Client) -> None:
-    """Its parts run on any worker; what gather makes of them goes on: one result, several, or none."""
+def message_is_scattered_and_gathered_in_order(client: Client) -> None:
+    """Parts run on any worker, and `gather` can produce one result, several or none."""
     messages = [b" ".join(b"%d" % part for part in range(number + 1)) for number in range(40)]
     job = client.job(messages, ["work.tag", "parts.tag", "work.tag"], ordered=True)
     assert list(client.submit()) == [b"t ".join((one + b"t").split()) + b"tt" for one in messages]
@@ -149,8 +154,8 @@ def a_message_is_taken_apart_and_gathered_in_order(client: Client) -> None:
     assert list(client.map([b"2", b"3 4 5"], "parts.odd", ordered=True)) == [b"3 - 5"]
 
 
-def a_message_may_have_thousands_of_results_or_parts(client: Client) -> None:
-    """More than are sent on in one step; all of them, in order, while other messages come and go."""
+def message_can_have_thousands_of_results_or_parts(client: Client) -> None:
+    """There are more than one step can forward. All arrive in order while other messages are processed."""
     many = b"%d" % 5_000
     expected = [b"%s.%d" % (many, place) for place in range(5_000)]
     assert list(client.map([many, b"1"], "work.count", ordered=True)) == [*expected, b"1.0"]
@@ -158,16 +163,16 @@ def a_message_may_have_thousands_of_results_or_parts(client: Client) -> None:
     assert client.call("parts.tag", words) == b" ".join(b"%dt" % place for place in range(5_000))
 
 
-def parts_of_parts_are_gathered_each_by_itself(client: Client) -> None:
-    """A message that was split before; a part sees its number, also where it is alone; branches behind gather."""
+def nested_parts_are_gathered_separately(client: Client) -> None:
+    """This also covers the index seen by a single part, and branches after `gather`."""
     job = client.job([b"2", b"3"], ["work.count", "parts.where"], ordered=True)
     assert list(client.submit(job)) == [b"0"] * 5
     assert list(client.map([b"a b c"], "parts.where")) == [b"0 1 2"]
     assert sorted(client.map([b"a b"], ["parts.tag", [["work.tag"], ["work.none"]]])) == [b"at btt"]
 
 
-def a_part_that_fails_counts_as_the_server_says(client: Client) -> None:
-    """It fails the message, naming its number; or it is skipped; or gather sees why it failed."""
+def failed_part_follows_the_server_policy(client: Client) -> None:
+    """A failed part fails the message (naming its index), is skipped, or is passed to `gather` as an error."""
     job = client.job([b"1 x 3", b"5"], "parts.odd", ordered=True, errors="yield")
     failed, delivered = list(client.submit(job))
     assert isinstance(failed, HandlerFailed) and failed.kind == "ValueError" and failed.text.startswith("part 1 of 3: ")
@@ -178,16 +183,18 @@ def a_part_that_fails_counts_as_the_server_says(client: Client) -> None:
         client.call("skipping.odd", b"x y")
 
 
-def parts_that_hang_cost_their_time_and_no_more(client: Client) -> None:
-    """Gather goes on without them; more of them than run beside each other at one time leave room for others."""
+def hanging_parts_cost_only_their_timeout(client: Client) -> None:
+    """`gather` proceeds without them, and they do not block other parts even if they outnumber the concurrency
+    limit.
+    """
     job = client.job([b"x hang"] * 300, "hanging.hang", window=300)
     assert set(client.submit(job)) <= {b"x <1 PartTimedOut>", b"<0 PartTimedOut> <1 PartTimedOut>"}
     assert tuple(job.ledger) == (300, 300, 0, 0, 0, 0)
     assert client.call("hanging.hang", b"a b") == b"a b"
 
 
-def what_scatter_or_gather_does_wrong_fails_its_message(client: Client) -> None:
-    """By name; the others are delivered."""
+def error_in_scatter_or_gather_fails_its_message(client: Client) -> None:
+    """The error names the method, and other messages are delivered."""
     messages = [b"ok", b"raise", b"", b"boom!", b"ok"]
     ok, raised, none, gather, other = client.map(messages, "parts.tag", ordered=True, errors="yield")
     assert (ok, other) == (b"okt", b"okt")
@@ -198,8 +205,8 @@ def what_scatter_or_gather_does_wrong_fails_its_message(client: Client) -> None:
         client.call("parts.many", b"x")
 
 
-def a_reduction_is_the_serial_fold(client: Client) -> None:
-    """One result for the whole job, of all messages in their order; for an empty job none."""
+def reduction_equals_the_serial_fold(client: Client) -> None:
+    """A job yields one result over all its messages in order, and an empty job yields none."""
     job = client.job(NUMBERS * 20, ["work.tag", "folded.join"], window=64)
     assert list(client.submit()) == [b"".join(number + b"t" for number in NUMBERS * 20)]
     assert tuple(job.ledger) == (600, 600, 0, 0, 0, 0) and job.emitted == 1
@@ -207,8 +214,8 @@ def a_reduction_is_the_serial_fold(client: Client) -> None:
     assert list(client.map([b"alone"], "folded.join")) == [b"alone"]
 
 
-def each_key_has_a_result(client: Client) -> None:
-    """In the order of the first message that had it; the parts of one message may have different keys."""
+def reduction_has_one_result_per_key(client: Client) -> None:
+    """Keys are ordered by first appearance, and the parts of one message can have different keys."""
     payloads = [b"%s=%d" % (b"cab"[n % 3 : n % 3 + 1], n) for n in range(90)]
     sums = [b"c=1305", b"a=1335", b"b=1365"]
     assert list(client.map(payloads, "folded.add", ordered=True)) == sums
@@ -218,16 +225,16 @@ def each_key_has_a_result(client: Client) -> None:
     assert list(client.map([b"2", b"0", b"3"], ["work.count", "folded.join"])) == [b"2.02.13.03.13.2"]
 
 
-def a_reduction_of_numbers_is_their_sum(client: Client) -> None:
-    """Its type hints choose the codec; what is no number fails alone."""
+def numeric_reduction_sums_its_messages(client: Client) -> None:
+    """Type hints choose the codec, and a payload that is not a number fails alone."""
     assert list(client.map(NUMBERS * 20, "folded.total")) == [b"8700"]
     results = list(client.map([b"1", b"x", b"2"], "folded.total", errors="yield"))
     [error] = [result for result in results if not isinstance(result, bytes)]
     assert "function 'total' of server 'folded' cannot read its payload as int" in str(error)
 
 
-def results_may_come_each_so_many_messages(client: Client) -> None:
-    """And go on to the next stage, as messages; which may reduce again."""
+def reduction_can_emit_every_n_messages(client: Client) -> None:
+    """The results go to the next stage as messages, and can be reduced again."""
     job = client.job(NUMBERS + NUMBERS[:5], ["tens.join", "work.tag"], ordered=True)
     tens = [b"".join(NUMBERS[at : at + 10]) for at in (0, 10, 20)] + [b"01234"]
     assert list(client.submit()) == [ten + b"t" for ten in tens]
@@ -237,9 +244,10 @@ def results_may_come_each_so_many_messages(client: Client) -> None:
     assert tuple(job.ledger) == (30, 30, 0, 0, 0, 0) and job.emitted == 4
 
 
-def what_cannot_be_folded_fails_alone(client: Client) -> None:
-    """A message without a key; and where the function raises, the later message, or the result of that key if both
-    were in partial results before. Everything else goes on."""
+def message_that_cannot_be_reduced_fails_alone(client: Client) -> None:
+    """A message without a key fails. If the function raises, the later message fails, or the key's result if both
+    operands were partial results.
+    """
     job = client.job([b"a", b"?", b"b"], ["folded.join"], errors="yield")
     first, second = sorted(client.submit(), key=lambda result: isinstance(result, bytes))
     assert isinstance(first, HandlerFailed) and (first.sequence, first.function) == (1, "key")
@@ -254,8 +262,8 @@ def what_cannot_be_folded_fails_alone(client: Client) -> None:
         assert tuple(job.ledger) == (4, 3, 1, 0, 0, 0)
 
 
-def a_result_that_fails_behind_a_reduction_is_a_failure(client: Client) -> None:
-    """One message for each such result has failed; the other results are there."""
+def result_that_fails_after_a_reduction_counts_as_a_failure(client: Client) -> None:
+    """One message counts as failed for each such result, and the other results are delivered."""
     job = client.job(NUMBERS, ["tens.join", "work.fails_on_two"], errors="yield")
     assert len(list(client.submit())) == 3 and tuple(job.ledger) == (30, 30, 0, 0, 0, 0)
     job = client.job([b"a.2"], ["folded.join", "work.fails_on_two"], errors="yield")
@@ -264,8 +272,8 @@ def a_result_that_fails_behind_a_reduction_is_a_failure(client: Client) -> None:
     assert error.function == "fails_on_two" and tuple(job.ledger) == (1, 0, 1, 0, 0, 0)
 
 
-def a_reduction_in_a_wrong_place_is_refused(client: Client) -> None:
-    """In a branch, in a job that must not run twice, and in a single call."""
+def misplaced_reduction_is_rejected(client: Client) -> None:
+    """Reductions are not allowed in a branch, an at-most-once job or a single call."""
     for job, said in (
         (client.job(NUMBERS, ["split.copy", [["folded.join"], ["work.tag"]]]), "stands in a branch"),
         (client.job(NUMBERS, ["folded.join"], at_most_once=True), "leave out at_most_once"),
@@ -277,7 +285,6 @@ def a_reduction_in_a_wrong_place_is_refused(client: Client) -> None:
 
 
 def servers_of_every_kind_have_a_store_and_answer_pings(client: Client) -> None:
-    """Whatever their functions do with messages."""
     for server in ("work", "split", "crew", "parts", "folded", "zipped", "ended", "ordered"):
         client.store(server).set(server.encode(), "kind")
         assert client.store(server).get("kind") == server.encode()
@@ -285,31 +292,31 @@ def servers_of_every_kind_have_a_store_and_answer_pings(client: Client) -> None:
 
 
 CHECKS: list[Check] = [
-    many_results_come_in_the_order_of_their_paths,
-    results_without_order_are_all_there,
-    a_message_may_end_without_a_result,
-    a_part_that_fails_fails_its_message,
-    a_generator_that_raises_fails_its_message,
-    a_call_takes_one_result,
+    multiple_results_arrive_in_path_order,
+    unordered_results_are_complete,
+    message_can_end_without_a_result,
+    failed_part_fails_its_message,
+    generator_exception_fails_its_message,
+    call_requires_exactly_one_result,
     branches_get_copies_and_are_zipped,
     named_outputs_choose_their_branch,
-    an_ordered_sink_sees_messages_in_order,
-    coroutines_of_an_ordered_sink_run_one_after_another,
-    a_route_that_cannot_work_is_refused_before_its_first_message,
-    a_handler_sees_its_message,
-    a_reduction_is_the_serial_fold,
-    each_key_has_a_result,
-    a_reduction_of_numbers_is_their_sum,
-    results_may_come_each_so_many_messages,
-    what_cannot_be_folded_fails_alone,
-    a_result_that_fails_behind_a_reduction_is_a_failure,
-    a_reduction_in_a_wrong_place_is_refused,
-    workers_of_a_butterfly_may_have_many_results_or_none,
-    a_message_is_taken_apart_and_gathered_in_order,
-    a_message_may_have_thousands_of_results_or_parts,
-    parts_of_parts_are_gathered_each_by_itself,
-    a_part_that_fails_counts_as_the_server_says,
-    parts_that_hang_cost_their_time_and_no_more,
-    what_scatter_or_gather_does_wrong_fails_its_message,
+    ordered_sink_sees_messages_in_order,
+    ordered_sink_runs_coroutines_sequentially,
+    invalid_route_is_rejected_before_sending,
+    handler_can_inspect_its_message,
+    reduction_equals_the_serial_fold,
+    reduction_has_one_result_per_key,
+    numeric_reduction_sums_its_messages,
+    reduction_can_emit_every_n_messages,
+    message_that_cannot_be_reduced_fails_alone,
+    result_that_fails_after_a_reduction_counts_as_a_failure,
+    misplaced_reduction_is_rejected,
+    butterfly_workers_can_return_any_number_of_results,
+    message_is_scattered_and_gathered_in_order,
+    message_can_have_thousands_of_results_or_parts,
+    nested_parts_are_gathered_separately,
+    failed_part_follows_the_server_policy,
+    hanging_parts_cost_only_their_timeout,
+    error_in_scatter_or_gather_fails_its_message,
     servers_of_every_kind_have_a_store_and_answer_pings,
 ]

@@ -1,5 +1,6 @@
-"""What a server's store promises: checks on any client, whose cluster has `plain` and `parallel` with three instances
-each, of a server and of a butterfly."""
+"""Checks for a server's store. They need a cluster with three instances each of `plain` and the butterfly server
+`parallel`.
+"""
 
 from __future__ import annotations
 
@@ -16,8 +17,8 @@ Check = Callable[[Client], None]
 SERVERS = ("plain", "parallel")
 
 
-def a_key_has_what_was_written_last(client: Client) -> None:
-    """Also where that is empty; a missing key is None."""
+def get_returns_the_last_written_value(client: Client) -> None:
+    """An empty value is returned as such, and a missing key gives None."""
     for server in SERVERS:
         store = client.store(server).session("written")
         assert store.get("a") is None
@@ -25,29 +26,29 @@ def a_key_has_what_was_written_last(client: Client) -> None:
         store.put("a", b"two")
         assert store.get("a") == b"two"
         with pytest.raises(TypeError, match=r"takes the value first; use put\(key, value\)"):
-            store.set("a", b"three")  # type: ignore[arg-type]  # as people type it
+            store.set("a", b"three")  # type: ignore[arg-type] a common mistake
         assert store.set(b"", "a") == "a" and store.get("a") == b""
         assert store.delete("a") and not store.delete("a")
         assert store.get("a") is None
 
 
-def appends_are_all_there_in_order(client: Client) -> None:
-    """The length after each, and nothing twice."""
+def appends_are_applied_once_and_in_order(client: Client) -> None:
+    """Each append returns the new length."""
     store = client.store("plain").session("appended")
     assert [store.append(b"%d" % n, "log") for n in range(10)] == list(range(1, 11))
     assert store.get("log") == b"0123456789"
 
 
-def the_store_makes_a_key_that_is_new(client: Client) -> None:
-    """One for each value, inside of the session."""
+def store_generates_unique_keys(client: Client) -> None:
+    """The generated keys belong to the session."""
     store = client.store("plain").session("made")
     keys = [store.set(b"%d" % n) for n in range(5)]
     assert len(set(keys)) == 5 and store.list() == sorted(keys)
     assert [store.get(key) for key in keys] == [b"%d" % n for n in range(5)]
 
 
-def sessions_are_apart_and_dropped_whole(client: Client) -> None:
-    """A session is a prefix: the whole store shows its keys with it."""
+def sessions_are_isolated_and_dropped_whole(client: Client) -> None:
+    """A session is a key prefix, which is visible when the whole store is listed."""
     store = client.store("parallel")
     one, two = store.session("one"), store.session("two")
     for session in (one, two):
@@ -59,8 +60,8 @@ def sessions_are_apart_and_dropped_whole(client: Client) -> None:
     two.drop()
 
 
-def lists_of_thousands_come_whole(client: Client) -> None:
-    """In order, past the page of 1,000 keys."""
+def long_listings_are_complete(client: Client) -> None:
+    """Keys stay in order beyond the page size of 1,000."""
     store = client.store("plain").session("many")
     for number in range(1, 1206):
         store.set(b"", f"{number:05d}")
@@ -70,7 +71,7 @@ def lists_of_thousands_come_whole(client: Client) -> None:
 
 
 def a_watch_sees_each_change_once_in_order(client: Client) -> None:
-    """From where it is told to begin, and goes on from where another one was."""
+    """A watch can start at a given version, or continue where another one stopped."""
     store = client.store("plain").session("watched")
     before = store.now()
     watch = store.watch("k/", timeout=20)
@@ -92,8 +93,8 @@ def a_watch_sees_each_change_once_in_order(client: Client) -> None:
         next(quiet)
 
 
-def a_watch_says_what_it_cannot_see(client: Client) -> None:
-    """Changes of a store that began anew since."""
+def watch_reports_a_gap(client: Client) -> None:
+    """The changes are unavailable because the store has restarted empty."""
     store = client.store("plain").session("gap")
     epoch, number = store.now()
     with pytest.raises(WatchGap, match="restarted empty"):
@@ -101,7 +102,7 @@ def a_watch_says_what_it_cannot_see(client: Client) -> None:
 
 
 def a_large_value_comes_back_whole_and_one_over_the_limit_is_refused(client: Client) -> None:
-    """The error names size, limit and a way out; nothing is written."""
+    """The error names the size, the limit and a fix, and nothing is written."""
     store = client.store("plain").session("large")
     value = bytes(range(256)) * (MAX_VALUE_BYTES // 256)
     store.set(value, "whole")
@@ -115,7 +116,7 @@ def a_large_value_comes_back_whole_and_one_over_the_limit_is_refused(client: Cli
     with pytest.raises(StoreRefused, match="is empty"):
         store.get("")
     with pytest.raises(TypeError, match="is bytes, but text .str. is needed: decode it"):
-        store.set(b"value", key=b"k")  # type: ignore[arg-type]  # the point
+        store.set(b"value", key=b"k")  # type: ignore[arg-type] the mistake under test
     with pytest.raises(TypeError, match="is str, but bytes are needed: encode it"):
         store.set("text", "a")  # type: ignore[arg-type]  # the mistake under test
     assert store.list() == ["whole"]
@@ -123,12 +124,12 @@ def a_large_value_comes_back_whole_and_one_over_the_limit_is_refused(client: Cli
 
 
 CHECKS: list[Check] = [
-    a_key_has_what_was_written_last,
-    appends_are_all_there_in_order,
-    the_store_makes_a_key_that_is_new,
-    sessions_are_apart_and_dropped_whole,
-    lists_of_thousands_come_whole,
+    get_returns_the_last_written_value,
+    appends_are_applied_once_and_in_order,
+    store_generates_unique_keys,
+    sessions_are_isolated_and_dropped_whole,
+    long_listings_are_complete,
     a_watch_sees_each_change_once_in_order,
-    a_watch_says_what_it_cannot_see,
+    watch_reports_a_gap,
     a_large_value_comes_back_whole_and_one_over_the_limit_is_refused,
 ]

@@ -1,4 +1,4 @@
-"""Functions in child processes, on real ones: what the simulator has, too, and what only a machine can do to them."""
+"""Functions in real child processes: the checks shared with the simulator, and faults that only a real machine has."""
 
 from __future__ import annotations
 
@@ -30,7 +30,6 @@ def served() -> Iterator[Cluster]:
 @pytest.mark.conformance
 @pytest.mark.parametrize("check", CHECKS, ids=lambda check: check.__name__)
 def test_child_processes_on_processes(served: Cluster, check: Check) -> None:
-    """The check holds."""
     with Client(served.endpoint, timeout=60) as client:
         check(client)
 
@@ -41,25 +40,27 @@ def children_of(running: Running) -> list[int]:
 
 @pytest.mark.conformance
 def test_children_share_the_cores(served: Cluster) -> None:
-    """The numeric libraries of three children at most have a third of the cores each."""
+    """With up to three children, each child's numeric libraries get a third of the cores."""
     with Client(served.endpoint, timeout=60) as client:
         child, *_ = client.call("apart.there", b"x").split()
     assert psutil.Process(int(child)).environ()["OMP_NUM_THREADS"] == str(max(1, cores() // 3))
 
 
 @pytest.mark.conformance
-def test_a_function_that_keeps_the_gil_leaves_its_instance_alone(served: Cluster) -> None:
-    """It is shown as busy with it for longer than a lease, and serves others; as `python server.py run` does, too."""
+def test_child_holding_the_gil_does_not_block_its_instance(served: Cluster) -> None:
+    """The instance stays registered as busy for longer than a lease, and serves other calls. It is started with `python
+    server.py run`.
+    """
     bomb = served.start("run", script=apart.__file__)
     bomb.wait_for("serves at")
     with Client(served.endpoint, timeout=60) as client:
         [before] = [instance.peer for instance in client.instances() if instance.server == "bomb"]
         served.start("call", "bomb.search", "x")
         wait_until(lambda: state_of(client, "bomb") == "busy", 30, lambda: state_of(client, "bomb"))
-        end = time.monotonic() + 6  # a lease has 5 s
+        end = time.monotonic() + 6  # a lease lasts 5 s
         while time.monotonic() < end:
             assert client.call("bomb.echo", b"x") == b"x"
-            time.sleep(0.05)  # else three processes would take all that there is of the machine
+            time.sleep(0.05)  # otherwise three processes would use all of the machine's CPU
         assert state_of(client, "bomb") == "busy"
         assert [instance.peer for instance in client.instances() if instance.server == "bomb"] == [before]
     [child] = children_of(bomb)
@@ -77,8 +78,8 @@ def state_of(client: Client, server: str) -> str:
 
 
 @pytest.mark.conformance
-def test_without_a_process_of_its_own_such_a_function_costs_the_instance(served: Cluster, tmp_path: Path) -> None:
-    """It is shown as stuck, also by a wait that is over, and another instance gets what it had at its lease's end."""
+def test_holding_the_gil_without_a_child_makes_the_instance_stuck(served: Cluster, tmp_path: Path) -> None:
+    """Timeout errors report the instance as stuck, and its messages go to another instance when its lease expires."""
     for _ in range(2):
         served.serve("--name", "trap", script=f"{apart.__file__}:Trap")
     with Client(served.endpoint, timeout=60) as client:
@@ -86,19 +87,19 @@ def test_without_a_process_of_its_own_such_a_function_costs_the_instance(served:
         results = client.submit(client.job(payloads, "trap.search"))
         wait_until(lambda: "stuck" in states_of(client, "trap"), 30, lambda: str(states_of(client, "trap")))
         assert sorted(results) == sorted(payloads)
-        # Its message may be sent again a moment before its record is gone.
+        # The message may be resent just before the instance's record disappears.
         wait_until(lambda: states_of(client, "trap") == ["idle"], 60, lambda: str(states_of(client, "trap")))
         waiting = client.submit(client.job([os.fsencode(tmp_path / "other")], "trap.search"), timeout=0.4)
         said = ""
         while "is stuck: its process is there" not in said:
-            with pytest.raises(WaitTimeout) as told:  # until its lease is over
+            with pytest.raises(WaitTimeout) as told:  # until the lease expires
                 next(waiting)
             said = str(told.value)
 
 
 @pytest.mark.conformance
-def test_a_child_that_is_killed_is_made_anew(served: Cluster) -> None:
-    """With its message, or while it has none."""
+def test_killed_child_is_replaced(served: Cluster) -> None:
+    """The child is killed once while idle and once during a call."""
     server = served.serve("--name", "killed", script=f"{apart.__file__}:Apart")
     [first] = children_of(server)
     os.kill(first, signal.SIGKILL)
@@ -113,8 +114,8 @@ def test_a_child_that_is_killed_is_made_anew(served: Cluster) -> None:
 
 
 @pytest.mark.conformance
-def test_a_message_whose_child_stands_still_is_given_to_another(served: Cluster) -> None:
-    """It had not begun: so the function's time is not over, and the message ends once."""
+def test_message_for_a_frozen_child_goes_to_another_child(served: Cluster) -> None:
+    """The call had not started, so the function's timeout does not apply and the message ends once."""
     server = served.serve("--name", "stopped", script=f"{apart.__file__}:Apart")
     with Client(served.endpoint, timeout=60) as client:
         assert client.call("stopped.overruns", b"0") == b"0"
@@ -147,8 +148,8 @@ class Still(palm.RegisteredServer):
 
 
 @pytest.mark.conformance
-def test_a_child_that_stands_still_while_it_starts_is_replaced(served: Cluster, tmp_path: Path) -> None:
-    """And what waits for it is run."""
+def test_child_frozen_during_startup_is_replaced(served: Cluster, tmp_path: Path) -> None:
+    """The waiting message then runs."""
     script = tmp_path / "still.py"
     script.write_text(STANDS_STILL.replace("STARTED", str(tmp_path / "started")))
     server = served.serve(script=str(script))
@@ -175,8 +176,8 @@ class Model(palm.RegisteredServer):
 
 
 @pytest.mark.conformance
-def test_an_instance_whose_children_start_no_more_leaves_its_work_to_others(served: Cluster, tmp_path: Path) -> None:
-    """Until they do. Who looks at the cluster reads why."""
+def test_instance_whose_children_cannot_restart_leaves_work_to_others(served: Cluster, tmp_path: Path) -> None:
+    """The cluster survey shows the reason, and the instance takes work again once a child starts."""
     servers = []
     for name in ("one", "two"):
         (tmp_path / name).touch()
@@ -202,8 +203,8 @@ def test_an_instance_whose_children_start_no_more_leaves_its_work_to_others(serv
 
 
 @pytest.mark.conformance
-def test_ctrl_c_ends_children_after_their_last_message(served: Cluster) -> None:
-    """A terminal sends it to all processes of its foreground group: the children are of none."""
+def test_ctrl_c_lets_children_finish_their_messages(served: Cluster) -> None:
+    """A terminal sends SIGINT to its foreground process group, which the children are not in."""
     server = served.serve("--name", "left", script=f"{apart.__file__}:Apart")
     [child] = children_of(server)
     with Client(served.endpoint, timeout=60) as client:
@@ -215,8 +216,8 @@ def test_ctrl_c_ends_children_after_their_last_message(served: Cluster) -> None:
 
 
 @pytest.mark.conformance
-def test_an_instance_whose_child_cannot_start_does_not_start(served: Cluster) -> None:
-    """It says why."""
+def test_instance_fails_to_start_if_its_child_cannot(served: Cluster) -> None:
+    """The output gives the child's error and source location."""
     server = served.start("run", f"{apart.__file__}:NoModel")
     assert server.wait() == 1
     assert "no_model does not start: its child process did not start: FileNotFoundError: no model here (" in server.said

@@ -16,23 +16,23 @@ from tests.support import apart
 @pytest.mark.conformance
 @pytest.mark.parametrize("check", CHECKS, ids=lambda check: check.__name__)
 def test_child_processes_in_the_simulator(check: Check) -> None:
-    """The check holds, and leaves nothing behind."""
+    """Each check passes and leaks nothing."""
     with simulate(apart.Apart, name="apart", seed=5) as sim:
         sim.serve(apart.Crew, name="crew", instances=2, service_s=0.001)
         check(sim.client(timeout=60))
 
 
 @pytest.mark.conformance
-def test_a_butterfly_that_is_alone_hands_its_work_to_a_child_process() -> None:
-    """From its first message on; recordings and checks of scenarios hear of each."""
+def test_lone_butterfly_instance_runs_work_in_a_child() -> None:
+    """This holds from the first message, and each call is visible to recordings and scenario checks."""
     with simulate(apart.Crew, name="crew", seed=5) as sim:
         assert sim.client(timeout=60).call("crew.dies", b"x") == b"x"
         assert [one.server for one in sim.cluster.recorder.entries if one.kind.value == "handling"] == ["crew"]
 
 
 @pytest.mark.conformance
-def test_a_new_leader_calls_on_term_where_its_option_says() -> None:
-    """What it logs and raises there is in the instance's log."""
+def test_on_term_with_process_option_runs_in_a_child() -> None:
+    """The hook's log lines and exceptions appear in the instance's log."""
 
     class Leads(apart.Apart):
         @palm.function(process=True)

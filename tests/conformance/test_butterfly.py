@@ -1,4 +1,4 @@
-"""One suite for butterfly servers, in the simulator and as real processes on a real etcd: what a user can rely on."""
+"""The guarantees of butterfly servers, tested in the simulator and on real processes with a real etcd."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ class World(Protocol):
     client: Client
 
     def crash(self, role: str) -> None:
-        """Kill an instance that is `leader` or `worker` by now."""
+        """Kill an instance whose current role is `leader` or `worker`."""
         ...
 
 
@@ -91,16 +91,15 @@ def made(request: pytest.FixtureRequest) -> Made:
     return chosen
 
 
-def test_a_butterfly_answers_alone(made: Made) -> None:
-    """The same code gives the same results with one process and, in the tests below, with several; each message is
-    delivered once."""
+def test_single_instance_delivers_each_message_once(made: Made) -> None:
+    """The tests below get the same results from the same code with several instances."""
     with made(Primes, "primes", 1) as world:
         assert sorted(world.client.map(LIMITS * 100, "primes.below")) == sorted(PRIMES * 100)
 
 
 @pytest.mark.parametrize("role", ["worker", "leader"])
-def test_a_lost_instance_costs_time_and_no_message(made: Made, role: str) -> None:
-    """Whoever is killed in the middle of a job, each of its messages is delivered once, and the ledger adds up."""
+def test_killed_instance_loses_no_message(made: Made, role: str) -> None:
+    """Whether the leader or a worker is killed during a job, each message is delivered once and the ledger balances."""
     with made(Primes, "primes", 3) as world:
         job = world.client.job((LIMITS[n % 3] for n in range(600)), "primes.below", window=32)
         results = []
@@ -112,8 +111,8 @@ def test_a_lost_instance_costs_time_and_no_message(made: Made, role: str) -> Non
         assert job.ledger.adds_up and job.ledger.delivered == 600
 
 
-def test_a_message_that_kills_its_workers_is_a_dead_letter(made: Made) -> None:
-    """After three deaths the caller gets DeadLettered, which names them; all others get their results."""
+def test_message_that_kills_its_workers_is_dead_lettered(made: Made) -> None:
+    """After three crashes the caller gets `DeadLettered`, which lists them. All other messages get their results."""
     with made(Fragile, "fragile", 5) as world:
         results = list(world.client.map([b"x"] * 50 + [b""] + [b"x"] * 50, "fragile.measure", errors="yield"))
         dead = [one for one in results if isinstance(one, DeadLettered)]
@@ -121,8 +120,8 @@ def test_a_message_that_kills_its_workers_is_a_dead_letter(made: Made) -> None:
         assert results.count(b"1") == 100
 
 
-def test_a_development_registry_that_begins_anew_costs_neither_a_message_nor_the_leader() -> None:
-    """It is killed under a job, is away for longer than a lease, and has forgotten everybody when it is back."""
+def test_development_registry_restart_loses_no_message_and_keeps_a_leader() -> None:
+    """The registry is killed during a job, stays down for longer than a lease, and restarts empty."""
     over = threading.Event()
     with ThreadPoolExecutor(1) as pool, cluster() as started, Client(started.endpoint, timeout=60) as client:
         running = [started.serve("--info", script=str(EXAMPLES / "primes.py")) for _ in range(3)]

@@ -1,5 +1,7 @@
-"""What holds for every parallel kind of server, in the simulator and with processes: who comes late helps at once, what
-is cancelled is run by nobody, and deadlines travel to whoever works."""
+"""Behaviour common to all parallel server kinds, in the simulator and on real processes.
+
+New instances get work at once, cancelled work is not run, and deadlines reach the workers.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +25,7 @@ KINDS = ["wings", "shards", "eights"]
 
 CREWS = [crews.Wings, crews.Shards, crews.Eights]
 EIGHT = [b"0|"] * 8
-"""So many messages have a result of each kind."""
+"""Enough messages to get a result from every kind."""
 
 pytestmark = pytest.mark.conformance
 
@@ -33,18 +35,18 @@ class World(Protocol):
 
     client: Client
     late_s: float
-    """By how much a busy machine may be late; 0 where time is simulated."""
+    """The allowance for delays on a busy machine, or 0 in simulated time."""
 
     def now(self) -> float:
-        """Seconds."""
+        """Return the time in seconds."""
         ...
 
     def join(self, kind: str) -> None:
-        """Start one instance more."""
+        """Start one more instance."""
         ...
 
     def run(self, main: Callable[[AsyncClient], Awaitable[None]]) -> None:
-        """A program with a client of its own, to its end."""
+        """Run a program with its own client to completion."""
         ...
 
 
@@ -76,7 +78,7 @@ class Simulated:
 
 class Real:
     late_s = 10.0
-    """The work that nobody waits for any more would keep the servers busy for longer."""
+    """Less than the time that the abandoned work would take."""
 
     def __init__(self, started: Cluster, client: Client) -> None:
         self._started = started
@@ -104,7 +106,7 @@ def simulated() -> Iterator[World]:
         for kind, made in zip(KINDS, CREWS, strict=True):
             simulation.serve(made, name=kind, instances=3)
             simulation.crash(f"{kind}[2]")
-        simulation.run(10)  # its lease is over
+        simulation.run(10)  # the lease has expired by then
         yield Simulated(simulation)
 
 
@@ -129,16 +131,16 @@ def workers(result: bytes) -> set[bytes]:
     return set(result.partition(b"|")[2].split(b","))
 
 
-def test_who_leads_is_told_so_with_its_term(world: World) -> None:
-    """Once, and with the term that everybody else sees."""
+def test_leader_is_notified_of_its_term(world: World) -> None:
+    """The leader is notified once, with the term that the rest of the cluster sees."""
     assert world.client.call("led.terms", b"") != b""
     [led] = [one for one in world.client.instances() if one.server == "led"]
     assert led.term and world.client.call("led.terms", b"") == b"%d" % led.term
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_deadlines_travel_to_whoever_works(world: World, kind: str) -> None:
-    """As what is left of them: less than the stage in front has used, and not nothing."""
+def test_deadlines_reach_the_workers(world: World, kind: str) -> None:
+    """A worker sees the time that remains after the previous stage."""
     job = world.client.job(EIGHT, ["front.doze", f"{kind}.left"], deadline=30)
     for result in world.client.submit(job):
         assert all(0 < float(left) <= 29.7 for left in result.split(b",")), result
@@ -146,8 +148,8 @@ def test_deadlines_travel_to_whoever_works(world: World, kind: str) -> None:
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_what_has_expired_keeps_nobody_busy(world: World, kind: str) -> None:
-    """A minute of work with two seconds to do it in: the next job is answered long before that."""
+def test_expired_work_is_not_run(world: World, kind: str) -> None:
+    """After a minute of work with a two-second deadline, the next job is answered promptly."""
     begin = world.now()
     job = world.client.job([b"100|"] * 600, f"{kind}.who", deadline=2, errors="skip")
     assert list(world.client.submit(job)) is not None and job.ledger.expired > 300 and job.ledger.adds_up
@@ -156,26 +158,25 @@ def test_what_has_expired_keeps_nobody_busy(world: World, kind: str) -> None:
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_what_is_cancelled_keeps_nobody_busy(world: World, kind: str) -> None:
-    """A minute of work is with the servers when its job is cancelled: the next job is answered long before."""
+def test_cancelled_work_is_not_run(world: World, kind: str) -> None:
+    """After a job with a minute of queued work is cancelled, the next job is answered promptly."""
     assert seconds_after_a_cancel(world, kind) < 10 + world.late_s
 
 
 @pytest.mark.parametrize("kind", ["front", "wings", "shards"])
-def test_calls_that_were_given_up_keep_nobody_busy(world: World, kind: str) -> None:
-    """Half a minute of work for a later stage is with its servers when the callers give up: the next call is answered
-    long before."""
+def test_abandoned_calls_are_not_run(world: World, kind: str) -> None:
+    """After callers abandon half a minute of work queued at a later stage, the next call is answered promptly."""
     assert seconds_after_giving_up(world, kind) < 10 + world.late_s
 
 
-def test_without_the_word_that_calls_were_given_up_they_run() -> None:
-    """One after the other, and the next call waits for its turn."""
+def test_abandoned_calls_run_if_the_notification_is_disabled() -> None:
+    """With this planted bug, the next call waits for all of them."""
     with planted("given-up-and-run"), simulated() as world:
         assert seconds_after_giving_up(world, "front") > 50
 
 
 def seconds_after_giving_up(world: World, kind: str) -> float:
-    """Until a next call has its result."""
+    """Return how long the next call takes after earlier calls were abandoned."""
 
     async def give_up(client: AsyncClient) -> None:
         calls = [asyncio.ensure_future(client.call(["front.doze", f"{kind}.who"], b"1000|")) for _ in range(60)]
@@ -193,15 +194,15 @@ def seconds_after_giving_up(world: World, kind: str) -> float:
     return seconds[0]
 
 
-def test_without_the_word_that_a_job_is_over_its_work_is_done() -> None:
-    """For nobody, by the one worker there is; and the next job waits for it, for longer than its client does."""
+def test_cancelled_work_runs_if_the_notification_is_disabled() -> None:
+    """With this planted bug, the only worker stays busy and the next job times out."""
     with planted("cancelled-and-run"), simulated() as world:
         with pytest.raises(WaitTimeout, match="is busy in who for 59"):
             seconds_after_a_cancel(world, "wings")
 
 
 def seconds_after_a_cancel(world: World, kind: str) -> float:
-    """Until a next job has its result."""
+    """Return how long the next job takes after a job was cancelled."""
     job = world.client.job([b"100|"] * 600, f"{kind}.who", errors="yield")
     results = world.client.submit(job, timeout=1)
     try:
@@ -217,8 +218,8 @@ def seconds_after_a_cancel(world: World, kind: str) -> float:
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_who_comes_late_helps_at_once(world: World, kind: str) -> None:
-    """In the middle of a job that is long under way; from its first result on, the newcomer has its share."""
+def test_new_instance_gets_work_immediately(world: World, kind: str) -> None:
+    """An instance that joins during a long job gets its share from its first result on."""
     before: set[bytes] = set()
     after: list[bool] = []
 

@@ -1,4 +1,4 @@
-"""Instances that are told to leave, in the simulator and as real processes on a real etcd."""
+"""Draining instances, in the simulator and on real processes with a real etcd."""
 
 from __future__ import annotations
 
@@ -35,7 +35,9 @@ class World(Protocol):
     client: Client
 
     def roll(self, name: str, instances: int) -> Callable[[], bool]:
-        """Drain and replace one instance after the other, from now on; whether that is over."""
+        """Start to drain and replace the instances one by one. Return a function that tells whether this has
+        finished.
+        """
         ...
 
 
@@ -62,7 +64,7 @@ class Real:
 
     def roll(self, name: str, instances: int) -> Callable[[], bool]:
         codes: list[int] = []
-        for _ in range(instances):  # here: a process ends with the thread that started it
+        for _ in range(instances):  # on this thread, because a process dies with the thread that started it
             self._started.serve(script=self._script)
 
         def roll() -> None:
@@ -107,9 +109,10 @@ def made(request: pytest.FixtureRequest) -> Made:
     ("route", "payload", "for_each"),
     [("clean.line", b"200", 1), ("primes.below", b"200", 1), ("shards.who", b"3|", 1), ("eights.who", b"3|", 8)],
 )
-def test_a_rolling_restart_loses_nothing(made: Made, route: str, payload: bytes, for_each: int) -> None:
-    """Every instance is told to leave and replaced under load, the leader included; each message is delivered once, and
-    of a reduction each group has one result."""
+def test_rolling_restart_loses_nothing(made: Made, route: str, payload: bytes, for_each: int) -> None:
+    """All instances, including the leader, are replaced under load. Each message is delivered once, and each group of a
+    reduction has one result.
+    """
     name = route.partition(".")[0]
     with made(name, 2) as world:
         before = {one.peer for one in world.client.instances()}
@@ -126,8 +129,8 @@ def test_a_rolling_restart_loses_nothing(made: Made, route: str, payload: bytes,
         assert not before & {one.peer for one in world.client.instances()}
 
 
-def test_a_client_has_an_instance_leave(made: Made) -> None:
-    """By the beginning of its id; the other stays. Who is not there is an error that says who is."""
+def test_client_can_drain_one_instance(made: Made) -> None:
+    """The instance is chosen by a prefix of its id. An unknown id gives an error that lists the known ones."""
     with made("clean", 2) as world:
         first, second = sorted(world.client.instances(), key=lambda one: one.peer)
         [departure] = world.client.drain("clean", instance=first.peer[:12])
@@ -139,7 +142,7 @@ def test_a_client_has_an_instance_leave(made: Made) -> None:
             world.client.drain("clear")
 
 
-# -- in a hurry -------------------------------------------------------------------------------------------------------
+# -- drain duration ---------------------------------------------------------------------------------------------------
 
 
 class Slow(RegisteredServer):
@@ -157,8 +160,8 @@ def seconds_to_drain(simulation: Simulation, name: str) -> float:
 
 
 @pytest.mark.parametrize("kind", [RegisteredServer, ButterflyServer])
-def test_a_drain_takes_no_longer_for_a_client_that_is_gone(kind: type) -> None:
-    """A hundred seconds of work are with the instance, and nobody waits for them."""
+def test_drain_does_not_wait_for_a_vanished_client(kind: type) -> None:
+    """The instance holds a hundred seconds of work that no client is waiting for."""
     with Simulation(seed=3) as simulation:
         simulation.serve(type("Slow", (kind,), dict(vars(Slow))), name="slow")
         client = simulation.client()
@@ -169,8 +172,7 @@ def test_a_drain_takes_no_longer_for_a_client_that_is_gone(kind: type) -> None:
         assert seconds_to_drain(simulation, "slow[0]") < 2
 
 
-def test_a_drain_keeps_what_ran_for_the_only_time_while_its_client_may_live() -> None:
-    """For as long as that has a lease, and no longer."""
+def test_drain_keeps_at_most_once_results_until_the_client_lease_expires() -> None:
     with Simulation(seed=3) as simulation:
         simulation.serve(Slow, name="slow")
         client = simulation.client()
@@ -180,8 +182,8 @@ def test_a_drain_keeps_what_ran_for_the_only_time_while_its_client_may_live() ->
 
 
 @pytest.mark.parametrize("kind", [RegisteredServer, ButterflyServer])
-def test_a_drain_takes_no_longer_without_a_registry(kind: type) -> None:
-    """What is not taken away there ends with its lease."""
+def test_drain_does_not_wait_for_an_unavailable_registry(kind: type) -> None:
+    """Records that cannot be deleted expire with their lease."""
     with Simulation(seed=3) as simulation:
         simulation.serve(type("Slow", (kind,), dict(vars(Slow))), name="slow")
         simulation.run(3)
@@ -189,8 +191,8 @@ def test_a_drain_takes_no_longer_without_a_registry(kind: type) -> None:
         assert seconds_to_drain(simulation, "slow[0]") < 2
 
 
-def test_a_client_that_is_killed_keeps_no_instance(tmp_path: Path) -> None:
-    """Its job is of ten minutes: the next client does not wait for that, nor does a drain, which has half a minute."""
+def test_killed_client_does_not_keep_an_instance_busy(tmp_path: Path) -> None:
+    """Neither the next client nor a drain, which has 30 s, waits for the killed client's ten-minute job."""
     program = tmp_path / "program.py"
     program.write_text(
         "import sys\nfrom palm import Client\n"

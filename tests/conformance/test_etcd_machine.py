@@ -1,4 +1,4 @@
-"""The fake etcd answers as the real ones do: random commands to both, every answer and every watch event compared."""
+"""Sends random commands to the fake etcd and a real one, and compares every response and watch event."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ RANGE_ENDS = st.sampled_from([b"", b"", b"b", b"c", b"\0", b"a"])
 VALUES = st.sampled_from([b"", b"x", b"y", b"z"])
 LEASES = st.sampled_from([0, 0, 0, 1, 2, 3])
 FLAGS = st.booleans()
-# Of any size: `fit` brings it down to what the run has come to.
+# Any size is fine, because `fit` reduces it to the revisions of the run.
 REVISIONS = st.sampled_from([0, 0, 1, 2, 3, 5, 8, 13, 21])
 FILTERS = [wire.WatchCreateRequest.NOPUT, wire.WatchCreateRequest.NODELETE]
 BOUNDS = st.sampled_from([0, 0, 0, 0, 2, 3, 5, 8])
@@ -79,7 +79,9 @@ TXNS = st.one_of(_txns(SINGLE), _txns(st.one_of(SINGLE, st.builds(wire.RequestOp
 
 
 def kills_etcd(txn: wire.TxnRequest) -> bool:
-    """It may delete "to the end" what it then puts with the old value or lease: the real ones panic."""
+    """Return whether the transaction may delete an open-ended range and then put with the old value or lease, which
+    makes a real etcd panic.
+    """
     operations = list(_operations(txn))
     return any(one.request_delete_range.range_end == b"\0" for one in operations) and any(
         one.request_put.ignore_value or one.request_put.ignore_lease for one in operations
@@ -93,7 +95,7 @@ def _operations(txn: wire.TxnRequest) -> Iterator[wire.RequestOp]:
 
 
 class SideBySide(RuleBasedStateMachine):
-    """Each rule is one command to both; `Pair` compares what they say."""
+    """Each rule sends one command to both servers, and `Pair` compares the responses."""
 
     def __init__(self, channel: grpc.Channel) -> None:
         super().__init__()
@@ -101,7 +103,7 @@ class SideBySide(RuleBasedStateMachine):
         self.watches: list[int] = []
 
     def fit(self, message: Message) -> Message:
-        """A copy whose revisions are of this run: up to two that have not come yet."""
+        """Return a copy whose revisions are those of this run, or at most two in the future."""
         fitted = type(message).FromString(message.SerializeToString())
         map_revisions(fitted, lambda revision: revision % (self.pair.fake.revision + 3))
         return fitted
@@ -145,10 +147,10 @@ class SideBySide(RuleBasedStateMachine):
 
     @rule(revision=st.sampled_from([1, 2, 3, 5, 8, 13, 21]))
     def compact(self, revision: int) -> None:
-        # Whether a watch that is catching up when its history goes is served first is chance: let all catch up before.
+        # It is a race whether a watch catches up before its history is compacted, so let all watches catch up first.
         self.pair.settle()
         request = self.fit(wire.CompactionRequest(revision=revision))
-        if request.revision:  # 0 is the real one's business with the runs before
+        if request.revision:  # on the real etcd, 0 refers to earlier runs
             self.pair.ask(wire.COMPACT, request)
 
     @rule(id=st.integers(1, 3), ttl=st.integers(60, 90))
@@ -193,8 +195,8 @@ class SideBySide(RuleBasedStateMachine):
                 key=key, range_end=range_end, start_revision=start, prev_kv=prev_kv, filters=filters, watch_id=id
             )
         )
-        # Revision 1 of the fake is where the real one was emptied. And at the compacted revision itself both real
-        # versions forget a delete (mended in 3.4.36); the fake keeps it.
+        # The fake's revision 1 is where the real etcd was emptied. At the compaction revision, both real versions drop
+        # a delete (fixed in 3.4.36), and the fake keeps it.
         if request.start_revision in (1, self.pair.fake.compact_revision):
             request.start_revision += 1
         if (created := self.pair.watch(request)) >= 0:
@@ -219,8 +221,10 @@ class SideBySide(RuleBasedStateMachine):
             self.pair.close()
 
 
-def test_a_quiet_watch_hears_how_far_it_is_once_an_interval_as_in_the_fake() -> None:
-    """Where it asked for it, and was told nothing since the interval began; that is what test_etcd_watch says, too."""
+def test_idle_watch_gets_one_progress_notification_per_interval() -> None:
+    """This holds if the watch requested them and got no event in the interval. test_etcd_watch checks the same for the
+    fake.
+    """
     with etcd(flags=["--experimental-watch-progress-notify-interval=1s"]) as cluster:
         with grpc.insecure_channel(cluster.endpoints[0]) as channel:
             put = channel.unary_unary(
@@ -252,14 +256,14 @@ def test_a_quiet_watch_hears_how_far_it_is_once_an_interval_as_in_the_fake() -> 
 
 @pytest.fixture(scope="module", params=("debian", "wheel"))  # later versions leave some progress requests unanswered
 def channel(request: pytest.FixtureRequest) -> Iterator[grpc.Channel]:
-    """To a real etcd of each version, one process for the module."""
+    """A channel to a real etcd of each version, with one process per module."""
     flavour: Flavour = request.param
     with etcd(flavour) as cluster, grpc.insecure_channel(cluster.endpoints[0]) as channel:
         yield channel
 
 
 def test_fake_etcd_and_a_real_one_give_the_same_answers_to_random_commands(channel: grpc.Channel) -> None:
-    """Puts, reads of past and present, transactions, compactions, leases and watches: no answer differs."""
+    """The commands are puts, current and historical reads, transactions, compactions, leases and watches."""
 
     class OnThatEtcd(SideBySide):
         def __init__(self) -> None:
@@ -277,8 +281,10 @@ def test_fake_etcd_and_a_real_one_give_the_same_answers_to_random_commands(chann
     )
 
 
-def test_lease_that_runs_out_takes_its_keys_in_one_revision_as_in_the_fake(channel: grpc.Channel) -> None:
-    """Not before the least ttl of two seconds, in ascending order of keys; that is what test_etcd_lessor says, too."""
+def test_expired_lease_deletes_its_keys_in_one_revision(channel: grpc.Channel) -> None:
+    """Keys are deleted in ascending order, and not before the minimum ttl of 2 s. test_etcd_lessor checks the same for
+    the fake.
+    """
     pair = Pair(channel)
     begun = time.monotonic()
     pair.ask(wire.LEASE_GRANT, wire.LeaseGrantRequest(id=9, ttl=1))
@@ -293,4 +299,4 @@ def test_lease_that_runs_out_takes_its_keys_in_one_revision_as_in_the_fake(chann
     assert time.monotonic() - begun >= 2.0
     assert [event.kv.key for event in gone.events] == [b"a", b"b", b"c"]
     assert len({event.kv.mod_revision for event in gone.events}) == 1
-    answers.cancel()  # type: ignore[no-untyped-call]  # the stubs leave it so
+    answers.cancel()  # type: ignore[no-untyped-call] the stubs have no types for it

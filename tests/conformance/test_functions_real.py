@@ -1,4 +1,4 @@
-"""The functions' conformance on server processes, ZeroMQ and a registry."""
+"""Runs the function checks on server processes, ZeroMQ and a registry."""
 
 from __future__ import annotations
 
@@ -25,15 +25,13 @@ def served() -> Iterator[Cluster]:
 @pytest.mark.conformance
 @pytest.mark.parametrize("check", CHECKS, ids=lambda check: check.__name__)
 def test_functions_on_processes(served: Cluster, check: Check) -> None:
-    """The check holds."""
     with Client(served.endpoint, timeout=30) as client:
         check(client)
 
 
 @pytest.mark.conformance
 @in_loop
-async def test_a_coroutine_may_name_types_too(served: Cluster) -> None:
-    """As `Client` does."""
+async def test_async_client_supports_typed_values(served: Cluster) -> None:
     async with AsyncClient(served.endpoint, timeout=30) as client:
         assert await client.call("fitted.total", [1, 2, 3], returns=int) == 6
         assert [one async for one in client.map([[1], [2, 3]], "fitted.total", returns=int, ordered=True)] == [1, 5]
@@ -41,7 +39,7 @@ async def test_a_coroutine_may_name_types_too(served: Cluster) -> None:
 
 @pytest.mark.conformance
 def test_on_stop_runs_after_the_drain_on_processes(served: Cluster) -> None:
-    """Once, and the process ends as if nothing were."""
+    """The hook runs once, and the process exits with status 0."""
     hooked = served.serve("--name", "other", script=f"{functions.__file__}:Hooked")
     hooked.interrupt()
     assert hooked.wait() == 0
@@ -50,8 +48,8 @@ def test_on_stop_runs_after_the_drain_on_processes(served: Cluster) -> None:
 
 
 @pytest.mark.conformance
-def test_an_on_start_that_raises_ends_the_process_before_it_registers(served: Cluster) -> None:
-    """With its reason and exit code 1; no client ever sees it."""
+def test_exception_in_on_start_ends_the_process_before_it_registers(served: Cluster) -> None:
+    """The process prints the error and exits with status 1, and no client sees it."""
     broken = served.start("run", f"{functions.__file__}:Broken", "--name", "broken")
     assert broken.wait() == 1
     assert "palm: broken does not start: on_start raised FileNotFoundError: no model here (" in broken.said
@@ -62,8 +60,8 @@ def test_an_on_start_that_raises_ends_the_process_before_it_registers(served: Cl
 
 
 @pytest.mark.conformance
-def test_what_a_hook_raises_is_seen_by_whoever_runs_the_server(served: Cluster) -> None:
-    """Without asking for more words, as nobody else hears of it; and it stops nothing."""
+def test_hook_exception_is_printed_at_default_verbosity(served: Cluster) -> None:
+    """No caller would see this exception otherwise. The server keeps running."""
     grumbles = served.serve("--name", "grumbles", script=f"{functions.__file__}:Grumbles")
     grumbles.wait_for("ValueError: no term")
     with Client(served.endpoint, timeout=30) as client:

@@ -1,4 +1,4 @@
-"""The functions' conformance in the simulator."""
+"""Runs the function checks in the simulator."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.support import functions
 @pytest.mark.conformance
 @pytest.mark.parametrize("check", CHECKS, ids=lambda check: check.__name__)
 def test_functions_in_the_simulator(check: Check) -> None:
-    """The check holds, and leaves nothing behind."""
+    """Each check passes and leaks nothing."""
     with simulate(functions.Front, name="front", seed=5, service_s=0.001) as sim:
         sim.serve(functions.Back, name="back", instances=2, service_s=0.001)
         sim.serve(functions.Fitted, name="fitted")
@@ -24,8 +24,8 @@ def test_functions_in_the_simulator(check: Check) -> None:
 
 
 @pytest.mark.conformance
-def test_a_deadline_that_passes_in_a_nested_call_is_that_of_the_caller() -> None:
-    """Where no machine is busy, the caller always hears of its own deadline, and not of the inner one."""
+def test_deadline_in_a_nested_call_is_reported_as_the_callers() -> None:
+    """Without scheduling delays, the caller always sees its own deadline expire, and not the inner one."""
     with simulate(functions.Front, name="front", seed=5, service_s=0.001) as sim:
         sim.serve(functions.Back, name="back", instances=2, service_s=0.001)
         client = sim.client(timeout=60)
@@ -38,7 +38,7 @@ def test_a_deadline_that_passes_in_a_nested_call_is_that_of_the_caller() -> None
 
 @pytest.mark.conformance
 def test_on_stop_runs_after_the_drain_in_the_simulator() -> None:
-    """Once, when what was taken has ended."""
+    """The hook runs once, after all accepted messages have ended."""
     made: list[functions.Hooked] = []
 
     def make() -> functions.Hooked:
@@ -57,8 +57,8 @@ def test_on_stop_runs_after_the_drain_in_the_simulator() -> None:
 
 
 @pytest.mark.conformance
-def test_an_on_start_that_raises_ends_the_instance_before_it_registers() -> None:
-    """With its reason; no client ever sees it."""
+def test_exception_in_on_start_ends_the_instance_before_it_registers() -> None:
+    """The error is reported, and no client sees the instance."""
     with simulate(functions.Broken, name="broken", seed=1) as sim:
         sim.run(10)
         broken = sim.instance("broken[0]")
@@ -69,8 +69,7 @@ def test_an_on_start_that_raises_ends_the_instance_before_it_registers() -> None
 
 
 @pytest.mark.conformance
-def test_an_on_stop_that_hangs_is_not_waited_for() -> None:
-    """Ten seconds, and the instance ends without it."""
+def test_hanging_on_stop_is_abandoned_after_ten_seconds() -> None:
 
     class Hangs(functions.Back):
         async def on_stop(self) -> None:

@@ -1,4 +1,4 @@
-"""One kind of servers under one name, in the simulator and as real processes on a real etcd."""
+"""A server name belongs to one kind of server, in the simulator and on real processes with a real etcd."""
 
 from __future__ import annotations
 
@@ -29,19 +29,19 @@ class World(Protocol):
     """Starts instances of a RegisteredServer (`clean`) and a ButterflyServer (`primes`), all under the name `same`."""
 
     def start(self, *which: str) -> None:
-        """One of each, in one moment."""
+        """Start one instance of each at the same time."""
         ...
 
     def kinds(self) -> list[str]:
-        """Of those that are registered."""
+        """Return the kinds of the registered instances."""
         ...
 
     def refusals(self, count: int) -> list[str]:
-        """What those said that were refused, once there are so many."""
+        """Wait until `count` instances have been rejected, and return their error messages."""
         ...
 
     def end(self) -> None:
-        """All that serve leave in good order."""
+        """Stop all serving instances gracefully."""
         ...
 
 
@@ -125,8 +125,10 @@ def world(request: pytest.FixtureRequest) -> Iterator[World]:
         yield one
 
 
-def test_a_second_kind_under_one_name_is_refused(world: World) -> None:
-    """The error names the first, its kind, functions and host, and the way out; more of the first kind are welcome."""
+def test_second_kind_under_one_name_is_rejected(world: World) -> None:
+    """The error names the existing server's kind, functions and host, and the fix. More instances of the first kind can
+    still join.
+    """
     world.start("clean")
     world.start("primes", "clean")
     assert world.kinds() == ["RegisteredServer"] * 2
@@ -135,23 +137,22 @@ def test_a_second_kind_under_one_name_is_refused(world: World) -> None:
     assert " on " in said and "palm drain same" in said
 
 
-def test_of_two_kinds_that_start_together_one_is_refused(world: World) -> None:
-    """Whichever: the registry decides in one transaction."""
+def test_one_of_two_kinds_that_start_together_is_rejected(world: World) -> None:
+    """Either kind may win, as the registry decides in one transaction."""
     world.start("clean", "primes", "clean", "primes")
     assert len(set(world.kinds())) == 1 and len(world.kinds()) == 2
     world.refusals(2)
 
 
-def test_a_name_is_free_once_its_servers_have_left(world: World) -> None:
-    """The kind goes with the last of them."""
+def test_name_is_free_after_its_last_instance_leaves(world: World) -> None:
     world.start("clean", "clean")
     world.end()
     world.start("primes")
     assert world.kinds() == ["ButterflyServer"] and world.refusals(0) == []
 
 
-def test_workers_of_another_kind_are_not_started_again_and_again() -> None:
-    """Their supervisor ends with the first of them."""
+def test_workers_of_the_wrong_kind_are_not_restarted() -> None:
+    """The supervisor exits when the first worker is rejected."""
     with cluster() as started:
         started.serve("--name", "same", script=SCRIPTS["clean"])
         supervisor = started.start("run", SCRIPTS["primes"], "--name", "same", "--workers", "2")

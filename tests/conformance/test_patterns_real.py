@@ -1,4 +1,4 @@
-"""The patterns' conformance on server processes, ZeroMQ and a registry."""
+"""Runs the pattern checks on server processes, ZeroMQ and a registry."""
 
 from __future__ import annotations
 
@@ -28,6 +28,5 @@ def served() -> Iterator[Cluster]:
 @pytest.mark.conformance
 @pytest.mark.parametrize("check", CHECKS, ids=lambda check: check.__name__)
 def test_patterns_on_processes(served: Cluster, check: Check) -> None:
-    """The check holds."""
     with Client(served.endpoint, timeout=30) as client:
         check(client)

@@ -1,4 +1,4 @@
-"""The patterns' conformance in the simulator."""
+"""Runs the pattern checks in the simulator."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.support import patterns
 @pytest.mark.conformance
 @pytest.mark.parametrize("check", CHECKS, ids=lambda check: check.__name__)
 def test_patterns_in_the_simulator(check: Check) -> None:
-    """The check holds, and leaves nothing behind."""
+    """Each check passes and leaks nothing."""
     with simulate(patterns.Work, name="work", instances=2, seed=5, service_s=0.001) as sim:
         sim.serve(patterns.Split, name="split", instances=2)
         sim.serve(patterns.Crew, name="crew", instances=3)

@@ -1,5 +1,4 @@
-"""A recording of real processes shows what they did: the links, service times and processor time that were laid upon
-them are those that a calibration finds."""
+"""Calibrating on a recording of real processes recovers the configured link delays, service times and CPU time."""
 
 from __future__ import annotations
 
@@ -43,9 +42,10 @@ load:
 """
 
 
-def test_a_calibration_finds_the_times_that_a_real_run_was_given(tmp_path: Path) -> None:
-    """Links of 30 ms, 4 ms of waiting and 3 ms of computing for each handling: each at its place, however busy the
-    machine is; and the fragment runs."""
+def test_calibration_recovers_the_configured_times(tmp_path: Path) -> None:
+    """A 30 ms link delay, 4 ms of waiting and 3 ms of CPU time are each attributed correctly, even on a busy machine.
+    The generated scenario fragment is valid.
+    """
     (tmp_path / "work.py").write_text(SERVER)
     path, recording = tmp_path / "recorded.yaml", tmp_path / "run.jsonl"
     path.write_text(SCENARIO.replace("COUNT", str(COUNT)))

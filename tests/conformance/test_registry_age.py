@@ -1,4 +1,4 @@
-"""What the id of a lease tells of its registry: when that was started."""
+"""A lease id reveals when its registry was started."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ pytestmark = pytest.mark.conformance
 
 
 async def check_age(endpoint: str, began: float) -> None:
-    """The registry at `endpoint` was started after `began`, by this machine's clock."""
+    """Check that the registry at `endpoint` was started after `began`, by this machine's clock."""
     registry = EtcdRegistry(EtcdSettings(endpoints=(endpoint,)))
     try:
         lease = await registry.grant(5)
@@ -31,14 +31,14 @@ async def check_age(endpoint: str, began: float) -> None:
 
 
 @pytest.mark.parametrize("flavour", FLAVOURS)
-def test_etcd_tells_when_it_was_started(flavour: Flavour) -> None:
+def test_etcd_lease_id_reveals_start_time(flavour: Flavour) -> None:
     began = time.time()
     with etcd(flavour) as cluster:
         in_loop(check_age)(cluster.endpoints[0], began)
 
 
 @in_loop
-async def test_the_development_registry_tells_when_it_was_started() -> None:
+async def test_development_registry_lease_id_reveals_start_time() -> None:
     began = time.time()
     registry = EmbeddedRegistry()
     try:
@@ -47,8 +47,8 @@ async def test_the_development_registry_tells_when_it_was_started() -> None:
         await registry.aclose()
 
 
-def test_the_simulated_etcd_tells_when_it_was_started() -> None:
-    """At first it has run for long."""
+def test_simulated_etcd_lease_id_reveals_start_time() -> None:
+    """When a simulation begins, its registry appears to have been running for a long time."""
     world = World(1)
     host = world.host("client")
     ages: list[int] = []

@@ -38,8 +38,7 @@ def cluster(request: pytest.FixtureRequest) -> Iterator[Cluster]:
 
 @pytest.mark.parametrize("check", CHECKS, ids=lambda check: check.__name__.removeprefix("check_"))
 @in_loop
-async def test_real_etcd_keeps_the_port(cluster: Cluster, check: Check) -> None:
-    """A real etcd through EtcdRegistry does what the port promises."""
+async def test_real_etcd_conforms_to_the_port(cluster: Cluster, check: Check) -> None:
     registry = EtcdRegistry(cluster.settings())
     try:
         async with asyncio.timeout(60):

@@ -31,8 +31,7 @@ class SimWorld:
 
 @pytest.mark.conformance
 @pytest.mark.parametrize("check", CHECKS, ids=lambda check: check.__name__.removeprefix("check_"))
-def test_simulated_registry_keeps_the_contract(check: Check) -> None:
-    """Each check of `tests.conformance.ports.registry` holds on the simulated etcd."""
+def test_simulated_registry_conforms_to_the_port(check: Check) -> None:
     world = SimWorld(7)
 
     async def run() -> None:

@@ -1,4 +1,4 @@
-"""The registry's suites on failing members and on users, on real etcd processes: three, and one with passwords."""
+"""Runs the member failure checks on a real three-member etcd, and the user checks on one with authentication."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from palm.wire import etcd as wire
 from tests.conformance.ports.registry_members import (
     MEMBER_CHECKS,
     MemberCheck,
-    check_a_dead_member_is_left_and_taken_again,
+    check_client_leaves_a_dead_member_and_reuses_it_later,
 )
 from tests.conformance.ports.registry_users import USER_CHECKS, UserCheck
 from tests.support.aio import in_loop
@@ -37,7 +37,7 @@ class RealClock:
 
 
 class RealMembers(RealClock):
-    """`tests.conformance.ports.registry_members.MembersWorld`."""
+    """Implements `tests.conformance.ports.registry_members.MembersWorld`."""
 
     call_s = 3.0
 
@@ -81,7 +81,7 @@ class RealMembers(RealClock):
         await asyncio.to_thread(call, self._cluster.endpoints[self._well[0]], wire.COMPACT, request)
 
     async def aclose(self) -> None:
-        """All are well again, also after a check that failed."""
+        """Close the client and restart dead members, even after a failed check."""
         await self.registry.aclose()
         for member in sorted(self._dead):
             await self.restart(member)
@@ -92,7 +92,7 @@ class RealMembers(RealClock):
 
 
 class RealUsers(RealClock):
-    """`tests.conformance.ports.registry_users.UsersWorld`."""
+    """Implements `tests.conformance.ports.registry_users.UsersWorld`."""
 
     token_s = float(TOKEN_S)
 
@@ -114,7 +114,7 @@ class RealUsers(RealClock):
 
 @pytest.fixture(scope="module")
 def three() -> Iterator[Cluster]:
-    """Of the older version: it has more of the faults that a client must live with."""
+    """Three members of the older etcd version, which has more of the bugs that a client must tolerate."""
     with etcd("debian", members=3) as cluster:
         yield cluster
 
@@ -127,34 +127,31 @@ def guarded() -> Iterator[Cluster]:
 
 @pytest.mark.parametrize("check", MEMBER_CHECKS, ids=lambda check: check.__name__.removeprefix("check_"))
 @in_loop
-async def test_real_etcd_survives_its_members(three: Cluster, check: MemberCheck) -> None:
-    """Three real members through EtcdRegistry do what the simulated ones do."""
+async def test_real_etcd_passes_member_failure_checks(three: Cluster, check: MemberCheck) -> None:
     world = RealMembers(three, f"/palm/{check.__name__}/")
     try:
         async with asyncio.timeout(90):
-            await world.leader()  # the check before may have left them in an election
+            await world.leader()  # the previous check may have left an election running
             await check(world)
     finally:
         await world.aclose()
 
 
 @in_loop
-async def test_a_client_that_stays_at_a_dead_member_is_found_out(three: Cluster) -> None:
-    """Without the line that goes on to the next endpoint the first check does not hold."""
+async def test_member_check_detects_a_client_without_failover(three: Cluster) -> None:
     world = RealMembers(three, "/palm/twin/")
     try:
         with planted("stays-at-a-dead-member"):
             async with asyncio.timeout(90):
                 with pytest.raises((AssertionError, RegistryError)):
-                    await check_a_dead_member_is_left_and_taken_again(world)
+                    await check_client_leaves_a_dead_member_and_reuses_it_later(world)
     finally:
         await world.aclose()
 
 
 @pytest.mark.parametrize("check", USER_CHECKS, ids=lambda check: check.__name__.removeprefix("check_"))
 @in_loop
-async def test_real_etcd_knows_its_users(guarded: Cluster, check: UserCheck) -> None:
-    """A real etcd with authentication refuses and forgets as the simulated one does."""
+async def test_real_etcd_passes_authentication_checks(guarded: Cluster, check: UserCheck) -> None:
     world = RealUsers(guarded, f"/palm/{check.__name__}/")
     try:
         async with asyncio.timeout(60):

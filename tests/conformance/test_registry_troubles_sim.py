@@ -1,4 +1,4 @@
-"""The registry's suites on failing members and on users, on the simulated etcd."""
+"""Runs the member failure checks and the user checks on the simulated etcd."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from palm.sim.world import World
 from tests.conformance.ports.registry_members import (
     MEMBER_CHECKS,
     MemberCheck,
-    check_a_dead_member_is_left_and_taken_again,
+    check_client_leaves_a_dead_member_and_reuses_it_later,
 )
 from tests.conformance.ports.registry_users import USER_CHECKS, UserCheck
 
@@ -90,8 +90,8 @@ class SimUsers(Simulated):
 
 @pytest.mark.parametrize("seed", range(5))
 @pytest.mark.parametrize("check", MEMBER_CHECKS, ids=lambda check: check.__name__.removeprefix("check_"))
-def test_simulated_registry_survives_its_members(check: MemberCheck, seed: int) -> None:
-    """Each check holds, whichever member the client begins with and whoever is elected."""
+def test_simulated_registry_passes_member_failure_checks(check: MemberCheck, seed: int) -> None:
+    """The seeds vary the client's first member and the elected leader."""
     world = SimMembers(seed)
 
     async def run() -> None:
@@ -100,21 +100,19 @@ def test_simulated_registry_survives_its_members(check: MemberCheck, seed: int) 
     world.world.kernel.complete(run(), limit_ns=LIMIT_NS)
 
 
-def test_a_client_that_stays_at_a_dead_member_is_found_out() -> None:
-    """Without the line that goes on to the next member the first check does not hold."""
+def test_member_check_detects_a_client_without_failover() -> None:
     world = SimMembers(1)
 
     async def run() -> None:
         with pytest.raises((AssertionError, RegistryError)):
-            await check_a_dead_member_is_left_and_taken_again(world)
+            await check_client_leaves_a_dead_member_and_reuses_it_later(world)
 
     with planted("stays-at-a-dead-member"):
         world.world.kernel.complete(run(), limit_ns=LIMIT_NS)
 
 
 @pytest.mark.parametrize("check", USER_CHECKS, ids=lambda check: check.__name__.removeprefix("check_"))
-def test_simulated_registry_knows_its_users(check: UserCheck) -> None:
-    """Each check holds."""
+def test_simulated_registry_passes_authentication_checks(check: UserCheck) -> None:
     world = SimUsers(7)
 
     async def run() -> None:

@@ -1,6 +1,6 @@
-"""One scenario file, two worlds: what holds in the simulator holds of real processes, and what breaks there, too.
+"""Scenario files give the same verdicts on real processes as in the simulator.
 
-The simulator's half is in `tests/scenarios`.
+The simulated runs are in `tests/scenarios`.
 """
 
 from __future__ import annotations
@@ -31,11 +31,12 @@ REVOKED = SECURE / "revoked.yaml"
 PARTITION = ROOT / "scenarios" / "partition.yaml"
 
 LONG = ("worker-crash", "under-load")
-"""For `nox -s whole`: the first one's fault is in other files, too, and tests/process/test_secure.py does what the
-other does."""
+"""Run only by `nox -s whole`. Other scenarios cover the first one's fault, and tests/process/test_secure.py covers the
+second.
+"""
 
 AT_ONCE = 2
-"""Real runs are mostly waiting: for leases, for a rate, for what comes after a fault."""
+"""Real runs can overlap, because they mostly wait for leases, rate limits and recovery."""
 
 
 def not_held(result: RealResult) -> list[str]:
@@ -48,12 +49,12 @@ def run_by_itself(path: Path) -> RealResult:
 
 
 def with_bug(name: str) -> list[str]:
-    """The command of a process that has it."""
+    """Return the command for a process with the planted bug `name`."""
     return [sys.executable, "-m", "tests.support.planted_process", name]
 
 
 def changed(path: Path, folder: Path, old: str, new: str) -> Path:
-    """A copy of the file that says something else in one place."""
+    """Return a copy of the scenario file with `old` replaced by `new`."""
     text = path.read_text()
     assert old in text
     folder.mkdir()
@@ -65,10 +66,10 @@ def changed(path: Path, folder: Path, old: str, new: str) -> Path:
 
 @pytest.fixture(scope="module")
 def real(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, Future[RealResult]]]:
-    """The real runs of this file but the long ones, some at a time, by name."""
+    """Start this file's real runs, except the long ones, a few at a time. Yield their futures by name."""
     one_way = FOLDER / "one-way.yaml"
     folder = tmp_path_factory.mktemp("changed")
-    # Less time for what is to come in the end, where it does not; and every answer twice, where one is too many.
+    # One run gets shorter limits, because it is expected to time out. The other duplicates every answer.
     short = changed(one_way, folder / "short", "limit: 60s, settle: 30s", "limit: 14s, settle: 4s")
     twice = changed(one_way, folder / "twice", '"edge <-> one", chance: 30%', '"* -> edge", chance: 100%')
     with ThreadPoolExecutor(AT_ONCE) as pool:
@@ -84,8 +85,8 @@ def real(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, Future[
 
 
 @pytest.mark.parametrize("name", [pytest.param(name, marks=[pytest.mark.long] * (name in LONG)) for name in FILES])
-def test_the_scenario_holds_on_real_processes(name: str, real: dict[str, Future[RealResult]]) -> None:
-    """All checks, none left out, and the ledger is exact."""
+def test_scenario_passes_on_real_processes(name: str, real: dict[str, Future[RealResult]]) -> None:
+    """No check is skipped, and the ledger is exact."""
     result = real[name].result() if name in real else run_by_itself(FILES[name])
     assert not_held(result) == [] and result.skipped == () and result.impossible == ()
     count = sum(job.messages.count for job in load(FILES[name]).load)
@@ -93,30 +94,33 @@ def test_the_scenario_holds_on_real_processes(name: str, real: dict[str, Future[
 
 
 @pytest.mark.long
-def test_the_partition_loses_nothing_on_real_processes() -> None:
-    """Less than half of the first scenario: cuts, a crash, a freeze and the end of etcd, for real. Other tests use the
-    machine, too: nobody asks here how long messages take, or processes to start."""
+def test_partition_scenario_loses_nothing_on_real_processes() -> None:
+    """A scaled-down run has real cuts, a crash, a freeze and an etcd outage. Latency and startup time are not checked,
+    because other tests share the machine.
+    """
     result = run_real(load(PARTITION), str(PARTITION), 7, scale=0.45)
     assert [check for check in not_held(result) if not check.startswith(("latency: ", "registered: "))] == []
     assert result.ledger.adds_up and result.ledger.delivered == result.ledger.sent == 2250
 
 
-def test_who_is_revoked_is_cut_off_on_real_processes(real: dict[str, Future[RealResult]]) -> None:
-    """By real keys, and nobody else is. Within a second, says its own check, as far as the machine has time for it."""
+def test_revoked_peer_is_cut_off_on_real_processes(real: dict[str, Future[RealResult]]) -> None:
+    """Real keys are used, and other peers are unaffected. The scenario's one-second check is ignored, because it
+    depends on the machine's load.
+    """
     result = real["revoked"].result()
     assert [check for check in not_held(result) if not check.startswith("custom: ")] == []
     assert result.ledger.expired > 0
 
 
 def test_without_retries_messages_are_lost_on_real_processes(real: dict[str, Future[RealResult]]) -> None:
-    """The twin of the one-way cut breaks there as it does in the simulator, and by the same check."""
+    """With this planted bug, the one-way cut fails the same checks as in the simulator."""
     result = real["no retries"].result()
     broken = [one.check for one in result.checks if one.verdict is Verdict.BROKEN]
     assert "exactly-once" in broken and "drained" in broken
     assert result.ledger.adds_up and result.ledger.in_flight > 0
 
 
-def test_an_error_of_palms_own_ends_a_run_on_real_processes(real: dict[str, Future[RealResult]]) -> None:
-    """A client that has no memory of what has ended falls over a doubled answer; the error names the process."""
+def test_internal_error_ends_a_run_on_real_processes(real: dict[str, Future[RealResult]]) -> None:
+    """A client without deduplication crashes on a duplicate answer, and the error names the process."""
     with pytest.raises(HarnessError, match=r"client@edge: KeyError"):
         real["no memory"].result()

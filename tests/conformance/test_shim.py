@@ -1,4 +1,4 @@
-"""The shim on real sockets: what a rule says happens to whole frames, and a link's other frames keep their order."""
+"""The fault injection shim on real sockets: rules apply to whole frames, and other frames keep their order."""
 
 from __future__ import annotations
 
@@ -31,8 +31,8 @@ def small_network() -> Network:
 
 
 @in_loop
-async def test_frames_are_lost_held_and_doubled_between_real_sockets() -> None:
-    """A cut loses them, a hold gives them later in their order, a double comes twice; all else comes once."""
+async def test_frames_are_dropped_held_and_duplicated_between_real_sockets() -> None:
+    """Held frames arrive later in order, and frames that match no rule arrive once."""
     async with ZmqWorld() as world:
         network = small_network()
         near, far = await world.member("near"), await world.member("far")
@@ -57,8 +57,8 @@ async def test_frames_are_lost_held_and_doubled_between_real_sockets() -> None:
 
 
 @in_loop
-async def test_a_write_whose_answer_is_cut_off_is_applied_and_unsure() -> None:
-    """One way: a transaction is Indefinite and there. The other way: the request is never sent."""
+async def test_write_with_a_cut_response_is_applied_and_indefinite() -> None:
+    """If the request direction is cut instead, the write is never sent."""
     with etcd() as cluster:
         registry = EtcdRegistry(cluster.settings())
         network = small_network()
@@ -79,8 +79,8 @@ async def test_a_write_whose_answer_is_cut_off_is_applied_and_unsure() -> None:
 
 
 @in_loop
-async def test_a_watch_waits_while_the_registry_is_cut_off() -> None:
-    """Changes are late and none is lost, as TCP would have it."""
+async def test_watch_waits_while_the_registry_is_cut_off() -> None:
+    """Changes are delayed but not lost, as with TCP."""
     with etcd() as cluster:
         registry = EtcdRegistry(cluster.settings())
         network = small_network()
@@ -111,8 +111,8 @@ async def test_a_watch_waits_while_the_registry_is_cut_off() -> None:
 
 @pytest.mark.parametrize("guarded", [False, True])
 @in_loop
-async def test_a_reset_breaks_the_connections_of_its_links_and_they_come_up_again(guarded: bool) -> None:
-    """Those between the named hosts, and no others, encrypted or not; what is sent afterwards arrives."""
+async def test_reset_breaks_matching_connections_and_they_reconnect(guarded: bool) -> None:
+    """Only connections between the named hosts break, encrypted or not, and later frames arrive."""
     async with ZmqWorld(guarded=guarded) as world:
         network = small_network()
         near, far, beside = [await world.member(name) for name in ("near", "far", "beside")]
@@ -134,8 +134,8 @@ async def test_a_reset_breaks_the_connections_of_its_links_and_they_come_up_agai
 
 
 @in_loop
-async def test_a_write_whose_answer_is_lost_on_the_wire_is_applied() -> None:
-    """A transaction is Indefinite, and there; a put is repeated by the adapter, and once there."""
+async def test_write_with_a_lost_response_is_applied() -> None:
+    """A transaction raises `Indefinite`, and the adapter retries a put."""
     with etcd() as cluster:
         network = small_network()
         proxies = Proxies("one", network)
@@ -162,8 +162,8 @@ async def test_a_write_whose_answer_is_lost_on_the_wire_is_applied() -> None:
 
 
 @in_loop
-async def test_watches_are_late_and_break_by_themselves() -> None:
-    """What is asked is not touched; what was late comes at once in the end, and nothing is missed after a break."""
+async def test_watches_can_be_delayed_and_dropped_independently_of_calls() -> None:
+    """Delayed events arrive together in the end, and none is missed after a dropped watch."""
     with etcd() as cluster:
         network = small_network()
         proxies = Proxies("one", network)

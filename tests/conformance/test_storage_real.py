@@ -1,4 +1,4 @@
-"""The storage's conformance on LMDB."""
+"""Runs the storage checks on LMDB."""
 
 from __future__ import annotations
 
@@ -17,7 +17,9 @@ MAP_BYTES = 64 << 20
 
 
 class RealDisk:
-    """`tests.conformance.ports.storage.World` on a directory. It is full for what exceeds the map."""
+    """`tests.conformance.ports.storage.World` on a directory. The disk counts as full for writes that exceed LMDB's map
+    size.
+    """
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -36,7 +38,7 @@ class RealDisk:
         return MAP_BYTES
 
     def crash(self, storage: Storage) -> None:
-        """What is in its files at this moment is what the next process finds."""
+        """Copy the files as they are now, for the next process to open."""
         left = self.folder.with_name(self.folder.name + "-left")
         copytree(self.folder, left)
         self.folder = left
@@ -44,8 +46,7 @@ class RealDisk:
 
 @pytest.mark.conformance
 @pytest.mark.parametrize("check", CHECKS, ids=lambda check: check.__name__.removeprefix("check_"))
-def test_lmdb_keeps_the_contract(check: Check, tmp_path: Path) -> None:
-    """Each check of `tests.conformance.ports.storage` holds."""
+def test_lmdb_conforms_to_the_port(check: Check, tmp_path: Path) -> None:
 
     async def run() -> None:
         disk = RealDisk(tmp_path / "db")
@@ -56,8 +57,8 @@ def test_lmdb_keeps_the_contract(check: Check, tmp_path: Path) -> None:
     asyncio.run(run())
 
 
-def test_processes_that_share_a_base_have_places_of_their_own(tmp_path: Path) -> None:
-    """The first one that is free; it is free again once its holder is gone."""
+def test_processes_sharing_a_base_directory_get_separate_subdirectories(tmp_path: Path) -> None:
+    """Each takes the first free subdirectory, which is released when its owner closes it."""
 
     async def run() -> list[str]:
         one, two = LmdbStorage(str(tmp_path), "kv"), LmdbStorage(str(tmp_path), "kv")
@@ -72,8 +73,8 @@ def test_processes_that_share_a_base_have_places_of_their_own(tmp_path: Path) ->
     assert asyncio.run(run()) == ["0", "1", "0"]
 
 
-def test_the_lock_file_has_all_its_room_before_it_is_used(tmp_path: Path) -> None:
-    """On a full disk a page that is found room for at its first use ends the process with SIGBUS."""
+def test_lock_file_is_preallocated(tmp_path: Path) -> None:
+    """On a full disk, allocating a page on first use would kill the process with SIGBUS."""
 
     async def run() -> Path:
         storage = LmdbStorage(str(tmp_path), "kv")
@@ -84,8 +85,8 @@ def test_the_lock_file_has_all_its_room_before_it_is_used(tmp_path: Path) -> Non
     assert lock.st_size == LOCK_BYTES <= lock.st_blocks * 512
 
 
-def test_a_directory_that_cannot_be_used_is_named_with_a_way_out(tmp_path: Path) -> None:
-    """A file stands in its place; and one that is no environment of LMDB's."""
+def test_unusable_directory_error_names_the_path_and_fix(tmp_path: Path) -> None:
+    """The path is either a file or a corrupt LMDB environment."""
     (tmp_path / "file").write_bytes(b"")
 
     async def run(base: Path) -> None:

@@ -1,4 +1,4 @@
-"""The storage's conformance on the simulated disk."""
+"""Runs the storage checks on the simulated disk."""
 
 from __future__ import annotations
 
@@ -43,8 +43,7 @@ class SimDisk:
 
 @pytest.mark.conformance
 @pytest.mark.parametrize("check", CHECKS, ids=lambda check: check.__name__.removeprefix("check_"))
-def test_the_simulated_disk_keeps_the_contract(check: Check) -> None:
-    """Each check of `tests.conformance.ports.storage` holds."""
+def test_simulated_disk_conforms_to_the_port(check: Check) -> None:
     disk = SimDisk(7)
 
     async def run() -> None:

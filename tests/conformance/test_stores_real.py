@@ -1,4 +1,4 @@
-"""The stores' conformance on server processes, ZeroMQ and a registry."""
+"""Runs the store checks on server processes, ZeroMQ and a registry."""
 
 from __future__ import annotations
 
@@ -28,13 +28,12 @@ def served() -> Iterator[Cluster]:
 @pytest.mark.conformance
 @pytest.mark.parametrize("check", CHECKS, ids=lambda check: check.__name__)
 def test_stores_on_processes(served: Cluster, check: Check) -> None:
-    """The check holds."""
     with Client(served.endpoint, timeout=30) as client:
         check(client)
 
 
-def test_what_was_written_is_there_after_all_were_killed(tmp_path: Path) -> None:
-    """SIGKILL for every instance, and a start with the same `--db`."""
+def test_writes_survive_killing_all_instances(tmp_path: Path) -> None:
+    """Every instance gets SIGKILL and restarts with the same `--db`."""
     options = ("--name", "kv", "--db", str(tmp_path))
     script = f"{keeping.__file__}:Plain"
     with cluster() as made, Client(made.endpoint, timeout=40) as client:
@@ -50,8 +49,8 @@ def test_what_was_written_is_there_after_all_were_killed(tmp_path: Path) -> None
         assert store.append(b"!", "log") == 141
 
 
-def test_the_next_leader_has_what_the_killed_one_had_answered(tmp_path: Path) -> None:
-    """In memory, with two instances left."""
+def test_new_primary_has_all_acknowledged_writes(tmp_path: Path) -> None:
+    """The store is in memory, and two instances survive."""
     with cluster() as made, Client(made.endpoint, timeout=40) as client:
         running = {}
         for _ in range(3):
@@ -65,8 +64,8 @@ def test_the_next_leader_has_what_the_killed_one_had_answered(tmp_path: Path) ->
         assert [store.get(key) for key in written] == [b"%d" % number for number in range(20)]
 
 
-def test_a_rolling_restart_keeps_what_is_in_memory() -> None:
-    """Each of two instances leaves as soon as the other one is back."""
+def test_rolling_restart_keeps_an_in_memory_store() -> None:
+    """Each of two instances stops as soon as the other is back."""
     with cluster() as made, Client(made.endpoint, timeout=40) as client:
         running = [made.serve("--name", "kv", script=f"{keeping.__file__}:Plain") for _ in range(2)]
         store = client.store("kv")
@@ -79,7 +78,7 @@ def test_a_rolling_restart_keeps_what_is_in_memory() -> None:
 
 
 def copies(client: Client) -> tuple[StoreMember, ...]:
-    """Those that count, by the registry."""
+    """Return the replica set recorded in the registry."""
     record = decode_store(client.perform(lambda open: _record(client, open)))
     return () if record is None else record.members
 

@@ -14,8 +14,7 @@ from tests.support.zmq_world import ZmqWorld
 
 @pytest.mark.conformance
 @pytest.mark.parametrize("check", CHECKS, ids=lambda check: check.__name__.removeprefix("check_"))
-def test_zeromq_transport_keeps_the_contract(check: Check) -> None:
-    """Each check of `tests.conformance.ports.transport` holds on real sockets."""
+def test_zeromq_transport_conforms_to_the_port(check: Check) -> None:
 
     async def run() -> None:
         async with ZmqWorld() as world:
@@ -26,8 +25,8 @@ def test_zeromq_transport_keeps_the_contract(check: Check) -> None:
 
 @pytest.mark.conformance
 @pytest.mark.parametrize("check", CHECKS, ids=lambda check: check.__name__.removeprefix("check_"))
-def test_guarded_zeromq_transport_keeps_the_contract(check: Check) -> None:
-    """The same where each member proves who it is, and lets nobody else in."""
+def test_guarded_zeromq_transport_conforms_to_the_port(check: Check) -> None:
+    """Every member authenticates, and accepts only other members."""
 
     async def run() -> None:
         async with ZmqWorld(guarded=True) as world:

@@ -81,8 +81,7 @@ class SimWorld:
 @pytest.mark.conformance
 @pytest.mark.parametrize("check", CHECKS, ids=lambda check: check.__name__.removeprefix("check_"))
 @pytest.mark.parametrize("seed", [7, 41])
-def test_simulated_transport_keeps_the_contract(check: Check, seed: int) -> None:
-    """Each check of `tests.conformance.ports.transport` holds on the simulated network."""
+def test_simulated_transport_conforms_to_the_port(check: Check, seed: int) -> None:
     world = SimWorld(seed)
 
     async def run() -> None:
@@ -104,8 +103,8 @@ def test_simulated_transport_keeps_strangers_out(check: GuardCheck, seed: int) -
     world.world.kernel.complete(run())
 
 
-def test_a_check_that_never_ends_is_a_fault_of_the_run() -> None:
-    """`complete` does not wait for what nothing can bring about."""
+def test_check_that_never_ends_fails_the_run() -> None:
+    """`complete` raises when no event is left that could finish the check."""
     world = SimWorld(1)
 
     async def wait_for_nothing() -> None:

@@ -1,8 +1,9 @@
-"""The executable half of the registry port: what every adapter must do, in checks that use nothing but the port.
+"""The conformance suite for registry adapters, which uses only the port's interface.
 
-Run each of `CHECKS` against a `World` of your own, with a prefix that nobody else uses. The checks wait only by
-`world.sleep`, so they run in simulated time too; a registry that never answers is for the runner's own timeout. What is
-checked is what the port's text promises, and where that text says "in etcd's own terms", what etcd 3.4 and 3.5 both do.
+Run each of `CHECKS` against your own `World`, with a prefix that nothing else uses. The checks wait only through
+`world.sleep`, so they also run in simulated time. The runner must supply a timeout for a registry that never answers.
+The checks cover what the port's docstrings promise, and where those defer to etcd, the behaviour common to etcd 3.4 and
+3.5.
 """
 
 from __future__ import annotations
@@ -18,4 +19,4 @@ CHECKS: tuple[Check, ...] = tuple(
     for name, check in vars(theme).items()
     if name.startswith("check_")
 )
-"""All of them, in their order."""
+"""All checks, in definition order."""

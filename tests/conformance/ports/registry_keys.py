@@ -1,4 +1,4 @@
-"""What a registry does with single keys and with listings: a part of `tests.conformance.ports.registry`."""
+"""Checks of single keys and listings; part of `tests.conformance.ports.registry`."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from tests.conformance.ports.registry_world import World, called, listed, only, 
 
 
 async def check_a_put_is_listed(world: World) -> None:
-    """What was put is listed, with the revision that the put returned."""
+    """The record has the revision that the put returned."""
     key = world.prefix + "one"
     revision = await world.registry.put(key, b"value")
     listing = await world.registry.get(world.prefix)
@@ -42,8 +42,8 @@ async def check_versions_count_puts_since_creation(world: World) -> None:
     assert (record.version, record.create_revision, record.mod_revision, record.value) == (1, third, third, b"3")
 
 
-async def check_delete_says_how_many_there_were(world: World) -> None:
-    """1 for a key that was there, 0 for one that was not; the latter makes no revision."""
+async def check_delete_returns_the_number_deleted(world: World) -> None:
+    """Deleting a missing key returns 0 and creates no revision."""
     key = world.prefix + "k"
     await world.registry.put(key, b"")
     assert await world.registry.delete(key) == 1
@@ -55,7 +55,7 @@ async def check_delete_says_how_many_there_were(world: World) -> None:
 
 
 async def check_delete_takes_one_key_only(world: World) -> None:
-    """Keys that begin with the deleted key stay."""
+    """Keys that have the deleted key as a prefix remain."""
     for name in ("a", "a/b", "ab"):
         await world.registry.put(world.prefix + name, b"")
     assert await world.registry.delete(world.prefix + "a") == 1
@@ -63,14 +63,14 @@ async def check_delete_takes_one_key_only(world: World) -> None:
 
 
 async def check_values_are_any_bytes(world: World) -> None:
-    """Empty, all 256 bytes, and a mebibyte come back as they were."""
+    """An empty value, all 256 byte values and a mebibyte round-trip unchanged."""
     for value in (b"", bytes(range(256)), b"\x00", b"x" * 2**20):
         await world.registry.put(world.prefix + "k", value)
         assert (await only(world)).value == value
 
 
 async def check_values_that_are_too_big_are_refused(world: World) -> None:
-    """Three million bytes: `RegistryRefused`, and what was there stays."""
+    """A 3 MB value raises `RegistryRefused`, and the old value remains."""
     key = world.prefix + "k"
     await world.registry.put(key, b"small")
     await raises(RegistryRefused, world.registry.put(key, b"x" * 3_000_000))
@@ -79,7 +79,9 @@ async def check_values_that_are_too_big_are_refused(world: World) -> None:
 
 
 async def check_every_key_is_legal(world: World) -> None:
-    """Dots, NUL, newline, slashes, ten kilobytes, two normal forms of one letter: all are keys, and all differ."""
+    """Keys may contain dots, NUL, newlines or slashes, or be 10 kB long. Different Unicode normal forms are different
+    keys.
+    """
     names = ["..", ".", "/", "//", "\x00", "\n", " ", "a b", "\u202eabc", "é", "e\u0301", "\U0001f600", "k" * 10_000]
     for name in names:
         await world.registry.put(world.prefix + name, name.encode())
@@ -92,8 +94,8 @@ async def check_every_key_is_legal(world: World) -> None:
 
 
 async def check_wrong_types_are_type_errors(world: World) -> None:
-    """Keys are non-empty str and values bytes; nothing else reaches the registry."""
-    registry: Any = world.registry  # wrong on purpose: the types would not let it pass
+    """Keys must be non-empty str and values must be bytes."""
+    registry: Any = world.registry  # Any, to pass wrong types on purpose
     key = world.prefix + "k"
     for wrong in (None, "", b"key", 7):
         await raises(TypeError, called(lambda w=wrong: registry.put(w, b"")))
@@ -130,8 +132,10 @@ async def check_listings_are_in_byte_order(world: World) -> None:
     assert await listed(world) == sorted(names, key=lambda name: name.encode())
 
 
-async def check_a_prefix_takes_no_neighbours(world: World) -> None:
-    """`a/` is not `a`, `ab`, `a0` or `A/`; a prefix that ends within a name takes all names that begin so."""
+async def check_prefix_excludes_neighbouring_keys(world: World) -> None:
+    """`a/` does not match `a`, `ab`, `a0` or `A/`. A prefix that ends within a name matches all names that start with
+    it.
+    """
     for name in ("a", "a/", "a/1", "a/2/3", "a0", "ab", "abc", "A/1", "b"):
         await world.registry.put(world.prefix + name, b"")
     assert await listed(world, "a/") == ["a/", "a/1", "a/2/3"]
@@ -139,8 +143,8 @@ async def check_a_prefix_takes_no_neighbours(world: World) -> None:
     assert await listed(world, "c") == []
 
 
-async def check_large_listings_are_whole(world: World) -> None:
-    """2,500 keys, more than a page, come at one revision and in order."""
+async def check_large_listings_are_complete(world: World) -> None:
+    """2,500 keys, more than one page, are listed in order at one revision."""
     names = [f"{number:05}" for number in range(2_500)]
     await put_many(world, names)
     listing = await world.registry.get(world.prefix)
@@ -149,7 +153,7 @@ async def check_large_listings_are_whole(world: World) -> None:
 
 
 async def check_large_values_are_listed(world: World) -> None:
-    """Forty values of 300 kB, which no single answer of 4 MiB holds, are listed whole."""
+    """Forty values of 300 kB are listed, although they exceed the response limit of 4 MiB."""
     for number in range(40):
         await world.registry.put(f"{world.prefix}{number:02}", bytes([number]) * 300_000)
     listing = await world.registry.get(world.prefix)

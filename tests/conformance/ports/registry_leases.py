@@ -1,4 +1,4 @@
-"""What a registry does with leases and their keys: a part of `tests.conformance.ports.registry`."""
+"""Checks of leases and their keys; part of `tests.conformance.ports.registry`."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ async def check_leases_that_are_too_long_are_refused(world: World) -> None:
 
 
 async def check_keys_show_their_lease(world: World) -> None:
-    """A put with a lease binds the key to it, one with another moves it, one without frees it."""
+    """A put attaches the key to its lease, moves it to another lease, or detaches it if no lease is given."""
     one, two = await world.registry.grant(60), await world.registry.grant(60)
     key = world.prefix + "k"
     for lease in (one.id, two.id, NO_LEASE, one.id):
@@ -43,7 +43,7 @@ async def check_keys_show_their_lease(world: World) -> None:
 
 
 async def check_revoking_deletes_in_one_revision(world: World) -> None:
-    """All keys of the lease go at once, no other; a watch sees them in one item."""
+    """Exactly the lease's keys are deleted, and a watch sees them in one item."""
     lease = await world.registry.grant(60)
     await world.registry.put(world.prefix + "free", b"")
     for name in ("a", "b", "c"):
@@ -66,15 +66,15 @@ async def check_a_revoked_lease_is_lost(world: World) -> None:
 
 
 async def check_an_unknown_lease_is_lost(world: World) -> None:
-    """An id that was never granted is treated as one that has gone."""
+    """An id that was never granted is treated like an expired lease."""
     unknown = LeaseId(0x7EAD_BEEF)
     await raises(LeaseLost, world.registry.keep_alive(unknown))
     await raises(LeaseLost, world.registry.revoke(unknown))
     await raises(LeaseLost, world.registry.put(world.prefix + "k", b"", unknown))
 
 
-async def check_a_lease_runs_out(world: World) -> None:
-    """Not renewed, it holds its keys for its ttl and not much longer; they go in one revision, and it is lost."""
+async def check_lease_expires(world: World) -> None:
+    """Without renewal, a lease keeps its keys for its ttl and not much longer. They are deleted in one revision."""
     lease = await world.registry.grant(2)
     for name in ("a", "b"):
         await world.registry.put(world.prefix + name, b"", lease.id)
@@ -89,7 +89,7 @@ async def check_a_lease_runs_out(world: World) -> None:
 
 
 async def check_renewals_keep_a_lease(world: World) -> None:
-    """Renewed, it outlives three of its ttls; left alone then, it runs out. Each renewal says the ttl granted anew."""
+    """A renewed lease outlives three ttls, and expires once renewals stop. Each renewal returns the granted ttl."""
     lease = await world.registry.grant(2)
     await world.registry.put(world.prefix + "k", b"", lease.id)
     for _ in range(9):
@@ -100,7 +100,7 @@ async def check_renewals_keep_a_lease(world: World) -> None:
 
 
 async def check_a_lease_outlives_its_keys(world: World) -> None:
-    """Deleting the last key by hand leaves the lease; it can be used for another."""
+    """A lease remains usable after its last key is deleted."""
     lease = await world.registry.grant(60)
     key = world.prefix + "k"
     await world.registry.put(key, b"", lease.id)
@@ -112,7 +112,7 @@ async def check_a_lease_outlives_its_keys(world: World) -> None:
 
 
 async def _items(world: World, after: Revision, count: int) -> list[tuple[WatchEvent, ...]]:
-    """The items that a new watch gives until it has given `count` changes."""
+    """Start a watch and return its items until they contain `count` changes."""
     watch = world.registry.watch(world.prefix, after)
     items: list[tuple[WatchEvent, ...]] = []
     while sum(map(len, items)) < count:

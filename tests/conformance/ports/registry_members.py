@@ -1,8 +1,8 @@
-"""What every registry adapter must do when members of the registry fail, in checks that use nothing but the port.
+"""Conformance checks for registry adapters when members of the registry fail.
 
-Run each of `MEMBER_CHECKS` against a `MembersWorld` of three members that are all well; a check leaves them so. They
-wait by `world.sleep` only. Times are those that users are promised: a member that is dead or silent costs a part of a
-call, and never a lease.
+Run each of `MEMBER_CHECKS` against a `MembersWorld` with three healthy members; each check leaves them healthy. The
+checks wait only through `world.sleep`. The time limits are the ones promised to users: a dead or silent member costs
+part of a call's timeout, and never a lease.
 """
 
 from __future__ import annotations
@@ -16,11 +16,11 @@ from palm.ports.registry import Compare, LeaseId, Put, Registry, Revision, Watch
 
 TTL_S = 4
 ELECTION_S = 4.0
-"""Etcd's members wait 1 to 2 s for a leader, and may vote twice."""
+"""etcd's members wait 1 to 2 s for a leader, and may need two rounds of voting."""
 
 
 class MembersWorld(Protocol):
-    """Three members. `prefix` ends with `/`, is this check's own, and begins empty."""
+    """A registry with three members. `prefix` ends with `/`, is private to the check, and starts empty."""
 
     @property
     def registry(self) -> Registry: ...
@@ -30,28 +30,28 @@ class MembersWorld(Protocol):
 
     @property
     def call_s(self) -> float:
-        """How long a call of `registry` may take."""
+        """The timeout of a call to `registry`."""
         ...
 
     @property
     def late_s(self) -> float:
-        """By how much a busy machine may be late; 0 where time is simulated."""
+        """The allowance for delays on a busy machine, or 0 in simulated time."""
         ...
 
     def now(self) -> float:
-        """Seconds, of whatever clock `sleep` uses."""
+        """Return the time in seconds, on the clock that `sleep` uses."""
         ...
 
     async def sleep(self, seconds: float) -> None: ...
 
     async def leader(self) -> int:
-        """The number of the member that leads."""
+        """Return the index of the leading member."""
         ...
 
     async def kill(self, member: int) -> None: ...
 
     async def restart(self, member: int) -> None:
-        """Start one that was killed, on its data, and wait until it serves."""
+        """Restart a killed member with its data, and wait until it serves."""
         ...
 
     async def freeze(self, member: int) -> None: ...
@@ -59,16 +59,17 @@ class MembersWorld(Protocol):
     async def thaw(self, member: int) -> None: ...
 
     async def compact(self, revision: Revision) -> None:
-        """Drop all history below `revision`, by a member that is well."""
+        """Drop all history below `revision`, through a healthy member."""
         ...
 
 
 MemberCheck = Callable[[MembersWorld], Awaitable[None]]
 
 
-async def check_a_dead_member_is_left_and_taken_again(world: MembersWorld) -> None:
-    """Each member in turn is killed: calls go on within an election, a watch misses nothing, and when two have been
-    dead before the third is, they are asked as if nothing had been."""
+async def check_client_leaves_a_dead_member_and_reuses_it_later(world: MembersWorld) -> None:
+    """Each member is killed in turn. Calls recover within an election, a watch misses nothing, and restarted members
+    are used again.
+    """
     lease = await world.registry.grant(TTL_S)
     watch, revisions = await _watched(world)
     for member in range(3):
@@ -80,9 +81,10 @@ async def check_a_dead_member_is_left_and_taken_again(world: MembersWorld) -> No
     await world.registry.revoke(lease.id)
 
 
-async def check_a_frozen_leader_is_left(world: MembersWorld) -> None:
-    """Connections to it stand, and nothing comes: calls go on elsewhere, a watch sees what is written there while it is
-    frozen, and the lease is kept."""
+async def check_client_leaves_a_frozen_leader(world: MembersWorld) -> None:
+    """The leader's connections stay open but silent. Calls and watches move to another member, and the lease
+    survives.
+    """
     lease = await world.registry.grant(TTL_S)
     watch, revisions = await _watched(world)
     member = await world.leader()
@@ -98,9 +100,8 @@ async def check_a_frozen_leader_is_left(world: MembersWorld) -> None:
     await world.registry.revoke(lease.id)
 
 
-async def check_leases_begin_anew_with_a_leader(world: MembersWorld) -> None:
-    """A lease that nobody renews, most of it gone when the leader dies, lasts its whole time again under the next one;
-    then it ends."""
+async def check_leases_restart_under_a_new_leader(world: MembersWorld) -> None:
+    """A nearly expired lease gets its full ttl again when the leader dies, and then expires."""
     lease = await world.registry.grant(TTL_S)
     await world.registry.put(world.prefix + "k", b"", lease.id)
     granted_at = world.now()
@@ -119,8 +120,9 @@ async def check_leases_begin_anew_with_a_leader(world: MembersWorld) -> None:
 
 
 async def check_without_quorum_nothing_is_decided(world: MembersWorld) -> None:
-    """Two of three are dead for longer than a lease: every call ends within its time with an error that says so, no
-    lease ends, and a watch goes on where it was when they are back."""
+    """Two of three members are dead for longer than a ttl. Every call fails within its timeout, no lease expires, and a
+    watch resumes when they return.
+    """
     lease = await world.registry.grant(7)  # the three calls below take longer
     await world.registry.put(world.prefix + "leased", b"", lease.id)
     watch, revisions = await _watched(world)
@@ -142,16 +144,17 @@ async def check_without_quorum_nothing_is_decided(world: MembersWorld) -> None:
             await world.restart(member)
     names = [record.key.removeprefix(world.prefix) for record in (await world.registry.get(world.prefix)).records]
     assert "leased" in names, "a lease ended while nobody led"
-    # What was asked for without a quorum may have been kept, and done since: a put is not taken back.
+    # A put that was attempted without a quorum may have been queued and applied since.
     revisions.append(await _put(world, b"last"))
     await _saw(watch, revisions)
 
 
-async def check_an_unanswered_transaction_is_told_as_such(world: MembersWorld) -> None:
-    """The leader is frozen as it is asked: what comes back is the answer, or `Indefinite` where it may have been
-    applied; and what is there afterwards agrees with what was said."""
+async def check_unanswered_transaction_is_indefinite(world: MembersWorld) -> None:
+    """The leader freezes during the request. The caller gets a response or `Indefinite`, and the stored data is
+    consistent with it.
+    """
     key = world.prefix + "k"
-    await world.registry.get(world.prefix)  # so that there is a connection
+    await world.registry.get(world.prefix)  # establish a connection first
     member = await world.leader()
     await world.freeze(member)
     try:
@@ -169,8 +172,9 @@ async def check_an_unanswered_transaction_is_told_as_such(world: MembersWorld) -
 
 
 async def check_a_slow_watch_over_a_compaction_has_no_gap(world: MembersWorld) -> None:
-    """While a member is frozen history is made and compacted: a watch hands on all of it, or says `Compacted`; and then
-    the listing has what it needs to go on."""
+    """History is written and compacted while a member is frozen. A watch delivers all of it, or raises `Compacted` and
+    can restart from a listing.
+    """
     watch, revisions = await _watched(world)
     member = await world.leader()
     await world.freeze(member)
@@ -196,14 +200,14 @@ async def check_a_slow_watch_over_a_compaction_has_no_gap(world: MembersWorld) -
 MEMBER_CHECKS: tuple[MemberCheck, ...] = tuple(
     check for name, check in list(globals().items()) if name.startswith("check_")
 )
-"""All of the above, in their order."""
+"""All checks, in definition order."""
 
 
 # -- helpers -----------------------------------------------------------------------------------------------------------
 
 
 async def _watched(world: MembersWorld) -> tuple[Watch, list[Revision]]:
-    """A watch that has begun, and the revisions it is to hand on from now on."""
+    """Return a started watch, and an empty list for the revisions that it should deliver."""
     first = await _put(world, b"")
     watch = world.registry.watch(world.prefix, Revision(first - 1))
     assert (await _next(watch, until=first))[0] == first
@@ -211,7 +215,7 @@ async def _watched(world: MembersWorld) -> tuple[Watch, list[Revision]]:
 
 
 async def _put(world: MembersWorld, value: bytes) -> Revision:
-    """A write that is tried for as long as an election and a call may take. It may be applied more than once."""
+    """Put a value, retrying for the duration of an election and a call. It may be applied more than once."""
     since = world.now()
     while True:
         try:
@@ -221,7 +225,9 @@ async def _put(world: MembersWorld, value: bytes) -> Revision:
 
 
 async def _serves(world: MembersWorld, lease: LeaseId, revisions: list[Revision]) -> None:
-    """A renewal is answered while the lease is good, each try within a quarter of it; then a write and its read are."""
+    """Check that a renewal succeeds before the lease expires, each attempt within a quarter of the ttl, and then a
+    write and a read.
+    """
     since = world.now()
     while True:
         began = world.now()
@@ -241,7 +247,7 @@ async def _serves(world: MembersWorld, lease: LeaseId, revisions: list[Revision]
 
 
 async def _saw(watch: Watch, revisions: list[Revision], *, close: bool = True) -> None:
-    """Every revision once and in order. They are taken from the list."""
+    """Check that the watch delivers `revisions` once and in order, and clear the list."""
     _nothing_is_missed(await _next(watch, until=revisions[-1]), revisions)
     revisions.clear()
     if close:
@@ -249,13 +255,13 @@ async def _saw(watch: Watch, revisions: list[Revision], *, close: bool = True) -
 
 
 def _nothing_is_missed(seen: list[Revision], revisions: list[Revision]) -> None:
-    """All of them came, once and in order; a put that was repeated has made others beside them."""
+    """Check that all revisions were seen once and in order. A retried put may have added others."""
     assert set(revisions) <= set(seen), f"{sorted(set(revisions) - set(seen))} did not come: {seen}"
     assert all(one < other for one, other in pairwise(seen)), f"doubled or out of order: {seen}"
 
 
 async def _next(watch: Watch, until: int) -> list[Revision]:
-    """The revisions that the watch hands on next, `until` the last of them."""
+    """Return the watch's next revisions, up to `until`."""
     seen: list[Revision] = []
     while not seen or seen[-1] < until:
         seen += [change.record.mod_revision for change in await anext(aiter(watch))]

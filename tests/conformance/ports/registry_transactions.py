@@ -1,4 +1,4 @@
-"""What a registry does with transactions: a part of `tests.conformance.ports.registry`."""
+"""Checks of transactions; part of `tests.conformance.ports.registry`."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ OPERATIONS_MAX = 128  # etcd's --max-txn-ops
 
 
 async def check_transactions_create_only_once(world: World) -> None:
-    """`version = 0` holds while there is no key: of two that create, the second runs its other branch."""
+    """`version = 0` holds only while the key is missing, so a second creator runs its else branch."""
     key = world.prefix + "k"
     absent = Compare(key=key, target="version", value=0)
     first = await world.registry.transact([absent], [Put(key=key, value=b"first")], [Get(key=key)])
@@ -25,7 +25,7 @@ async def check_transactions_create_only_once(world: World) -> None:
 
 
 async def check_transactions_compare_every_target(world: World) -> None:
-    """Each target under each operator, against a value below, at and above what is there."""
+    """Each target is compared with each operator against a lower, an equal and a higher value."""
     key = world.prefix + "k"
     lease = await world.registry.grant(60)
     await world.registry.put(key, b"1", lease.id)
@@ -46,7 +46,7 @@ async def check_transactions_compare_every_target(world: World) -> None:
 
 
 async def check_transactions_compare_a_missing_key(world: World) -> None:
-    """Its numbers are all 0; of its value nothing is true, not even that it differs."""
+    """A missing key's numeric fields are 0, and every comparison of its value is false, even "not equal"."""
     key = world.prefix + "none"
     targets: tuple[Literal["version", "create", "mod", "lease"], ...] = ("version", "create", "mod", "lease")
     for target in targets:
@@ -59,7 +59,7 @@ async def check_transactions_compare_a_missing_key(world: World) -> None:
 
 
 async def check_transactions_need_all_their_guards(world: World) -> None:
-    """One guard that fails among those that hold runs the other branch; no guard at all runs the first."""
+    """A single failing guard selects the else branch, and an empty list of guards succeeds."""
     key = world.prefix + "k"
     await world.registry.put(key, b"")
     holds = Compare(key=key, target="version", value=1)
@@ -70,7 +70,7 @@ async def check_transactions_need_all_their_guards(world: World) -> None:
 
 
 async def check_transactions_write_at_one_revision(world: World) -> None:
-    """All writes of a branch bear the revision that is returned."""
+    """All writes of a branch have the returned revision."""
     await world.registry.put(world.prefix + "old", b"")
     done = await world.registry.transact(
         [],
@@ -89,7 +89,7 @@ async def check_transactions_write_at_one_revision(world: World) -> None:
 
 
 async def check_transactions_run_in_order(world: World) -> None:
-    """A `Get` sees what stands before it in its own transaction; a `Delete` of nothing counts 0."""
+    """A `Get` sees earlier operations of its transaction, and a `Delete` of a missing key returns 0."""
     key = world.prefix + "k"
     operations: list[Operation] = [
         Get(key=key),
@@ -104,7 +104,7 @@ async def check_transactions_run_in_order(world: World) -> None:
 
 
 async def check_transactions_that_only_read_make_no_revision(world: World) -> None:
-    """Their revision is that of the store."""
+    """A read-only transaction returns the store's current revision."""
     revision = await world.registry.put(world.prefix + "k", b"")
     done = await world.registry.transact([], [Get(key=world.prefix, prefix=True)])
     assert done.revision == revision
@@ -122,7 +122,7 @@ async def check_transactions_refuse_one_key_twice(world: World) -> None:
 
 
 async def check_transactions_hold_128_operations(world: World) -> None:
-    """128 are taken, 129 are refused whole."""
+    """A transaction with 129 operations is rejected entirely."""
     operations = [Put(key=f"{world.prefix}{number:03}", value=b"") for number in range(OPERATIONS_MAX + 1)]
     await raises(RegistryRefused, world.registry.transact([], operations))
     assert await listed(world) == []
@@ -132,7 +132,7 @@ async def check_transactions_hold_128_operations(world: World) -> None:
 
 
 async def check_transactions_refuse_a_lost_lease_whole(world: World) -> None:
-    """A put under an unknown lease raises `LeaseLost`, and the writes beside it do not happen."""
+    """A put under an unknown lease raises `LeaseLost`, and the transaction's other writes are not applied."""
     lease = await gone_lease(world)
     operations = [Put(key=world.prefix + "a", value=b""), Put(key=world.prefix + "b", value=b"", lease=lease)]
     await raises(LeaseLost, world.registry.transact([], operations))
@@ -140,7 +140,7 @@ async def check_transactions_refuse_a_lost_lease_whole(world: World) -> None:
 
 
 async def _compares(world: World, guard: Compare, actual_is: str) -> None:
-    """`guard` under each operator, where the actual value stands in relation `actual_is` to the guard's."""
+    """Check `guard` with each operator, given that `actual_is` relates the actual value to the guard's value."""
     truth = {"=": actual_is == "=", "!=": actual_is != "=", ">": actual_is == ">", "<": actual_is == "<"}
     operators: tuple[Literal["=", "!=", ">", "<"], ...] = ("=", "!=", ">", "<")
     for operator in operators:

@@ -1,7 +1,7 @@
-"""What every registry adapter must do about users, passwords and tokens, in checks that use nothing but the port.
+"""Conformance checks of users, passwords and tokens for registry adapters.
 
-The registry of a `UsersWorld` knows the user `palm` with the password `secret`, who may use keys under `/palm/`, and
-forgets a token that nobody has used for `token_s`.
+The registry of a `UsersWorld` has a user `palm` with the password `secret` and access to keys under `/palm/`. A token
+expires after `token_s` without use.
 """
 
 from __future__ import annotations
@@ -13,11 +13,11 @@ from palm.errors import AuthRefused, RegistryError
 from palm.ports.registry import Compare, Put, Registry, Revision, Watch
 
 AT_ONCE_S = 3.0
-"""A refusal is definite, and no reason to try for long."""
+"""A refusal is definite, so it must not be retried for long."""
 
 
 class UsersWorld(Protocol):
-    """`prefix` is under `/palm/`, ends with `/`, and begins empty."""
+    """A registry with authentication. `prefix` is under `/palm/`, ends with `/`, and starts empty."""
 
     @property
     def prefix(self) -> str: ...
@@ -27,15 +27,15 @@ class UsersWorld(Protocol):
 
     @property
     def late_s(self) -> float:
-        """By how much a busy machine may be late; 0 where time is simulated."""
+        """The allowance for delays on a busy machine, or 0 in simulated time."""
         ...
 
     def registry(self, user: str, password: str) -> Registry:
-        """A client of its own, closed by the world. No user: it shows nothing."""
+        """Return a new client, which the world closes. With an empty user, it sends no credentials."""
         ...
 
     async def set_password(self, password: str) -> None:
-        """Of the user `palm`, by somebody who may."""
+        """Change the password of the user `palm`, as an administrator."""
         ...
 
     def now(self) -> float: ...
@@ -46,8 +46,8 @@ class UsersWorld(Protocol):
 UserCheck = Callable[[UsersWorld], Awaitable[None]]
 
 
-async def check_the_right_password_serves(world: UsersWorld) -> None:
-    """Leases, writes, reads, transactions and watches, under the role's prefix."""
+async def check_right_password_grants_access(world: UsersWorld) -> None:
+    """Leases, writes, reads, transactions and watches all work under the role's prefix."""
     registry = world.registry("palm", "secret")
     lease = await registry.grant(30)
     key = world.prefix + "k"
@@ -61,13 +61,12 @@ async def check_the_right_password_serves(world: UsersWorld) -> None:
 
 
 async def check_a_wrong_password_is_refused(world: UsersWorld) -> None:
-    """Every call and watch is `AuthRefused`, at once, and nobody is shown the password."""
+    """Every call and watch raises `AuthRefused` at once, and the error does not contain the password."""
     await _refused(world, world.registry("palm", "wrong-password"), world.prefix, lease_too=True)
     await _refused(world, world.registry("nobody", "wrong-password"), world.prefix, lease_too=True)
 
 
-async def check_who_shows_nothing_is_refused(world: UsersWorld) -> None:
-    """The same without a user."""
+async def check_missing_credentials_are_refused(world: UsersWorld) -> None:
     await _refused(world, world.registry("", ""), world.prefix, lease_too=False)
 
 
@@ -79,15 +78,15 @@ async def check_a_renewal_needs_no_password(world: UsersWorld) -> None:
 
 
 async def check_keys_of_others_are_refused(world: UsersWorld) -> None:
-    """What is not under the role's prefix is not this user's, nor is a prefix that only begins like it."""
+    """Keys outside the role's prefix are refused, including those with a similar prefix."""
     registry = world.registry("palm", "secret")
     for prefix in ("/other/", "/pal", "/"):
         await _refused(world, registry, prefix, lease_too=False)
     assert (await registry.get(world.prefix)).records == ()
 
 
-async def check_a_token_that_is_forgotten_is_replaced_unseen(world: UsersWorld) -> None:
-    """Idle for longer than a token lives: the next call works, whatever it is, and so does a watch."""
+async def check_expired_token_is_replaced_transparently(world: UsersWorld) -> None:
+    """Every kind of call, and a watch, works after the token has expired."""
     registry = world.registry("palm", "secret")
     key = world.prefix + "k"
     lease = await registry.grant(60)
@@ -105,9 +104,10 @@ async def check_a_token_that_is_forgotten_is_replaced_unseen(world: UsersWorld) 
     await registry.revoke(lease.id)
 
 
-async def check_a_changed_password_ends_what_was_trusted(world: UsersWorld) -> None:
-    """Who was served is refused from then on, for calls and new watches, and a new client too; once the password is
-    what it was a new client is served."""
+async def check_password_change_revokes_access(world: UsersWorld) -> None:
+    """Calls and new watches are refused for both existing and new clients. A new client works once the password is
+    restored.
+    """
     registry = world.registry("palm", "secret")
     await registry.put(world.prefix + "k", b"1")
     await world.set_password("another")
@@ -124,14 +124,14 @@ async def check_a_changed_password_ends_what_was_trusted(world: UsersWorld) -> N
 USER_CHECKS: tuple[UserCheck, ...] = tuple(
     check for name, check in list(globals().items()) if name.startswith("check_")
 )
-"""All of the above, in their order."""
+"""All checks, in definition order."""
 
 
 # -- helpers -----------------------------------------------------------------------------------------------------------
 
 
 async def _first(watch: Watch, count: int) -> list[Revision]:
-    """The revisions of the first `count` changes; then it is closed."""
+    """Return the revisions of the first `count` changes, and close the watch."""
     seen: list[Revision] = []
     while len(seen) < count:
         seen += [change.record.mod_revision for change in await anext(aiter(watch))]
@@ -140,7 +140,7 @@ async def _first(watch: Watch, count: int) -> list[Revision]:
 
 
 async def _refused(world: UsersWorld, registry: Registry, prefix: str, *, lease_too: bool) -> None:
-    """Every kind of request; `lease_too`: also one that is about no key."""
+    """Check that every kind of request is refused. `lease_too` includes lease requests, which name no key."""
     key = prefix + "k"
     calls: list[Callable[[], Awaitable[object]]] = [
         lambda: registry.put(key, b""),

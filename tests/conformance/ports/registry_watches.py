@@ -1,4 +1,4 @@
-"""What a registry shows to watches, also over a compaction: a part of `tests.conformance.ports.registry`."""
+"""Checks of watches and compaction; part of `tests.conformance.ports.registry`."""
 
 from __future__ import annotations
 
@@ -7,8 +7,8 @@ from palm.ports.registry import ChangeKind, Put, Record, Revision, Watch, WatchE
 from tests.conformance.ports.registry_world import World, called, put_many, raises
 
 
-async def check_a_watch_shows_what_happens(world: World) -> None:
-    """Puts and deletes come as they are made, with the records as they then were."""
+async def check_watch_delivers_puts_and_deletes(world: World) -> None:
+    """Each change carries the record as it was at that revision."""
     key = world.prefix + "k"
     after = (await world.registry.get(world.prefix)).revision
     watch = world.registry.watch(world.prefix, after)
@@ -25,7 +25,7 @@ async def check_a_watch_shows_what_happens(world: World) -> None:
 
 
 async def check_a_watch_begins_in_the_past(world: World) -> None:
-    """All changes above `after` come, that at `after` does not, and what is overwritten or deleted since comes too."""
+    """The watch delivers every change above `after`, including values that have since been overwritten or deleted."""
     key = world.prefix + "k"
     revisions = [await world.registry.put(key, str(number).encode()) for number in range(4)]
     await world.registry.delete(key)
@@ -41,7 +41,7 @@ async def check_a_watch_begins_in_the_past(world: World) -> None:
 
 
 async def check_a_watch_sees_its_prefix_only(world: World) -> None:
-    """Neighbours do not show, before or after."""
+    """Keys that sort just before or after the prefix are not delivered."""
     after = (await world.registry.get(world.prefix)).revision
     for name in ("a/1", "a", "ab", "a0", "A/1", "a/2"):
         await world.registry.put(world.prefix + name, b"")
@@ -55,7 +55,7 @@ async def check_a_watch_sees_its_prefix_only(world: World) -> None:
 
 
 async def check_a_watch_gives_whole_revisions(world: World) -> None:
-    """What one transaction wrote is never spread over two items; nor does an item lack a part of a revision."""
+    """The changes of one revision are never split across items."""
     after = (await world.registry.get(world.prefix)).revision
     watch = world.registry.watch(world.prefix, after)
     for turn in range(20):
@@ -71,7 +71,7 @@ async def check_a_watch_gives_whole_revisions(world: World) -> None:
 
 
 async def check_large_revisions_stay_whole(world: World) -> None:
-    """Revisions of a megabyte each, which etcd sends in fragments when it catches up, come whole and in order."""
+    """Revisions of a megabyte, which etcd fragments while catching up, arrive whole and in order."""
     after = (await world.registry.get(world.prefix)).revision
     for turn in range(6):
         value = bytes([turn]) * 100_000
@@ -87,7 +87,7 @@ async def check_large_revisions_stay_whole(world: World) -> None:
 
 
 async def check_a_watch_misses_nothing_of_many(world: World) -> None:
-    """3,000 changes, made while the watch is read only now and then, come once each and in order."""
+    """3,000 changes arrive once and in order, although the watch is read only occasionally."""
     after = (await world.registry.get(world.prefix)).revision
     watch = world.registry.watch(world.prefix, after)
     await world.registry.put(world.prefix + "begin", b"")
@@ -98,8 +98,8 @@ async def check_a_watch_misses_nothing_of_many(world: World) -> None:
     assert [(change.record.key, change.record.mod_revision) for change in changes] == written
 
 
-async def check_a_watch_goes_on_where_another_ended(world: World) -> None:
-    """A new watch after the last revision delivered repeats nothing and skips nothing."""
+async def check_new_watch_resumes_where_another_ended(world: World) -> None:
+    """A watch that starts after the last delivered revision repeats and skips nothing."""
     after = (await world.registry.get(world.prefix)).revision
     keys = [f"{world.prefix}{number}" for number in range(10)]
     for key in keys:
@@ -115,7 +115,7 @@ async def check_a_watch_goes_on_where_another_ended(world: World) -> None:
 
 
 async def check_watches_do_not_disturb_each_other(world: World) -> None:
-    """Two of one prefix both see all; closing one leaves the other."""
+    """Two watches on one prefix both see every change, and closing one does not affect the other."""
     after = (await world.registry.get(world.prefix)).revision
     one, two = world.registry.watch(world.prefix, after), world.registry.watch(world.prefix, after)
     await world.registry.put(world.prefix + "k", b"1")
@@ -127,7 +127,7 @@ async def check_watches_do_not_disturb_each_other(world: World) -> None:
 
 
 async def check_a_watch_closes(world: World) -> None:
-    """Closed, its iteration ends; closing it twice, or before it was read, is harmless."""
+    """Closing a watch ends its iteration. Closing it twice, or before reading it, is harmless."""
     watch = world.registry.watch(world.prefix, Revision(0))
     await world.registry.put(world.prefix + "k", b"")
     await _changes(watch, 1)
@@ -139,8 +139,7 @@ async def check_a_watch_closes(world: World) -> None:
     assert [item async for item in unread] == []
 
 
-async def check_a_quiet_watch_stays(world: World) -> None:
-    """After a while in which nothing happened it shows the next change."""
+async def check_idle_watch_stays_open(world: World) -> None:
     after = (await world.registry.get(world.prefix)).revision
     watch = world.registry.watch(world.prefix, after)
     first = await world.registry.put(world.prefix + "k", b"1")
@@ -151,8 +150,8 @@ async def check_a_quiet_watch_stays(world: World) -> None:
     await watch.aclose()
 
 
-async def check_a_compacted_place_is_told(world: World) -> None:
-    """A watch from before the compaction raises `Compacted` with its revision; list, and watch from there."""
+async def check_watch_before_the_compaction_raises_compacted(world: World) -> None:
+    """The error carries the compaction revision, and a watch from a new listing works."""
     key = world.prefix + "k"
     first = await world.registry.put(key, b"1")
     for number in range(5):
@@ -174,7 +173,7 @@ async def check_a_compacted_place_is_told(world: World) -> None:
 
 
 async def check_a_watch_may_begin_at_the_compaction(world: World) -> None:
-    """The compacted revision itself is still there."""
+    """The compaction revision itself is still available."""
     key = world.prefix + "k"
     before = await world.registry.put(key, b"1")
     at = await world.registry.put(key, b"2")
@@ -185,8 +184,8 @@ async def check_a_watch_may_begin_at_the_compaction(world: World) -> None:
     await watch.aclose()
 
 
-async def check_compaction_leaves_the_up_to_date_alone(world: World) -> None:
-    """A watch that has seen all goes on; listings and versions are as they were."""
+async def check_compaction_does_not_affect_a_current_watch(world: World) -> None:
+    """Listings and versions are also unchanged."""
     key = world.prefix + "k"
     after = (await world.registry.get(world.prefix)).revision
     watch = world.registry.watch(world.prefix, after)
@@ -203,7 +202,7 @@ async def check_compaction_leaves_the_up_to_date_alone(world: World) -> None:
 
 
 async def _changes(watch: Watch, count: int) -> list[WatchEvent]:
-    """The next `count` changes, in as many items as they come; an item must not hold more than were asked for."""
+    """Return the next `count` changes, and fail if the items contain more."""
     changes: list[WatchEvent] = []
     while len(changes) < count:
         changes += await anext(aiter(watch))

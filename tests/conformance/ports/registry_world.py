@@ -1,4 +1,4 @@
-"""Where the checks of the registry port run, and how they speak of it."""
+"""The environment and helpers for the registry port's checks."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from palm.ports.registry import LeaseId, Put, Record, Registry, Revision
 
 
 class World(Protocol):
-    """Where the checks run. `prefix` ends with `/`, is this check's own, and begins empty."""
+    """The environment of a check. `prefix` ends with `/`, is private to the check, and starts empty."""
 
     @property
     def registry(self) -> Registry: ...
@@ -29,19 +29,19 @@ Check = Callable[[World], Awaitable[None]]
 
 
 async def only(world: World) -> Record:
-    """The one record that there is."""
+    """Return the only record under the world's prefix."""
     (record,) = (await world.registry.get(world.prefix)).records
     return record
 
 
 async def listed(world: World, under: str = "") -> list[str]:
-    """The keys below the world's own prefix, and without it, in the order in which they come."""
+    """Return the keys under the world's prefix in listing order, with the prefix removed."""
     listing = await world.registry.get(world.prefix + under)
     return [record.key.removeprefix(world.prefix) for record in listing.records]
 
 
 async def put_many(world: World, names: list[str]) -> list[tuple[str, Revision]]:
-    """Put them, a hundred in each revision; the keys and their revisions."""
+    """Put the keys, a hundred per revision, and return them with their revisions."""
     written: list[tuple[str, Revision]] = []
     for at in range(0, len(names), 100):
         puts = [Put(key=world.prefix + name, value=b"") for name in names[at : at + 100]]
@@ -51,19 +51,19 @@ async def put_many(world: World, names: list[str]) -> list[tuple[str, Revision]]
 
 
 async def gone_lease(world: World) -> LeaseId:
-    """One that was revoked a moment ago."""
+    """Return the id of a lease that has just been revoked."""
     lease = await world.registry.grant(60)
     await world.registry.revoke(lease.id)
     return lease.id
 
 
 async def called(call: Callable[..., Awaitable[object]]) -> object:
-    """So that what `call` raises before there is anything to await counts too."""
+    """Wrap `call` so that an exception raised before its first await is also caught."""
     return await call()
 
 
 async def raises(expected: type[Exception], call: Awaitable[object]) -> Exception:
-    """The error, which must be of that class; of the registry's errors exactly that one."""
+    """Return the error that `call` raises. Registry errors must be of exactly the expected class."""
     try:
         outcome = await call
     except expected as error:

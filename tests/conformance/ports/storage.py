@@ -1,5 +1,6 @@
-"""What every storage adapter must do: checks that run on LMDB and on the simulated disk. The prose is in
-`palm.ports.storage`."""
+"""Conformance checks for storage adapters, run on LMDB and the simulated disk. `palm.ports.storage` is the
+specification.
+"""
 
 from __future__ import annotations
 
@@ -9,42 +10,41 @@ from palm.ports.storage import PIECE_BYTES, PIECE_RECORDS, Changes, Storage
 
 
 class World(Protocol):
-    """What a check has: a disk, and a way to fill it."""
+    """The environment of a check: a disk that can be made full."""
 
     def open(self) -> Storage:
-        """A storage on the disk, as a new process would open it."""
+        """Open a storage on the disk, as a new process would."""
         ...
 
     async def commit(self, storage: Storage, changes: Changes) -> str:
-        """Commit, and wait for what `done` was told."""
+        """Commit, and return the value passed to `done`."""
         ...
 
     def fill(self, full: bool) -> int:
-        """Let the disk be full from now on, or not; how many bytes are then too many for one commit."""
+        """Make the disk full or not, and return a commit size in bytes that then does not fit."""
         ...
 
     def crash(self, storage: Storage) -> None:
-        """End the process that has it open, without a word."""
+        """Simulate a crash of the process that has the storage open."""
         ...
 
 
 async def read(storage: Storage) -> list[tuple[bytes, bytes]]:
-    """All that it holds."""
+    """Return all stored records."""
     return [record async for piece in storage.load() for record in piece]
 
 
 Check = Callable[[World], Awaitable[None]]
 
 
-async def check_a_new_one_is_empty(world: World) -> None:
-    """Nothing is in it."""
+async def check_new_storage_is_empty(world: World) -> None:
     storage = world.open()
     assert await read(storage) == []
     await storage.aclose()
 
 
-async def check_what_was_committed_is_there_in_order_of_keys(world: World) -> None:
-    """For the next one that opens it, deletes included; keys and values are any bytes."""
+async def check_commits_survive_reopening_in_key_order(world: World) -> None:
+    """Deletes persist too, and keys and values can be any bytes."""
     storage = world.open()
     await read(storage)
     long = b"\xff" * 511
@@ -57,7 +57,7 @@ async def check_what_was_committed_is_there_in_order_of_keys(world: World) -> No
 
 
 async def check_a_large_value_comes_back_whole(world: World) -> None:
-    """Sixteen mebibytes, as a store may hold."""
+    """The value has 16 MiB, which a store allows."""
     storage = world.open()
     await read(storage)
     value = bytes(range(256)) * (1 << 16)
@@ -68,9 +68,10 @@ async def check_a_large_value_comes_back_whole(world: World) -> None:
     await again.aclose()
 
 
-async def check_much_comes_in_pieces(world: World) -> None:
-    """So that nobody holds all of it twice: none is much larger than a mebibyte, or of more records than one turn of a
-    host can read."""
+async def check_large_data_is_loaded_in_pieces(world: World) -> None:
+    """This avoids holding all data twice. A piece has about a mebibyte at most, and no more records than a host can
+    read in one turn.
+    """
     storage = world.open()
     await read(storage)
     small = [(b"%06d" % n, b"") for n in range(2 * PIECE_RECORDS + 1)]
@@ -86,12 +87,12 @@ async def check_much_comes_in_pieces(world: World) -> None:
 
 
 async def check_commits_are_done_in_order(world: World) -> None:
-    """The last one given is what is there, and each is told of once."""
+    """The last commit wins, and each callback is called once."""
     storage = world.open()
     await read(storage)
     told: list[int] = []
     for number in range(20):
-        storage.commit([(b"k", b"%d" % number)], lambda error, number=number: told.append(number))  # type: ignore[misc]  # mypy sees no default in a lambda
+        storage.commit([(b"k", b"%d" % number)], lambda error, number=number: told.append(number))  # type: ignore[misc] mypy cannot infer a lambda with a default
     assert await world.commit(storage, []) == ""
     assert told == list(range(20))
     await storage.aclose()
@@ -100,8 +101,7 @@ async def check_commits_are_done_in_order(world: World) -> None:
     await again.aclose()
 
 
-async def check_what_was_confirmed_outlives_a_crash(world: World) -> None:
-    """Also when nobody said goodbye."""
+async def check_confirmed_commits_survive_a_crash(world: World) -> None:
     storage = world.open()
     await read(storage)
     assert await world.commit(storage, [(b"a", b"1"), (b"b", b"1")]) == ""
@@ -111,8 +111,8 @@ async def check_what_was_confirmed_outlives_a_crash(world: World) -> None:
     await again.aclose()
 
 
-async def check_a_full_disk_takes_nothing_of_a_batch(world: World) -> None:
-    """It says so in words with a way out; what was there stays, and once there is room it goes on."""
+async def check_full_disk_rejects_the_whole_batch(world: World) -> None:
+    """The error suggests a fix, old data remains, and commits work again once there is space."""
     storage = world.open()
     await read(storage)
     assert await world.commit(storage, [(b"a", b"1")]) == ""
@@ -128,11 +128,11 @@ async def check_a_full_disk_takes_nothing_of_a_batch(world: World) -> None:
 
 
 CHECKS: list[Check] = [
-    check_a_new_one_is_empty,
-    check_what_was_committed_is_there_in_order_of_keys,
+    check_new_storage_is_empty,
+    check_commits_survive_reopening_in_key_order,
     check_a_large_value_comes_back_whole,
-    check_much_comes_in_pieces,
+    check_large_data_is_loaded_in_pieces,
     check_commits_are_done_in_order,
-    check_what_was_confirmed_outlives_a_crash,
-    check_a_full_disk_takes_nothing_of_a_batch,
+    check_confirmed_commits_survive_a_crash,
+    check_full_disk_rejects_the_whole_batch,
 ]

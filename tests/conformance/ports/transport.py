@@ -1,8 +1,8 @@
-"""What every `palm.ports.transport.Transport` must do: plain async checks that know neither sockets nor a simulator.
+"""The conformance suite for `palm.ports.transport.Transport`, independent of sockets and the simulator.
 
-A check takes a `World`, awaits nothing but the world and `Transport.aclose`, and fails by AssertionError. The same
-list, `CHECKS`, runs on the real network and on the simulated one (in simulated time); what cannot pass one of them is
-not an adapter of the port. Between the members of a fresh world the network is quick (a few ms) and loses nothing.
+A check takes a `World`, awaits only the world and `Transport.aclose`, and fails with AssertionError. `CHECKS` runs on
+both the real and the simulated network, and every adapter must pass all of them. In a fresh world, the network is fast
+(a few ms) and loses nothing.
 """
 
 from __future__ import annotations
@@ -18,4 +18,4 @@ CHECKS: tuple[Check, ...] = tuple(
     for name, check in vars(theme).items()
     if name.startswith("check_")
 )
-"""All of them, in their order."""
+"""All checks, in definition order."""

@@ -1,4 +1,4 @@
-"""What becomes of frames: they arrive, or they come back. A part of `tests.conformance.ports.transport`."""
+"""Checks that frames are either delivered or returned; part of `tests.conformance.ports.transport`."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ async def check_one_and_two_part_frames_arrive_intact(world: World) -> None:
 
 
 async def check_a_reply_travels_over_the_dialers_link(world: World) -> None:
-    """Who was dialed may send to the dialer by its id once a frame from it has come; the dialer need not listen."""
+    """A listener can send to a dialer by id after receiving a frame from it. The dialer need not listen."""
     server, client = await linked(world)
     client.transport.send(server.peer, (b"question",))
     await arrived(world, server, client.peer, [(b"question",)])
@@ -54,7 +54,7 @@ async def check_a_reply_travels_over_the_dialers_link(world: World) -> None:
 
 
 async def check_an_answer_from_inside_the_sink_is_sent(world: World) -> None:
-    """`send` may be called from the sink: a hundred echoes come back, one asked after the other."""
+    """`send` may be called from the sink, as in this chain of a hundred echoes."""
     server, client = await linked(world)
     server.inbox.react = echo_with(server)
 
@@ -100,7 +100,7 @@ async def check_many_peers_on_one_listener_keep_apart(world: World) -> None:
 
 
 async def check_the_sink_gets_at_most_a_drain_of_frames_at_once(world: World) -> None:
-    """However much is ready, one call of the sink brings no more than `drain` frames, so that timers get their turn."""
+    """One call of the sink gets at most `drain` frames, so that timers can run."""
     server, client = await linked(world)
     sent = numbered(5 * world.drain)
     for frame in sent:
@@ -110,7 +110,7 @@ async def check_the_sink_gets_at_most_a_drain_of_frames_at_once(world: World) ->
 
 
 async def check_a_burst_of_ten_thousand_adds_up(world: World) -> None:
-    """Sent at once, far over every mark: each frame arrives or comes back as "full", once, in order."""
+    """In a burst far above every high-water mark, each frame arrives or is returned as "full", once and in order."""
     server, client = await linked(world)
     client.transport.send(server.peer, (b"up",))
     await arrived(world, server, client.peer, [(b"up",)])
@@ -129,7 +129,7 @@ async def check_a_burst_of_ten_thousand_adds_up(world: World) -> None:
 
 
 async def check_a_steady_flow_of_ten_thousand_loses_nothing(world: World) -> None:
-    """Sent a hundred at a time, each once the one before has arrived: all arrive, in order, none comes back."""
+    """Frames are sent in groups of a hundred, each after the previous group has arrived."""
     server, client = await linked(world)
     sent = numbered(10_000)
     for start in range(0, len(sent), 100):
@@ -142,8 +142,9 @@ async def check_a_steady_flow_of_ten_thousand_loses_nothing(world: World) -> Non
 
 
 async def check_a_peer_never_heard_of_is_unknown(world: World) -> None:
-    """Frames for a peer that was neither dialed nor heard of come back, in order, one and two parts alike, whether the
-    sender listens or not."""
+    """Frames for a peer that was never dialed or received from are returned in order, whether or not the sender
+    listens.
+    """
     listening, mute = await world.member("listening"), await world.member("mute")
     listening.transport.bind()
     sent: list[Frame] = [(b"a",), (b"b", b"with payload"), (b"c",)]
@@ -154,8 +155,9 @@ async def check_a_peer_never_heard_of_is_unknown(world: World) -> None:
 
 
 async def check_nobody_listening_is_unreachable(world: World) -> None:
-    """Frames for an address where nobody listens come back oldest first, not before the connect timeout, and soon
-    after it; later ones likewise."""
+    """Frames for an address without a listener are returned oldest first, soon after the connect timeout and never
+    before it.
+    """
     client, back_at = await world.member("client"), list[int]()
     client.inbox.react = lambda arrival: back_at.append(world.now())
     client.transport.connect(STRANGER, world.reserve())
@@ -172,8 +174,8 @@ async def check_nobody_listening_is_unreachable(world: World) -> None:
         assert last_s <= world.connect_timeout_s + PATIENCE_S / 2, f"waited {last_s} s"
 
 
-async def check_an_address_that_is_none_is_unreachable(world: World) -> None:
-    """Nonsense from a registry record is an address at which nobody listens; it never raises, and others are served."""
+async def check_invalid_address_is_unreachable(world: World) -> None:
+    """An invalid address from a registry record never raises, and other peers are still served."""
     server, client = await linked(world)
     for number, address in enumerate(("", "nonsense", "tcp://", "tcp://127.0.0.1:99999", "sim://", "\0", "a" * 5000)):
         client.transport.connect(Peer(f"a-peer-at-nonsense-{number}"), address)
@@ -183,8 +185,10 @@ async def check_an_address_that_is_none_is_unreachable(world: World) -> None:
     await returned(world, client, Peer("a-peer-at-nonsense-0"), "unreachable", [(b"lost",)])
 
 
-async def check_what_a_link_cannot_hold_comes_back_as_full(world: World) -> None:
-    """A link that is not up holds the first `hold_frames`; those after them come back first, the held ones later."""
+async def check_frames_beyond_the_hold_limit_are_returned_as_full(world: World) -> None:
+    """A link that is down holds the first `hold_frames` frames. The excess is returned first, and the held frames
+    later.
+    """
     client = await world.member("client")
     client.transport.connect(STRANGER, world.reserve())
     sent = numbered(world.hold_frames + 30)
@@ -196,8 +200,8 @@ async def check_what_a_link_cannot_hold_comes_back_as_full(world: World) -> None
     assert client.inbox.returned()[0] == sent[world.hold_frames], "the surplus waited"
 
 
-async def check_what_a_link_holds_is_bounded_in_bytes(world: World) -> None:
-    """However few the frames are: what is over `high_water_bytes` comes back at once, and a small one still fits."""
+async def check_held_frames_are_bounded_in_bytes(world: World) -> None:
+    """Frames beyond `high_water_bytes` are returned at once, and a small frame still fits."""
     client = await world.member("client")
     client.transport.connect(STRANGER, world.reserve())
     payload, fit = bytes(2 << 20), world.high_water_bytes // (2 << 20) - 1
@@ -211,7 +215,7 @@ async def check_what_a_link_holds_is_bounded_in_bytes(world: World) -> None:
 
 
 async def check_a_steady_flow_of_large_frames_loses_nothing(world: World) -> None:
-    """Several times `high_water_bytes` in each direction, each frame sent once the one before has arrived."""
+    """Several times `high_water_bytes` flow in each direction, one frame at a time."""
     server, client = await linked(world)
     server.inbox.react = echo_with(server)
     payload = bytes(2 << 20)
@@ -224,7 +228,7 @@ async def check_a_steady_flow_of_large_frames_loses_nothing(world: World) -> Non
 
 
 async def check_send_never_calls_the_sink(world: World) -> None:
-    """What `send` cannot do comes through the sink later: `send` never enters it, from outside or from within."""
+    """Unsendable frames reach the sink later, whether `send` was called from outside or inside the sink."""
     client, unknown = await world.member("client"), Peer("another-unknown-peer")
     client.transport.connect(STRANGER, world.reserve())
 
@@ -241,7 +245,9 @@ async def check_send_never_calls_the_sink(world: World) -> None:
 
 
 async def check_a_frame_over_the_limit_is_refused(world: World) -> None:
-    """`max_frame_bytes` counts both parts: one byte over raises `PayloadTooLarge`, sends nothing and harms nothing."""
+    """`max_frame_bytes` counts both parts. One byte more raises `PayloadTooLarge`, sends nothing and leaves the link
+    usable.
+    """
     server, client = await linked(world)
     limit = world.max_frame_bytes
     fits: list[Frame] = [(bytes(limit),), (bytes(100), bytes(limit - 100))]
@@ -260,6 +266,6 @@ async def check_a_frame_over_the_limit_is_refused(world: World) -> None:
 
 
 def _is_merge(one: list[Frame], other: list[Frame], whole: list[Frame]) -> bool:
-    """Whether the distinct frames of `whole`, in order, are exactly those of `one` and `other`, each in order."""
+    """Return whether `whole`, whose frames are distinct, is an order-preserving merge of `one` and `other`."""
     in_one = set(one)
     return one == [f for f in whole if f in in_one] and other == [f for f in whole if f not in in_one]

@@ -1,4 +1,4 @@
-"""What every `palm.ports.transport.GuardedTransport` must do: strangers stay out, whoever they say they are."""
+"""Conformance checks for `palm.ports.transport.GuardedTransport`: non-members are kept out, whatever id they claim."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from tests.conformance.ports.transport_world import PATIENCE_S, Member, World, a
 
 
 class GuardWorld(World, Protocol):
-    """Its members listen for members only, if `guarded`; a member that is among `strangers` is none."""
+    """A world whose listeners accept only members if `guarded` is set. Peers in `strangers` are not members."""
 
     guarded: bool
     strangers: set[Peer]
@@ -25,7 +25,7 @@ def guarded(member: Member) -> GuardedTransport:
 
 
 async def check_a_stranger_is_kept_out_until_it_may_join(world: GuardWorld) -> None:
-    """Nothing of it arrives, and what it sends comes back; once it may join it gets in, with no new `connect`."""
+    """A stranger's frames are returned to it. Once admitted, it gets in without another `connect`."""
     server, client = await linked(world)
     world.strangers.add(client.peer)
     client.transport.send(server.peer, (b"let me in",))
@@ -37,8 +37,8 @@ async def check_a_stranger_is_kept_out_until_it_may_join(world: GuardWorld) -> N
     await arrived(world, server, client.peer, [(b"thanks",)])
 
 
-async def check_who_is_revoked_is_cut_off_on_a_link_that_is_up(world: GuardWorld) -> None:
-    """From that moment nothing more is heard of it, and nothing is sent to it; others go on."""
+async def check_revoked_peer_is_cut_off_on_an_open_link(world: GuardWorld) -> None:
+    """No more frames pass in either direction, and other peers are unaffected."""
     server, client = await linked(world)
     other = await world.member("other")
     other.transport.connect(server.peer, server.transport.bind())
@@ -55,8 +55,8 @@ async def check_who_is_revoked_is_cut_off_on_a_link_that_is_up(world: GuardWorld
     assert server.inbox.returned(client.peer, "unknown") == [(b"secret",)]
 
 
-async def check_an_open_dialer_is_not_heard(world: GuardWorld) -> None:
-    """Who dials without the listener's key speaks another language: nothing arrives in either direction."""
+async def check_unencrypted_dialer_is_rejected(world: GuardWorld) -> None:
+    """If the dialer lacks the listener's key, nothing arrives in either direction."""
     server, client = await linked(world)
     client.transport.disconnect(server.peer)
     client.transport.connect(server.peer, _open(server.transport.bind()))
@@ -65,8 +65,8 @@ async def check_an_open_dialer_is_not_heard(world: GuardWorld) -> None:
     assert not server.inbox.arrivals
 
 
-async def check_a_listener_with_another_key_is_not_talked_to(world: GuardWorld) -> None:
-    """Whoever has the port now has not the key that the address names."""
+async def check_listener_with_another_key_is_rejected(world: GuardWorld) -> None:
+    """The process that now has the port does not have the key named in the address."""
     server, client = await linked(world)
     other = await world.member("other")
     key = other.transport.bind().partition("://")[2].partition("@")[0]
@@ -77,9 +77,10 @@ async def check_a_listener_with_another_key_is_not_talked_to(world: GuardWorld) 
     assert not server.inbox.arrivals and not other.inbox.arrivals
 
 
-async def check_a_guard_comes_and_goes_under_load(world: GuardWorld) -> None:
-    """A node that listens openly is guarded, and opened again, while frames go in both directions: each arrives, once,
-    by the links' former address or the present one."""
+async def check_guard_can_be_toggled_under_load(world: GuardWorld) -> None:
+    """Frames flow in both directions while the listener is guarded and opened again. Each arrives once, through the old
+    or the new address.
+    """
     world.guarded = False
     server, client = await linked(world)
     server.inbox.react = echo_with(server)
@@ -116,4 +117,4 @@ def _open(address: Address) -> Address:
 
 
 CHECKS: tuple[GuardCheck, ...] = tuple(check for name, check in vars().items() if name.startswith("check_"))
-"""All of them, in their order."""
+"""All checks, in definition order."""

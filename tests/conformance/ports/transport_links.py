@@ -1,4 +1,4 @@
-"""Links that come and go, and transports that end: a part of `tests.conformance.ports.transport`."""
+"""Checks of link lifecycles and closing; part of `tests.conformance.ports.transport`."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ async def check_start_order_does_not_matter(world: World) -> None:
 
 
 async def check_dialing_twice_is_dialing_once(world: World) -> None:
-    """A second `connect` with the same address does nothing: what waits still waits, and arrives once."""
+    """A second `connect` to the same address does nothing, and held frames still arrive once."""
     address = world.reserve()
     server, client = await world.member("server", at=address), await world.member("client")
     sent = numbered(10)
@@ -45,7 +45,7 @@ async def check_dialing_twice_is_dialing_once(world: World) -> None:
 
 
 async def check_another_address_replaces_the_link(world: World) -> None:
-    """What waited for the old address goes to the new one, in order: it is for the peer, not for the place."""
+    """Frames held for the old address go to the new one in order, because they are addressed to the peer."""
     server, client = await world.member("server"), await world.member("client")
     client.transport.connect(server.peer, world.reserve())
     sent = numbered(10)
@@ -59,7 +59,7 @@ async def check_another_address_replaces_the_link(world: World) -> None:
 
 
 async def check_disconnect_drops_silently(world: World) -> None:
-    """What a link holds goes with it and is not given back; then the peer is unknown, until it is dialed again."""
+    """Held frames are discarded and not returned. The peer is then unknown until it is dialed again."""
     address = world.reserve()
     server, client = await world.member("server", at=address), await world.member("client")
     client.transport.connect(server.peer, address)
@@ -76,7 +76,7 @@ async def check_disconnect_drops_silently(world: World) -> None:
 
 
 async def check_disconnect_of_a_stranger_is_harmless(world: World) -> None:
-    """`disconnect` of a peer that was never dialed, or twice, does nothing; a link by which we were dialed stays."""
+    """`disconnect` does nothing for a peer that is not currently dialed, and incoming links stay open."""
     server, client = await linked(world)
     client.transport.send(server.peer, (b"hello",))
     await arrived(world, server, client.peer, [(b"hello",)])
@@ -88,8 +88,11 @@ async def check_disconnect_of_a_stranger_is_harmless(world: World) -> None:
 
 
 async def check_a_dialed_peer_that_is_gone_is_never_an_exception(world: World) -> None:
-    """After a crash each frame is lost or comes back as "unreachable", in order, not before the connect timeout; by a
-    timeout after the loss was noticed they all come back."""
+    """After the peer crashes, each frame is lost or returned as "unreachable", in order and not before the connect
+    timeout.
+
+    All frames are returned from one timeout after the loss is detected.
+    """
     server, client = await linked(world)
     client.transport.send(server.peer, (b"up",))
     await arrived(world, server, client.peer, [(b"up",)])
@@ -106,9 +109,10 @@ async def check_a_dialed_peer_that_is_gone_is_never_an_exception(world: World) -
     assert len(client.inbox.arrivals) == sum(isinstance(a, Undeliverable) for a in client.inbox.arrivals)
 
 
-async def check_a_link_says_how_it_is(world: World) -> None:
-    """None before it is dialed and after it was dropped; up by itself once somebody listens, without a frame; down
-    where nobody does, and soon after the listener has crashed."""
+async def check_link_reports_its_state(world: World) -> None:
+    """The state is "none" unless the peer is dialed. It becomes "up" once the peer listens, even without traffic, and
+    is "down" without a listener or soon after a crash.
+    """
     server, client = await world.member("server"), await world.member("client")
     assert client.transport.link_state(server.peer) == "none"
     client.transport.connect(server.peer, server.transport.bind())
@@ -124,8 +128,9 @@ async def check_a_link_says_how_it_is(world: World) -> None:
 
 
 async def check_a_killed_peer_is_gone_at_once(world: World) -> None:
-    """Its host refuses connections: who had dialed it hears of that, long before a heartbeat is missed, and once; so
-    does who only watched it. Who is dropped says nothing, nor does a peer that lives."""
+    """The peer's host refuses connections, so dialers and watchers are notified once, long before a missed heartbeat.
+    Disconnected and live peers are not reported.
+    """
     server, client, leader = await world.member("server"), await world.member("client"), await world.member("leader")
     other = await world.member("other")
     address = server.transport.bind()
@@ -137,7 +142,7 @@ async def check_a_killed_peer_is_gone_at_once(world: World) -> None:
     await world.sleep(0.1)
     assert not client.inbox.gone and not leader.inbox.gone
     await world.crash(server)
-    heard = lambda: bool(client.inbox.gone and leader.inbox.gone)  # noqa: E731  said in one place
+    heard = lambda: bool(client.inbox.gone and leader.inbox.gone)  # noqa: E731 a one-line predicate
     assert await world.run_until(heard, world.at_once_s), "nobody heard of it at once"
     leader.transport.watch({})
     await world.crash(other)
@@ -148,7 +153,7 @@ async def check_a_killed_peer_is_gone_at_once(world: World) -> None:
 
 
 async def check_an_address_without_a_listener_proves_no_death(world: World) -> None:
-    """Where no link has been, a refusal is said as such; once somebody listens, the link comes up all the same."""
+    """A refusal on a link that was never up is reported as such, and the link still comes up once the peer listens."""
     address = world.reserve()
     server, client = await world.member("server", at=address), await world.member("client")
     client.transport.connect(server.peer, address)
@@ -160,7 +165,7 @@ async def check_an_address_without_a_listener_proves_no_death(world: World) -> N
 
 
 async def check_a_dialer_that_is_gone_becomes_unknown(world: World) -> None:
-    """Once the loss of a dialer is noticed, what is sent to it comes back as "unknown"; before, it is lost."""
+    """Frames for a lost dialer are dropped until the loss is detected, and then returned as "unknown"."""
     server, client = await linked(world)
     client.transport.send(server.peer, (b"up",))
     await arrived(world, server, client.peer, [(b"up",)])
@@ -176,9 +181,10 @@ async def check_a_dialer_that_is_gone_becomes_unknown(world: World) -> None:
     assert server.inbox.returned() == back == [frame for frame in sent if frame in back]
 
 
-async def check_a_new_life_at_the_same_address_is_reached(world: World) -> None:
-    """The link reconnects by itself. What comes over it still bears the id that was dialed: who lives there now is for
-    the layers above to ask. Each frame arrives at most once, at one of the two, in order."""
+async def check_new_incarnation_at_the_same_address_is_reached(world: World) -> None:
+    """The link reconnects and keeps the dialed id, so higher layers must verify the peer's identity. Each frame reaches
+    at most one incarnation, in order.
+    """
     address = world.reserve()
     old, client = await world.member("server", at=address), await world.member("client")
     old.transport.bind()
@@ -202,7 +208,7 @@ async def check_a_new_life_at_the_same_address_is_reached(world: World) -> None:
 
 
 async def check_an_address_in_use_cannot_be_bound(world: World) -> None:
-    """`bind` raises OSError while another life has the address; afterwards the member still works as a dialer."""
+    """`bind` raises OSError while another transport has the address, and the member can still dial afterwards."""
     address = world.reserve()
     first, second = await world.member("first", at=address), await world.member("second", at=address)
     assert first.transport.bind() == address
@@ -218,7 +224,9 @@ async def check_an_address_in_use_cannot_be_bound(world: World) -> None:
 
 
 async def check_counters_add_up(world: World) -> None:
-    """Frames and bytes are counted once where they leave and once where they arrive; what is given back is not sent."""
+    """Frames and bytes are counted once by the sender and once by the receiver. Returned frames do not count as
+    sent.
+    """
     server, client = await linked(world)
     client.transport.send(server.peer, (b"12345",))
     client.transport.send(server.peer, (b"123", b"4567"))
@@ -232,8 +240,7 @@ async def check_counters_add_up(world: World) -> None:
 
 
 async def check_closing_is_idempotent_and_final(world: World) -> None:
-    """What is held comes back as "closed", and so does what is sent later; connecting and closing again do nothing;
-    nothing arrives any more."""
+    """Held and later frames are returned as "closed", `connect` and `aclose` do nothing, and no more frames arrive."""
     server, client = await linked(world)
     client.transport.send(server.peer, (b"up",))
     await arrived(world, server, client.peer, [(b"up",)])
@@ -250,7 +257,7 @@ async def check_closing_is_idempotent_and_final(world: World) -> None:
 
 
 async def check_a_close_that_lingers_flushes(world: World) -> None:
-    """What the links hold when `aclose` is called goes out within its time, also over a link that is not yet up."""
+    """Held frames are sent within the linger time, even over a link that is not up yet."""
     server, client = await linked(world)
     sent = numbered(500)
     for frame in sent:
@@ -261,7 +268,7 @@ async def check_a_close_that_lingers_flushes(world: World) -> None:
 
 
 async def check_a_close_that_lingers_is_bounded(world: World) -> None:
-    """With nobody there to take what is held, `aclose` ends after its linger time, and gives it back."""
+    """If the peer is unreachable, `aclose` returns the held frames after the linger time."""
     client = await world.member("client")
     client.transport.connect(STRANGER, world.reserve())
     client.transport.send(STRANGER, (b"held",))

@@ -1,4 +1,4 @@
-"""Where the checks of the transport port run, and how they speak of it."""
+"""The environment and helpers for the transport port's checks."""
 
 from __future__ import annotations
 
@@ -10,20 +10,20 @@ from palm.ports.transport import Address, Arrival, Arrived, Frame, Gone, Peer, T
 
 STRANGER = Peer("nobody-ever-had-this-id")
 PATIENCE_S = 10.0
-"""How long a check waits for what must come: generous, because only a failure uses it up."""
+"""How long a check waits for an expected event. It is generous because only a failing check waits this long."""
 
 
 @dataclass(slots=True)
 class Inbox:
-    """A sink that keeps what came, in order. `react`, when set, is called with each arrival, inside the sink."""
+    """A sink that records arrivals in order. If `react` is set, it is called inside the sink with each arrival."""
 
     arrivals: list[Arrival] = field(default_factory=list)
     batches: list[int] = field(default_factory=list)
-    """How many frames each call of the sink brought."""
+    """The number of frames in each call of the sink."""
     react: Callable[[Arrival], None] | None = None
     inside: bool = False
     gone: list[Gone] = field(default_factory=list)
-    """Who was said to be gone; not among `arrivals`, which are about frames."""
+    """The peers reported as gone. `arrivals` holds only events about frames."""
 
     def __call__(self, arrivals: list[Arrival]) -> None:
         assert not self.inside, "the sink was called from inside the sink"
@@ -39,7 +39,7 @@ class Inbox:
         self.inside = False
 
     def received(self, peer: Peer | None = None) -> list[Frame]:
-        """All frames from `peer` (from anyone: None), in order."""
+        """Return the frames received from `peer` (None for any peer), in order."""
         return [
             frame
             for arrival in self.arrivals
@@ -48,7 +48,7 @@ class Inbox:
         ]
 
     def returned(self, peer: Peer | None = None, reason: str | None = None) -> list[Frame]:
-        """All frames given back that were for `peer` (anyone), for `reason` (any), in the order they came back."""
+        """Return the undeliverable frames for `peer` and `reason` (None for any), in the order they came back."""
         return [
             frame
             for arrival in self.arrivals
@@ -70,11 +70,12 @@ class Member:
 
 
 class World(Protocol):
-    """A network on which members can be put. Everything that it made ends with it."""
+    """A network to which members can be added. Closing it closes everything that it created."""
 
     connect_timeout_s: float
-    """The settings that its transports were made with: at most 2 s, so that real time is not wasted. They hold frames
-    where they are refused."""
+    """A transport setting, like the fields below. At most 2 s, to save real time. Frames are held even if the
+    connection is refused.
+    """
     hold_frames: int
     """500 to 2,000."""
     high_water_bytes: int
@@ -84,23 +85,25 @@ class World(Protocol):
     max_frame_bytes: int
     """At most 4 MiB, and more than 2 MiB."""
     at_once_s: float
-    """What happens at once is seen within this time; on a busy machine still before a heartbeat would find it out."""
+    """The time limit for an immediate event. Even on a busy machine, it is shorter than detection by heartbeat."""
 
     async def member(self, name: str, at: Address | None = None) -> Member:
-        """A new life: a started transport under a Peer id that nobody had before, on a host of its own called `name`.
-        When it binds it gets address `at`, which came from `reserve`; one of the world's choice for None."""
+        """Start a transport with a fresh peer id on its own host, called `name`.
+
+        It binds to `at`, an address from `reserve`, or to any address if that is None.
+        """
         ...
 
     def reserve(self) -> Address:
-        """An address that is nobody's yet: dialing it reaches nobody until a member binds there."""
+        """Return an unused address, which is unreachable until a member binds to it."""
         ...
 
     async def crash(self, member: Member) -> None:
-        """End that life without a goodbye: nothing it holds is flushed, its address is free afterwards."""
+        """Crash the member without flushing its frames. Its address is free afterwards."""
         ...
 
     async def run_until(self, reached: Callable[[], bool], timeout_s: float) -> bool:
-        """Let the world go on until `reached()` is true (looked at often) or `timeout_s` has passed; whether it is."""
+        """Run until `reached()`, which is polled, is true or `timeout_s` has passed. Return its last value."""
         ...
 
     async def sleep(self, duration_s: float) -> None: ...
@@ -114,7 +117,7 @@ Check = Callable[[World], Awaitable[None]]
 
 
 async def linked(world: World) -> tuple[Member, Member]:
-    """A server that listens, and a client that has dialed it."""
+    """Return a listening server and a client that has dialed it."""
     server, client = await world.member("server"), await world.member("client")
     client.transport.connect(server.peer, server.transport.bind())
     return server, client
@@ -125,7 +128,7 @@ def numbered(count: int) -> list[Frame]:
 
 
 def echo_with(member: Member) -> Callable[[Arrival], None]:
-    """A reaction that sends each frame back to where it came from."""
+    """Return a reaction that sends each frame back to its sender."""
 
     def echo(arrival: Arrival) -> None:
         if isinstance(arrival, Arrived):
@@ -136,7 +139,7 @@ def echo_with(member: Member) -> Callable[[Arrival], None]:
 
 
 async def arrived(world: World, at: Member, source: Peer, expected: list[Frame]) -> None:
-    """Wait until as many frames of `source` as expected are there; they are the expected ones, and no more follow."""
+    """Wait for the frames from `source`, and check that they are exactly `expected`."""
     await world.run_until(lambda: frames_from(at.inbox, source) >= len(expected), PATIENCE_S)
     await world.sleep(0.05)
     got = at.inbox.received(source)
@@ -145,7 +148,7 @@ async def arrived(world: World, at: Member, source: Peer, expected: list[Frame])
 
 
 async def returned(world: World, at: Member, peer: Peer, reason: str, expected: list[Frame]) -> None:
-    """Wait until frames for `peer` are given back for `reason`; they are the expected ones, in order."""
+    """Wait until frames for `peer` are returned for `reason`, and check that they are exactly `expected`."""
     await world.run_until(lambda: len(at.inbox.returned(peer)) >= len(expected), PATIENCE_S)
     assert at.inbox.returned(peer, reason) == expected, at.inbox.arrivals[:10]
 
