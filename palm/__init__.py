@@ -44,6 +44,7 @@ __all__ = [
     "MessageFailed",
     "NoSuchFunction",
     "NoSuchServer",
+    "Overloaded",
     "PalmError",
     "PartFailed",
     "PayloadTooLarge",
@@ -59,5 +60,6 @@ __all__ = [
     "WaitTimeout",
     "WatchGap",
     "function",
+    "health_check",
     "run_server",
 ]

@@ -175,6 +175,27 @@ class DeadlineExpired(MessageFailed):
     """The message's deadline passed before its result arrived. Servers do not start an expired message."""
 
 
+class Overloaded(PalmError):
+    """A message was rejected because the server has too much work to answer it in time. The function did not run.
+
+    The error is also a `DeadlineExpired` if the time limit was a `deadline`, and a `WaitTimeout` if it was the
+    `timeout` of a call, so handlers for those catch it. The message counts as expired.
+
+    Attributes:
+        retry_after: An estimate of the seconds until the work that is queued now will be done.
+    """
+
+    retry_after: float = 0.0
+
+
+class OverloadedDeadline(Overloaded, DeadlineExpired):
+    """The `Overloaded` error of a message with a `deadline`."""
+
+
+class OverloadedTimeout(Overloaded, WaitTimeout):
+    """The `Overloaded` error of a call with a `timeout`."""
+
+
 class DeadLettered(MessageFailed):
     """PALM gave up on the message, because instances kept dying while running it or none answered.
 

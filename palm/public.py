@@ -16,6 +16,7 @@ from palm.errors import JobCancelled as JobCancelled
 from palm.errors import MessageFailed as MessageFailed
 from palm.errors import NoSuchFunction as NoSuchFunction
 from palm.errors import NoSuchServer as NoSuchServer
+from palm.errors import Overloaded as Overloaded
 from palm.errors import PalmError as PalmError
 from palm.errors import PayloadTooLarge as PayloadTooLarge
 from palm.errors import RegistryUnavailable as RegistryUnavailable
@@ -24,6 +25,7 @@ from palm.errors import StoreUnavailable as StoreUnavailable
 from palm.errors import WaitTimeout as WaitTimeout
 from palm.errors import WatchGap as WatchGap
 from palm.observe.ledger import Ledger as Ledger
+from palm.runtime.user_code.health_checks import health_check as health_check
 from palm.runtime.user_code.options import function as function
 from palm.server.servers import ButterflyServer as ButterflyServer
 from palm.server.servers import ReduceServer as ReduceServer

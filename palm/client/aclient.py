@@ -146,6 +146,7 @@ class AsyncClient(ClientConnection):
         window: int | None = None,
         trace: bytes = b"",
         session: str = "",
+        priority: int = 0,
     ) -> AsyncJob[Any]:
         """Create a job from an iterable or async iterable of payloads. See `Client.job`.
 
@@ -162,6 +163,7 @@ class AsyncClient(ClientConnection):
             window=window,
             trace=trace,
             session=session,
+            priority=priority,
             kind=JobRunner,
             returns=returns,
         )
@@ -264,9 +266,10 @@ class AsyncClient(ClientConnection):
         returns: Any = None,
         timeout: float | None = None,
         progress: bool = False,
+        priority: int = 0,
     ) -> AsyncResults[Any]:
         """Send many messages and return an async iterator over their results. See `Client.map`."""
-        job = self.job(payloads, route, ordered=ordered, errors=errors, returns=returns)
+        job = self.job(payloads, route, ordered=ordered, errors=errors, returns=returns, priority=priority)
         return self.submit(job, timeout=timeout, progress=progress)
 
     @overload
@@ -293,9 +296,12 @@ class AsyncClient(ClientConnection):
         timeout: float | None = None,
         deadline: float | None = None,
         trace: bytes = b"",
+        priority: int = 0,
     ) -> Any:
         """Send one message and return its result. See `Client.call`."""
-        return await perform(lambda wake: self._core.call(wake, route, payload, timeout, deadline, trace, returns))
+        return await perform(
+            lambda wake: self._core.call(wake, route, payload, timeout, deadline, trace, returns, priority)
+        )
 
     @overload
     def stream(
@@ -321,9 +327,10 @@ class AsyncClient(ClientConnection):
         timeout: float | None = None,
         deadline: float | None = None,
         trace: bytes = b"",
+        priority: int = 0,
     ) -> AsyncResults[Any]:
         """Send one message and return an async iterator over its results as they are yielded. See `Client.stream`."""
-        job = self.job([payload], route, returns=returns, deadline=deadline, trace=trace)
+        job = self.job([payload], route, returns=returns, deadline=deadline, trace=trace, priority=priority)
         runner_of(job).stream_results()
         return self.submit(job, timeout=timeout)
 

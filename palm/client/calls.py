@@ -41,6 +41,7 @@ class CallJob:
         engine: ClientEngine,
         route: Route,
         trace: bytes = b"",
+        priority: int = 0,
         *,
         letters: DeadLetterStore | None = None,
         route_text: RouteText = "",
@@ -67,6 +68,7 @@ class CallJob:
             window_bytes=1 << 62,
             endless=True,
             trace=trace,
+            priority=priority,
         )
 
     @property

@@ -171,6 +171,7 @@ class Client(ClientConnection):
         window: int | None = None,
         trace: bytes = b"",
         session: str = "",
+        priority: int = 0,
     ) -> Job[Any]:
         """Create a job that sends many messages along one route. Nothing is sent until you call `submit`.
 
@@ -189,6 +190,7 @@ class Client(ClientConnection):
             window: The maximum number of messages in flight. Defaults to the client's `window`.
             trace: A 16-byte trace id that functions and their logs see with each message.
             session: The name of the store session that functions get as `self.session`.
+            priority: From -100 to 100. Servers run messages with a higher priority first, without starving the rest.
 
         Returns:
             The job, to pass to `submit`.
@@ -212,6 +214,7 @@ class Client(ClientConnection):
             window=window,
             trace=trace,
             session=session,
+            priority=priority,
             kind=JobRunner,
             returns=returns,
         )
@@ -327,6 +330,7 @@ class Client(ClientConnection):
         returns: Any = None,
         timeout: float | None = None,
         progress: bool = False,
+        priority: int = 0,
     ) -> Results[Any]:
         """Send many messages and iterate over their results. A shortcut for `job` followed by `submit`.
 
@@ -340,6 +344,7 @@ class Client(ClientConnection):
             returns: The type to decode results as. By default they are bytes.
             timeout: Seconds to wait for each result, as for `submit`.
             progress: Show a progress bar if stderr is a terminal.
+            priority: From -100 to 100. Servers run messages with a higher priority first, without starving the rest.
 
         Returns:
             An iterator of results, like that of `submit`. Its `job.ledger` has the message counts.
@@ -352,7 +357,7 @@ class Client(ClientConnection):
             for line in client.map(["one", "two"], "text.upper", returns=str):
                 print(line)
         """
-        job = self.job(payloads, route, ordered=ordered, errors=errors, returns=returns)
+        job = self.job(payloads, route, ordered=ordered, errors=errors, returns=returns, priority=priority)
         return self.submit(job, timeout=timeout, progress=progress)
 
     @overload
@@ -377,6 +382,7 @@ class Client(ClientConnection):
         timeout: float | None = None,
         deadline: float | None = None,
         trace: bytes = b"",
+        priority: int = 0,
     ) -> Any:
         """Send one message and return its result.
 
@@ -388,6 +394,7 @@ class Client(ClientConnection):
             timeout: Seconds to wait for the result. Defaults to the client's `timeout`, then 60.
             deadline: Seconds after which the message expires. Servers do not start it after that.
             trace: A 16-byte trace id that functions and their logs see with the message.
+            priority: From -100 to 100. Servers run messages with a higher priority first, without starving the rest.
 
         Returns:
             The function's result.
@@ -397,6 +404,7 @@ class Client(ClientConnection):
             MessageFailed: The message failed in another way, or the function did not give exactly one result.
             DeadlineExpired: The deadline passed.
             WaitTimeout: The timeout passed. The function may still have run.
+            Overloaded: The server is too busy to answer in time. It is also one of the two errors above.
             NoSuchServer: No instance of a server on the route appeared in time.
             NoSuchFunction: The server does not have the function.
             PayloadTooLarge: The payload exceeds `max_payload_bytes`.
@@ -410,9 +418,9 @@ class Client(ClientConnection):
             self.perform(lambda wake: core.connect(wake, timeout))
         if core.has_jobs:
             gate = core.world.gate()
-            return perform(core.call(gate.set, route, payload, timeout, deadline, trace, returns), gate)
+            return perform(core.call(gate.set, route, payload, timeout, deadline, trace, returns, priority), gate)
         with core.world.turn() as gate:
-            return perform(core.call(gate.set, route, payload, timeout, deadline, trace, returns), gate)
+            return perform(core.call(gate.set, route, payload, timeout, deadline, trace, returns, priority), gate)
 
     @overload
     def stream(
@@ -438,6 +446,7 @@ class Client(ClientConnection):
         timeout: float | None = None,
         deadline: float | None = None,
         trace: bytes = b"",
+        priority: int = 0,
     ) -> Results[Any]:
         """Send one message and iterate over its results while the function is still yielding them.
 
@@ -454,6 +463,7 @@ class Client(ClientConnection):
             timeout: Seconds to wait for each result, as for `submit`.
             deadline: Seconds after which the message expires.
             trace: A 16-byte trace id that functions and their logs see with the message.
+            priority: From -100 to 100. Servers run messages with a higher priority first, without starving the rest.
 
         Returns:
             An iterator of results, like that of `submit`.
@@ -466,7 +476,7 @@ class Client(ClientConnection):
             for token in client.stream("chat.answer", "Why?", returns=str):
                 print(token, end="", flush=True)
         """
-        job = self.job([payload], route, returns=returns, deadline=deadline, trace=trace)
+        job = self.job([payload], route, returns=returns, deadline=deadline, trace=trace, priority=priority)
         runner_of(job).stream_results()
         return self.submit(job, timeout=timeout)
 

@@ -21,8 +21,7 @@ from palm.client.jobs import Job, runner_of
 from palm.client.notebook import Cluster
 from palm.client.options import Errors
 from palm.client.payloads import Values, encoded_payload
-from palm.core.client.window import WINDOW
-from palm.core.limits import MOST_PAYLOAD_BYTES
+from palm.core.limits import MAX_PRIORITY, MOST_PAYLOAD_BYTES
 from palm.core.message import Instance
 from palm.core.route import Route, RouteText, parse_route
 from palm.core.text.names import check_name
@@ -30,6 +29,8 @@ from palm.errors import (
     BadRequest,
     DeadlineExpired,
     NoSuchServer,
+    Overloaded,
+    OverloadedTimeout,
     PalmError,
     WaitTimeout,
     did_you_mean,
@@ -101,6 +102,13 @@ def check_trace(trace: bytes) -> bytes:
     return trace
 
 
+def check_priority(priority: int) -> int:
+    """Return `priority` if it is in range, and raise `BadRequest` otherwise."""
+    if type(priority) is bool or not isinstance(priority, int) or abs(priority) > MAX_PRIORITY:
+        raise BadRequest(f"priority is {priority!r:.80}; it must be an integer from -{MAX_PRIORITY} to {MAX_PRIORITY}")
+    return int(priority)
+
+
 class ClientCore:
     """One client's connection to the cluster, with its running jobs and calls. Thread-safe.
 
@@ -124,7 +132,7 @@ class ClientCore:
         self.timeout = check_seconds("timeout", timeout)
         self.ready_timeout = check_seconds("ready_timeout", ready_timeout)
         check_count("window", window, MAX_WINDOW_OPTION)
-        self._window = WINDOW if window == WINDOW else window
+        self._window = window
         self._window_bytes = check_count("window_bytes", window_bytes, MAX_WINDOW_BYTES_OPTION)
         self._max_payload_bytes = check_count("max_payload_bytes", max_payload_bytes, MOST_PAYLOAD_BYTES)
         self._letters = letters
@@ -132,7 +140,7 @@ class ClientCore:
         self._engine: ClientEngine | None = None
         self._connecting: list[OnConnected] = []
         self._jobs: dict[int, JobRunner] = {}
-        self._calls: dict[tuple[Route, bytes], CallJob] = {}
+        self._calls: dict[tuple[Route, bytes, int], CallJob] = {}
         self._hinted: dict[tuple[str, ...], float] = {}
         """When each set of missing servers was last warned about. Thousands of jobs may wait for the same server."""
         self._latest: Job[Any] | None = None
@@ -242,6 +250,7 @@ class ClientCore:
         at_most_once: bool,
         window: int | None,
         trace: bytes,
+        priority: int = 0,
         session: str = "",
         kind: type[Runner],
         returns: Any = None,
@@ -260,6 +269,7 @@ class ClientCore:
             letters=self._letters,
             route_text=route,
             trace=check_trace(trace),
+            priority=check_priority(priority),
             session=check_name("session", session) if session else "",
             values=None if returns is None else Values(returns),
         )
@@ -313,12 +323,14 @@ class ClientCore:
         deadline: float | None = None,
         trace: bytes = b"",
         returns: Any = None,
+        priority: int = 0,
     ) -> Steps[Any]:
         """Send one message and return its result, or raise its error. See `Client.call` for the arguments."""
         stages = parse_route(route)
         values = None if returns is None else Values(returns)
         message = encoded_payload(payload, self._max_payload_bytes, f"the payload of a call to {stages[0]}")
         check_trace(trace)
+        check_priority(priority)
         limit_s = check_seconds("timeout", timeout) or self.timeout or CALL_TIMEOUT_S
         deadline_s = check_seconds("deadline", deadline)
         waits_to_the_end = deadline_s is not None and deadline_s <= SLACK * limit_s
@@ -337,7 +349,7 @@ class ClientCore:
             wake()
 
         def start() -> None:
-            calls.append(self._call_job(engine, stages, trace, route))
+            calls.append(self._call_job(engine, stages, trace, priority, route))
             calls[0].call(message, answer, expires)
 
         begin, hint_s, timed_out = now(), HINT_S, False
@@ -363,19 +375,23 @@ class ClientCore:
         value = answers[0]
         if isinstance(value, bytes):
             return value if values is None else values.result(0, value, stages[-1])
+        if isinstance(value, Overloaded) and not waits_to_the_end:
+            rejected = OverloadedTimeout(*value.args)
+            rejected.retry_after = value.retry_after
+            raise rejected
         if isinstance(value, DeadlineExpired) and not waits_to_the_end:
             # The caller woke up late. Its timeout passed first, and it never asked for a deadline.
             raise (yield from self._call_timeout_error(wake, engine, calls, stages, limit_s))
         raise value
 
-    def _call_job(self, engine: ClientEngine, route: Route, trace: bytes, text: RouteText) -> CallJob:
+    def _call_job(self, engine: ClientEngine, route: Route, trace: bytes, priority: int, text: RouteText) -> CallJob:
         """Return the long-lived job for calls on this route, creating it if needed. Runs on the I/O thread."""
-        standing = self._calls.pop((route, trace), None)
+        standing = self._calls.pop((route, trace, priority), None)
         if standing is None or standing.error is not None:
-            standing = CallJob(engine, route, trace, letters=self._letters, route_text=text)
+            standing = CallJob(engine, route, trace, priority, letters=self._letters, route_text=text)
             if len(self._calls) >= MAX_IDLE_CALL_JOBS:
                 self._end_idle_calls()
-        self._calls[route, trace] = standing  # the dict is in order of last use
+        self._calls[route, trace, priority] = standing  # the dict is in order of last use
         return standing
 
     def _end_idle_calls(self) -> None:

@@ -63,6 +63,7 @@ class JobRunner:
         letters: DeadLetterStore | None = None,
         route_text: RouteText | None = None,
         trace: bytes = b"",
+        priority: int = 0,
         session: str = "",
         values: Values | None = None,
     ) -> None:
@@ -79,6 +80,7 @@ class JobRunner:
         self.window_bytes = window_bytes
         self.max_payload_bytes = max_payload_bytes
         self.trace = trace
+        self.priority = priority
         self.session = session
         self.values = values
         self._route_text = route_text or [str(stage) for stage in route]
@@ -151,6 +153,7 @@ class JobRunner:
             deadline=None if self.deadline_s is None else int(self.deadline_s * 1e9),
             at_most_once=self.at_most_once,
             trace=self.trace,
+            priority=self.priority,
             session=self.session,
             early=None if self._given is None else self._deliver_early,
         )

@@ -16,6 +16,7 @@ class JobOptions(TypedDict, total=False):
     at_most_once: bool
     window: int | None
     trace: bytes
+    priority: int
     session: str
 
 
@@ -25,6 +26,7 @@ class MapOptions(TypedDict, total=False):
     ordered: bool
     timeout: float | None
     progress: bool
+    priority: int
 
 
 class CallOptions(TypedDict, total=False):
@@ -33,3 +35,4 @@ class CallOptions(TypedDict, total=False):
     timeout: float | None
     deadline: float | None
     trace: bytes
+    priority: int

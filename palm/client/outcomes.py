@@ -6,6 +6,7 @@ from typing import Any, Sequence
 
 from palm.client.dead_letters import DeadLetter
 from palm.core.message import DeadLetterPayload, Failure, Payload, Status
+from palm.core.overload import read_overloaded
 from palm.core.route import Route, RouteText
 from palm.errors import (
     DeadLettered,
@@ -16,6 +17,7 @@ from palm.errors import (
     JobCancelled,
     MessageFailed,
     NoSuchFunction,
+    OverloadedDeadline,
     PalmError,
 )
 from palm.wire.failure import decode_failure
@@ -41,6 +43,13 @@ def error_of(sequence: int, status: int, payload: Any, route: Route) -> PalmErro
                 instance=failure.instance,
                 attempt=failure.attempt,
             )
+    elif status == Status.EXPIRED and (overload := read_overloaded(payload)) is not None:
+        server, wait_s = overload
+        error = rejected = OverloadedDeadline(
+            f"message {sequence} to {where} was rejected: server {server!r} is overloaded, and an answer would take "
+            f"about {wait_s:.2f} s, which is more than the time left (retry later, or add instances)"
+        )
+        rejected.retry_after = wait_s
     elif status == Status.EXPIRED:
         error = DeadlineExpired(f"message {sequence} to {where}: its deadline passed before the result arrived")
     elif status == Status.DEAD_LETTERED:

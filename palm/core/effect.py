@@ -48,6 +48,20 @@ class Invoke(Struct):
     batch: Batch
     expires: int | None
     """Items that have not begun at this time (by the node's clock) must not run."""
+    returnable: bool = False
+    """The sender takes messages back, so a retry is left to it: report such messages as BUSY with a `Retry`."""
+    queued: int = 0
+    """How long the items have waited in this instance so far (ns)."""
+
+
+class Withdraw(Struct):
+    """Do not run the messages of this `Invoke` that have not started. They get a `Finished` event with BUSY."""
+
+    ticket: int
+    keep: int = 0
+    """This many of its oldest unfinished messages are left alone."""
+    if_blocked: bool = False
+    """Do this only if they are waiting behind a long message."""
 
 
 class Abandon(Struct):
@@ -200,6 +214,7 @@ Effect = (
     | HangUp
     | Follow
     | Invoke
+    | Withdraw
     | Abandon
     | SeekClient
     | Drained

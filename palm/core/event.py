@@ -185,6 +185,7 @@ class Opened(Struct, kw_only=True):
     """The source never ends: the job is for single calls."""
     early: bool = False
     """The caller wants results while the function of the last stage goes on."""
+    priority: int = 0
 
 
 class Offered(Struct):

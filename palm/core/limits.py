@@ -28,3 +28,6 @@ seen; but what is on its way lasts until the client is heard again and gets more
 
 MAX_IN_FLIGHT = 16_384
 """How many messages an instance takes at one time before it answers BUSY."""
+
+MAX_PRIORITY = 100
+"""The highest `priority` of a job or call. The lowest is its negative."""

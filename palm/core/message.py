@@ -8,7 +8,9 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
 from enum import IntEnum
+from functools import lru_cache
 from typing import Literal, NamedTuple, NewType, Sequence, TypeVar, overload
+from zlib import crc32
 
 from palm.core.delivery.parts import Part
 from palm.core.peers.address import without_key
@@ -109,6 +111,12 @@ class Header:
     """The session whose keys functions use in the store; "" where the caller named none."""
     early: bool = False
     """The client wants results while the function of the last stage goes on."""
+    urgency: int = field(default=0, compare=False)
+    """Messages with a higher value run first: see `urgency_of`. Releases up to 0.2.0 drop it from the headers that they
+    send on, so it is not part of a header's identity."""
+    flow: int = field(init=False, repr=False, compare=False)
+    """Identifies the route, stage, urgency and task. The messages of one flow share a send window, whatever their
+    job."""
     is_result: bool = field(init=False, repr=False, compare=False)
     target: Stage = field(init=False, repr=False, compare=False)
     """The stage that runs it. For a result, a stage without a name."""
@@ -119,10 +127,16 @@ class Header:
         is_result = self.stage == len(self.route)
         object.__setattr__(self, "is_result", is_result)
         object.__setattr__(self, "target", NOWHERE if is_result else self.route[self.stage])
+        object.__setattr__(self, "flow", _flow_id(self.route, self.stage, self.urgency) + self.task)
         object.__setattr__(self, "_hash", hash((self.job, self.stage, self.parts, self.leg, self.task)))
 
     def __hash__(self) -> int:
         return self._hash
+
+    @property
+    def is_call(self) -> bool:
+        """Whether these are single calls rather than messages of a batch job."""
+        return self.urgency % 2 == 1
 
     def at(self, stage: int) -> Header:
         return Header(
@@ -134,6 +148,7 @@ class Header:
             self.parts,
             session=self.session,
             early=self.early,
+            urgency=self.urgency,
         )
 
     def of(self, item: int) -> Header:
@@ -154,6 +169,17 @@ class Header:
 
     def formed(self, form: PayloadForm) -> Header:
         return replace(self, form=form)
+
+
+def urgency_of(priority: int, *, is_call: bool) -> int:
+    """Return the value for `Header.urgency`. At the same priority, single calls go ahead of batch jobs."""
+    return 2 * priority + is_call
+
+
+@lru_cache(maxsize=1024)
+def _flow_id(route: Route, stage: int, urgency: int) -> int:
+    """Return a number above 0 that is the same in every process. Two flows that collide only share a window."""
+    return 1 + crc32(" ".join(map(str, (*route, stage, urgency))).encode())
 
 
 class Failure(NamedTuple):
@@ -183,12 +209,17 @@ Results = tuple[bytes, ...]
 
 
 class PartFailed(NamedTuple):
-    """Stands for a part that failed, where `gather` is to know of it (`partial = "show"`)."""
+    """What `gather` receives in place of a failed part's result, if the server sets `partial = "show"`.
+
+    Attributes:
+        part: The part's index within its message, starting at 0.
+        reason: The category of the failure, such as `"HANDLER_RAISED"`, `"TIMED_OUT"` or `"WORKER_LOST"`.
+        kind: The name of the exception's type.
+        text: The error message.
+    """
 
     part: int
-    """Its number among the parts of the message, counted from 0."""
     reason: str
-    """The `reason` of its `Failure`."""
     kind: str
     text: str
 
@@ -205,7 +236,16 @@ class DeadLetterPayload(NamedTuple):
     """Why it was given up."""
 
 
-Payload = bytes | Failure | Split | Results | Joined | DeadLetterPayload
+class Retry(NamedTuple):
+    """The payload of a `Status.BUSY` outcome if the function raised and is to run again. Never encoded."""
+
+    tries: int
+    """How often the function has run for the message."""
+    delay: int
+    """The backoff before the next try (ns)."""
+
+
+Payload = bytes | Failure | Split | Results | Joined | DeadLetterPayload | Retry
 """What an item carries: data, or with `Status.FAILED` the failure, encoded once it has travelled. `Split` and `Results`
 go with `Status.MANY`, `Joined` with functions that join, `DeadLetterPayload` with `Status.DEAD_LETTERED` in a
 client."""
@@ -243,6 +283,10 @@ class Batch:
     """None: each is `Status.OK`."""
     deaths: tuple[Death, ...] = ()
     """The instances that died with the message, or with the parts that a leader made of one message."""
+    tries: int = 0
+    """How often this stage's function has raised for these messages, on any instance."""
+    delay: int = 0
+    """For messages that are returned for a retry: how long their sender must wait before sending them again (ns)."""
 
     def __len__(self) -> int:
         return len(self.sequences)
@@ -281,6 +325,8 @@ def picked(batch: Batch, indices: Sequence[int]) -> Batch:
         None if batch.attempts is None else column(batch.attempts, indices),
         None if batch.statuses is None else column(batch.statuses, indices),
         batch.deaths,
+        batch.tries,
+        batch.delay,
     )
 
 
@@ -294,6 +340,8 @@ class Hello(NamedTuple):
     name: str
     term: int = 0
     """The latest term of the receiver's server that the sender has heard of."""
+    paced: bool = False
+    """The sender keeps send windows: it wants `Done` reports and takes messages back. False up to release 0.2.0."""
 
 
 class Welcome(NamedTuple):
@@ -320,6 +368,8 @@ class Ping(NamedTuple):
     """Sent to an instance: the leader of its server, if the caller waits for that leader and does not hear it."""
     onward: tuple[str, ...] = ()
     """The servers to which results of this one go in the client's open jobs."""
+    draining: bool = False
+    """The sender is an instance that is about to exit, so messages must not be returned to it."""
 
 
 class FunctionCounts(NamedTuple):
@@ -358,6 +408,34 @@ class Pong(NamedTuple):
     """Set where the Ping asked for counts."""
     unable: tuple[str, ...] = ()
     """Functions that cannot run there for now. Messages for them are refused."""
+    held: tuple[tuple[int, int], ...] = ()
+    """For each flow of the pinging peer, the number of its messages that no `Done` has reported yet."""
+    worker_trip_us: int = 0
+    """From a leader: the longest round-trip time to one of its workers."""
+
+
+class Done(NamedTuple):
+    """Tells a sender that `messages` of its flow have left the instance, which frees room in its send window.
+
+    `succeeded` and `failed` count those that the function ran for. It is not sent where results go back to the sender
+    anyway. `Pong.held` corrects the count if a report is lost.
+    """
+
+    flow: int
+    messages: int
+    succeeded: int = 0
+    failed: int = 0
+
+
+class Recall(NamedTuple):
+    """Asks an instance to return the sender's messages that have not started, except for the oldest `keep`.
+
+    `flow` is 0 for all flows. With `if_blocked`, only messages that wait behind a long one are returned.
+    """
+
+    flow: int
+    keep: int = 0
+    if_blocked: bool = False
 
 
 class Over(NamedTuple):
@@ -411,6 +489,8 @@ class Pull(NamedTuple):
     """For how much longer the worker considers the registry reachable; 0: the registry does not answer it."""
     unable: bool = False
     """It can run nothing for now, so others may have its messages. A leader of an earlier release leaves them there."""
+    trip_us: int = 0
+    """The round-trip time to the leader; 0 if it is unknown."""
 
 
 class Leave(NamedTuple):
@@ -480,6 +560,8 @@ Control = (
     | WhoHas
     | Has
     | GiveBack
+    | Done
+    | Recall
     | Pull
     | LostMessages
     | Leave
@@ -530,6 +612,9 @@ class Instance:
     """None if it does not understand `palm restart`, and would take the request for a plain drain."""
     monitoring: bool = False
     """Whether it understands `Monitoring` messages. Releases up to 0.2.0 do not."""
+    slots: tuple[int, ...] | None = None
+    """For each of `functions`, how many messages the instance needs to stay busy; 0 for no limit. None in releases up
+    to 0.2.0, which send no `Done` and ignore `Recall`."""
 
     @property
     def place(self) -> Address:
@@ -543,3 +628,7 @@ class Instance:
 
     def has(self, function: str) -> bool:
         return function in self.functions or function in BUILT_IN
+
+    def slots_for(self, function: str) -> int:
+        """Return the entry of `slots` for the function, or 0 (no limit) if there is none."""
+        return self.slots[self.functions.index(function)] if self.slots and function in self.functions else 0

@@ -254,7 +254,7 @@ class Driver:
         first = waiting.get(batch.header)
         if first is None:
             waiting[batch.header] = batch
-        elif first.remaining != batch.remaining or first.deaths != batch.deaths:
+        elif first.remaining != batch.remaining or first.deaths != batch.deaths or first.tries or batch.tries:
             # One run has one deadline, and the same deaths behind it: what is before it goes first.
             self._flush_peer(peer)
             self._outbox[peer] = {batch.header: batch}

@@ -3,7 +3,6 @@ other instances."""
 
 from __future__ import annotations
 
-import inspect
 import logging
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -20,8 +19,9 @@ from palm.core.effect import (
     Retire,
     SeekClient,
     StepAside,
+    Withdraw,
 )
-from palm.core.event import ClientGone, Deposed, DrainAsked, Occupied
+from palm.core.event import ClientGone, Deposed, DrainAsked, Event, Occupied
 from palm.core.kinds import Traits, kind_named
 from palm.core.limits import MAX_IN_FLIGHT
 from palm.core.message import Address, Instance, Peer, RestartStatus
@@ -42,11 +42,13 @@ from palm.runtime.registry.dead_instances import DeadInstances
 from palm.runtime.registry.directory import Directory
 from palm.runtime.registry.election import Election
 from palm.runtime.registry.registration import LEASE_TTL_S, RENEW_INTERVAL_NS, Registration
+from palm.runtime.scheduler import Scheduler
 from palm.runtime.security.rights import Rights, refusal
 from palm.runtime.security.secure_listener import SecureListener
 from palm.runtime.store_handover import StoreHandover
 from palm.runtime.store_io import StoreIO
 from palm.runtime.user_code.builtins import BuiltIns
+from palm.runtime.user_code.capacity import Capacity, capacity_of, published_slots
 from palm.runtime.user_code.fold import Reducing
 from palm.runtime.user_code.functions import Function
 from palm.runtime.user_code.health_checks import HealthChecks
@@ -120,7 +122,11 @@ class ServerInstance:
         peer = host.transport.peer
         self.name = name
         self.host = host
-        self.node = _node(host, name, functions, settings)
+        capacities = {
+            one: capacity_of(function, settings.traits) for one, function in {**functions, **(hooks or {})}.items()
+        }
+        self.node = _node(host, name, tuple(functions), capacities, settings)
+        self._slots = published_slots(functions, hooks or {}, settings.traits)
         self.election: Election | None = None
         """None until the instance is registered."""
         key, self._leader_key = words.store_key(settings.cluster, name), leader_key(settings.cluster, name)
@@ -156,7 +162,13 @@ class ServerInstance:
         deaths = DeadInstances(host, settings.cluster, self.driver)
         self._guarding = guarding
         post = deaths.post if guarding is None else guarding.membership.hide_open(deaths.post, self._warn)
-        self.directory = Directory(host, settings.cluster, post, log=self._log)
+        self._scheduler = Scheduler(host, name, capacities, self.driver.post_now, in_order=traits.join == "order")
+
+        def on_registry_event(event: Event) -> None:
+            self._scheduler.on_registry_event(event)
+            post(event)
+
+        self.directory = Directory(host, settings.cluster, on_registry_event, log=self._log)
         self.registration: Registration | None = None
         """None until the instance starts."""
         self._functions = functions
@@ -176,12 +188,12 @@ class ServerInstance:
         """How long the instance may still wait for the registry while it leaves (ns)."""
         most_bytes = settings.max_payload_bytes or traits.max_payload_bytes
         self.health = InstanceHealth(self.driver.post)
-        self._invoker = Invoker(
+        self._invoker = self._scheduler.invoker = Invoker(
             host,
             server=name,
             peer=peer,
             functions=functions,
-            post=self.driver.post_now,
+            post=self._scheduler.on_reported,
             max_payload_bytes=most_bytes,
             begins=None if instrument is None else instrument.begins,
             consume=traits.consume,
@@ -260,6 +272,7 @@ class ServerInstance:
             started_ms=host.wall() // 1_000_000,
             role="worker" if traits.kind.parallel else "",
             every=traits.every,
+            slots=self._slots,
             restart=self.restart_status,
             monitoring=True,
         )
@@ -274,10 +287,12 @@ class ServerInstance:
             claims=(settings.cluster, self._record),
         )
         self.registration.on_return = self._look_again
+        if self._guarding is not None:
+            self._guarding.membership.on_roll_call = self.registration.rewrite
         # At most three instances of a server have a copy. Whoever leads next asks them for it.
         self.registration.is_awaited = lambda: self.store.copy.store.epoch > 0
         await self.registration.start()
-        if traits.kind.parallel:
+        if traits.kind.parallel or self._scheduler.has_rate_limits:
             self.directory.follow(self.name)
         self.election = Election(
             host,
@@ -340,7 +355,9 @@ class ServerInstance:
             if not self.store.is_being_copied:
                 if self._drained:
                     break
-                if self.election is not None and self.election.leads and self.host.now() >= begin + HANDOVER_TIMEOUT_NS:
+                must_lead = isinstance(self.node, ButterflyNode) and self.node.must_keep_leading
+                is_time = self.host.now() >= begin + HANDOVER_TIMEOUT_NS and not must_lead
+                if self.election is not None and self.election.leads and is_time:
                     await self._say_goodbye(self._resign(self.election))
             await self.host.sleep(POLL_INTERVAL_NS)
         if self.election is not None:
@@ -442,11 +459,13 @@ class ServerInstance:
             if denial_reason:
                 self.driver.post(refusal(effect, denial_reason, self.name, self.host.transport.peer))
             else:
-                self._invoker.invoke(effect)
+                self._scheduler.submit(effect)
         elif isinstance(effect, Follow):
             self.directory.follow(effect.server)
         elif isinstance(effect, Abandon):
-            self._invoker.abandon(effect.job, effect.sequences, is_over=effect.is_over)
+            self._scheduler.abandon(effect)
+        elif isinstance(effect, Withdraw):
+            self._scheduler.withdraw(effect)
         elif isinstance(effect, SeekClient):
             self.host.spawn(self._seek(effect.client), "seek a client")
         elif isinstance(effect, Drained):
@@ -505,34 +524,29 @@ class ServerInstance:
 
 
 def _node(
-    host: Host, name: str, functions: Mapping[str, Function], settings: ServingSettings
+    host: Host, name: str, functions: tuple[str, ...], capacities: Mapping[str, Capacity], settings: ServingSettings
 ) -> ServerNode | ButterflyNode:
-    traits = settings.traits
+    traits, slots = settings.traits, {function: capacity.slots for function, capacity in capacities.items()}
     if traits.kind.parallel:
         return ButterflyNode(
             peer=host.transport.peer,
             server=name,
-            functions=tuple(functions),
+            functions=functions,
+            slots=slots,
             cluster=settings.cluster,
             max_in_flight=settings.max_in_flight,
             now=host.now(),
-            concurrent=any(map(_runs_beside, functions.values())),
+            concurrent=any(slots[function] != 1 for function in functions),
             pack=encode_parts if traits.kind.folds else None,
             scatter=traits.scatter,
         )
     return ServerNode(
         peer=host.transport.peer,
         server=name,
-        functions=tuple(functions),
+        functions=functions,
+        slots=slots,
         cluster=settings.cluster,
         max_in_flight=settings.max_in_flight,
         join=traits.join,
         now=host.now(),
     )
-
-
-def _runs_beside(function: Function) -> bool:
-    """Whether the function handles several messages at one time. A worker that is busy with one then still takes
-    more."""
-    options = options_of(function)
-    return inspect.iscoroutinefunction(function) or (options.concurrency or 1) > 1 or (options.batch or 1) > 1

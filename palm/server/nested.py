@@ -51,15 +51,19 @@ def call(server: object, route: RouteText, payload: Any, returns: Any, timeout: 
     work = CURRENT.get()
     if work is not None and work.awaits:
         raise BadRequest("self.call would block the event loop in an async function: use `await self.acall(...)`")
-    deadline, trace = _inherited(work, route)
+    deadline, trace, priority = _inherited(work, route)
     client = nested(server).client
-    return client.call(route, payload, returns=returns, timeout=timeout, deadline=deadline, trace=trace)
+    return client.call(
+        route, payload, returns=returns, timeout=timeout, deadline=deadline, trace=trace, priority=priority
+    )
 
 
 async def acall(server: object, route: RouteText, payload: Any, returns: Any, timeout: float | None) -> Any:
-    deadline, trace = _inherited(CURRENT.get(), route)
+    deadline, trace, priority = _inherited(CURRENT.get(), route)
     client = nested(server).aclient
-    return await client.call(route, payload, returns=returns, timeout=timeout, deadline=deadline, trace=trace)
+    return await client.call(
+        route, payload, returns=returns, timeout=timeout, deadline=deadline, trace=trace, priority=priority
+    )
 
 
 def store(server: object) -> Store:
@@ -87,14 +91,15 @@ def _time_left() -> float | None:
     return None if work is None or work.expires is None else max(0.001, (work.expires - work.now()) / 1e9)
 
 
-def _inherited(work: Work | None, route: RouteText) -> tuple[float | None, bytes]:
-    """Return the current message's remaining seconds and trace id. Raises DeadlineExpired if no time is left."""
+def _inherited(work: Work | None, route: RouteText) -> tuple[float | None, bytes, int]:
+    """Return the current message's remaining seconds, trace id and priority. Raises DeadlineExpired if no time is
+    left."""
     if work is None:
-        return None, b""
-    trace = work.batch.header.trace
+        return None, b"", 0
+    trace, priority = work.batch.header.trace, work.batch.header.urgency // 2
     if work.expires is None:
-        return None, trace
+        return None, trace, priority
     left = work.expires - work.now()
     if left <= 0:
         raise DeadlineExpired(f"{parse_route(route)[0]} was not called: the deadline of the current message has passed")
-    return left / 1e9, trace
+    return left / 1e9, trace, priority

@@ -7,13 +7,15 @@ from collections import deque
 from typing import Container, Iterable
 
 from palm.core.message import JobId
+from palm.core.scheduling.balancer import Balancer
 from palm.core.server.dedup_tables import DedupTables
+from palm.core.server.receipts import Receipt
 from palm.core.store.replica import Replica
 from palm.core.store.requests import Requests
 from palm.runtime.client.engine import ClientEngine
 from palm.runtime.server_instance import ServerInstance
 
-MEANT = {(DedupTables, "over"), (Replica, "store"), (Requests, "_refused")}
+MEANT = {(DedupTables, "over"), (Replica, "store"), (Requests, "_refused"), (Balancer, "_flows"), (Receipt, "header")}
 """Attributes that may mention jobs which have ended, as their size is limited."""
 
 

@@ -17,6 +17,7 @@ from typing import Any, Self, TypeVar
 
 from palm.client.aclient import AsyncClient
 from palm.client.client import Client
+from palm.core.client.window import WINDOW
 from palm.errors import BadRequest, HarnessError, did_you_mean
 from palm.scenario.run.simulation import cluster_with
 from palm.scenario.world import OPTIONS, RegistryBlock
@@ -173,7 +174,7 @@ class Simulation(OutsideServices):
         self.told.servers.append(spec)
         return self.cluster.add_server(spec)
 
-    def client(self, *, timeout: float | None = None, window: int = 1024, host: str = CLIENT_PLACE) -> Client:
+    def client(self, *, timeout: float | None = None, window: int = WINDOW, host: str = CLIENT_PLACE) -> Client:
         """Start a client process, which is closed at the end of the simulation.
 
         Args:
@@ -190,7 +191,7 @@ class Simulation(OutsideServices):
         return client
 
     def async_client(
-        self, *, timeout: float | None = None, window: int = 1024, host: str = CLIENT_PLACE
+        self, *, timeout: float | None = None, window: int = WINDOW, host: str = CLIENT_PLACE
     ) -> AsyncClient:
         """Start a client process for the coroutines that `complete` runs.
 

@@ -110,7 +110,7 @@ class Codec:
         items = size = 0
         for batch in batches:
             payloads = _payload_bytes(batch)
-            is_plain = batch.statuses is None and not batch.deaths
+            is_plain = batch.statuses is None and not batch.deaths and not batch.tries
             if (
                 is_plain
                 and 0 < len(payloads) <= MAX_ITEMS - items
@@ -127,7 +127,7 @@ class Codec:
             while start < len(payloads):
                 before = ends[start - 1] if start else 0
                 stop = start
-                if not batch.deaths:
+                if not batch.deaths and not batch.tries:
                     last = min(len(payloads), start + max(0, most - items))
                     stop = bisect_right(ends, before + MAX_TABLE_BYTES - size, start, last)
                 if stop > start:
@@ -217,6 +217,8 @@ class Codec:
             single.span = next(iter(_spans(batch.sequences[index : index + 1], [status])), 0)
         if batch.deaths:
             single.death.extend(DeathMessage(**death._asdict()) for death in batch.deaths[:MOST_DEATHS])
+        if batch.tries:
+            single.tries, single.delay_us = batch.tries, batch.delay // 1_000
         return single
 
     def _header_bytes(self, header: Header) -> bytes:
@@ -246,7 +248,7 @@ class Codec:
         if single.frame_bytes != (0 if payload is None else len(payload) + 1):
             raise BadFrame("the payload's frame is missing, or not as long as announced")
         status, attempt = int(single.status), single.attempt
-        if status not in _TRAVELLING or attempt > 1_000_000:
+        if status not in _TRAVELLING or attempt > 1_000_000 or single.tries > 1_000_000:
             raise BadFrame("status or attempt out of range")
         raw = single.header
         header = self._header_of.get(raw) or self._header(raw)
@@ -266,6 +268,8 @@ class Codec:
                 None if attempt <= 1 else [attempt],
                 [status] if status else None,
                 _deaths(single.death) if single.death else (),
+                single.tries,
+                min(single.delay_us, LONGEST_TIME_US) * 1_000,
             )
         )
 

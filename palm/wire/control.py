@@ -5,6 +5,7 @@ from __future__ import annotations
 from palm.core.delivery.parts import MAX_PARTS
 from palm.core.message import (
     Cancel,
+    Done,
     Early,
     FunctionCounts,
     GiveBack,
@@ -19,6 +20,7 @@ from palm.core.message import (
     Ping,
     Pong,
     Pull,
+    Recall,
     Refused,
     Welcome,
     WhoHas,
@@ -32,6 +34,7 @@ from palm.wire.frame import Body, pack
 _LONGEST_TEXT = 1_024
 _MOST_JOBS = 65_536
 _MOST_ONWARD = 64
+_MAX_FLOWS = 4_096
 _MOST_CREDIT = 4_096
 _LONGEST_TOUCH_MS = 60_000
 _MOST_FUNCTIONS = 4_096
@@ -53,7 +56,14 @@ def encode_control(word: ControlWord) -> bytes:
             functions = [
                 pb.FunctionCounts(**{**one._asdict(), "error": one.error[:LONGEST_ERROR]}) for one in word.functions
             ]
-            body = pb.Control(pong=pb.Pong(**{**word._asdict(), "functions": functions}))
+            fields = {**word._asdict(), "functions": functions}
+            if held := fields.pop("held"):
+                fields["held_flow"], fields["held_count"] = zip(*held[:_MAX_FLOWS], strict=True)
+            body = pb.Control(pong=pb.Pong(**fields))
+        case Done():
+            body = pb.Control(done=pb.Done(**word._asdict()))
+        case Recall():
+            body = pb.Control(recall=pb.Recall(**word._asdict()))
         case Hello():
             body = pb.Control(hello=pb.Hello(**word._asdict()))
         case Welcome():
@@ -134,6 +144,7 @@ def decode_control(raw: bytes) -> ControlWord:
                 tuple(ping.watermark[:_MOST_JOBS]),
                 Peer(ping.unheard[:64]),
                 tuple(filter(is_name, ping.onward[:_MOST_ONWARD])),
+                ping.draining,
             )
         case "pong":
             pong = control.pong
@@ -152,10 +163,18 @@ def decode_control(raw: bytes) -> ControlWord:
                 pong.uptime_us,
                 tuple(map(_counts, pong.functions[:_MOST_FUNCTIONS])),
                 tuple(pong.unable[:_MOST_FUNCTIONS]),
+                tuple(zip(pong.held_flow[:_MAX_FLOWS], pong.held_count[:_MAX_FLOWS], strict=False)),
+                pong.worker_trip_us,
             )
+        case "done":
+            return Done(control.done.flow, control.done.messages, control.done.succeeded, control.done.failed)
+        case "recall":
+            return Recall(control.recall.flow, control.recall.keep, control.recall.if_blocked)
         case "hello":
             hello = control.hello
-            return Hello(hello.version, Peer(hello.expects[:64]), hello.cluster[:128], hello.name[:128], hello.term)
+            return Hello(
+                hello.version, Peer(hello.expects[:64]), hello.cluster[:128], hello.name[:128], hello.term, hello.paced
+            )
         case "welcome":
             return Welcome(control.welcome.version)
         case "refused":
@@ -167,7 +186,7 @@ def decode_control(raw: bytes) -> ControlWord:
         case "pull":
             pull = control.pull
             in_touch_ms = min(pull.in_touch_ms, _LONGEST_TOUCH_MS)
-            return Pull(pull.term, min(pull.credit, _MOST_CREDIT), pull.has, in_touch_ms, pull.unable)
+            return Pull(pull.term, min(pull.credit, _MOST_CREDIT), pull.has, in_touch_ms, pull.unable, pull.trip_us)
         case "leave":
             return Leave(control.leave.restart, control.leave.start_timeout_ms)
         case "monitoring":

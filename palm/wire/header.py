@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 
+from palm.core.limits import MAX_PRIORITY
 from palm.core.message import Header, JobId, Leg, PayloadForm, Peer, TaskKind
 from palm.core.route import MAX_STAGES, Branching, Route, build_route, parse_stage
 from palm.core.text.names import is_name
@@ -39,6 +40,7 @@ def encode_header(header: Header) -> bytes:
         shape=header.route.shape if isinstance(header.route, Branching) else "",
         form=header.form,
         early=header.early,
+        urgency=header.urgency,
     ).SerializeToString(deterministic=True)
 
 
@@ -67,6 +69,8 @@ def decode_header(raw: bytes) -> Header:
         raise BadFrame("a form of payloads that is none, or not for a worker")
     if message.task > TaskKind.GATHER or (message.task and not message.leg):
         raise BadFrame("a task that is none, or not for a worker")
+    if abs(message.urgency // 2) > MAX_PRIORITY:
+        raise BadFrame("a priority that is out of range")
     job = JobId(Peer(message.client), message.incarnation, int(message.pipeline))
     return Header(
         job,
@@ -81,4 +85,5 @@ def decode_header(raw: bytes) -> Header:
         message.form,
         message.cache,
         message.early,
+        message.urgency,
     )

@@ -30,7 +30,7 @@ MANY: Status
 FOLDED: Status
 
 class Message(_message.Message):
-    __slots__ = ("pipeline", "client", "stage", "function", "cache", "payload", "incarnation", "route", "at_most_once", "trace", "parts", "shape", "leg", "term", "task", "form", "early")
+    __slots__ = ("pipeline", "client", "stage", "function", "cache", "payload", "incarnation", "route", "at_most_once", "trace", "parts", "shape", "leg", "term", "task", "form", "early", "urgency")
     PIPELINE_FIELD_NUMBER: _ClassVar[int]
     CLIENT_FIELD_NUMBER: _ClassVar[int]
     STAGE_FIELD_NUMBER: _ClassVar[int]
@@ -48,6 +48,7 @@ class Message(_message.Message):
     TASK_FIELD_NUMBER: _ClassVar[int]
     FORM_FIELD_NUMBER: _ClassVar[int]
     EARLY_FIELD_NUMBER: _ClassVar[int]
+    URGENCY_FIELD_NUMBER: _ClassVar[int]
     pipeline: str
     client: str
     stage: int
@@ -65,7 +66,8 @@ class Message(_message.Message):
     task: int
     form: int
     early: bool
-    def __init__(self, pipeline: _Optional[str] = ..., client: _Optional[str] = ..., stage: _Optional[int] = ..., function: _Optional[str] = ..., cache: _Optional[str] = ..., payload: _Optional[bytes] = ..., incarnation: _Optional[int] = ..., route: _Optional[_Iterable[str]] = ..., at_most_once: bool = ..., trace: _Optional[bytes] = ..., parts: bool = ..., shape: _Optional[str] = ..., leg: _Optional[int] = ..., term: _Optional[int] = ..., task: _Optional[int] = ..., form: _Optional[int] = ..., early: bool = ...) -> None: ...
+    urgency: int
+    def __init__(self, pipeline: _Optional[str] = ..., client: _Optional[str] = ..., stage: _Optional[int] = ..., function: _Optional[str] = ..., cache: _Optional[str] = ..., payload: _Optional[bytes] = ..., incarnation: _Optional[int] = ..., route: _Optional[_Iterable[str]] = ..., at_most_once: bool = ..., trace: _Optional[bytes] = ..., parts: bool = ..., shape: _Optional[str] = ..., leg: _Optional[int] = ..., term: _Optional[int] = ..., task: _Optional[int] = ..., form: _Optional[int] = ..., early: bool = ..., urgency: _Optional[int] = ...) -> None: ...
 
 class Fold(_message.Message):
     __slots__ = ("key", "value", "first", "failed_key", "failure", "failed_first")
@@ -156,7 +158,7 @@ class Table(_message.Message):
     def __init__(self, header: _Optional[_Iterable[bytes]] = ..., run_header: _Optional[_Iterable[int]] = ..., run_count: _Optional[_Iterable[int]] = ..., run_watermark: _Optional[_Iterable[int]] = ..., run_remaining_us: _Optional[_Iterable[int]] = ..., sequence: _Optional[_Iterable[int]] = ..., payload: _Optional[_Iterable[bytes]] = ..., attempt: _Optional[_Iterable[int]] = ..., status: _Optional[_Iterable[int]] = ..., part: _Optional[_Iterable[_Union[Path, _Mapping]]] = ..., span: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class Single(_message.Message):
-    __slots__ = ("header", "watermark", "remaining_us", "sequence", "attempt", "status", "payload", "frame_bytes", "part", "span", "death")
+    __slots__ = ("header", "watermark", "remaining_us", "sequence", "attempt", "status", "payload", "frame_bytes", "part", "span", "death", "tries", "delay_us")
     HEADER_FIELD_NUMBER: _ClassVar[int]
     WATERMARK_FIELD_NUMBER: _ClassVar[int]
     REMAINING_US_FIELD_NUMBER: _ClassVar[int]
@@ -168,6 +170,8 @@ class Single(_message.Message):
     PART_FIELD_NUMBER: _ClassVar[int]
     SPAN_FIELD_NUMBER: _ClassVar[int]
     DEATH_FIELD_NUMBER: _ClassVar[int]
+    TRIES_FIELD_NUMBER: _ClassVar[int]
+    DELAY_US_FIELD_NUMBER: _ClassVar[int]
     header: bytes
     watermark: int
     remaining_us: int
@@ -179,7 +183,9 @@ class Single(_message.Message):
     part: Path
     span: int
     death: _containers.RepeatedCompositeFieldContainer[Death]
-    def __init__(self, header: _Optional[bytes] = ..., watermark: _Optional[int] = ..., remaining_us: _Optional[int] = ..., sequence: _Optional[int] = ..., attempt: _Optional[int] = ..., status: _Optional[_Union[Status, str]] = ..., payload: _Optional[bytes] = ..., frame_bytes: _Optional[int] = ..., part: _Optional[_Union[Path, _Mapping]] = ..., span: _Optional[int] = ..., death: _Optional[_Iterable[_Union[Death, _Mapping]]] = ...) -> None: ...
+    tries: int
+    delay_us: int
+    def __init__(self, header: _Optional[bytes] = ..., watermark: _Optional[int] = ..., remaining_us: _Optional[int] = ..., sequence: _Optional[int] = ..., attempt: _Optional[int] = ..., status: _Optional[_Union[Status, str]] = ..., payload: _Optional[bytes] = ..., frame_bytes: _Optional[int] = ..., part: _Optional[_Union[Path, _Mapping]] = ..., span: _Optional[int] = ..., death: _Optional[_Iterable[_Union[Death, _Mapping]]] = ..., tries: _Optional[int] = ..., delay_us: _Optional[int] = ...) -> None: ...
 
 class Death(_message.Message):
     __slots__ = ("server", "instance")
@@ -226,7 +232,7 @@ class Failure(_message.Message):
     def __init__(self, reason: _Optional[_Union[Failure.Reason, str]] = ..., kind: _Optional[str] = ..., text: _Optional[str] = ..., remote_traceback: _Optional[str] = ..., server: _Optional[str] = ..., function: _Optional[str] = ..., instance: _Optional[str] = ..., attempt: _Optional[int] = ...) -> None: ...
 
 class Control(_message.Message):
-    __slots__ = ("hello", "welcome", "refused", "ping", "pong", "over", "pull", "exposed", "leave", "early", "monitoring")
+    __slots__ = ("hello", "welcome", "refused", "ping", "pong", "over", "pull", "exposed", "leave", "early", "done", "recall", "monitoring")
     HELLO_FIELD_NUMBER: _ClassVar[int]
     WELCOME_FIELD_NUMBER: _ClassVar[int]
     REFUSED_FIELD_NUMBER: _ClassVar[int]
@@ -237,6 +243,8 @@ class Control(_message.Message):
     EXPOSED_FIELD_NUMBER: _ClassVar[int]
     LEAVE_FIELD_NUMBER: _ClassVar[int]
     EARLY_FIELD_NUMBER: _ClassVar[int]
+    DONE_FIELD_NUMBER: _ClassVar[int]
+    RECALL_FIELD_NUMBER: _ClassVar[int]
     MONITORING_FIELD_NUMBER: _ClassVar[int]
     hello: Hello
     welcome: Welcome
@@ -248,22 +256,26 @@ class Control(_message.Message):
     exposed: Exposed
     leave: Leave
     early: Early
+    done: Done
+    recall: Recall
     monitoring: bytes
-    def __init__(self, hello: _Optional[_Union[Hello, _Mapping]] = ..., welcome: _Optional[_Union[Welcome, _Mapping]] = ..., refused: _Optional[_Union[Refused, _Mapping]] = ..., ping: _Optional[_Union[Ping, _Mapping]] = ..., pong: _Optional[_Union[Pong, _Mapping]] = ..., over: _Optional[_Union[Over, _Mapping]] = ..., pull: _Optional[_Union[Pull, _Mapping]] = ..., exposed: _Optional[_Union[Exposed, _Mapping]] = ..., leave: _Optional[_Union[Leave, _Mapping]] = ..., early: _Optional[_Union[Early, _Mapping]] = ..., monitoring: _Optional[bytes] = ...) -> None: ...
+    def __init__(self, hello: _Optional[_Union[Hello, _Mapping]] = ..., welcome: _Optional[_Union[Welcome, _Mapping]] = ..., refused: _Optional[_Union[Refused, _Mapping]] = ..., ping: _Optional[_Union[Ping, _Mapping]] = ..., pong: _Optional[_Union[Pong, _Mapping]] = ..., over: _Optional[_Union[Over, _Mapping]] = ..., pull: _Optional[_Union[Pull, _Mapping]] = ..., exposed: _Optional[_Union[Exposed, _Mapping]] = ..., leave: _Optional[_Union[Leave, _Mapping]] = ..., early: _Optional[_Union[Early, _Mapping]] = ..., done: _Optional[_Union[Done, _Mapping]] = ..., recall: _Optional[_Union[Recall, _Mapping]] = ..., monitoring: _Optional[bytes] = ...) -> None: ...
 
 class Hello(_message.Message):
-    __slots__ = ("version", "expects", "cluster", "name", "term")
+    __slots__ = ("version", "expects", "cluster", "name", "term", "paced")
     VERSION_FIELD_NUMBER: _ClassVar[int]
     EXPECTS_FIELD_NUMBER: _ClassVar[int]
     CLUSTER_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
     TERM_FIELD_NUMBER: _ClassVar[int]
+    PACED_FIELD_NUMBER: _ClassVar[int]
     version: int
     expects: str
     cluster: str
     name: str
     term: int
-    def __init__(self, version: _Optional[int] = ..., expects: _Optional[str] = ..., cluster: _Optional[str] = ..., name: _Optional[str] = ..., term: _Optional[int] = ...) -> None: ...
+    paced: bool
+    def __init__(self, version: _Optional[int] = ..., expects: _Optional[str] = ..., cluster: _Optional[str] = ..., name: _Optional[str] = ..., term: _Optional[int] = ..., paced: bool = ...) -> None: ...
 
 class Welcome(_message.Message):
     __slots__ = ("version",)
@@ -290,18 +302,20 @@ class Refused(_message.Message):
     def __init__(self, why: _Optional[_Union[Refused.Why, str]] = ..., text: _Optional[str] = ...) -> None: ...
 
 class Pull(_message.Message):
-    __slots__ = ("term", "credit", "has", "in_touch_ms", "unable")
+    __slots__ = ("term", "credit", "has", "in_touch_ms", "unable", "trip_us")
     TERM_FIELD_NUMBER: _ClassVar[int]
     CREDIT_FIELD_NUMBER: _ClassVar[int]
     HAS_FIELD_NUMBER: _ClassVar[int]
     IN_TOUCH_MS_FIELD_NUMBER: _ClassVar[int]
     UNABLE_FIELD_NUMBER: _ClassVar[int]
+    TRIP_US_FIELD_NUMBER: _ClassVar[int]
     term: int
     credit: int
     has: int
     in_touch_ms: int
     unable: bool
-    def __init__(self, term: _Optional[int] = ..., credit: _Optional[int] = ..., has: _Optional[int] = ..., in_touch_ms: _Optional[int] = ..., unable: bool = ...) -> None: ...
+    trip_us: int
+    def __init__(self, term: _Optional[int] = ..., credit: _Optional[int] = ..., has: _Optional[int] = ..., in_touch_ms: _Optional[int] = ..., unable: bool = ..., trip_us: _Optional[int] = ...) -> None: ...
 
 class Leave(_message.Message):
     __slots__ = ("restart", "start_timeout_ms")
@@ -344,7 +358,7 @@ class Early(_message.Message):
     def __init__(self, incarnation: _Optional[int] = ..., pipeline: _Optional[str] = ..., sequence: _Optional[int] = ..., first: _Optional[int] = ..., result: _Optional[_Iterable[bytes]] = ...) -> None: ...
 
 class Ping(_message.Message):
-    __slots__ = ("number", "open_jobs", "next_job", "cancel", "counts", "watermark", "unheard", "who_has", "onward", "give_back")
+    __slots__ = ("number", "open_jobs", "next_job", "cancel", "counts", "watermark", "unheard", "who_has", "onward", "give_back", "draining")
     NUMBER_FIELD_NUMBER: _ClassVar[int]
     OPEN_JOBS_FIELD_NUMBER: _ClassVar[int]
     NEXT_JOB_FIELD_NUMBER: _ClassVar[int]
@@ -355,6 +369,7 @@ class Ping(_message.Message):
     WHO_HAS_FIELD_NUMBER: _ClassVar[int]
     ONWARD_FIELD_NUMBER: _ClassVar[int]
     GIVE_BACK_FIELD_NUMBER: _ClassVar[int]
+    DRAINING_FIELD_NUMBER: _ClassVar[int]
     number: int
     open_jobs: _containers.RepeatedScalarFieldContainer[int]
     next_job: int
@@ -365,7 +380,8 @@ class Ping(_message.Message):
     who_has: Held
     onward: _containers.RepeatedScalarFieldContainer[str]
     give_back: Held
-    def __init__(self, number: _Optional[int] = ..., open_jobs: _Optional[_Iterable[int]] = ..., next_job: _Optional[int] = ..., cancel: _Optional[_Union[Cancel, _Mapping]] = ..., counts: bool = ..., watermark: _Optional[_Iterable[int]] = ..., unheard: _Optional[str] = ..., who_has: _Optional[_Union[Held, _Mapping]] = ..., onward: _Optional[_Iterable[str]] = ..., give_back: _Optional[_Union[Held, _Mapping]] = ...) -> None: ...
+    draining: bool
+    def __init__(self, number: _Optional[int] = ..., open_jobs: _Optional[_Iterable[int]] = ..., next_job: _Optional[int] = ..., cancel: _Optional[_Union[Cancel, _Mapping]] = ..., counts: bool = ..., watermark: _Optional[_Iterable[int]] = ..., unheard: _Optional[str] = ..., who_has: _Optional[_Union[Held, _Mapping]] = ..., onward: _Optional[_Iterable[str]] = ..., give_back: _Optional[_Union[Held, _Mapping]] = ..., draining: bool = ...) -> None: ...
 
 class Held(_message.Message):
     __slots__ = ("incarnation", "pipeline", "sequence")
@@ -390,7 +406,7 @@ class Cancel(_message.Message):
     def __init__(self, client: _Optional[str] = ..., incarnation: _Optional[int] = ..., pipeline: _Optional[str] = ..., sequence: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class Pong(_message.Message):
-    __slots__ = ("number", "in_flight", "handled", "failed", "duplicates", "busy_us", "busy_in", "draining", "bad_frames", "uptime_us", "functions", "has", "unable")
+    __slots__ = ("number", "in_flight", "handled", "failed", "duplicates", "busy_us", "busy_in", "draining", "bad_frames", "uptime_us", "functions", "has", "unable", "held_flow", "held_count", "worker_trip_us")
     NUMBER_FIELD_NUMBER: _ClassVar[int]
     IN_FLIGHT_FIELD_NUMBER: _ClassVar[int]
     HANDLED_FIELD_NUMBER: _ClassVar[int]
@@ -404,6 +420,9 @@ class Pong(_message.Message):
     FUNCTIONS_FIELD_NUMBER: _ClassVar[int]
     HAS_FIELD_NUMBER: _ClassVar[int]
     UNABLE_FIELD_NUMBER: _ClassVar[int]
+    HELD_FLOW_FIELD_NUMBER: _ClassVar[int]
+    HELD_COUNT_FIELD_NUMBER: _ClassVar[int]
+    WORKER_TRIP_US_FIELD_NUMBER: _ClassVar[int]
     number: int
     in_flight: int
     handled: int
@@ -417,7 +436,32 @@ class Pong(_message.Message):
     functions: _containers.RepeatedCompositeFieldContainer[FunctionCounts]
     has: Held
     unable: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, number: _Optional[int] = ..., in_flight: _Optional[int] = ..., handled: _Optional[int] = ..., failed: _Optional[int] = ..., duplicates: _Optional[int] = ..., busy_us: _Optional[int] = ..., busy_in: _Optional[str] = ..., draining: bool = ..., bad_frames: _Optional[int] = ..., uptime_us: _Optional[int] = ..., functions: _Optional[_Iterable[_Union[FunctionCounts, _Mapping]]] = ..., has: _Optional[_Union[Held, _Mapping]] = ..., unable: _Optional[_Iterable[str]] = ...) -> None: ...
+    held_flow: _containers.RepeatedScalarFieldContainer[int]
+    held_count: _containers.RepeatedScalarFieldContainer[int]
+    worker_trip_us: int
+    def __init__(self, number: _Optional[int] = ..., in_flight: _Optional[int] = ..., handled: _Optional[int] = ..., failed: _Optional[int] = ..., duplicates: _Optional[int] = ..., busy_us: _Optional[int] = ..., busy_in: _Optional[str] = ..., draining: bool = ..., bad_frames: _Optional[int] = ..., uptime_us: _Optional[int] = ..., functions: _Optional[_Iterable[_Union[FunctionCounts, _Mapping]]] = ..., has: _Optional[_Union[Held, _Mapping]] = ..., unable: _Optional[_Iterable[str]] = ..., held_flow: _Optional[_Iterable[int]] = ..., held_count: _Optional[_Iterable[int]] = ..., worker_trip_us: _Optional[int] = ...) -> None: ...
+
+class Done(_message.Message):
+    __slots__ = ("flow", "messages", "succeeded", "failed")
+    FLOW_FIELD_NUMBER: _ClassVar[int]
+    MESSAGES_FIELD_NUMBER: _ClassVar[int]
+    SUCCEEDED_FIELD_NUMBER: _ClassVar[int]
+    FAILED_FIELD_NUMBER: _ClassVar[int]
+    flow: int
+    messages: int
+    succeeded: int
+    failed: int
+    def __init__(self, flow: _Optional[int] = ..., messages: _Optional[int] = ..., succeeded: _Optional[int] = ..., failed: _Optional[int] = ...) -> None: ...
+
+class Recall(_message.Message):
+    __slots__ = ("flow", "keep", "if_blocked")
+    FLOW_FIELD_NUMBER: _ClassVar[int]
+    KEEP_FIELD_NUMBER: _ClassVar[int]
+    IF_BLOCKED_FIELD_NUMBER: _ClassVar[int]
+    flow: int
+    keep: int
+    if_blocked: bool
+    def __init__(self, flow: _Optional[int] = ..., keep: _Optional[int] = ..., if_blocked: bool = ...) -> None: ...
 
 class FunctionCounts(_message.Message):
     __slots__ = ("name", "ended", "failed", "in_flight", "took_us", "ran_us", "by_length", "error", "error_ago_us")

@@ -100,6 +100,8 @@ def encode_instance(instance: Instance) -> bytes:
         record["every"] = instance.every
     if instance.moving:
         record["moving"] = True
+    if instance.slots is not None:
+        record["slots"] = list(instance.slots)
     if instance.monitoring:
         record["monitoring"] = True
     if instance.restart is not None:
@@ -145,6 +147,7 @@ def decode_instance(key: str, value: bytes) -> Instance | None:
             every=_number(record.get("every", 0)),
             moving=bool(record.get("moving", False)),
             restart=_restart_status(record.get("restart")),
+            slots=tuple(map(_number, record["slots"])) if "slots" in record else None,
             monitoring=bool(record.get("monitoring", False)),
         )
     except (ValueError, TypeError, KeyError, AttributeError, OverflowError, RecursionError):
@@ -156,6 +159,8 @@ def decode_instance(key: str, value: bytes) -> Instance | None:
     if not isinstance(record["functions"], list) or not all(map(is_name, instance.functions)):
         return None
     if not isinstance(record.get("once", []), list) or not all(map(is_name, instance.once)):
+        return None
+    if instance.slots is not None and len(instance.slots) != len(instance.functions):
         return None
     if not isinstance(instance.address, str) or _ADDRESS.fullmatch(instance.address) is None:
         return None

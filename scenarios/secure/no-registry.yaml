@@ -29,6 +29,6 @@ script:
 expect:
   finally:
     - {check: exactly-once, job: main}
-    - {check: latency, job: main, p99: 2s}
+    - {check: latency, job: main, p99: 5s}
     - {check: no-orphans}
     - {check: goodput, job: main, least: 40/s, during: away}

@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from palm.core.delivery.parts import FanOut, Part
-from palm.core.effect import Dial, Drained, HangUp, Invoke, PublishRole, Send, SendControl, StepAside
+from palm.core.effect import Dial, Drained, HangUp, Invoke, PublishRole, Send, StepAside
 from palm.core.event import (
     BatchReceived,
     Bounced,
@@ -41,9 +41,7 @@ from palm.core.message import (
     Status,
     WhoHas,
 )
-from palm.core.parallel.butterfly import BESIDE
-from palm.core.parallel.credit import Credit
-from palm.core.parallel.worker import LeaderLink
+from palm.core.parallel.worker import LEGACY_CONCURRENT_CREDIT, LEGACY_CREDIT
 from palm.core.peers.terms import StepDownPolicy
 from palm.core.route import parse_route
 from palm.testing.harness import NS, finished
@@ -68,17 +66,6 @@ def test_a_leader_that_is_alone_works_itself():
     node.post(*(finished(invoke, upper, [sequence]) for sequence in (0, 1)))
     assert node.of(PublishRole) == [PublishRole("alone", 5)]
     assert node.answers() == [(0, Status.OK), (1, Status.OK)]
-
-
-def test_a_lone_leader_takes_as_many_messages_at_one_time_as_it_can_soon_run():
-    """As a worker would, and with slow functions no more than that."""
-    node = Instanced()
-    node.elect(term=5)
-    node.receive(*range(20))
-    [first] = node.of(Invoke)
-    node.advance(0.002)
-    node.post(finished(first, upper))
-    assert [len(invoke.batch) for invoke in node.of(Invoke)] == [2, 4]
 
 
 @pytest.mark.parametrize("drains", [False, True])
@@ -261,7 +248,7 @@ def test_a_leader_that_hears_of_a_later_one_steps_down_and_works_for_it():
     node.elect(term=5)
     sibling = node.sibling(LEADER, "leader", 9)
     assert Dial(LEADER, sibling.address) in node.effects
-    assert node.told(LEADER)[-1] == Pull(9, node.node.credit.size)
+    assert node.told(LEADER)[-1] == Pull(9, LEGACY_CREDIT)
     other = Instanced()
     other.elect(term=5)
     other.post(Deposed())
@@ -305,7 +292,11 @@ def test_a_worker_that_can_run_nothing_says_so():
     node.sibling(LEADER, "leader", 5)
     for why in ("ended with 1", ""):
         node.post(Unable(frozenset({"f"} if why else ()), why))
-    assert node.told(LEADER)[1:] == [Pull(5, BESIDE), Pull(5, 0, unable=True), Pull(5, BESIDE)]
+    assert node.told(LEADER)[1:] == [
+        Pull(5, LEGACY_CONCURRENT_CREDIT),
+        Pull(5, 0, unable=True),
+        Pull(5, LEGACY_CONCURRENT_CREDIT),
+    ]
 
 
 def test_a_worker_says_that_it_does_not_hear_its_leader():
@@ -479,32 +470,23 @@ def test_what_two_leaders_asked_for_is_answered_to_the_later_one():
     assert node.legs() == [(LEADER, Leg.FROM_WORKER, 6, [0])]
 
 
-def test_a_worker_far_from_its_leader_asks_for_more():
-    """What it will have run by the time that more can be there."""
-    wanted = []
-    for trip_s in (0.01, 0.2):
-        node = Instanced()
-        node.sibling(LEADER, "leader", 5)
-        node.advance(0.5)
-        node.advance(trip_s)
-        node.post(ControlReceived(LEADER, Pong(latest_ping(node, LEADER))))
-        node.receive(0, header=PLAIN.on(Leg.TO_WORKER, 5), peer=LEADER)
-        node.advance(0.01)
-        node.run()
-        words = [word for word in node.told(LEADER) if isinstance(word, Pull)]
-        wanted.append(words[-1].credit)
-    assert wanted == [6, 25]
+def test_worker_tells_its_leader_the_round_trip_time():
+    """The leader does not ping its workers, and needs the time to size their windows."""
+    node = Instanced()
+    node.sibling(LEADER, "leader", 5)
+    node.advance(0.7)
+    node.post(ControlReceived(LEADER, Pong(latest_ping(node, LEADER))))
+    node.advance(0.3)
+    assert [word for word in node.told(LEADER) if isinstance(word, Pull)][-1].trip_us == 200_000
 
 
 def test_answers_wait_for_others_while_there_is_other_work():
     """A frame for each would cost more than a short function does; but no longer than a moment."""
     node = Instanced()
     node.sibling(LEADER, "leader", 5)
-    node.node.credit.size = 100
-    node.receive(0, 1, header=PLAIN.on(Leg.TO_WORKER, 5), peer=LEADER)
+    node.receive(0, 1, 2, header=PLAIN.on(Leg.TO_WORKER, 5), peer=LEADER)
     [invoke] = node.of(Invoke)
     node.post(finished(invoke, upper, [0]))
-    node.node.credit.size = 100
     node.advance(0.014)
     assert node.legs() == []
     node.advance(0.001)
@@ -519,7 +501,6 @@ def test_answers_outlast_news_of_their_leader_and_not_the_leader():
     [invoke] = node.of(Invoke)
     for sequence, sent in ((0, [(LEADER, Leg.FROM_WORKER, 5, [0])]), (1, [])):
         node.forget()
-        node.node.credit.size = 100
         node.post(finished(invoke, upper, [sequence]))
         if sent:
             node.sibling(LEADER, "leader", 5)
@@ -530,16 +511,6 @@ def test_answers_outlast_news_of_their_leader_and_not_the_leader():
     node.post(finished(invoke, upper, [2]))
     node.advance(0.02)
     assert node.legs() == []
-
-
-def test_a_worker_says_once_how_much_it_wants():
-    """A frame for each answer would say nothing new. What waits to be sent counts as what it has."""
-    link = LeaderLink(Credit(), cluster="palm", server="one")
-    link.work_for(replace(instance_of("one", 1), role="leader", term=5), 0)
-    assert link.ask(0) == []
-    link.credit.size, link.runs = 9, 1
-    link.answer(batch_of(0), 0)
-    assert [link.ask(0), link.ask(0)] == [[SendControl(LEADER, Pull(5, 9, has=2))], []]
 
 
 def test_a_worker_hangs_up_on_the_leader_before():
@@ -561,16 +532,6 @@ def test_who_turned_away_a_message_that_must_not_run_twice_runs_no_late_copy_onc
     assert node.invoked() == []
     node.post(BatchReceived(CLIENT, batch_of(0, header=once, attempts=[2])))
     assert node.invoked() == [0]
-
-
-def test_the_way_to_the_leader_does_not_seem_shorter_with_each_look():
-    """It stays as long as it is."""
-    credit = Credit()
-    for _ in range(50):
-        credit.took(100_000_000)
-    credit.began(0)
-    credit.ended(1, 1_000_000)
-    assert credit.size == 141
 
 
 def test_a_worker_that_leaves_asks_for_nothing_more():

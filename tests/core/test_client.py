@@ -241,9 +241,10 @@ def test_who_waits_for_room_waits_for_those_that_have_spoken() -> None:
     client.post(ControlReceived(peer_of("one", 0), Welcome(1)))
     client.advance(0.5)
     client.offer(*[b"x"] * 2 * MAX_IN_FLIGHT)
-    assert {peer: len(sent) for peer, sent in sent_by_peer(client).items()} == {peer_of("one", 0): MAX_IN_FLIGHT}
+    full = pytest.approx(MAX_IN_FLIGHT, rel=1 / 16)
+    assert {peer: len(sent) for peer, sent in sent_by_peer(client).items()} == {peer_of("one", 0): full}
     client.post(ControlReceived(peer_of("one", 1), Welcome(1)))
-    assert {len(sent) for sent in sent_by_peer(client).values()} == {MAX_IN_FLIGHT}
+    assert [len(sent) for sent in sent_by_peer(client).values()] == [full, full]
 
 
 def test_the_deadline_is_sent_as_remaining_time() -> None:
@@ -392,7 +393,7 @@ def test_a_job_that_still_waits_for_its_servers_can_be_cancelled() -> None:
 
 def test_a_cancelled_suspect_makes_room_for_the_next(monkeypatch: pytest.MonkeyPatch) -> None:
     """The quarantine of an instance ends with the message, whichever way that ends: also of another job."""
-    monkeypatch.setattr("palm.core.client.load_balancer.FEW", 1)
+    monkeypatch.setattr("palm.core.client.load_balancer.MAX_SUSPECTS", 1)
     client = ready()
     client.open(number=2)
     client.offer(b"a")

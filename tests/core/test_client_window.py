@@ -6,21 +6,20 @@ import pytest
 
 from palm.core.client.node import SPAN
 from palm.core.client.window import MIN_WINDOW, WINDOW, Unset
-from palm.core.delivery.congestion_window import STEP, CongestionWindow
 from palm.core.effect import Demand, Send
 from palm.core.event import ControlReceived, Offered, Opened, SourceEnded, Taken
 from palm.core.limits import MAX_IN_FLIGHT
 from palm.core.message import Pong, Status
 from palm.core.route import parse_route
+from palm.core.scheduling.send_window import SendWindow
 from palm.testing.harness import Item
 from tests.core.cast import Client, peer_of
 from tests.core.client_jobs import ONE, TWO, S, ready, sent_by_peer, two_stages
 
 
-def allowance(client: Client) -> CongestionWindow:
-    """What the client gives the first instance at one time, of the first job's route."""
-    link = client.node.instances()[0]
-    return link.allowance(client.node.jobs[1].route)
+def send_window(client: Client) -> SendWindow:
+    """Return the window for the first job at the first instance."""
+    return client.node.instances()[0].window(client.node.jobs[1].header)
 
 
 # -- the window -------------------------------------------------------------------------------------------------------
@@ -150,25 +149,24 @@ def test_what_a_source_withholds_is_asked_for_again_once_there_is_room() -> None
 
 
 def test_what_an_instance_turns_away_waits_until_it_has_room() -> None:
-    """Half of what it did take is right for now; then its answers make room, for the same attempt."""
+    """Each result makes room for one more message, which is sent as the same attempt."""
     client = ready(window=64)
     client.offer(*[b"x"] * 16)
     client.forget()
     client.answer(*range(4, 16), statuses=[Status.BUSY] * 12, payloads=[b""] * 12)
+    assert client.sent() == []
     client.answer(0)
-    assert client.sent() == [] and len(client.delivered()) == 1
-    client.answer(1)
     assert [(item.sequence, item.attempt) for item in client.sent_to(ONE)] == [(4, 1)]
 
 
 def test_one_overload_is_answered_by_one_step_back() -> None:
-    """Many BUSY answers of one moment halve the allowance once."""
+    """The limit falls to what the instance has kept."""
     client = ready(window=256)
     client.offer(*[b"x"] * 16)
     client.forget()
     for sequence in range(4):
         client.answer(sequence, statuses=[Status.BUSY], payloads=[b""])
-    assert allowance(client).most == 7
+    assert send_window(client).limit == 12
 
 
 def test_all_jobs_on_a_route_share_what_an_instance_takes() -> None:
@@ -180,17 +178,16 @@ def test_all_jobs_on_a_route_share_what_an_instance_takes() -> None:
         client.open(number=number, window=1_000)
         client.offer(b"x", number=number)
         client.offer(*[b"x"] * 999, number=number)
-    assert len(client.sent()) == allowance(client).out == MAX_IN_FLIGHT
+    assert len(client.sent()) == send_window(client).out == 16_000 < MAX_IN_FLIGHT
     client.open(["two.g"], number=31)
     client.forget()
     client.offer(b"x", number=31)
     assert len(client.sent_to(TWO)) == 1
     client.forget()
-    client.answer(*range(1_000), number=1)
-    client.offer(*[b"x"] * 1_000, number=1)
-    assert client.sent() == [], "not in crumbs"
-    client.answer(*range(24), number=2)
-    assert [(send.batch.header.job.number, len(send.batch)) for send in client.of(Send)] == [(17, 616)]
+    client.answer(*range(600), number=1)
+    assert client.sent() == [], "less than a sixteenth of the window is free"
+    client.answer(*range(600, 1_000), number=1)
+    assert {send.batch.header.job.number for send in client.of(Send)} == {17, 18, 19}
 
 
 @pytest.mark.parametrize("answers", [True, False])
@@ -199,7 +196,7 @@ def test_an_instance_that_was_busy_is_given_more_again(answers: bool) -> None:
     client = ready(window=64)
     client.offer(b"a", b"b", b"c")
     client.answer(2, statuses=[Status.BUSY], payloads=[b""])
-    assert allowance(client).most == 1
+    assert send_window(client).limit == 2
     client.forget()
     client.answer(0) if answers else client.alive(0.5, ONE)
     assert [item.sequence for item in client.sent()] == [2]
@@ -253,14 +250,6 @@ def test_away_of_the_last_instance_waits_for_another() -> None:
     other = client.up("one", 1)
     client.alive(0.5, other)
     assert client.sent_to(other) == [Item(0, b"a")]
-
-
-def test_a_busy_later_stage_still_gets_a_few_at_a_time() -> None:
-    """It has several instances, and each is to have work."""
-    client = two_stages(b"a", b"b", b"c")
-    client.answer(2, peer=TWO, statuses=[Status.BUSY], payloads=[b"two.g"])
-    route = client.node.jobs[1].route
-    assert min(link.allowance(route).most for link in client.node.instances()) == STEP
 
 
 def test_many_answers_of_one_overload_of_a_later_stage_are_one_pause() -> None:

@@ -13,7 +13,6 @@ from palm.core.delivery.lost_messages import MAX_DEATHS
 from palm.core.delivery.parts import Part
 from palm.core.delivery.quarantine import MAX_SUSPECTS
 from palm.core.message import Death, Header, JobId, Peer, TaskKind
-from palm.core.parallel.credit import FIRST, MAX_CREDIT, Credit
 from palm.core.parallel.dispatch import CRASH_WINDOW_NS, MAX_ISOLATION_NS, MAX_UNIT_MESSAGES, Assigned, Dispatch
 from palm.core.peers.terms import Leadership
 from palm.core.route import parse_route
@@ -136,11 +135,11 @@ def test_others_go_on_with_everything_else():
     dispatch.wants(B, 8)
     dispatch.add(2, batch_of(10, 11), None)
     given, _ = dispatch.assign(1)
-    assert (given_to(given, A), given_to(given, B)) == ([0, 1], [10])
-    assert given_to(dispatch.assign(2)[0], B) == [11]
+    assert (given_to(given, A), given_to(given, B)) == ([0, 1], [10, 11])
     dispatch.add(3, batch_of(*range(20, 26)), None)
     assert given_to(dispatch.assign(3)[0], A) == []
-    assert given_to(dispatch.assign(1 + CRASH_WINDOW_NS)[0], A) == [23, 24]
+    dispatch.add(4, batch_of(30, 31), None)
+    assert given_to(dispatch.assign(1 + CRASH_WINDOW_NS)[0], A) == [30, 31]
 
 
 def test_who_has_nothing_else_to_do_tries_suspects_too():
@@ -206,22 +205,6 @@ def test_a_function_that_waits_for_another_one_leaves_it_room():
     assert given_to(dispatch.assign(1)[0], A) == [20, 21]
 
 
-def test_a_worker_that_asks_for_less_of_what_it_runs_gets_no_more_of_it():
-    """Also where the functions of a worker have room of their own."""
-    dispatch = Dispatch(beside=True)
-    dispatch.wants(A, 2)
-    dispatch.add(1, batch_of(*range(100)), None)
-    for _ in range(4):
-        for _, piece in dispatch.assign(0)[0]:
-            dispatch.answered(A, HEADER, piece.sequences)
-        dispatch.wants(A, 50)
-    runs = given_to(dispatch.assign(0)[0], A)
-    assert len(runs) == 16
-    dispatch.answered(A, HEADER, runs[8:])
-    dispatch.wants(A, 8)
-    assert dispatch.assign(0)[0] == []
-
-
 def test_a_message_is_given_up_after_three_deaths_with_their_names():
     """And it alone: what was beside it at first lives."""
     dispatch = crew(a=2)
@@ -254,7 +237,6 @@ def test_an_at_most_once_message_of_a_lost_worker_is_never_given_again():
 
 
 def test_who_has_least_to_do_is_served_first():
-    """And who has half of what it may have gets the rest, so that messages travel together."""
     dispatch = crew(a=4, b=4)
     dispatch.workers[B].paused = True
     dispatch.add(1, batch_of(0), None)
@@ -262,12 +244,6 @@ def test_who_has_least_to_do_is_served_first():
     dispatch.workers[B].paused = False
     dispatch.add(1, batch_of(1), None)
     assert given_to(dispatch.assign(1)[0], B) == [1]
-    dispatch = crew(a=4)
-    for first, given in ((0, [0, 1, 2]), (3, []), (4, [])):
-        dispatch.add(1, batch_of(*range(first, first + (3 if first == 0 else 1))), None)
-        assert given_to(dispatch.assign(1)[0], A) == given
-    dispatch.answered(A, HEADER, [0])
-    assert given_to(dispatch.assign(2)[0], A) == [3]
 
 
 def test_a_large_admission_travels_in_several_pieces():
@@ -333,18 +309,11 @@ def test_an_answer_ends_what_its_worker_had_and_is_told_by_admission():
 
 
 def test_a_worker_has_no_more_of_all_functions_than_it_asked_for():
-    """Nor does it take the next one where it may have no more of the first: that is for others."""
     dispatch = crew(a=2)
     dispatch.add(1, batch_of(0), None)
     dispatch.assign(0)
     dispatch.add(2, batch_of(10, 11, header=OTHER_FUNCTION), None)
     assert given_to(dispatch.assign(0)[0], A) == [10]
-    dispatch = crew(a=2)
-    dispatch.wants(A, 50)
-    dispatch.add(1, batch_of(*range(9)), None)
-    assert given_to(dispatch.assign(0)[0], A) == [0, 1]
-    dispatch.add(2, batch_of(10, 11, header=OTHER_FUNCTION), None)
-    assert given_to(dispatch.assign(0)[0], A) == []
 
 
 def test_what_instances_died_with_elsewhere_is_suspect_from_the_start():
@@ -393,24 +362,31 @@ def test_what_expired_in_the_queue_is_not_given():
     assert not dispatch.waiting
 
 
-def test_a_slow_function_after_a_quick_one_is_not_hoarded():
-    """The credit comes of the quick one; of another function it is as at first, and one more for each answer."""
-    dispatch = crew(a=2)
+def test_slow_function_after_a_fast_one_starts_with_a_small_window():
+    dispatch = Dispatch({"f": 1, "slow": 1})
+    dispatch.wants(A, 50)
     dispatch.add(1, batch_of(*range(100)), None)
-    while dispatch.workers[A].has or dispatch.queued:
-        for _, piece in dispatch.assign(0)[0]:
-            dispatch.answered(A, HEADER, piece.sequences)
-        dispatch.wants(A, 50)
-    slow = Header(JOB, parse_route("one.slow"), 0)
-    dispatch.add(2, batch_of(*range(100), header=slow), None)
+    sizes = []
+    while dispatch.queued:
+        given = given_to(dispatch.assign(0)[0], A)
+        dispatch.answered(A, HEADER, given)
+        sizes.append(len(given))
+    assert sizes == [2, 9, 37, 50, 2]
+    dispatch.add(2, batch_of(*range(100), header=Header(JOB, parse_route("one.slow"), 0)), None)
     assert given_to(dispatch.assign(1)[0], A) == [0, 1]
-    dispatch.wants(B, 2)
-    assert given_to(dispatch.assign(1)[0], B) == [2, 3], "a newcomer helps"
-    dispatch.answered(A, slow, [0, 1])
-    assert given_to(dispatch.assign(2)[0], A) == [4, 5, 6, 7]
-    dispatch.wants(A, 3)
-    dispatch.answered(A, slow, [4, 5, 6, 7])
-    assert len(given_to(dispatch.assign(3)[0], A)) == 3, "and what it says while it runs it counts"
+    dispatch.wants(B, 50)
+    assert given_to(dispatch.assign(1)[0], B) == [2, 3]
+
+
+def test_duplicate_return_of_an_at_most_once_message_is_ignored():
+    """The message has been sent to that worker again since, and may be running there."""
+    dispatch, once = crew(a=1), replace(HEADER, at_most_once=True)
+    dispatch.add(1, batch_of(0, header=once), None)
+    dispatch.assign(0)
+    dispatch.refused(A, once, 0, 1, None, 0)
+    [(_, again)] = dispatch.assign(100 * MS)[0]
+    dispatch.refused(A, once, 0, 1, None, 100 * MS)
+    assert again.attempts == [2] and not dispatch.waiting
 
 
 class Shifts(RuleBasedStateMachine):
@@ -502,7 +478,7 @@ class Shifts(RuleBasedStateMachine):
     def what_workers_have_adds_up(self) -> None:
         for one, has in self.has.items():
             worker = self.dispatch.workers[one]
-            assert worker.has == len(has) == sum(window.has for window in worker.windows.values())
+            assert worker.has == len(has) == sum(one.out for one in worker.destination.windows.values())
 
     @invariant()
     def whoever_can_work_does(self) -> None:
@@ -642,43 +618,6 @@ def test_deaths_under_an_earlier_leader_count():
     assert ended.sequences == [0] and deaths == [*earlier, worker]
     dispatch.heard_of(HEADER, [0], batch.deaths)
     assert dispatch._rows == {} and dispatch._deaths == {}, "its client has not heard of the end yet"
-
-
-# -- how much a worker asks for ---------------------------------------------------------------------------------------
-
-
-def paced(service: int, *, least: int = 1, times: int = 20) -> Credit:
-    credit = Credit(least)
-    credit.began(0)
-    for n in range(1, times + 1):
-        credit.ended(1, n * service)
-    return credit
-
-
-def test_a_slow_worker_asks_for_less():
-    """In proportion to its pace, and always for something."""
-    assert Credit().size == FIRST
-    assert paced(10_000_000_000).size == 1
-    assert paced(2 * MS).size == 21
-    assert paced(4 * MS).size == 11
-    assert paced(10).size == MAX_CREDIT
-
-
-def test_a_far_worker_asks_for_more():
-    """What is under way must last for the way there and back."""
-    credit = paced(2 * MS)
-    credit.took(20 * MS)
-    credit.ended(1, 42 * MS)
-    assert credit.size == 31
-
-
-def test_time_without_work_is_no_pace():
-    """A worker that waited an hour for its next message is as fast as before."""
-    credit = paced(2 * MS)
-    credit.ended(1, 42 * MS)
-    credit.began(3_600_000 * MS)
-    credit.ended(1, 3_600_002 * MS)
-    assert credit.size == 21
 
 
 # -- terms ------------------------------------------------------------------------------------------------------------

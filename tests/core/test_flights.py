@@ -6,7 +6,6 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from palm.core.client.flights import Flight, OpenMessages
-from palm.core.delivery.congestion_window import CongestionWindow
 from palm.core.peers.links import Link
 from tests.core.cast import instance_of
 from tests.support.examples import drawn
@@ -39,7 +38,7 @@ def test_open_messages_are_those_that_a_plain_table_has(steps: list[tuple[str, i
         if word == "read":
             assert rows.payloads(of_them) == [table[one][1] for one in there]
         if word == "move":
-            flight = Flight(Link(instance_of("one"), 0), there, 1, 0, 0, None, CongestionWindow())
+            flight = Flight(Link(instance_of("one"), 0), there, 1, 0, 0, None)
             rows.move(of_them, flight)
             table |= {one: (flight, table[one][1]) for one in there}
             assert rows.of(flight) == there

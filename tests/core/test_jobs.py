@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from palm.core.client.jobs import RETRY_AFTER_NS, Flight, JobState, Waiting
+from palm.core.client.jobs import RESEND_AFTER, Flight, JobState, Waiting
 from palm.core.client.window import Window
 from palm.core.peers.links import Link
 from tests.core.cast import CLIENT, FIRST, JOB, instance_of
@@ -36,7 +36,7 @@ def test_an_overdue_flight_is_named_once() -> None:
     """Who asks again at the same moment hears of it no more."""
     job, link = job_with(2)
     flight = fly(job, link, 0, 1)
-    assert job.overdue(RETRY_AFTER_NS) == [flight] and job.overdue(RETRY_AFTER_NS) == []
+    assert job.overdue(RESEND_AFTER.first_ns) == [flight] and job.overdue(RESEND_AFTER.first_ns) == []
 
 
 def test_a_flight_that_has_all_its_answers_is_never_due() -> None:
@@ -44,9 +44,9 @@ def test_a_flight_that_has_all_its_answers_is_never_due() -> None:
     job, link = job_with(3)
     fly(job, link, 0, 1, 2)
     job.end([0, 1])
-    assert job.due() == RETRY_AFTER_NS - S and link.outstanding == 1
+    assert job.due() == RESEND_AFTER.first_ns - S and link.outstanding == 1
     job.end([2])
-    assert job.due() is None and job.overdue(RETRY_AFTER_NS) == [] and link.outstanding == 0
+    assert job.due() is None and job.overdue(RESEND_AFTER.first_ns) == [] and link.outstanding == 0
 
 
 def test_flights_whose_messages_end_among_each_other_are_both_over() -> None:
@@ -57,7 +57,7 @@ def test_flights_whose_messages_end_among_each_other_are_both_over() -> None:
     fly(job, other, 2)
     job.end([0, 1, 2, 3])
     assert (link.outstanding, other.outstanding) == (1, 0)
-    assert job.due() == RETRY_AFTER_NS - S and job.overdue(RETRY_AFTER_NS) == [flight]
+    assert job.due() == RESEND_AFTER.first_ns - S and job.overdue(RESEND_AFTER.first_ns) == [flight]
     job.end([4])
     assert job.due() is None
 
@@ -141,24 +141,24 @@ def test_an_instance_that_has_a_message_gives_it_more_time_once_it_was_asked() -
     flight = fly(job, link, 0)
     due = job.due()
     job.held([0], S)
-    assert job.due() == due and job.overdue(RETRY_AFTER_NS) == [flight]
-    job.ask_for(flight, RETRY_AFTER_NS)
-    for now in (RETRY_AFTER_NS, RETRY_AFTER_NS + S):
+    assert job.due() == due and job.overdue(RESEND_AFTER.first_ns) == [flight]
+    job.ask_for(flight, RESEND_AFTER.first_ns)
+    for now in (RESEND_AFTER.first_ns, RESEND_AFTER.first_ns + S):
         job.held([0], now)
-        assert job.due() == 3 * RETRY_AFTER_NS - S
-    [flight] = job.overdue(3 * RETRY_AFTER_NS)
-    job.ask_for(flight, 3 * RETRY_AFTER_NS)
-    job.held([0], 3 * RETRY_AFTER_NS)
-    assert job.due() == 7 * RETRY_AFTER_NS - S
+        assert job.due() == 3 * RESEND_AFTER.first_ns - S
+    [flight] = job.overdue(3 * RESEND_AFTER.first_ns)
+    job.ask_for(flight, 3 * RESEND_AFTER.first_ns)
+    job.held([0], 3 * RESEND_AFTER.first_ns)
+    assert job.due() == 7 * RESEND_AFTER.first_ns - S
 
 
 def test_waiting_on_gives_a_flight_its_time_once_more() -> None:
     """The same flight, due again one interval later."""
     job, link = job_with(1)
     flight = fly(job, link, 0)
-    assert job.overdue(RETRY_AFTER_NS) == [flight]
-    job.wait_on(flight, RETRY_AFTER_NS)
-    assert job.due() == 2 * RETRY_AFTER_NS and job.overdue(2 * RETRY_AFTER_NS) == [flight]
+    assert job.overdue(RESEND_AFTER.first_ns) == [flight]
+    job.wait_on(flight, RESEND_AFTER.first_ns)
+    assert job.due() == 2 * RESEND_AFTER.first_ns and job.overdue(2 * RESEND_AFTER.first_ns) == [flight]
 
 
 def test_what_a_silent_instance_may_have_is_known_until_it_ends() -> None:

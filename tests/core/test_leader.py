@@ -80,7 +80,7 @@ def test_a_worker_that_was_heard_a_moment_ago_has_not_died_with_anything() -> No
         lead = leading()
         lead.wants(WORKER, Pull(5, 4), BEGIN)
         assert takers(lead, BEGIN) == [WORKER]
-        assert lead.lost(WORKER, BEGIN + silent, died=True, proven=proven, credit=4)[1] == marked
+        assert lead.lost(WORKER, BEGIN + silent, died=True, proven=proven)[1] == marked
 
 
 @pytest.mark.parametrize("others", [[], [OTHER]])
@@ -119,13 +119,13 @@ def test_what_did_not_reach_a_worker_goes_to_another_one() -> None:
     lead.returned(send.peer, send.batch, BEGIN + 1)
     lead.wants(OTHER, Pull(5, 4), BEGIN + 1)
     assert takers(lead, BEGIN + 1) == [OTHER]
-    assert lead.lost(WORKER, BEGIN + 1, died=False, credit=4) == ([], []), "it had nothing"
+    assert lead.lost(WORKER, BEGIN + 1, died=False) == ([], []), "it had nothing"
 
 
 def test_a_leader_that_is_alone_does_not_wait_for_who_was_no_worker() -> None:
     """An instance that asked for nothing goes, and has died of nothing."""
     lead = leading(deaths=(Death("one", WORKER),))
-    lead.lost(OTHER, BEGIN, died=True, credit=4)
+    lead.lost(OTHER, BEGIN, died=True)
     assert takers(lead, BEGIN) == [ME]
 
 
@@ -135,7 +135,7 @@ def test_what_must_not_run_twice_ends_with_its_worker() -> None:
     lead.take(Invoke(1, batch_of(1, 2, header=Header(JOB, FIRST, 0, at_most_once=True)), None))
     lead.wants(WORKER, Pull(5, 4), BEGIN)
     takers(lead, BEGIN)
-    [ended], _ = lead.lost(WORKER, BEGIN, died=True, credit=4)
+    [ended], _ = lead.lost(WORKER, BEGIN, died=True)
     assert (ended.ticket, ended.sequences, ended.statuses) == (1, [1, 2], [Status.UNKNOWN_FATE] * 2)
 
 

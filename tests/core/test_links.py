@@ -5,10 +5,18 @@ from __future__ import annotations
 from dataclasses import replace
 
 from palm.core.effect import Dial, HangUp, SendControl
-from palm.core.message import PROTOCOL_VERSION, Hello, Ping, Pong, Refused, Welcome
-from palm.core.peers.links import AHEAD_BYTES, HEARTBEAT_INTERVAL_NS, LATE, ROUTES, SOON, SUSPECT_AFTER_NS, Links
+from palm.core.message import PROTOCOL_VERSION, Header, Hello, Ping, Pong, Refused, Welcome
+from palm.core.peers.links import (
+    AHEAD_BYTES,
+    HEARTBEAT_INTERVAL_NS,
+    LATE,
+    MAX_IDLE_WINDOWS,
+    SOON,
+    SUSPECT_AFTER_NS,
+    Links,
+)
 from palm.core.route import parse_route
-from tests.core.cast import instance_of, peer_of
+from tests.core.cast import JOB, instance_of, peer_of
 
 ONE, TWO = peer_of("one"), peer_of("two")
 
@@ -44,14 +52,14 @@ def test_an_instance_is_dialed_and_greeted_by_the_name_of_its_life() -> None:
     links = Links(cluster="palm", name="me")
     assert links.add(instance_of("one"), 0) == [
         Dial(ONE, instance_of("one").address),
-        SendControl(ONE, Hello(PROTOCOL_VERSION, ONE, "palm", "me")),
+        SendControl(ONE, Hello(PROTOCOL_VERSION, ONE, "palm", "me", paced=True)),
     ]
     assert links.add(replace(instance_of("one"), role="keeper", term=7), 5) == []
     moved = replace(instance_of("one"), address="sim://elsewhere:1")
     assert links.add(moved, 6) == [Dial(ONE, moved.address)]
     links.remove(ONE, "one")
     next_one = instance_of("one", 2)
-    hello = Hello(PROTOCOL_VERSION, next_one.peer, "palm", "me", 7)
+    hello = Hello(PROTOCOL_VERSION, next_one.peer, "palm", "me", 7, paced=True)
     assert links.add(next_one, 7)[1] == SendControl(next_one.peer, hello), "it may not know of that term"
 
 
@@ -125,7 +133,9 @@ def test_a_stranger_greets_again_and_a_refusal_is_kept() -> None:
     links = links_to("one")
     link = links.get(ONE)
     assert link is not None
-    assert links.told(ONE, Refused("STRANGER", "")) == [SendControl(ONE, Hello(PROTOCOL_VERSION, ONE, "palm", "me"))]
+    assert links.told(ONE, Refused("STRANGER", "")) == [
+        SendControl(ONE, Hello(PROTOCOL_VERSION, ONE, "palm", "me", paced=True))
+    ]
     assert link.usable
     assert links.told(ONE, Refused("NOT_ME", "somebody else")) == []
     assert not link.usable and link.refused is not None and link.refused.text == "somebody else"
@@ -211,9 +221,9 @@ def test_a_link_forgets_what_routes_without_messages_had() -> None:
     """A client may use any number of routes, one after another."""
     link = links_to("one").get(ONE)
     assert link is not None
-    routes = [parse_route(f"one.f{number}") for number in range(ROUTES + 1)]
-    idle, used = link.allowance(routes[0]), link.allowance(routes[1])
+    routes = [parse_route(f"one.f{number}") for number in range(MAX_IDLE_WINDOWS + 1)]
+    idle, used = link.window(Header(JOB, routes[0], 0)), link.window(Header(JOB, routes[1], 0))
     used.out = 1
     for route in routes:
-        link.allowance(route)
-    assert link.allowance(routes[1]) is used and link.allowance(routes[0]) is not idle
+        link.window(Header(JOB, route, 0))
+    assert link.window(Header(JOB, routes[1], 0)) is used and link.window(Header(JOB, routes[0], 0)) is not idle

@@ -7,8 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from palm.core.peers.address import is_key, is_loopback, with_key, without_key
-from palm.core.route import MAX_NAME_LENGTH as MAX_STAGES
-from palm.core.route import Stage, parse_route, parse_stage
+from palm.core.route import MAX_STAGES, Stage, parse_route, parse_stage
 from palm.core.text.names import MAX_NAME_LENGTH, check_name, is_name
 from palm.errors import BadName, BadRequest
 

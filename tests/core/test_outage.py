@@ -6,6 +6,7 @@ import pytest
 
 from palm.core.event import BatchReceived, ControlReceived, Deposed, Elected, InTouch
 from palm.core.message import Leg, Pull, Status
+from palm.core.parallel.worker import LEGACY_CREDIT
 from palm.core.peers.terms import WAKE_UP_GRACE_NS, Outage
 from palm.testing.harness import NS
 from tests.core.butterfly_instance import LEADER, PLAIN, WORKER, Instanced
@@ -167,10 +168,10 @@ def test_a_worker_tells_its_leader_for_how_long_it_takes_the_registry_for_there(
     node.sibling(LEADER, "leader", 5)
     node.post(InTouch(node.now + 2 * NS))
     node.advance(0.5)
-    assert node.told(LEADER)[-1] == Pull(5, node.node.credit.size, 0, 1_500)
+    assert node.told(LEADER)[-1] == Pull(5, LEGACY_CREDIT, 0, 1_500)
     node.post(InTouch(0))
     node.advance(0.5)
-    assert node.told(LEADER)[-1] == Pull(5, node.node.credit.size, 0, 0)
+    assert node.told(LEADER)[-1] == Pull(5, LEGACY_CREDIT, 0, 0)
 
 
 def test_who_slept_leads_again_for_a_mate_that_follows_and_not_for_silence():

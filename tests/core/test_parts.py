@@ -109,13 +109,14 @@ def test_a_server_sends_the_parts_of_a_split_and_sends_them_again() -> None:
     server.up("two", 0)
     server.up("two", 1)
     server.post(Finished(invoke.ticket, [0, 1], [split, b""], [Status.MANY, Status.EMPTY]))
-    (parts, empty) = sorted(server.of(Send), key=lambda send: send.batch.header.parts, reverse=True)
-    assert parts.batch.sequences == divide(0, 0, 9, 2) and parts.batch.payloads == [b"x", b"y"]
+    empty, first, second = sorted(server.of(Send), key=lambda send: send.batch.header.parts)
+    assert [*first.batch.sequences, *second.batch.sequences] == divide(0, 0, 9, 2) and first.peer != second.peer
+    assert first.batch.payloads + second.batch.payloads == [b"x", b"y"]
     assert empty.batch.sequences == [1] and empty.batch.statuses == [Status.EMPTY]
     server.forget()
     server.receive(0, header=Header(JOB, BOTH, 0), attempts=[2])
-    (again,) = server.of(Send)
-    assert (again.peer, again.batch.sequences) == (parts.peer, parts.batch.sequences)
+    again = [(send.peer, send.batch.sequences) for send in server.of(Send)]
+    assert again == [(send.peer, send.batch.sequences) for send in (first, second)]
 
 
 def test_a_server_runs_each_part_once_and_forgets_it_with_its_message() -> None:

@@ -8,12 +8,12 @@ from dataclasses import replace
 import pytest
 
 from palm.core.client.node import ClientNode
-from palm.core.client.resending import BUSY_PAUSE_NS
 from palm.core.effect import Absorbed, Deliver, Demand, Ended, Send, Settled
 from palm.core.event import BatchReceived, Cancelled, ControlReceived, InstanceUp, Listed, Opened, SourceEnded, Taken
 from palm.core.message import Batch, Failure, Payload, Status, Welcome
 from palm.core.reduction.folding import FoldEntry, Span
 from palm.core.route import parse_route
+from palm.core.scheduling.send_window import REFUSAL_PAUSE
 from palm.testing.harness import NS, Harness, Item
 from palm.wire.fold import decode_tables, encode_table
 from tests.core.cast import BEGIN, CLIENT, Client, instance_of, peer_of
@@ -88,7 +88,7 @@ def test_what_the_next_stage_has_refused_is_sent_again_after_a_pause() -> None:
     client.fold(0, b"x")
     [behind] = {send.batch.header.job.number for send in client.of(Send) if send.peer == peer_of("two")}
     client.outcome(behind, 0, b"", Status.BUSY)
-    client.advance(BUSY_PAUSE_NS / NS)
+    client.advance(REFUSAL_PAUSE.first_ns / NS)
     assert [item.attempt for item in client.sent_to(peer_of("two"))] == [1, 1]
 
 
@@ -129,7 +129,7 @@ def test_a_job_is_over_once_the_last_of_its_results_has_ended() -> None:
 
 def test_what_a_reducer_died_with_is_folded_a_few_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
     """The next one goes when one before is in a table."""
-    monkeypatch.setattr("palm.core.client.load_balancer.FEW", 1)
+    monkeypatch.setattr("palm.core.client.load_balancer.MAX_SUSPECTS", 1)
     client = Reducing()
     client.down("one")
     client.reducer(1)

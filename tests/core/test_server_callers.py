@@ -140,10 +140,10 @@ def test_a_ping_is_answered_with_how_long_no_child_process_has_started() -> None
         server.post(Unable(frozenset({"f"} if why else ()), why))
         server.advance(1)
         server.post(ControlReceived(CLIENT, Ping(1)))
-    said = [(pong.busy_in[-13:], pong.busy_us, pong.unable) for pong in server.told(CLIENT) if isinstance(pong, Pong)]
+    said = [(pong.busy_in, pong.busy_us, pong.unable) for pong in server.told(CLIENT) if isinstance(pong, Pong)]
     first, second, able, third = said
-    assert first == ("ended with 1)", 1_000_000, ("f",)) and second == ("ended with 2)", 2_000_000, ("f",))
-    assert able == ("", 0, ()) and third == ("ended with 3)", 1_000_000, ("f",))
+    assert first == ("ended with 1", 1_000_000, ("f",)) and second == ("ended with 2", 2_000_000, ("f",))
+    assert able == ("", 0, ()) and third == ("ended with 3", 1_000_000, ("f",))
 
 
 def test_what_was_never_run_is_not_counted_as_handled() -> None:

@@ -11,16 +11,17 @@ from palm.core.event import Bounced, ControlReceived, InstanceDown, InstanceUp
 from palm.core.limits import QUEUED_BYTES
 from palm.core.message import (
     Batch,
+    Done,
     Header,
     LostMessages,
     Ping,
     Pong,
     Status,
 )
+from palm.core.peers.callers import Callers
 from palm.core.route import parse_route
-from palm.core.server import pending_sends
-from palm.core.server.forwarder import MOST_EXPECTED
-from palm.core.server.pending_sends import PendingSends
+from palm.core.server import forwarder, outbox, replies
+from palm.core.server.forwarder import MAX_EXPECTED_SERVERS
 from palm.testing.harness import NS, Item
 from tests.core.cast import BOTH, CLIENT, JOB, OTHER_CLIENT, Server, batch_of, instance_of, peer_of, talk
 
@@ -51,7 +52,7 @@ def test_the_next_server_is_looked_for_before_there_is_something_for_it() -> Non
     assert server.of(Follow) == [Follow("two"), Follow("three")]
     names = tuple(f"made-up-{number}" for number in range(100))
     server.post(ControlReceived(CLIENT, Ping(3, onward=names)))
-    assert len(server.of(Follow)) == MOST_EXPECTED
+    assert len(server.of(Follow)) == MAX_EXPECTED_SERVERS
     server.receive(0, header=Header(JOB, parse_route(["one.f", "late.f"]), 0))
     server.finish()
     assert server.of(Follow)[-1] == Follow("late")
@@ -101,22 +102,15 @@ def test_an_instance_without_the_function_gets_nothing() -> None:
     assert server.sent_to(other) == [Item(0, b"<0>")]
 
 
-def test_the_least_loaded_instance_is_next() -> None:
-    """By its own last word, and what was sent since."""
+def test_results_go_to_the_instance_with_the_fewest_unfinished_ones() -> None:
     server = Server()
-    busy, idle = server.up("two", 0), server.up("two", 1)
-    server.post(ControlReceived(busy, Pong(1, in_flight=3)), ControlReceived(idle, Pong(1)))
-    for sequence in range(4):
+    slow, fast = server.up("two", 0), server.up("two", 1)
+    for sequence in range(5):
         server.receive(sequence, header=CHAINED)
         server.finish(sequence)
-    assert [item.sequence for item in server.sent_to(idle)] == [0, 1, 2]
-    assert [item.sequence for item in server.sent_to(busy)] == [3]
-    server.post(InstanceDown("two", idle))
-    server.up("two", 1)
-    for sequence in range(4, 7):
-        server.receive(sequence, header=CHAINED)
-        server.finish(sequence)
-    assert [item.sequence for item in server.sent_to(idle)][3:] == [4, 5, 6], "what it had does not count any more"
+        server.post(ControlReceived(fast, Done(CHAINED.at(1).flow, 1)))
+    assert [item.sequence for item in server.sent_to(slow)] == [0]
+    assert [item.sequence for item in server.sent_to(fast)] == [1, 2, 3, 4]
 
 
 def test_a_repeat_goes_to_the_same_next_instance() -> None:
@@ -259,7 +253,7 @@ def test_a_caller_that_is_slow_to_read_gets_the_rest_whenever_it_speaks() -> Non
 
 def test_nothing_more_is_run_for_a_caller_that_has_much_to_read(monkeypatch: pytest.MonkeyPatch) -> None:
     """What of it has not begun is given back, and what comes is turned away, until it has taken some."""
-    monkeypatch.setattr(pending_sends, "ENOUGH_BYTES", 5)
+    monkeypatch.setattr(replies, "ENOUGH_BYTES", 5)
     server = Server()
     server.receive(0, 1, 2)
     server.finish(0)
@@ -289,8 +283,9 @@ def test_a_caller_that_neither_reads_nor_speaks_counts_as_gone() -> None:
     assert server.of(Abandon) == [Abandon(JOB, is_over=False)]
 
 
-def test_what_is_parked_is_bounded_and_nothing_is_lost_by_it() -> None:
+def test_what_is_parked_is_bounded_and_nothing_is_lost_by_it(monkeypatch: pytest.MonkeyPatch) -> None:
     """Over the bound an answer is kept in memory only: the client asks for it again."""
+    monkeypatch.setattr(forwarder, "MAX_IN_FLIGHT", 2)
     server = Server(max_in_flight=2)
     for sequence in range(3):
         server.receive(sequence, header=CHAINED)
@@ -304,7 +299,7 @@ def test_what_is_parked_is_bounded_and_nothing_is_lost_by_it() -> None:
 @pytest.mark.parametrize("at_most_once", [False, True])
 def test_what_is_parked_for_one_peer_is_bounded_in_bytes(at_most_once: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     """Over the bound an answer is had by asking for it again. What must not run twice is in memory, and waits."""
-    monkeypatch.setattr(pending_sends, "QUEUED_BYTES", 9)
+    monkeypatch.setattr(outbox, "QUEUED_BYTES", 9)
     server = Server()
     header = Header(JOB, BOTH, 0, at_most_once=at_most_once)
     for sequence in range(4):
@@ -332,13 +327,12 @@ def test_what_has_ended_goes_on_with_what_is_left_of_its_time() -> None:
 
 def test_what_is_dropped_makes_room() -> None:
     """Its client is gone; it may come back."""
-    pending = PendingSends(10)
+    held = replies.Replies(Callers(peer=peer_of("one"), server="one", cluster="palm"), 10)
     for _ in range(2):
-        pending.put(CLIENT, batch_of(0, payloads=[bytes(QUEUED_BYTES)]), 0)
-        assert pending.count == 1 and not pending.sequences_of(JOB._replace(number=9))
-        assert CLIENT in pending
-        pending.drop(CLIENT)
-    assert not pending.count
+        held.send(batch_of(0, payloads=[bytes(QUEUED_BYTES)]), 0)
+        assert held.count == 1 and held.has_enough(CLIENT)
+        held.drop(CLIENT)
+    assert not held.count
 
 
 # -- what went to the dead --------------------------------------------------------------------------------------------

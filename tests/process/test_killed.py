@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from palm import Client
+from palm.core.backoff import Backoff
 from tests.support.cluster import cluster
 
 SERVER = """
@@ -37,7 +38,7 @@ def test_what_a_killed_process_had_is_elsewhere_at_once(
 ) -> None:
     """Before its lease is over and before a message is sent again: both take ten minutes here. How soon it is there is
     measured in `tests/sim/test_killed.py`."""
-    monkeypatch.setattr("palm.core.client.jobs.RETRY_AFTER_NS", 600 * 10**9)
+    monkeypatch.setattr("palm.core.client.jobs.RESEND_AFTER", Backoff(600 * 10**9, 600 * 10**9))
     script, ran = tmp_path / "killed.py", tmp_path / "ran"
     script.write_text(SERVER.format(kind=kind))
     ran.touch()

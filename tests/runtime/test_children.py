@@ -69,6 +69,7 @@ class Scene:
         self.finished: list[Finished] = []
         self.warned: list[str] = []
         self.ring = LogRing()
+        self._is_batched = "batch" in options
 
         @palm.function(process=True, **options)
         def f(payload: Any) -> Any:
@@ -96,12 +97,19 @@ class Scene:
         return round(self.host.now() / NANOSECONDS, 6)
 
     def invoke(
-        self, *payloads: bytes, within_s: float | None = None, at_most_once: bool = False, leg: Leg = Leg.NONE
+        self,
+        *payloads: bytes,
+        within_s: float | None = None,
+        at_most_once: bool = False,
+        leg: Leg = Leg.NONE,
+        tries: int = 0,
     ) -> None:
         header = Header(JOB, parse_route("one.f"), 0, at_most_once=at_most_once, leg=leg)
-        batch = Batch(header, 0, list(range(len(payloads))), list(payloads))
+        batch = Batch(header, 0, list(range(len(payloads))), list(payloads), tries=tries)
         expires = None if within_s is None else self.host.now() + round(within_s * NANOSECONDS)
         self.invoker.invoke(Invoke(0, batch, expires))
+        if self._is_batched:
+            self.run(0)
 
     def begin(self, *payloads: bytes, within_s: float | None = None) -> Process:
         """The child that has them, or what was invoked before."""
@@ -161,7 +169,7 @@ def test_what_may_have_killed_a_child_takes_no_other_message_with_it() -> None:
     child.ends(outcome=Raised(Failure("HANDLER_RAISED", "ValueError", "not now")))
     assert child.given == [b"long"]
     scene.invoke(b"a", b"b")
-    scene.run(1.1)
+    scene.invoke(b"bad", tries=1)
     child.ends()
     assert child.given == [b"a", b"b"]
     child.ends()

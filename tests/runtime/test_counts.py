@@ -49,13 +49,13 @@ class Kinds(palm.RegisteredServer):
 @pytest.mark.parametrize(
     ("function", "ran_s", "waited_s"),
     [
-        ("plain", 0.4, 0.6),  # 0.1 + 0.2 + 0.3
+        ("plain", 0.4, 0.3),  # the instance holds one message besides the one that runs
         ("awaits", 0.4, 0.0),
-        ("awaits_beside", 0.4, 0.2),  # two at a time
-        ("beside", 0.4, 0.2),
+        ("awaits_beside", 0.4, 0.1),  # two at a time
+        ("beside", 0.4, 0.1),
         ("together", 0.4, 0.0),
         ("together_apart", 0.4, 0.0),
-        ("again", 0.0, 4.0),  # a pause between tries is not function time
+        ("again", 0.0, 0.0),  # the pause between tries is spent in the client
     ],
 )
 def test_time_is_split_into_queue_time_and_function_time(function: str, ran_s: float, waited_s: float) -> None:

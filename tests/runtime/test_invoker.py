@@ -74,10 +74,11 @@ class Scene:
         task: TaskKind = TaskKind.RUN,
         expires: int | None = None,
         attempts: Any = None,
+        tries: int = 0,
     ) -> int:
         header = Header(job, parse_route(f"one.{function}"), 0, task=task)
         batch = Batch(header, 0, list(range(len(payloads))), list(payloads))
-        batch.attempts = attempts
+        batch.attempts, batch.tries = attempts, tries
         ticket, self.tickets = self.tickets, self.tickets + 1
         self.invoker.invoke(Invoke(ticket, batch, expires))
         return ticket
@@ -332,8 +333,8 @@ def test_a_plain_function_whose_time_is_over_fails_at_once_and_its_result_is_dro
     assert len(scene.outcomes()) == 3 and scene.invoker.stats()["f"]["late"] == 1
 
 
-def test_a_message_that_failed_is_run_again_after_a_pause(caplog: pytest.LogCaptureFixture) -> None:
-    """Though nothing else happens meanwhile. The log says which try it was."""
+def test_retry_is_reported_with_its_backoff(caplog: pytest.LogCaptureFixture) -> None:
+    """The log says which try it was."""
     tries = list[int]()
 
     @palm.function(retries=1, backoff=1.0)
@@ -344,9 +345,11 @@ def test_a_message_that_failed_is_run_again_after_a_pause(caplog: pytest.LogCapt
     scene = Scene({"f": shaky})
     scene.invoke(b"a")
     scene.run(0.7)
-    assert scene.outcomes() == [] and "in try 1 of 2" in caplog.text
-    scene.run(0.4)
-    assert scene.outcomes() == [Item(0, b"a")]
+    [(_, retry, status, _)] = scene.outcomes()
+    assert (status, retry.tries) == (Status.BUSY, 1) and 0.75 * S <= retry.delay <= S and "in try 1 of 2" in caplog.text
+    again = scene.invoke(b"a", tries=1)
+    scene.run(0.1)
+    assert scene.outcomes(again) == [Item(0, b"a")]
     assert not scene.invoker._queues["f"]._given, "of calls that are over"  # type: ignore[union-attr]
 
 
@@ -651,10 +654,12 @@ def test_what_was_in_a_batch_that_raised_runs_again_alone() -> None:
     scene = Scene({"f": together}, service_s=0.5)
     scene.invoke(b"a", b"bad", b"b")
     scene.run(0.6)
+    assert [item.status for item in scene.outcomes()] == [Status.BUSY] * 3
     scene.invoke(b"c", b"d")
+    again = scene.invoke(b"a", b"bad", b"b", tries=1)
     scene.run(5)
     assert sorted(sizes) == [1, 1, 1, 2, 3]
-    assert [(item.sequence, item.status) for item in scene.outcomes() if item.status] == [(1, Status.FAILED)]
+    assert [(item.sequence, item.status) for item in scene.outcomes(again) if item.status] == [(1, Status.FAILED)]
 
 
 def test_a_coroutine_that_yields_gives_several_results() -> None:

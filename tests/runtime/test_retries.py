@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from palm.core.message import Failure
+from palm.core.message import Failure, Retry
 from palm.runtime.user_code.function_stats import FunctionStats
 from palm.runtime.user_code.options import Options
 from palm.runtime.user_code.retries import MAX_BACKOFF_NS, Retries
@@ -16,15 +16,12 @@ FAILURE = Failure("HANDLER_RAISED", "KeyError", "'x'", "", "one", "f")
 
 def pause(backoff_ns: int, tries: int, *, expires: int | None = None) -> int | str:
     """How long the next try is put off, or how the message ends."""
-    world, ran, stats = World(7), list[int](), FunctionStats()
+    world, stats = World(7), FunctionStats()
     host = world.host("one")
     world.kernel.complete(world.kernel.sleep(S))
-    retries = Retries(host, "f", Options(retries=9, backoff_ns=backoff_ns), stats)
-    ended = retries.later(tries, FAILURE, expires, lambda: ran.append(host.now()))
-    assert stats.retried == stats.awaiting_retry == (ended is None)
-    world.kernel.complete(world.kernel.sleep(2 * MAX_BACKOFF_NS))
-    assert len(ran) == (ended is None) and stats.awaiting_retry == 0
-    return ran[0] - S if ended is None else ended.text
+    outcome = Retries(host, "f", Options(retries=9, backoff_ns=backoff_ns), stats).decide(tries, FAILURE, expires)
+    assert stats.retried == isinstance(outcome, Retry)
+    return outcome.delay if isinstance(outcome, Retry) else outcome.text
 
 
 @pytest.mark.parametrize(("tries", "longest"), [(1, S), (2, 2 * S), (3, 4 * S), (9, MAX_BACKOFF_NS)])

@@ -87,7 +87,9 @@ def test_a_long_job_holds_little_at_its_client() -> None:
             node = client.connect().node
             assert isinstance(node, ClientNode)
             rows = [one for one in node.jobs.values() if one.phase is not None]
-            most = max([most, *(len(one.rows) + one.phase.reduction.held for one in rows if one.phase is not None)])
+            most = max(
+                [most, *(len(one.open_messages) + one.phase.reduction.held for one in rows if one.phase is not None)]
+            )
     assert results == [b"%d" % sum(range(start, start + 100)) for start in range(0, 10_000, 100)]
     assert most <= 2 * 64 and job.ledger.delivered == 10_000 and job.emitted == 100
 
@@ -145,12 +147,12 @@ def test_in_child_processes_it_comes_to_the_same_and_a_death_costs_one_message()
     with simulate(Apart, name="join", instances=3, seed=3, service_s=0.001) as sim:
         client = sim.client(timeout=300)
         messages = [b"a%d;" % number for number in range(600)]
-        job = client.job([*messages[:400], b"die", b"d", *messages[400:]], ["join.both"], errors="yield")
+        job = client.job([*messages[:403], b"die", b"d", *messages[403:]], ["join.both"], errors="yield")
         sim.at(0.5, lambda: sim.crash("join[1]"))
         results = list(client.submit(job))
         [error] = [one for one in results if isinstance(one, Exception)]
         assert sorted(one for one in results if isinstance(one, bytes)) == [b"".join(messages), b"die"]
-        assert isinstance(error, DeadLettered) and error.sequence == 401
+        assert isinstance(error, DeadLettered) and error.sequence == 404
         assert tuple(job.ledger) == (602, 601, 0, 0, 1, 0)
 
 

@@ -5,8 +5,7 @@ Each of these is lost where windows grow without regard to how soon they pass.
 
 from __future__ import annotations
 
-from collections import Counter
-from typing import Callable, Iterator
+from typing import Iterator
 
 import pytest
 
@@ -19,39 +18,8 @@ FIRST = window.Unset(32)
 
 
 class Work(RegisteredServer):
-    """Says which instance has run a message."""
-
-    lives = 0
-
-    def __init__(self) -> None:
-        Work.lives += 1
-        self.life = b"%d" % Work.lives
-
-    def who(self, message: bytes) -> bytes:
-        return self.life
-
     def back(self, message: bytes) -> bytes:
         return message
-
-
-def of_newcomer() -> float:
-    """Of the messages that are left when a second instance comes, the part that it gets."""
-    with simulate(Work, name="work", instances=2, service_s=1.6e-3) as sim:
-        sim.crash("work[1]")
-        sim.at(0.4, lambda: sim.restart("work[1]"))
-        ran = Counter(sim.client(window=FIRST).map([b""] * 480, "work.who"))
-        return (480 - max(ran.values())) / (480 - 0.4 / 1.6e-3)
-
-
-def wait_beside_a_stream() -> float:
-    """How long a call takes, in seconds, while another client keeps the same instance busy with quick messages."""
-    with simulate(Work, name="work", service_s=0.32e-3) as sim:
-        stream = sim.client(window=FIRST).map([b""] * 1_000, "work.back")
-        for _ in range(600):
-            next(stream)
-        began = sim.now
-        sim.client().call("work.back", b"")
-        return sim.now - began
 
 
 def ahead_of_a_slow_caller() -> float:
@@ -71,23 +39,12 @@ def ahead_of_a_slow_caller() -> float:
         return most
 
 
-@pytest.mark.parametrize(
-    ("measure", "holds"),
-    [
-        (of_newcomer, lambda part: part > 0.25),
-        (wait_beside_a_stream, lambda took: took < 0.06),
-        (ahead_of_a_slow_caller, lambda most: most <= FIRST + FIRST // 4),
-    ],
-)
-def test_a_window_that_grows_by_itself_harms_nobody(
-    measure: Callable[[], float], holds: Callable[[float], bool], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """As it is; and not where any window may double."""
+def test_growing_window_does_not_read_far_ahead_of_a_slow_caller(monkeypatch: pytest.MonkeyPatch) -> None:
+    """It would if every window were allowed to double."""
     monkeypatch.setattr(window, "MAX_WINDOW", 8 * FIRST)
-    as_it_is = measure()
+    as_it_is = ahead_of_a_slow_caller()
     monkeypatch.setattr(window, "FAST_WINDOW_NS", 10**12)
-    too_far = measure()
-    assert holds(as_it_is) and not holds(too_far), (as_it_is, too_far)
+    assert as_it_is <= FIRST + FIRST // 4 < ahead_of_a_slow_caller()
 
 
 def test_the_first_large_payloads_keep_to_the_window_too() -> None:

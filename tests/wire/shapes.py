@@ -9,6 +9,7 @@ from palm.core.message import (
     Cancel,
     Control,
     Death,
+    Done,
     Early,
     Failure,
     FunctionCounts,
@@ -28,6 +29,7 @@ from palm.core.message import (
     Ping,
     Pong,
     Pull,
+    Recall,
     Refused,
     Status,
     TaskKind,
@@ -109,21 +111,28 @@ FUNCTIONS = st.builds(
 )
 JOBS = st.lists(UINT64, max_size=5).map(tuple)
 SERVERS = st.lists(st.sampled_from(["one", "two-3", "x" * 128]), max_size=3).map(tuple)
+UINT32 = st.integers(0, 2**32 - 1)
 CONTROLS: st.SearchStrategy[Control] = st.one_of(
-    st.builds(Hello, st.integers(0, 2**32 - 1), PEERS, NAMES, NAMES, UINT64),
+    st.builds(Hello, st.integers(0, 2**32 - 1), PEERS, NAMES, NAMES, UINT64, st.booleans()),
     st.builds(Welcome, st.integers(0, 2**32 - 1)),
     st.builds(Refused, st.sampled_from(["STRANGER", "NOT_ME", "VERSION", "CLUSTER"]), TEXTS),
-    st.builds(Ping, UINT64, JOBS, UINT64, watermark=JOBS, unheard=st.just("") | PEERS, onward=SERVERS),
+    st.builds(
+        Ping, UINT64, JOBS, UINT64, watermark=JOBS, unheard=st.just("") | PEERS, onward=SERVERS, draining=st.booleans()
+    ),
     st.builds(
         Pong,
         *(UINT64, COUNTS, COUNTS, COUNTS, COUNTS, COUNTS, st.just("") | NAMES, st.booleans(), COUNTS, COUNTS),
         functions=st.lists(FUNCTIONS, max_size=3).map(tuple),
+        held=st.lists(st.tuples(UINT64, UINT64), max_size=3).map(tuple),
+        worker_trip_us=UINT32,
     ),
+    st.builds(Done, UINT64, UINT32, UINT32, UINT32),
+    st.builds(Recall, UINT64, UINT32, st.booleans()),
     st.builds(Over, UINT64, UINT64),
     st.builds(WhoHas, UINT64, UINT64, st.lists(UINT64, max_size=5).map(tuple)),
     st.builds(GiveBack, UINT64, UINT64, st.lists(UINT64, max_size=5).map(tuple)),
     st.builds(Has, UINT64, UINT64, st.lists(UINT64, max_size=5).map(tuple)),
-    st.builds(Pull, UINT64, st.integers(0, 4_096), st.integers(0, 2**32 - 1), st.integers(0, 60_000)),
+    st.builds(Pull, UINT64, st.integers(0, 4_096), st.integers(0, 2**32 - 1), st.integers(0, 60_000), trip_us=UINT32),
     st.builds(LostMessages, UINT64, UINT64, NAMES, PEERS, st.lists(UINT64, max_size=5).map(tuple), st.booleans()),
     st.builds(Cancel, st.builds(JobId, PEERS, UINT64, UINT64), st.lists(UINT64, max_size=5).map(tuple)),
     st.builds(Leave, st.integers(0, 2**64 - 1), st.integers(0, 2**64 - 1)),

@@ -10,10 +10,10 @@ from collections import Counter
 from itertools import chain
 from typing import Iterator, Mapping, Sequence
 
-from palm.core.delivery.congestion_window import CongestionWindow
 from palm.core.delivery.sequence_ranges import SequenceRange, SequenceRanges
 from palm.core.message import Payload
 from palm.core.peers.links import Link
+from palm.core.scheduling.send_window import SendWindow
 
 MANY = 4
 """So many messages are worth a run."""
@@ -23,7 +23,7 @@ class Flight:
     """Messages that were sent to one peer at one moment, as one attempt. `due` is when they are overdue, and `expires`
     their deadline."""
 
-    __slots__ = ("link", "allowance", "sequences", "attempt", "sent_at", "due", "expires", "left", "waits", "asked_at")
+    __slots__ = ("link", "window", "sequences", "attempt", "sent_at", "due", "expires", "left", "waits", "asked_at")
 
     def __init__(
         self,
@@ -33,10 +33,11 @@ class Flight:
         sent_at: int,
         due: int,
         expires: int | None,
-        allowance: CongestionWindow | None = None,
+        window: SendWindow | None = None,
     ) -> None:
         self.link = link
-        self.allowance = allowance
+        self.window = window
+        """The send window that these messages occupy until they end. None if the instance reports on them itself."""
         self.sequences = sequences
         self.attempt = attempt
         self.sent_at = sent_at
@@ -49,23 +50,16 @@ class Flight:
         self.asked_at: int | None = None
         """When the client asked the instances which of these messages they have; None while the flight is not
         overdue."""
-        self._count(self.left)
+        if link is not None:
+            link.outstanding += self.left
 
     def less(self, count: int) -> None:
         """`count` of its messages have ended, or were taken out of it."""
         self.left -= count
-        self._count(-count)
-
-    def answered(self, count: int) -> None:
-        """`count` of its messages have ended."""
-        self.less(count)
-        if self.allowance is not None:
-            self.allowance.answered(count)
-
-    def _count(self, more: int) -> None:
-        if self.link is not None and self.allowance is not None:
-            self.link.outstanding += more
-            self.allowance.out += more
+        if self.link is not None:
+            self.link.outstanding -= count
+        if self.window is not None:
+            self.window.add(-count)
 
 
 class OpenMessages(Mapping[int, Flight]):
@@ -139,7 +133,7 @@ class OpenMessages(Mapping[int, Flight]):
         runs = self._runs.find(sequences)
         if runs:
             for run in runs:
-                run.where.answered(len(run))
+                run.where.less(len(run))
             self._runs.drop(range(runs[0].start, runs[-1].stop))
             self._count -= len(sequences)
             return sum(map(len, chain.from_iterable(run.payloads for run in runs)))
@@ -147,7 +141,7 @@ class OpenMessages(Mapping[int, Flight]):
         flights = list(map(self._flight_of.pop, sequences))
         self._count -= len(sequences)
         for flight, count in Counter(flights).items():
-            flight.answered(count)
+            flight.less(count)
         return sum(map(len, map(self._payload_of.pop, sequences)))
 
     def _part(self, sequences: Sequence[int]) -> None:

@@ -12,6 +12,7 @@ from dataclasses import dataclass, replace
 from heapq import heappop, heappush
 from typing import Iterable, Sequence
 
+from palm.core.backoff import Backoff
 from palm.core.client.flights import Flight, OpenMessages
 from palm.core.client.phases import Phase
 from palm.core.client.window import Window
@@ -21,7 +22,7 @@ from palm.core.message import Death, Header, JobId, Payload, Peer, Status
 from palm.core.peers.links import Link
 from palm.core.route import Route
 
-RETRY_AFTER_NS = 5_000_000_000
+RESEND_AFTER = Backoff(first_ns=5_000_000_000, max_ns=20_000_000_000)
 RETRY_LEVELS = 3
 """The waits for an answer double from attempt to attempt: 5, 10, then always 20 s."""
 
@@ -44,6 +45,8 @@ class Waiting:
     before: Link | None = None
     pinned: bool = False
     """They may go to `before` only: they have run there, and must not run twice."""
+    avoid: Peer | None = None
+    """The instance on which their function raised. The retry goes to another one if there is any."""
 
 
 @dataclass(slots=True)
@@ -68,6 +71,7 @@ class JobState:
         trace: bytes = b"",
         session: str = "",
         early: bool = False,
+        urgency: int = 0,
     ) -> None:
         self.id = job
         self.route = route
@@ -81,7 +85,7 @@ class JobState:
         """The source never ends: single calls use the job."""
         self.emitted = 0
         """Results that reductions gave, in all phases."""
-        self.header = Header(job, route, 0, at_most_once, trace, session=session, early=early)
+        self.header = Header(job, route, 0, at_most_once, trace, session=session, early=early, urgency=urgency)
         """The header of messages on their way to the first stage."""
         self.window = window
         self.deadline = deadline
@@ -131,10 +135,17 @@ class JobState:
         """By message: the bytes of its parts in `gathering`."""
         self.grows_at: int | None = None
         """When the source may be asked for more messages, although no result has come yet."""
-        self.resume_at: int | None = None
-        """No message is sent before this time, as an instance was overloaded."""
+        self.accepted_at = now
+        """When the source last gave payloads."""
+        self.tries: dict[int, int] = {}
+        """By message: how often the function of the first stage has raised for it."""
+        self._delayed: list[tuple[int, int, Waiting]] = []
+        """A heap of the messages that may be sent again at a later time."""
+        self._delays = 0
         self.refusals = 0
-        """0 <= refusals <= 6: refusals since a message last ended."""
+        """How often later stages have refused messages since a message last ended."""
+        self.refused_until = 0
+        """When the messages that a later stage last refused are sent again."""
         self._retries: list[deque[Flight]] = [deque() for _ in range(RETRY_LEVELS + 1)]
         """The flights in order of `due`, one queue for each waiting time. The last queue is for flights that are looked
         at again soon."""
@@ -173,7 +184,7 @@ class JobState:
         if not self.open_messages:
             self.progress_at = now  # it moves again
         self.window.passed(self.sent - len(self.open_messages) - self.untaken, now)
-        first = self.sent
+        first, self.accepted_at = self.sent, now
         sequences = range(first, first + len(payloads))
         self.sent = sequences.stop
         if deadline is None:
@@ -189,13 +200,29 @@ class JobState:
         if expires is not None:
             heappush(self._expiries, (expires, first, sequences))
 
+    def requeue(self, group: Waiting) -> None:
+        """Queue messages to be sent again, ahead of the younger ones that are waiting."""
+        if group.sequences:
+            insort(self.waiting, group, key=_first_sequence)
+
+    def delay(self, group: Waiting, until: int) -> None:
+        """Queue messages to be sent again at that time."""
+        self._delays += 1
+        heappush(self._delayed, (until, self._delays, group))
+
+    def wake(self, now: int) -> None:
+        """Move the messages whose delay is over to `waiting`."""
+        while self._delayed and self._delayed[0][0] <= now:
+            self.requeue(heappop(self._delayed)[2])
+
     def depart(self, group: Waiting, sequences: Sequence[int], link: Link, now: int) -> Flight:
         """Note that these messages of the group are sent to that peer now."""
         level = min(group.attempt, RETRY_LEVELS) - 1
-        due, allowance = now + (RETRY_AFTER_NS << level), link.allowance(self.route)
+        due, window = now + RESEND_AFTER.delay_ns(level + 1), link.window(self.header)
+        window.sent(len(sequences), now)
         if not self.at_most_once:
             due -= RECHECK_DELAY_NS  # asked for, before it is sent again
-        flight = Flight(link, sequences, group.attempt, now, due, group.expires, allowance)
+        flight = Flight(link, sequences, group.attempt, now, due, group.expires, None if window.is_reported else window)
         self.open_messages.move(sequences, flight)
         self._retries[level].append(flight)
         return flight
@@ -206,6 +233,9 @@ class JobState:
         if self.deaths:
             for sequence in sequences:
                 self.deaths.pop(sequence, None)
+        if self.tries:
+            for sequence in sequences:
+                self.tries.pop(sequence, None)
         for moved in self._moved.values():
             moved.difference_update(sequences)
         if self.gathering:
@@ -288,11 +318,12 @@ class JobState:
         together: dict[tuple[int, int | None], list[int]] = {}
         for group in cleared + self.quarantine.release(self.deaths):
             together.setdefault((group.attempt, group.expires), []).extend(group.sequences)
-        self.waiting.extend(Waiting(sequences, *key) for key, sequences in together.items())
+        for key, sequences in together.items():
+            self.requeue(Waiting(sequences, *key))
 
     def suspect(self, sequence: int, attempt: int, expires: int | None) -> None:
         """Queue the message to be sent in a frame of its own, in the order of sequences."""
-        insort(self.suspects, Waiting([sequence], attempt, expires), key=lambda group: group.sequences[0])
+        insort(self.suspects, Waiting([sequence], attempt, expires), key=_first_sequence)
 
     def moved_from(self, instance: Peer, sequences: Sequence[int]) -> None:
         """The silent `instance` may still have these messages, and they are sent to another one. If it turns out to be
@@ -328,7 +359,7 @@ class JobState:
 
     def due(self) -> int | None:
         """When something has to be done next: a flight becomes overdue, a deadline passes, or a pause ends."""
-        first: int | None = self.resume_at
+        first = self._delayed[0][0] if self._delayed else None
         if self.grows_at is not None and (first is None or self.grows_at < first):
             first = self.grows_at
         for level in self._retries:
@@ -368,17 +399,19 @@ class JobState:
                 theirs.setdefault(flight, []).append(sequence)
         for flight, some in theirs.items():
             level = min(max(flight.waits, flight.attempt), RETRY_LEVELS - 1)
-            due = now + (RETRY_AFTER_NS << level) - RECHECK_DELAY_NS
-            rest = Flight(flight.link, some, flight.attempt, flight.sent_at, due, flight.expires, flight.allowance)
+            due = now + RESEND_AFTER.delay_ns(level + 1) - RECHECK_DELAY_NS
+            rest = Flight(flight.link, some, flight.attempt, flight.sent_at, due, flight.expires, flight.window)
             rest.waits = level + 1
             self.open_messages.move(some, rest)
             flight.less(len(some))
+            if rest.window is not None:
+                rest.window.add(len(some))
             self._retries[level].append(rest)
 
     def wait_on(self, flight: Flight, now: int) -> None:
         """Wait for an overdue flight as long as before."""
         level = min(flight.waits, RETRY_LEVELS) - 1
-        flight.due = now + (RETRY_AFTER_NS << level)
+        flight.due = now + RESEND_AFTER.delay_ns(level + 1)
         self._retries[level].append(flight)
 
     def postpone(self, flight: Flight, now: int) -> None:
@@ -396,3 +429,7 @@ class JobState:
     def _expiries_alive(self) -> bool:
         sequences = self._expiries[0][2]
         return sequences[-1] >= self.floor and bool(self.open_messages.present(sequences))
+
+
+def _first_sequence(group: Waiting) -> int:
+    return group.sequences[0]

@@ -1,103 +1,190 @@
-"""Chooses the instance that gets each waiting message of a job: of those that can take it, the one with the fewest
-messages.
+"""Sends a client's waiting messages to the instances of their first stage, as far as the send windows allow.
 
-A message that an instance had when it died may have killed it. Each instance has at most a few such suspects at a time,
-or one that two instances died with: see `palm.core.delivery.quarantine`. This file does not know why a message waits,
-nor what becomes of it.
+`palm.core.scheduling.balancer` chooses the instance. This module adds what only a client needs: jobs take turns, calls
+that cannot meet their deadline are rejected, and each instance gets only a few of the messages that may have killed
+another one (see `palm.core.delivery.quarantine`).
 """
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from typing import Callable, Sequence
 
 from palm.core.client.jobs import JobState, Waiting
 from palm.core.delivery.joins import sink_instance_for
 from palm.core.delivery.quarantine import MAX_SUSPECTS
-from palm.core.effect import Effect, Send
+from palm.core.effect import Effect, Send, SendControl
 from palm.core.kinds import kind_named
-from palm.core.message import Batch, Peer, Status
+from palm.core.message import Batch, Header, Payload, Peer, Status
+from palm.core.overload import overloaded
 from palm.core.peers.links import AHEAD_BYTES, Link, Links
-from palm.core.route import Route, Stage
+from palm.core.route import Stage
+from palm.core.scheduling.balancer import Balancer
+from palm.core.scheduling.send_window import SendWindow
+from palm.core.scheduling.throughput import Throughput
 from palm.core.store_data.protocol import FUNCTION as STORE
+
+Outcomes = Callable[[JobState, Sequence[int], list[Payload], Sequence[int]], list[Effect]]
+
+TURNS_PER_WINDOW = 8
+"""Waiting jobs split the free room into at most this many shares, so that frames do not get too small."""
+
+_ALL = 1 << 62
+
+
+class _Line:
+    """The jobs of one flow that are waiting for room, in the order of their turns."""
+
+    def __init__(self, finished: int, now: int) -> None:
+        self.jobs: OrderedDict[int, JobState] = OrderedDict()
+        self.throughput = Throughput(now)
+        self.finished = finished
+        """The sum of `finished_total` over the flow's windows when `throughput` was last updated."""
 
 
 class LoadBalancer:
-    """`end` ends messages of a job without an answer."""
+    """Sends the waiting messages of a client's jobs. `outcomes` ends messages without an answer."""
 
-    def __init__(self, links: Links, end: Callable[[JobState, Sequence[int], Status], list[Effect]]) -> None:
+    def __init__(self, links: Links, outcomes: Outcomes) -> None:
+        self.policy = Balancer(lambda header: [link.window(header) for link in self._takers_of(header)[0]])
         self._links = links
-        self._end = end
-        # By instance: its suspects, by their job's number and their sequence. True: it is to be the only one.
+        self._outcomes = outcomes
         self._quarantine: dict[Peer, dict[tuple[int, int], bool]] = {}
-        # Jobs with messages that wait for others to arrive, by number.
+        """By instance: its suspects, by job number and sequence. True for one that must be the only suspect there."""
         self._held_back: dict[int, JobState] = {}
-        # Jobs that wait until somebody has room for more, by number, the next one first; one line for each route, and
-        # where all of a job go to one instance, for each of those.
-        self._lines: dict[tuple[Route, Link | None], dict[int, JobState]] = {}
+        """Jobs whose messages wait until a peer has confirmed what has arrived, by number."""
+        self._lines: dict[tuple[int, Link | None], _Line] = {}
+        """By flow, and for a sink also by the instance that the jobs must go to."""
 
     def arrived(self, now: int) -> list[Effect]:
-        """A peer has confirmed what arrived: send the messages that waited for that."""
+        """Send the messages that were waiting for a peer to confirm what has arrived."""
         held_back, self._held_back = self._held_back, {}
         return [effect for job in held_back.values() for effect in self.dispatch(job, now)]
 
-    def next_in_line(self, now: int) -> JobState | None:
-        """The next job that waited for room, if there is room now. Call `dispatch` with `has_turn` for it."""
-        for key, line in self._lines.items():
-            number, job = next(iter(line.items()))
-            if any(link.allowance(job.route).has_turn(now) for link in _ready_links(self._takers_of(job)[0])):
-                del line[number]
-                if not line:
-                    del self._lines[key]
-                return job
-        return None
+    def review(self, now: int) -> list[Effect]:
+        return [SendControl(peer, recall) for peer, recall in self.policy.review(now)]
 
-    def dispatch(self, job: JobState, now: int, *, has_turn: bool = False) -> list[Effect]:
-        """Send the waiting messages of the job, as far as instances have room. Other jobs that wait for the same
-        instances go first, unless the job `has_turn`."""
-        if job.resume_at is not None:
-            if now < job.resume_at:
-                return []
-            job.resume_at = None
+    def dispatch(self, job: JobState, now: int) -> list[Effect]:
+        """Send the job's waiting messages, or put it in line behind other jobs. Call `serve_lines` afterwards."""
+        job.wake(now)
         if not job.waiting and not job.suspects and not job.quarantine:
             return []
-        links, meeting = self._takers_of(job)
+        links, sink = self._takers_of(job.header)
         if not links:
             return []
-        self._held_back.pop(job.id.number, None)
-        key = job.route, meeting
-        must_wait = key in self._lines and not has_turn
+        number, key = job.id.number, (job.header.flow, sink)
+        self._held_back.pop(number, None)
         effects: list[Effect] = []
-        while job.waiting:
-            group = job.waiting.popleft()
-            sequences = job.open_messages.present(group.sequences)
-            if job.deaths:
-                sequences = list(filter(job.waits, sequences))
-            if not sequences:
-                continue
-            if group.before is not None and group.before in links:
-                effects.append(self._depart(job, group, sequences, group.before, now))
-                continue
-            if group.pinned:
-                effects += self._end(job, sequences, Status.UNKNOWN_FATE)
-                continue
-            if job.deaths:
-                suspects = list(filter(job.is_suspect, sequences))
-                self._release(job, suspects)
-                for sequence in suspects:
-                    job.suspect(sequence, group.attempt, group.expires)
-                sequences = [sequence for sequence in sequences if not job.is_suspect(sequence)]
-            left = sequences if must_wait else self._depart_as_fits(job, group, sequences, links, now, effects)
-            if left:
-                job.waiting.appendleft(Waiting(left, group.attempt, group.expires))
-                if job.id.number not in self._held_back:
-                    self._lines.setdefault(key, {})[job.id.number] = job
-                break
+        must_wait = key in self._lines and not any(link.destination.is_congested(now) for link in links)
+        self._send_waiting(job, links, 0 if must_wait else _ALL, now, effects)
+        if job.waiting and number not in self._held_back:
+            finished = sum(link.window(job.header).finished_total for link in links)
+            line = self._lines.get(key) or self._lines.setdefault(key, _Line(finished, now))
+            line.jobs[number] = job
+            line.throughput.record(max(0, finished - line.finished), now)
+            line.finished = finished
+            if job.header.is_call:
+                effects += self._shed(job, line, now)
         effects += self._dispatch_suspects(job, links, now)
         in_order = self._links.keep_order(job.route)
         while job.quarantine and (lost := job.quarantine.next(job.open_messages, in_order=in_order)) is not None:
             link = lost.before if lost.before in links else min(links, key=_outstanding)
             effects.append(self._depart(job, lost, lost.sequences, link, now))
         return effects
+
+    def serve_lines(self, now: int) -> list[Effect]:
+        """Let the waiting jobs take turns at whatever room there is."""
+        effects: list[Effect] = []
+        for key, line in list(self._lines.items()):
+            while line.jobs and self._serve_first(line, key[1], now, effects):
+                pass
+            if not line.jobs:
+                del self._lines[key]
+        return effects
+
+    def _serve_first(self, line: _Line, sink: Link | None, now: int, effects: list[Effect]) -> bool:
+        """Give the first job of the line its turn. Returns False if there is no room for it."""
+        number, job = next(iter(line.jobs.items()))
+        links, sink_now = self._takers_of(job.header)
+        if not links or sink_now is not sink:
+            del line.jobs[number]
+            effects += self.dispatch(job, now)
+            return True
+        room = sum(link.window(job.header).room(now) for link in links)
+        sent = self._send_waiting(job, links, max(1, room // min(len(line.jobs), TURNS_PER_WINDOW)), now, effects)
+        if not job.waiting or number in self._held_back:
+            del line.jobs[number]
+            if job.suspects:
+                effects += self._dispatch_suspects(job, links, now)
+            return True
+        if sent:
+            line.jobs.move_to_end(number)
+        return bool(sent)
+
+    def _shed(self, job: JobState, line: _Line, now: int) -> list[Effect]:
+        """Reject the newest calls for as long as they cannot be answered by their deadlines."""
+        effects: list[Effect] = []
+        newest = job.waiting[-1] if job.accepted_at == now else None
+        while job.waiting:
+            group = job.waiting[-1]
+            if group.expires is None or group.attempt > 1 or group.avoid is not None:
+                break
+            ahead, remaining = len(job.open_messages) + len(line.jobs) - 1, group.expires - now
+            wait = line.throughput.excessive_wait(ahead, remaining, now, is_new=group is newest)
+            if wait is None or remaining <= 0:
+                break
+            count = max(1, ahead - ahead * remaining // wait)
+            rejected = list(job.open_messages.present(group.sequences[-count:]))
+            group.sequences = group.sequences[:-count]
+            if not group.sequences:
+                job.waiting.pop()
+            if rejected:
+                payloads: list[Payload] = [overloaded(self._bottleneck(job), wait)] * len(rejected)
+                effects += self._outcomes(job, rejected, payloads, [Status.EXPIRED] * len(rejected))
+        return effects
+
+    def _bottleneck(self, job: JobState) -> str:
+        """Return the last server on the route whose instances all have a queue, or else the first server."""
+        for server, function in reversed(job.route[1:]):
+            links = self._links.takers(Stage(server, function))
+            slots = sum(link.instance.slots_for(function) * link.workers for link in links)
+            if 0 < slots < sum(link.pong.in_flight for link in links if link.pong is not None):
+                return server
+        return job.route[0].server
+
+    def _send_waiting(self, job: JobState, links: list[Link], most: int, now: int, effects: list[Effect]) -> int:
+        """Send up to `most` waiting messages, and return how many. Repeats for the same instance need no room."""
+        sent = 0
+        while job.waiting:
+            group = job.waiting[0]
+            sequences = job.open_messages.present(group.sequences)
+            if job.deaths:
+                sequences = list(filter(job.waits, sequences))
+            if not sequences:
+                pass
+            elif group.before is not None and group.before in links:
+                effects.append(self._depart(job, group, sequences, group.before, now))
+            elif group.pinned:
+                count = len(sequences)
+                effects += self._outcomes(job, [*sequences], [b""] * count, [Status.UNKNOWN_FATE] * count)
+            else:
+                if job.deaths:
+                    sequences = self._without_suspects(job, group, sequences)
+                count = self._depart_as_fits(job, group, sequences[: most - sent], links, now, effects)
+                sent += count
+                if count < len(sequences):
+                    group.sequences, group.before = sequences[count:], None
+                    break
+            job.waiting.popleft()
+        return sent
+
+    def _without_suspects(self, job: JobState, group: Waiting, sequences: Sequence[int]) -> list[int]:
+        """Move the suspects among these messages to their own queue, and return the others."""
+        suspects = list(filter(job.is_suspect, sequences))
+        self._release(job, suspects)
+        for sequence in suspects:
+            job.suspect(sequence, group.attempt, group.expires)
+        return [sequence for sequence in sequences if not job.is_suspect(sequence)]
 
     def _depart_as_fits(
         self,
@@ -107,39 +194,39 @@ class LoadBalancer:
         links: list[Link],
         now: int,
         effects: list[Effect],
-    ) -> Sequence[int]:
-        """Spread the messages over the instances, each no more than it has room for. Large payloads are also bounded by
-        what soon arrives. Returns the messages that must wait."""
+    ) -> int:
+        """Spread the messages over the instances that have room, and return how many were sent."""
         is_large = job.held_bytes > AHEAD_BYTES
         share, start = _share(sequences, links), 0
-        are_meeting, links = _are_all_new(links), _ready_links(links)
+        are_new, links = _are_all_new(links), _ready_links(links)
         while start < len(sequences):
-            free = [link for link in links if link.allowance(job.route).room(now)]
-            if are_meeting:
-                free = [link for link in free if not link.outstanding]
-                if not free:
-                    self._held_back[job.id.number] = job
+            free = [link for link in links if not link.outstanding] if are_new else links
             if is_large and free:
                 size = len(job.open_messages.payload(sequences[start]))
                 free = [
                     link for link in free if not link.ahead_bytes or link.ahead_bytes + size <= link.most_ahead_bytes
                 ]
-                if not free:
+            windows: dict[SendWindow, Link] = {link.window(job.header): link for link in free}
+            chosen = self.policy.choose(job.header, list(windows), now, group.avoid) if free else None
+            if chosen is None:
+                chosen = next(((window, share) for window in windows if _is_link_bound(window, is_large, now)), None)
+            if chosen is None:
+                if is_large and len(free) < len(links):
                     effects += [self._links.ping(link, now) for link in links if link.unpinged_bytes]
+                if not free:
                     self._held_back[job.id.number] = job
-            if not free:
                 break
-            link = min(free, key=_outstanding)
-            some = sequences[start : start + min(share, link.allowance(job.route).room(now))]
+            link = windows[chosen[0]]
+            some = sequences[start : start + min(share, chosen[1])]
             if is_large:
-                some = self._soon_there(job, some, link)
+                some = self._soon_there(job, some, link, now)
             effects.append(self._depart(job, group, some, link, now))
             start += len(some)
             if is_large and link.unpinged_bytes >= link.most_ahead_bytes // 2:
                 effects.append(self._links.ping(link, now))
-        return sequences[start:]
+        return start
 
-    def _soon_there(self, job: JobState, sequences: Sequence[int], link: Link) -> Sequence[int]:
+    def _soon_there(self, job: JobState, sequences: Sequence[int], link: Link, now: int) -> Sequence[int]:
         """The first of these messages, and as many more as may be on their way to that instance with it."""
         size, room = 0, min(link.most_ahead_bytes // 2, link.most_ahead_bytes - link.ahead_bytes)
         for count, more in enumerate(map(len, job.open_messages.payloads(sequences))):
@@ -147,28 +234,27 @@ class LoadBalancer:
                 sequences = sequences[:count]
                 break
             size += more
-        link.sent_bytes += size
+        link.sent_large(size, now)
         return sequences
 
-    def _takers_of(self, job: JobState) -> tuple[list[Link], Link | None]:
+    def _takers_of(self, header: Header) -> tuple[list[Link], Link | None]:
         """The instances that can take messages of the job now. Where all messages of a job must go to one instance,
         also that one."""
-        stage = job.route[0]
+        stage = header.target
         links = self._takers(stage)
         if stage.function == STORE or not any(kind_named(link.instance.kind).meets for link in links):
             return links, None
-        meeting = sink_instance_for(job.id, self._links.of(stage.server).values(), stage.function)
+        meeting = sink_instance_for(header.job, self._links.of(stage.server).values(), stage.function)
         return [link for link in links if link is meeting], meeting
 
     def _takers(self, stage: Stage) -> list[Link]:
         """The instances that can take a message for that stage now. For a store this is its primary only, even while it
         drains."""
+        if stage.function != STORE:
+            return self._links.takers(stage)
         links = self._links.of(stage.server).values()
-        if stage.function == STORE:
-            term = max((link.instance.term for link in links), default=0)
-            return [link for link in links if term and link.instance.term == term and link.answers]
-        usable = [link for link in links if link.usable and link.instance.has(stage.function)]
-        return [link for link in usable if not link.is_unable(stage.function)] or usable
+        term = max((link.instance.term for link in links), default=0)
+        return [link for link in links if term and link.instance.term == term and link.answers]
 
     def _dispatch_suspects(self, job: JobState, links: list[Link], now: int) -> list[Effect]:
         effects: list[Effect] = []
@@ -205,6 +291,7 @@ class LoadBalancer:
             None if first else [group.attempt] * len(sequences),
             None,
             job.deaths_of(sequences[0]) if job.deaths and len(sequences) == 1 else (),
+            max(job.tries.get(sequence, 0) for sequence in sequences) if job.tries else 0,
         )
         return Send(link.instance.peer, batch)
 
@@ -214,7 +301,7 @@ class LoadBalancer:
         for flight in [] if job.at_most_once else [flight for flight in job.flights() if flight.link is link]:
             left = job.recall(flight)
             job.moved_from(link.instance.peer, left)
-            job.waiting.append(Waiting(left, flight.attempt + 1, flight.expires))
+            job.requeue(Waiting(left, flight.attempt + 1, flight.expires))
 
     def free_instances(self, job: JobState) -> None:
         """Free the instances whose suspect has ended for the next one."""
@@ -243,6 +330,12 @@ class LoadBalancer:
     def forget(self, peer: Peer) -> None:
         """The instance is gone."""
         self._quarantine.pop(peer, None)
+
+
+def _is_link_bound(window: SendWindow, is_large: bool, now: int) -> bool:
+    """Whether the window is full because of the link and not the instance, so that waiting for it would not help."""
+    destination = window.destination
+    return now >= window.paused_until and (destination.is_slow if is_large else destination.is_congested(now))
 
 
 def _share(sequences: Sequence[int], links: list[Link]) -> int:

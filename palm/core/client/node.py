@@ -15,7 +15,6 @@ from palm.core.client.explaining import explain, missing
 from palm.core.client.jobs import JobState
 from palm.core.client.load_balancer import LoadBalancer
 from palm.core.client.opening import Opening
-from palm.core.client.rebalancing import rebalance
 from palm.core.client.reduction_pipeline import ReductionPipeline, Unfold
 from palm.core.client.resending import Resending
 from palm.core.client.window import Window
@@ -39,6 +38,7 @@ from palm.core.message import (
     Batch,
     Cancel,
     DeadLetterPayload,
+    Done,
     Early,
     Has,
     Instance,
@@ -49,6 +49,7 @@ from palm.core.message import (
     Peer,
     Pong,
     Status,
+    urgency_of,
 )
 from palm.core.peers.links import Link, Links
 from palm.core.store_data.protocol import FUNCTION as STORE
@@ -75,7 +76,7 @@ class ClientNode:
         self.stale = 0
         """Answers to jobs that are unknown or over."""
         self._links = Links(cluster=cluster, name=name)
-        self._balancer = LoadBalancer(self._links, self._end)
+        self._balancer = LoadBalancer(self._links, self._outcomes)
         self._resending = Resending(self._links, self._balancer, self._outcomes, self._end)
         self._next_job = 1
         """Above the numbers of all jobs so far."""
@@ -98,16 +99,22 @@ class ClientNode:
 
     @property
     def deadline(self) -> int | None:
-        first = self._links.deadline
-        return first if self._due is None or (first is not None and first < self._due) else self._due
+        first = self._due
+        for due in (self._links.deadline, self._balancer.policy.deadline):
+            if due is not None and (first is None or due < first):
+                first = due
+        return first
 
     def handle(self, event: Event, now: int) -> list[Effect]:
-        effects = self._react(event, now)
-        while (job := self._balancer.next_in_line(now)) is not None:
-            effects += self._balancer.dispatch(job, now, has_turn=True)
-        if effects or not isinstance(event, ControlReceived):
+        if isinstance(event, Tick) and not self._is_due(now):
+            return self._balancer.review(now) + self._balancer.serve_lines(now)  # without looking at every job
+        effects = self._react(event, now) + self._balancer.serve_lines(now)
+        if not isinstance(event, ControlReceived) or (effects and not isinstance(event.control, Done)):
             self._look_at_time(event)
         return effects
+
+    def _is_due(self, now: int) -> bool:
+        return any(due is not None and due <= now for due in (self._due, self._links.deadline))
 
     def _look_at_time(self, event: Event) -> None:
         """Update `_due`. An event of one job can only make it earlier, so the other jobs are not looked at: there may
@@ -178,6 +185,7 @@ class ClientNode:
             event.trace,
             event.session,
             event.early,
+            urgency_of(event.priority, is_call=event.endless or event.early),
         )
         job.endless = event.endless
         return self._opening.open(event.number, job, now)
@@ -314,6 +322,7 @@ class ClientNode:
             self.stale += len(batch)
             return effects
         job.root.progress_at = now
+        were_open = len(job.open_messages)
         taken, rest = self._chain.take(job, batch)
         effects += taken
         had_tables = rest is not batch
@@ -324,16 +333,25 @@ class ClientNode:
         if statuses is not None and any(status in NOT_TAKEN for status in statuses):
             if job.at_most_once and not header.parts:
                 sequences, payloads, statuses = of_this_attempt(job, batch, sequences, payloads, statuses)
-            effects += self._resending.turned_away(job, peer, sequences, payloads, statuses, now)
+            self._resending.turned_away(job, peer, batch, sequences, payloads, statuses, now)
             keep = [i for i, status in enumerate(statuses) if status not in NOT_TAKEN]
             sequences = [sequences[i] for i in keep]
             payloads = [payloads[i] for i in keep]
             statuses = [statuses[i] for i in keep]
-        if not sequences:
-            return effects + (self._after(identity.number, job, now) if had_tables else [])
-        job.refusals = 0
-        effects += self._outcomes(job, sequences, payloads, statuses)
+        if sequences:
+            job.refusals = 0
+            effects += self._outcomes(job, sequences, payloads, statuses)
+        self._measure(job, peer, were_open - len(job.open_messages), statuses, now)
         return effects + self._after(identity.number, job, now)
+
+    def _measure(self, job: JobState, peer: Peer, ended: int, statuses: list[int] | None, now: int) -> None:
+        """Tell the peer's send window that `ended` messages have ended there."""
+        self._balancer.policy.hurry(now)
+        link = self._links.get(peer)
+        window = None if link is None else link.destination.windows.get(job.header.flow)
+        failed, expired = (statuses.count(Status.FAILED), statuses.count(Status.EXPIRED)) if statuses else (0, 0)
+        if window is not None and not window.is_reported and ended > expired:
+            window.finished(ended - failed - expired, failed, now)
 
     def _after(self, number: int, job: JobState, now: int) -> list[Effect]:
         """Go on with a job of which messages have ended or were lost. The source is asked last: results that wait for
@@ -376,6 +394,8 @@ class ClientNode:
             if link is not None:
                 self._worked_at[link.instance.server] = now
         effects = self._links.told(event.peer, event.control)
+        if woken or isinstance(event.control, Done):
+            self._balancer.policy.hurry(now)
         if isinstance(event.control, Has):
             job = self.jobs.get(event.control.number)
             if job is not None and job.id.incarnation == event.control.incarnation:
@@ -469,10 +489,9 @@ class ClientNode:
             routes=(job.route for job in open_jobs.values()),
             waits_for=partial(self._wait_for, open_jobs.values()),
         )
-        if effects:
-            effects += rebalance(open_jobs.values(), self._links)
+        effects += self._balancer.review(now)
         for number, job in list(self.jobs.items()):
-            if job.endless and not job.open_messages and not job.source_ended and job.resume_at is None:
+            if job.endless and not job.open_messages and not job.source_ended and job.due() is None:
                 continue  # calls, of which there are none now
             effects += self._end(job, job.expired(now), Status.EXPIRED)
             effects += self._resending.late(job, job.overdue(now), now)

@@ -106,8 +106,10 @@ class ReductionPipeline:
         number = self._new_number()
         identity = JobId(parent.id.client, parent.id.incarnation, number)
         window = window or Window(parent.window.limit, parent.window.limit_bytes)
-        trace, session = parent.header.trace, parent.header.session
-        job = JobState(identity, route, window, parent.deadline, False, parent.progress_at, trace, session)
+        trace, session, urgency = parent.header.trace, parent.header.session, parent.header.urgency
+        job = JobState(
+            identity, route, window, parent.deadline, False, parent.progress_at, trace, session, urgency=urgency
+        )
         job.whole_route = parent.whole_route
         job.parent = parent
         job.ready = True
@@ -136,7 +138,7 @@ class ReductionPipeline:
             for group in job.take_back(open_):
                 group.attempt += 1
                 group.before = None
-                job.waiting.append(group)
+                job.requeue(group)
             return []
         job.end(open_)
         phase.absorbed += span.count

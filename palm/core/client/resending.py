@@ -21,15 +21,13 @@ from palm.core.client.jobs import RETRY_LEVELS, JobState, Waiting
 from palm.core.client.load_balancer import LoadBalancer
 from palm.core.delivery.lost_messages import AT_ONCE, is_poison
 from palm.core.effect import Effect, SendControl
-from palm.core.message import Failure, LostMessages, Payload, Peer, Status, WhoHas
+from palm.core.message import Batch, Failure, LostMessages, Payload, Peer, Status, WhoHas
 from palm.core.peers.links import Link, Links
+from palm.core.scheduling.send_window import REFUSAL_PAUSE
 from palm.core.store_data.protocol import FUNCTION as STORE
 
 MAX_ATTEMPTS = 12
 """A message is dead-lettered after this many sendings without an answer, if all instances were idle meanwhile."""
-
-BUSY_PAUSE_NS = 50_000_000
-"""The first pause after a BUSY or AWAY answer (ns). It doubles up to 64 times that while such answers go on."""
 
 Outcomes = Callable[[JobState, Sequence[int], list[Payload], Sequence[int]], list[Effect]]
 
@@ -79,7 +77,7 @@ class Resending:
                 unknown += left
                 continue
             if clean:
-                job.waiting.append(Waiting(left, flight.attempt + 1, flight.expires))
+                job.requeue(Waiting(left, flight.attempt + 1, flight.expires))
                 continue
             for sequence in left:
                 dead = job.died_with(sequence, link.instance.server, link.instance.peer) or []
@@ -106,7 +104,7 @@ class Resending:
             return self._suspect(job, word, left)
         for group in job.take_back(left):
             group.attempt += 1
-            job.waiting.append(group)
+            job.requeue(group)
         return []
 
     def silenced_behind(self, job: JobState, leader: Link) -> None:
@@ -115,7 +113,7 @@ class Resending:
         if not job.at_most_once and any(stage.server == leader.instance.server for stage in job.route[1:]):
             for group in job.take_back(job.open_messages.present(range(job.floor, job.sent))):
                 group.attempt += 1
-                job.waiting.append(group)
+                job.requeue(group)
 
     def _suspect(self, job: JobState, word: LostMessages, sequences: Sequence[int]) -> list[Effect]:
         effects: list[Effect] = []
@@ -146,49 +144,54 @@ class Resending:
         for group in job.take_back(sequences):
             if group.attempt > 1:  # an earlier copy may have arrived
                 job.moved_from(peer, group.sequences)
-            job.waiting.append(group)
+            job.requeue(group)
 
     def turned_away(
         self,
         job: JobState,
         peer: Peer,
+        batch: Batch,
         sequences: Sequence[int],
         payloads: list[Payload],
         statuses: Sequence[int],
         now: int,
-    ) -> list[Effect]:
-        """Messages were refused. BUSY: send them later, and fewer at a time. AWAY: that instance takes no more, and
-        another one may have them at once. But where a later stage refuses them, its neighbours choose the instance, and
-        learn of this in a moment."""
-        refused = [place for place, status in enumerate(statuses) if status in NOT_TAKEN]
-        if not refused:
-            return []
+    ) -> None:
+        """Queue the messages of `batch` that `peer` has returned. The columns are those of its open messages.
+
+        After BUSY the instance gets nothing for a while, and after AWAY nothing at all. Messages that a later stage
+        returns are sent again after a pause, and the stages before it answer from their dedup tables.
+        """
+        refused = [index for index, status in enumerate(statuses) if status in NOT_TAKEN]
+        if batch.tries:
+            refused = [index for index in refused if job.tries.get(sequences[index], 0) < batch.tries]
         link = self._links.get(peer)
-        if link is not None and any(statuses[place] == Status.AWAY for place in refused):
+        if link is not None and any(statuses[index] == Status.AWAY for index in refused):
             link.leaving = True
-        busy = dict.fromkeys(job.open_messages[sequences[place]] for place in refused if statuses[place] == Status.BUSY)
-        # The payload names the stage, where it is a later one: a server may be on the route twice.
-        first = job.take_back([sequences[place] for place in refused if not payloads[place]])
-        behind = job.take_back([sequences[place] for place in refused if payloads[place]])
+        busy = (job.open_messages[sequences[index]].link for index in refused if statuses[index] == Status.BUSY)
+        windows = [sent_to.window(job.header) for sent_to in dict.fromkeys(busy) if sent_to is not None]
+        # The payload names the stage if it is a later one, because a server can be on the route twice.
+        first = job.take_back([sequences[index] for index in refused if not payloads[index]])
+        later = job.take_back([sequences[index] for index in refused if payloads[index]])
+        for group in first + later:
+            # The attempt number identifies a duplicate of the refused message, or of this refusal.
+            group.attempt += job.at_most_once
         for group in first:
             group.before = None
-        for group in behind:
+            if batch.tries:
+                group.avoid = peer
+                job.tries.update(dict.fromkeys(group.sequences, batch.tries))
+            job.delay(group, now + batch.delay)
+        if later and now >= job.refused_until:  # one overload causes many refusals
+            job.refusals += 1
+            job.refused_until = now + REFUSAL_PAUSE.delay_ns(job.refusals)
+        for group in later:
             group.pinned = job.at_most_once
-        for group in reversed(first + behind):
-            # A second copy of what was turned away is known by its attempt, and so is a second copy of this answer.
-            group.attempt += job.at_most_once
-            job.waiting.appendleft(group)
-        full = [(flight.allowance, flight.sent_at) for flight in busy if flight.allowance is not None]
-        for allowance, sent_at in full:
-            allowance.refused(sent_at, now, later=bool(behind))
-        if job.resume_at is not None and now < job.resume_at:
-            return []  # one overload has many answers
-        # Where something of ours is, an answer to it will say that there is room.
-        if behind or not all(allowance.out for allowance, _ in full) or not self._has_takers(job):
-            job.resume_at = now + (BUSY_PAUSE_NS << job.refusals)
-            job.refusals = min(job.refusals + 1, 6)
-            return []
-        return self._balancer.dispatch(job, now)
+            job.delay(group, job.refused_until)
+        for window in windows:
+            if not batch.tries:
+                window.refused(now)
+            elif not window.is_reported:
+                window.finished(0, len(refused), now)
 
     def late(self, job: JobState, flights: list[Flight], now: int) -> list[Effect]:
         """A flight is overdue. Ask all instances which of its messages they have, as those are not sent again. Messages
@@ -238,7 +241,7 @@ class Resending:
         if link is not None and link.suspected:
             job.moved_from(link.instance.peer, left)
         self._balancer.give_way(job, left)
-        job.waiting.append(Waiting(left, attempt, flight.expires, link))
+        job.requeue(Waiting(left, attempt, flight.expires, link))
         return []
 
     def _may_be_away(self, flight: Flight, link: Link) -> bool:

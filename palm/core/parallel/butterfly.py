@@ -8,9 +8,21 @@ instance may act at all (`palm.core.peers.terms`).
 
 from __future__ import annotations
 
-from typing import Container, Iterable, Sequence
+from typing import Container, Iterable, Mapping, Sequence
 
-from palm.core.effect import Abandon, Drained, Effect, Follow, HangUp, Invoke, PublishRole, Send, SendControl, StepAside
+from palm.core.effect import (
+    Abandon,
+    Drained,
+    Effect,
+    Follow,
+    HangUp,
+    Invoke,
+    PublishRole,
+    Send,
+    SendControl,
+    StepAside,
+    Withdraw,
+)
 from palm.core.event import (
     BatchReceived,
     Bounced,
@@ -29,18 +41,14 @@ from palm.core.event import (
 from palm.core.kinds import Policy
 from palm.core.limits import MAX_IN_FLIGHT
 from palm.core.message import Batch, Cancel, Has, Instance, JobId, Leg, Peer, Pong, Pull, Status
-from palm.core.parallel.credit import Credit
 from palm.core.parallel.leader import Lead
 from palm.core.parallel.scatter import Scatter
-from palm.core.parallel.worker import MS, LeaderLink
+from palm.core.parallel.worker import MAX_CREDIT, MS, LeaderLink
 from palm.core.peers.links import HEARTBEAT_INTERVAL_NS
 from palm.core.peers.terms import WAKE_UP_GRACE_NS, Leadership, Outage, StepDownPolicy
 from palm.core.reduction.folding import Pack, asked_again, spelled_out
 from palm.core.server.node import Counters, ServerNode
 from palm.core.text.names import BUILT_IN
-
-BESIDE = 256
-"""How many messages an instance asks for at least when its functions are coroutines, which run at the same time."""
 
 
 class ButterflyNode:
@@ -59,6 +67,7 @@ class ButterflyNode:
         concurrent: bool = False,
         pack: Pack | None = None,
         scatter: Policy | None = None,
+        slots: Mapping[str, int] | None = None,
     ) -> None:
         self.server = ServerNode(
             peer=peer,
@@ -67,16 +76,19 @@ class ButterflyNode:
             cluster=cluster,
             max_in_flight=max_in_flight,
             pack=pack,
+            slots=slots,
             now=now,
         )
         self.server.leads = False
-        self.credit = Credit(BESIDE if concurrent else 1)
+        self._slots = slots
+        self._own_credit = MAX_CREDIT
+        """How many messages it accepts as a leader without workers."""
         self.leadership = Leadership()
         self.outage = Outage()
         self._doubt = StepDownPolicy()
         self.lead: Lead | None = None
         """Set while this instance leads."""
-        self.leader_link = LeaderLink(self.credit, cluster=cluster, server=server)
+        self.leader_link = LeaderLink(cluster=cluster, server=server, concurrent=concurrent)
         self.peer = peer
         self._name = server
         self._scatter = scatter
@@ -118,9 +130,11 @@ class ButterflyNode:
             effects += self._time_is_up(now)
         effects += self._react(event, now)
         if self.lead is not None:
+            if self.server.draining:  # what workers have returned is for the next leader
+                effects += self._release(self.lead, Status.AWAY, now)
             effects += self._hand_out(self.lead, now)
         effects += self._stand(now)
-        effects += self.leader_link.send_answers(now, idle=not self._running)
+        effects += self.leader_link.send_answers(now)
         if self._server_has_drained and not self._running and not self._has_drained:
             self._has_drained = True
             effects.append(Drained())
@@ -152,15 +166,32 @@ class ButterflyNode:
             case DrainAsked():
                 return self._drain(event, now)
             case Unable():
-                # What clients send is for all workers, and refused by none of them.
-                effects = self._serve(Unable(frozenset(), event.why), now)
-                return effects + self._of_leader_link(self.leader_link.is_able(not event.why, now))
+                return self._unable(event, now)
             case Tick():
                 over = [] if self.lead is None else self._settle(self._look_around(self.lead, now), now)
+                over += [] if self.lead is None else self.lead.review(now)
                 if self.lead is not None and self._doubt.lasts(self.server.is_unheard(self._siblings, now), now):
                     over.append(StepAside())
                 return over + self._serve(event, now) + self._of_leader_link(self.leader_link.tick(now))
         return self._serve(event, now)
+
+    def _unable(self, event: Unable, now: int) -> list[Effect]:
+        """Stop or resume running messages here. A leader goes on accepting them, because they are for all workers."""
+        self._own_credit = 0 if event.why else MAX_CREDIT
+        effects = self._serve(Unable(frozenset(), event.why), now)
+        if self.lead is not None:
+            self.lead.want(self._own_credit)
+        if event.why:
+            effects += self.server.withdraw() if self.lead is None else self.lead.recall_own()
+        return effects + self._of_leader_link(self.leader_link.is_able(not event.why, now))
+
+    @property
+    def must_keep_leading(self) -> bool:
+        """Whether workers have messages that must not run twice. The next leader could not learn how they ended."""
+        return self.lead is not None and self.lead.dispatch.has_at_most_once
+
+    def backlog(self) -> Mapping[str, int]:
+        return self.server.backlog()
 
     @property
     def counters(self) -> Counters:
@@ -188,6 +219,9 @@ class ButterflyNode:
                     self.leader_link.answer(effect.batch, now)
                 case Abandon():
                     out += self._abandon(effect, now)
+                case Withdraw() if self.lead is not None:
+                    status = Status.AWAY if self.server.draining else Status.BUSY
+                    out += [effect, *self._release(self.lead, status, now, ticket=effect.ticket)]
                 case SendControl(client, Has() as has) if self.lead is not None:
                     out.append(SendControl(client, self.lead.at_hand(client, has)))
                 case Follow() if effect.server == self._name:
@@ -205,7 +239,7 @@ class ButterflyNode:
             self._aside.add(invoke.ticket)  # a leader's own business, and nobody's work
             return [invoke]
         if invoke.batch.header.leg:
-            return [self._began(invoke, now)]
+            return [self._began(invoke)]
         assert self.lead is not None, "messages of clients are taken by a leader only"
         self.lead.take(invoke)
         return []
@@ -233,9 +267,7 @@ class ButterflyNode:
 
     # -- running ------------------------------------------------------------------------------------------------------
 
-    def _began(self, invoke: Invoke, now: int) -> Invoke:
-        if not self._running:
-            self.credit.began(now)
+    def _began(self, invoke: Invoke) -> Invoke:
         self._running += len(invoke.batch)
         self.leader_link.runs = self._running
         return invoke
@@ -246,12 +278,10 @@ class ButterflyNode:
             return self._serve(event, now)
         self._running -= len(event.sequences)
         self.leader_link.runs = self._running
-        self.credit.ended(len(event.sequences), now)
         if event.ticket >= 0:
             return self._serve(event, now)
         if self.lead is None:
             return []
-        self.lead.want(self.credit.size)
         return self._settle(self.lead.worked(event, now), now)
 
     def _hand_out(self, lead: Lead, now: int) -> list[Effect]:
@@ -260,7 +290,7 @@ class ButterflyNode:
         effects, expired = lead.hand_out(now)
         for effect in effects:
             if isinstance(effect, Invoke):
-                self._began(effect, now)
+                self._began(effect)
         return effects + self._settle(expired, now)
 
     # -- messages -----------------------------------------------------------------------------------------------------
@@ -312,10 +342,17 @@ class ButterflyNode:
                 and event.control.term == self.lead.term
                 and event.peer in self._siblings
             ):
-                self.lead.wants(event.peer, event.control, now)
+                is_paced = self._siblings[event.peer].slots is not None
+                self.lead.wants(event.peer, event.control, now, is_paced=is_paced)
+                self._count_workers(self.lead)
         if event.peer in self.leader_link:
             effects += self._of_leader_link(self.leader_link.heard(event.peer, event.control, now))
         return effects + self._serve(event, now)
+
+    def _count_workers(self, lead: Lead) -> None:
+        workers = [worker for worker in lead.dispatch.workers.values() if worker.credit]
+        self.server.shedder.workers = max(1, len(workers))
+        self.server.worker_trip = max((worker.destination.trip for worker in workers), default=0)
 
     def _of_leader_link(self, effects: list[Effect]) -> list[Effect]:
         """Without hang-ups on peers that the server node is linked to as well."""
@@ -338,12 +375,13 @@ class ButterflyNode:
         self.lead = Lead(
             self.peer,
             event.term,
-            self.credit.size,
+            self._own_credit,
             now,
             scatter,
             ticket=self._next_ticket,
             expects=expects,
             beside=self._concurrent,
+            slots=self._slots,
         )
         return effects
 
@@ -370,7 +408,7 @@ class ButterflyNode:
         over = lead.tick(now)
         for worker in lead.silent(now) if self.outage.adrift else []:
             # It may live: clients hear of its death from the registry, once that is back.
-            over += lead.lost(worker, now, died=True, credit=self.credit.size)[0]
+            over += lead.lost(worker, now, died=True)[0]
         return over
 
     def _step_down(self, now: int) -> list[Effect]:
@@ -389,16 +427,18 @@ class ButterflyNode:
             effects += self._sorted(self.server.release(ended.ticket, ended.sequences, status, now), now)
         return effects + self._find_leader(now)
 
-    def _release(self, lead: Lead, status: Status, now: int, job: JobId | None = None) -> list[Effect]:
+    def _release(
+        self, lead: Lead, status: Status, now: int, job: JobId | None = None, ticket: int | None = None
+    ) -> list[Effect]:
         effects: list[Effect] = []
-        for ended in lead.give_back(job):
+        for ended in lead.give_back(job, ticket):
             effects += self._sorted(self.server.release(ended.ticket, ended.sequences, status, now), now)
         return effects
 
     def _drain(self, event: DrainAsked, now: int) -> list[Effect]:
         """Drain. A leader first gives back the messages that no worker has, so that the next leader gets them at
         once."""
-        effects = [] if self.lead is None else self._release(self.lead, Status.AWAY, now)
+        effects = [] if self.lead is None else self._release(self.lead, Status.AWAY, now) + self.lead.recall_all()
         return effects + self._of_leader_link(self.leader_link.leave(now)) + self._serve(event, now)
 
     def _stand(self, now: int) -> list[Effect]:
@@ -433,7 +473,8 @@ class ButterflyNode:
         effects: list[Effect] = []
         if self.lead is not None:
             died = sibling is None or not sibling.draining
-            over, marked = self.lead.lost(event.peer, now, died=died, proven=event.died, credit=self.credit.size)
+            over, marked = self.lead.lost(event.peer, now, died=died, proven=event.died)
+            self._count_workers(self.lead)
             effects += self.server.died_with(event.peer, marked) + self._settle(over, now)
         else:
             effects += self._find_leader(now)
@@ -446,6 +487,7 @@ class ButterflyNode:
         if leader is not None and leader.term < self.leadership.latest:
             leader = None
         self.server.leader = None if leader is None else leader.peer
+        self.server.leader_takes_back = leader is not None and leader.slots is not None
         return self._of_leader_link(self.leader_link.work_for(leader, now))
 
 

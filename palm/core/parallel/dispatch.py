@@ -1,10 +1,8 @@
 """Chooses the worker for each message of a leader: holds the queue, what each worker has and may have, and what happens
 to messages whose worker is lost.
 
-Workers say how many messages they want (`palm.core.parallel.credit`), and never get more. That number follows from what
-they ran recently, and a slow function may follow a quick one. So a worker first gets as many calls of each function as
-it first asked for, and one more for each answer (slow start, as in TCP; Jacobson, 1988). The last messages are shared
-in halves, so that all workers end at about the same time (guided self-scheduling; Polychronopoulos and Kuck, 1987).
+`palm.core.scheduling.balancer` chooses among the workers, and each has a send window for each flow. A queue is shared
+equally among the workers, so that they finish at about the same time.
 
 A message that a worker had when it died is a suspect. Messages with one death are sent a few at a time, as in
 `palm.core.delivery.quarantine`; a message with two deaths begins alone. So a message that kills workers is found at its
@@ -14,13 +12,16 @@ message, so its worker gets no others for a moment only. This file knows no link
 
 from __future__ import annotations
 
-from typing import Collection, Iterable, NamedTuple, Sequence
+from heapq import heapify, heappop, heappush
+from typing import Collection, Iterable, Mapping, NamedTuple, Sequence
 
 from palm.core.delivery.lost_messages import MAX_DEATHS, is_poison
 from palm.core.delivery.quarantine import MAX_SUSPECTS
-from palm.core.message import Batch, Death, Header, JobId, Peer, TaskKind
-from palm.core.parallel.work_queue import GOES_ON, Backlog, QueueKey, WorkUnit
+from palm.core.message import Batch, Death, Header, JobId, Peer, Recall, Retry, Status, TaskKind
+from palm.core.parallel.work_queue import GOES_ON, Backlog, WorkUnit
 from palm.core.parallel.worker_state import Worker
+from palm.core.scheduling.balancer import Balancer
+from palm.core.scheduling.send_window import Destination, SendWindow
 
 CRASH_WINDOW_NS = 500_000_000
 """A message that kills its worker mostly does so within this time (ns). Until then, other messages do not begin beside
@@ -35,6 +36,8 @@ MAX_UNIT_MESSAGES = 512
 
 LAST = MAX_DEATHS - 1
 """A message with this many deaths is dead-lettered at the next one."""
+
+_HOOK_OF_TASK: dict[int, str] = {TaskKind.SCATTER: "scatter", TaskKind.GATHER: "gather"}
 
 
 class AdmissionEnded(NamedTuple):
@@ -62,10 +65,21 @@ class LostPieces(NamedTuple):
 
 
 class Dispatch:
-    """`beside`: functions run at the same time and may wait for one another, so each function has its own room at a
-    worker."""
+    """A leader's queue and its workers.
 
-    def __init__(self, *, beside: bool = False) -> None:
+    `slots` says how many messages of each function or hook a worker needs to stay busy; a missing one has no limit.
+    `beside` means that functions run concurrently and may wait for one another, so each may use a worker's whole
+    credit.
+    """
+
+    def __init__(self, slots: Mapping[str, int] | None = None, *, beside: bool = False) -> None:
+        self.balancer = Balancer(
+            lambda header: [self._window(one, header) for one in self.workers.values() if not one.paused]
+        )
+        self._slots = slots or {}
+        self._delayed: list[tuple[int, int, WorkUnit]] = []
+        """A heap of the retries that are waiting for their backoff."""
+        self._delays = 0
         self.workers: dict[Peer, Worker] = {}
         """All that have asked for work. The leader itself is one of them."""
         self._beside = beside
@@ -91,13 +105,32 @@ class Dispatch:
     @property
     def waiting(self) -> bool:
         """Whether any message waits for a worker."""
-        return bool(self._queue.count or self._once.count or self._again.count)
+        return bool(self._queue.count or self._once.count or self._again.count or self._delayed)
+
+    @property
+    def deadline(self) -> int | None:
+        """When `review` and `assign` must be called next."""
+        dues = (self.balancer.deadline, self._delayed[0][0] if self._delayed else None)
+        return min((due for due in dues if due is not None), default=None)
+
+    @property
+    def has_at_most_once(self) -> bool:
+        return any(header.at_most_once for header in self._rows)
+
+    def review(self, now: int) -> list[tuple[Peer, Recall]]:
+        return self.balancer.review(now)
+
+    def _window(self, worker: Worker, header: Header) -> SendWindow:
+        slots = self._slots.get(_HOOK_OF_TASK.get(header.task) or header.target.function, 0)
+        return worker.window(header, slots, beside=self._beside)
 
     # -- the workers ---------------------------------------------------------------------------------------------------
 
-    def wants(self, worker: Peer, credit: int) -> None:
+    def wants(self, worker: Peer, credit: int) -> Worker:
         """The worker may have up to `credit` messages at one time."""
-        self.workers.setdefault(worker, Worker()).wants(credit)
+        state = self.workers.get(worker) or self.workers.setdefault(worker, Worker(Destination(worker)))
+        state.credit = credit
+        return state
 
     def lost(self, worker: Peer, *, died: bool) -> LostPieces:
         """The worker is gone. `died`: it did not leave by itself, so the messages that it had are suspects."""
@@ -199,21 +232,34 @@ class Dispatch:
         given: list[Assigned] = []
         expired: list[AdmissionEnded] = []
         workers = {peer: worker for peer, worker in self.workers.items() if worker.credit and not worker.paused}
+        while self._delayed and self._delayed[0][0] <= now:
+            self._requeue(heappop(self._delayed)[2])
         closed: set[Peer] = set()
         if self._deaths:
             closed = self._try_suspects(workers, given, expired, now)
-        if not self.queued:
-            return given, expired
-        ready = [
-            (peer, worker)
-            for peer, worker in workers.items()
-            # In halves of a credit: each frame has its price.
-            if peer not in closed and (self._beside or 2 * worker.has <= worker.credit)
-        ]
-        for peer, worker in sorted(ready, key=_has):
-            self._fill(peer, worker, self._queue, -(-self.queued // len(workers)), given, expired, now)
+        open_workers = [worker for peer, worker in workers.items() if peer not in closed]
+        shares = {flow: -(-count // max(1, len(workers))) for flow, count in self._queue.counts.items()}
+        full: set[int] = set()
+        while open_workers and (head := self._next(full)) is not None:
+            windows = [self._window(worker, head.header) for worker in open_workers]
+            chosen = self.balancer.choose(head.header, windows, now, head.avoid)
+            if chosen is None:
+                full.add(head.flow)
+                continue
             self._owes_a_turn = False
+            most = min(chosen[1], shares[head.flow])
+            self._hand(self._queue, head, most, chosen[0].destination.peer, given, expired, now)
         return given, expired
+
+    def _next(self, full: Collection[int]) -> WorkUnit | None:
+        """Return the next piece of a flow that is not `full`. No message is scattered while parts are waiting."""
+        heads = self._queue.heads()
+        begun = {(head.header.target, head.header.urgency) for head in heads if head.header.task in GOES_ON}
+        for head in heads:
+            header = head.header
+            if head.flow not in full and (header.task in GOES_ON or (header.target, header.urgency) not in begun):
+                return head
+        return None
 
     def _fill(
         self,
@@ -225,29 +271,40 @@ class Dispatch:
         expired: list[AdmissionEnded],
         now: int,
     ) -> None:
-        """Give the worker up to `most` messages of the backlog, and of each kind no more than it has room for."""
-        full: set[QueueKey] = set()
-        room = most if self._beside else min(most, worker.credit - worker.has)
-        while room > 0 and (head := backlog.head(full)) is not None:
-            room_of_kind = worker.room(head.kind)
-            if room_of_kind <= 0:
-                if not self._beside:
-                    break  # what it may not have of the next kind is for others: it has some of it to run
-                full.add(head.kind)
-                continue
-            piece, over = self._take(backlog, head, min(room, room_of_kind), now)
-            if over is not None:
-                expired.append(over)
-            if piece is not None:
-                self._give(peer, worker, piece, given, now)
-                room -= piece.left
+        """Give the worker up to `most` messages of the backlog, as far as its windows have room."""
+        full: set[int] = set()
+        while most > 0 and (head := backlog.head(full)) is not None:
+            room = self._window(worker, head.header).room(now)
+            if room:
+                most -= self._hand(backlog, head, min(most, room), peer, given, expired, now)
+            else:
+                full.add(head.flow)
+
+    def _hand(
+        self,
+        backlog: Backlog,
+        head: WorkUnit,
+        most: int,
+        peer: Peer,
+        given: list[Assigned],
+        expired: list[AdmissionEnded],
+        now: int,
+    ) -> int:
+        """Give the worker up to `most` messages of the piece, and return how many."""
+        piece, over = self._take(backlog, head, most, now)
+        if over is not None:
+            expired.append(over)
+        if piece is None:
+            return 0
+        self._give(peer, self.workers[peer], piece, given, now)
+        return piece.left
 
     def _take(
         self, backlog: Backlog, head: WorkUnit, most: int, now: int
     ) -> tuple[WorkUnit | None, AdmissionEnded | None]:
         """Take up to `most` messages of this piece, the first of its kind. If the piece has expired, all of it has
         ended."""
-        backlog.popleft(head.kind)
+        backlog.popleft(head.flow, min(most, head.left))
         if head.expires is not None and head.expires <= now:
             return None, self._end(head, range(len(head.sequences)))
         if head.left <= most:
@@ -262,7 +319,7 @@ class Dispatch:
     def _give(self, peer: Peer, worker: Worker, piece: WorkUnit, given: list[Assigned], now: int) -> None:
         piece.worker = peer
         piece.since = now
-        worker.took(piece, now)
+        worker.took(piece, self._window(worker, piece.header), now)
         given.append(Assigned(peer, piece))
 
     # -- suspects -----------------------------------------------------------------------------------------------------
@@ -296,7 +353,7 @@ class Dispatch:
                 ):
                     closed.add(peer)
                     if not runs_dry:
-                        self._give(peer, worker, self._again.popleft(head.kind), given, now)
+                        self._give(peer, worker, self._again.popleft(head.flow), given, now)
                         self._owes_a_turn = True
                 elif on[peer] or not (others and runs_dry):
                     young = sum(piece.left for piece in on[peer] if piece.since > now - CRASH_WINDOW_NS)
@@ -307,7 +364,14 @@ class Dispatch:
 
     # -- messages over ------------------------------------------------------------------------------------------------
 
-    def answered(self, worker: Peer, header: Header, sequences: Sequence[int]) -> list[tuple[int, list[int]]]:
+    def answered(
+        self,
+        worker: Peer,
+        header: Header,
+        sequences: Sequence[int],
+        statuses: Sequence[int] | None = None,
+        now: int = 0,
+    ) -> list[tuple[int, list[int]]]:
         """The worker has answered these messages. Returns the admissions that they belong to, each with the indices of
         its messages. Messages that the worker no longer has, or that nobody waits for, are left out."""
         rows = self._rows.get(header)
@@ -315,7 +379,7 @@ class Dispatch:
         if rows is None:
             return []
         groups: dict[int, list[int]] = {}
-        kind, ran = None, 0
+        flow, count = None, 0
         for index, sequence in enumerate(sequences):
             piece = rows.get(sequence)
             if piece is None or piece.worker != worker:
@@ -323,7 +387,7 @@ class Dispatch:
             assert state is not None, "what a worker has goes when the worker does"
             del rows[sequence]
             piece.left -= 1
-            kind, ran = piece.kind, ran + 1
+            flow, count = piece.flow, count + 1
             if not piece.left:
                 del state.pieces[piece]
             group = groups.get(piece.ticket)
@@ -333,8 +397,13 @@ class Dispatch:
                 groups[piece.ticket] = [index]
             else:
                 group.append(index)
-        if state is not None and kind is not None:  # a header is of one kind
-            state.ran(kind, ran)
+        if state is not None and flow is not None:
+            state.removed(flow, count)
+            failed = min(count, statuses.count(Status.FAILED)) if statuses else 0
+            ran = count - (statuses.count(Status.EXPIRED) + statuses.count(Status.CANCELLED) if statuses else 0)
+            if ran > 0:
+                state.destination.windows[flow].finished(max(0, ran - failed), failed, now)
+            self.balancer.hurry(now)
         if not rows:
             del self._rows[header]
         if self._deaths:
@@ -363,17 +432,54 @@ class Dispatch:
                 else:
                     self._forget(header, [sequence])
                 piece.left -= 1
-                state.removed(piece.kind, 1)
+                state.removed(piece.flow, 1)
                 if not piece.left:
                     del state.pieces[piece]
+
+    def refused(
+        self, worker: Peer, header: Header, sequence: int, attempt: int | None, retry: Retry | None, now: int
+    ) -> None:
+        """Queue a message that the worker has returned without starting it, or for a retry.
+
+        `attempt` identifies a duplicate of the report, if the message must not run twice.
+        """
+        piece, state = self._rows.get(header, {}).get(sequence), self.workers.get(worker)
+        if piece is None or state is None or piece.worker != worker or (retry and retry.tries <= piece.tries):
+            return
+        again = piece.part([piece.sequences.index(sequence)])
+        if header.at_most_once:
+            sent = 1 if again.attempts is None else again.attempts[0]
+            if attempt not in (None, sent):
+                return
+            again.attempts = [sent + 1]
+        piece.left -= 1
+        state.removed(piece.flow, 1)
+        if not piece.left:
+            del state.pieces[piece]
+        window = state.destination.windows[piece.flow]
+        self.balancer.hurry(now)
+        if retry is None:
+            window.refused(now)
+        else:
+            window.finished(0, 1, now)
+        if not piece.wanted:
+            self._forget(header, [sequence])
+        elif retry is None:
+            self._requeue(again)
+        else:
+            again.tries, again.avoid = retry.tries, worker
+            self._rows[header][sequence] = again
+            self._delays += 1
+            heappush(self._delayed, (now + retry.delay, self._delays, again))
 
     def drop(self, job: JobId | None = None) -> list[AdmissionEnded]:
         """Forget all messages of the job; without a job, all messages."""
         return self._drop(piece for piece in self._pieces() if job is None or piece.header.job == job)
 
-    def drop_queued(self, job: JobId | None = None) -> list[AdmissionEnded]:
-        """Forget the messages that no worker has, of the job or of all jobs."""
-        pieces = (piece for piece in self._pieces() if piece.worker is None and job in (None, piece.header.job))
+    def drop_queued(self, job: JobId | None = None, ticket: int | None = None) -> list[AdmissionEnded]:
+        """Forget the messages that no worker has: all of them, or those of one job or admission."""
+        queued = (piece for piece in self._pieces() if piece.worker is None)
+        pieces = (piece for piece in queued if job in (None, piece.header.job) and ticket in (None, piece.ticket))
         return self._drop(piece for piece in pieces if piece.header.task not in GOES_ON)
 
     def cancel(self, job: JobId, sequences: Collection[int]) -> tuple[list[AdmissionEnded], list[Peer]]:
@@ -434,7 +540,7 @@ class Dispatch:
 
     def _pieces(self) -> list[WorkUnit]:
         given = [piece for worker in self.workers.values() for piece in worker.pieces]
-        return [*given, *self._queue, *self._once, *self._again]
+        return [*given, *self._queue, *self._once, *self._again, *(piece for _, _, piece in self._delayed)]
 
     def _drop(self, pieces: Iterable[WorkUnit]) -> list[AdmissionEnded]:
         gone = dict.fromkeys(pieces)
@@ -444,7 +550,7 @@ class Dispatch:
             left = [i for i, sequence in enumerate(piece.sequences) if rows.get(sequence) is piece]
             if piece.worker is not None:
                 state = self.workers[piece.worker]
-                state.removed(piece.kind, len(left))
+                state.removed(piece.flow, len(left))
                 state.pieces.pop(piece, None)
             over = self._end(piece, left)
             if piece.wanted:
@@ -453,6 +559,8 @@ class Dispatch:
             return []
         for backlog in (self._queue, self._once, self._again):
             backlog.remove(gone)
+        self._delayed = [entry for entry in self._delayed if entry[2] not in gone]
+        heapify(self._delayed)
         return [one for one in ended if one.sequences]
 
     def _forget(self, header: Header, sequences: Iterable[int]) -> None:

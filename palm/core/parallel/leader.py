@@ -7,15 +7,31 @@ registry says that it is gone. `ServerNode` handles the outcomes of messages.
 
 from __future__ import annotations
 
-from typing import Collection, NamedTuple, Sequence
+from typing import Collection, Mapping, NamedTuple, Sequence
 
-from palm.core.effect import Effect, Invoke, Send
+from palm.core.effect import Effect, Invoke, Send, SendControl
 from palm.core.event import Finished
-from palm.core.message import Batch, Failure, Has, Header, JobId, Leg, Payload, Peer, Pull, Role, Status
+from palm.core.message import (
+    Batch,
+    Failure,
+    Has,
+    Header,
+    JobId,
+    Leg,
+    Payload,
+    Peer,
+    Pull,
+    Recall,
+    Retry,
+    Role,
+    Status,
+    column,
+)
 from palm.core.parallel.dispatch import AdmissionEnded, Assigned, Dispatch, LostPieces
 from palm.core.parallel.scatter import Scatter, Turn
 from palm.core.parallel.worker_state import Worker
 from palm.core.peers.links import HEARTBEAT_INTERVAL_NS, SUSPECT_AFTER_NS
+from palm.core.server.in_flight import withdrawals
 
 REPEAT_AFTER_NS = 2_000_000_000
 """When a client sends a message again, it is sent to its worker again if the worker has had it for this long (ns)."""
@@ -48,7 +64,7 @@ class PieceOutcome(NamedTuple):
 class Lead:
     """One term of this instance as the leader. `me` is its own peer id, under which it works for itself. `scatter`:
     messages are split into parts and gathered again. `ticket`: the first ticket of what it runs itself; they count
-    down, and are below all earlier ones. `beside`: functions run at the same time."""
+    down, and are below all earlier ones. `beside` and `slots` are those of `Dispatch`."""
 
     def __init__(
         self,
@@ -61,9 +77,10 @@ class Lead:
         ticket: int = -1,
         expects: bool = False,
         beside: bool = False,
+        slots: Mapping[str, int] | None = None,
     ) -> None:
         self.term = term
-        self.dispatch = Dispatch(beside=beside)
+        self.dispatch = Dispatch(slots, beside=beside)
         self.scatter = scatter
         self.stale = 0
         """Answers that no message of this term waited for."""
@@ -82,14 +99,15 @@ class Lead:
         self._local: dict[int, tuple[Header, int]] = {}
         self._legs: dict[Header, Header] = {}
         """The headers of clients, each with the header under which its messages go to workers."""
-        self._work_alone(credit, now)
+        self._work_alone(now)
+        self._own.is_paced = True
         if expects:
             self.expect(now)
 
     @property
     def deadline(self) -> int:
-        due = None if self.scatter is None else self.scatter.deadline
-        return self._beat_at if due is None else min(due, self._beat_at)
+        dues = (self._beat_at, self.dispatch.deadline, None if self.scatter is None else self.scatter.deadline)
+        return min(due for due in dues if due is not None)
 
     @property
     def role(self) -> Role:
@@ -102,31 +120,32 @@ class Lead:
             self._heard_at[peer] = now
             self.dispatch.workers[peer].paused = False
 
-    def wants(self, peer: Peer, pull: Pull, now: int) -> None:
+    def wants(self, peer: Peer, pull: Pull, now: int, *, is_paced: bool = False) -> None:
         """A worker says how many messages it may have, and how many it has."""
         if pull.unable:
-            self._is_unable(peer, now)
+            self._is_unable(peer, now, is_paced=is_paced)
             return
         self._heard_at[peer] = now
         self._expects_until = None
-        self.dispatch.wants(peer, pull.credit)
-        self.dispatch.workers[peer].paused = False
+        worker = self.dispatch.wants(peer, pull.credit)
+        worker.paused, worker.is_paced, worker.destination.trip = False, is_paced, pull.trip_us * 1_000
         if not pull.has:
             self.dispatch.is_idle(peer, now - REPEAT_AFTER_NS)
         self.dispatch.wants(self._me, 0)
 
-    def _is_unable(self, peer: Peer, now: int) -> None:
-        """Go on as if the worker were not there. What must not run twice stays with it."""
+    def _is_unable(self, peer: Peer, now: int, *, is_paced: bool) -> None:
+        """Go on as if the worker were not there. A paced one returns what it has not started by itself."""
         self.dispatch.wants(peer, 0)
-        self.dispatch.take_back(peer)
+        if not is_paced:
+            self.dispatch.take_back(peer)
         if self._heard_at.pop(peer, None) is not None and not self._heard_at:
-            self._work_alone(self._own_credit, now)
+            self._work_alone(now)
 
     def lost(
-        self, peer: Peer, now: int, *, died: bool, credit: int, proven: bool = False
+        self, peer: Peer, now: int, *, died: bool, proven: bool = False
     ) -> tuple[list[Finished], list[tuple[JobId, int]]]:
-        """The registry says that a worker is gone. `credit` is what the leader itself can run, if this was the last
-        worker. Returns the messages that have ended, and those that others run now and that count one more death."""
+        """The registry says that a worker is gone. Returns the messages that have ended, and those that others run now
+        and that count one more death."""
         heard_at = self._heard_at.pop(peer, 0)
         if peer not in self.dispatch.workers:
             return [], []
@@ -135,7 +154,7 @@ class Lead:
         lost = self.dispatch.lost(peer, died=died and (proven or now - heard_at > 2 * HEARTBEAT_INTERVAL_NS))
         if not self._heard_at:
             self._lonely_at = now + SUSPECT_WORKER_WAIT_NS
-            self._work_alone(credit, now)
+            self._work_alone(now)
         return self._over(_outcomes_of(lost), now), lost.marked
 
     def silent(self, now: int) -> list[Peer]:
@@ -155,8 +174,8 @@ class Lead:
             self._expects_until = now + WORKER_WAIT_NS
             self.dispatch.wants(self._me, 0)
 
-    def _work_alone(self, credit: int, now: int) -> None:
-        self.dispatch.wants(self._me, credit)
+    def _work_alone(self, now: int) -> None:
+        self.dispatch.wants(self._me, self._own_credit)
         self._own.takes_suspects = now >= self._lonely_at
 
     def tick(self, now: int) -> list[Finished]:
@@ -197,6 +216,23 @@ class Lead:
         given, expired = self.dispatch.assign(now)
         return self._effects(given, now), self._over([_outcome(ended, Status.EXPIRED) for ended in expired], now)
 
+    def review(self, now: int) -> list[Effect]:
+        """Recall the messages that another worker could start sooner."""
+        return [effect for worker, recall in self.dispatch.review(now) for effect in self._recall(worker, recall)]
+
+    def recall_all(self) -> list[Effect]:
+        workers = (peer for peer, worker in self.dispatch.workers.items() if worker.has and worker.is_paced)
+        return [effect for peer in workers for effect in self._recall(peer, Recall(0))]
+
+    def recall_own(self) -> list[Effect]:
+        return self._recall(self._me, Recall(0))
+
+    def _recall(self, worker: Peer, recall: Recall) -> list[Effect]:
+        if worker != self._me:
+            return [SendControl(worker, recall)]
+        own = ((ticket, left) for ticket, (header, left) in self._local.items() if recall.flow in (0, header.flow))
+        return list(withdrawals(own, recall))
+
     def heard_of(self, batch: Batch) -> None:
         """A client has sent these messages again, and names the instances that died with them."""
         if self.scatter is None:
@@ -229,7 +265,7 @@ class Lead:
                 effects.append(Send(worker, batch))
             elif not again:  # what is here cannot be lost on the way
                 self._local[self.next_ticket] = (header, len(batch))
-                effects.append(Invoke(self.next_ticket, batch, piece.expires))
+                effects.append(Invoke(self.next_ticket, batch, piece.expires, returnable=True))
                 self.next_ticket -= 1
         return effects
 
@@ -248,7 +284,12 @@ class Lead:
     def answered(self, worker: Peer, batch: Batch, now: int) -> list[Finished]:
         """A worker's answers, as events for the server node."""
         header = batch.header.on(Leg.NONE, 0)
-        return self._answered(worker, header, batch.sequences, batch.payloads, batch.statuses, now)
+        payloads = batch.payloads
+        if batch.delay:
+            payloads = [Retry(batch.tries, batch.delay)] * len(batch)
+        return self._answered(
+            worker, header, batch.sequences, payloads, batch.statuses, now, batch.attempts or [1] * len(batch)
+        )
 
     def worked(self, event: Finished, now: int) -> list[Finished]:
         """The leader itself has finished messages, or has not begun them. Returns events for the server node. Messages
@@ -269,10 +310,19 @@ class Lead:
         payloads: list[Payload],
         statuses: list[int] | None,
         now: int,
+        attempts: Sequence[int] | None = None,
     ) -> list[Finished]:
+        if statuses is not None and Status.BUSY in statuses:
+            for index in reversed(range(len(statuses))):
+                if statuses[index] == Status.BUSY:
+                    payload, attempt = payloads[index], None if attempts is None else attempts[index]
+                    retry = payload if isinstance(payload, Retry) else None
+                    self.dispatch.refused(worker, header, sequences[index], attempt, retry, now)
+            kept = [index for index, status in enumerate(statuses) if status != Status.BUSY]
+            sequences, payloads, statuses = column(sequences, kept), column(payloads, kept), column(statuses, kept)
         events: list[Finished] = []
         self.stale += len(sequences)
-        for ticket, indices in self.dispatch.answered(worker, header, sequences):
+        for ticket, indices in self.dispatch.answered(worker, header, sequences, statuses, now):
             self.stale -= len(indices)
             if len(indices) == len(sequences):
                 events = [Finished(ticket, sequences, payloads, statuses)]
@@ -322,9 +372,9 @@ class Lead:
         over = [_outcome(ended, Status.CANCELLED).event() for ended in gone]
         return over, [worker for worker in workers if worker != self._me]
 
-    def give_back(self, job: JobId | None = None) -> list[AdmissionEnded]:
-        """Forget the messages that no worker has, of the job or of all jobs."""
-        ended = self.dispatch.drop_queued(job)
+    def give_back(self, job: JobId | None = None, ticket: int | None = None) -> list[AdmissionEnded]:
+        """Forget the messages that no worker has: all of them, or those of one job or admission."""
+        ended = self.dispatch.drop_queued(job, ticket) if self.dispatch.waiting else []
         if self.scatter is not None:
             for one in ended:
                 self.scatter.abandon(one.header, one.sequences)

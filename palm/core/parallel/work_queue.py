@@ -1,7 +1,7 @@
 """The units in which a leader hands out messages, and the queue in which they wait for a worker.
 
-Each function has a queue of its own, so that a worker that may have no more of one function can take the next one. This
-file knows no workers.
+Each flow has a queue of its own, so that a worker that has no room for one can take the next. This module knows
+nothing about workers.
 """
 
 from __future__ import annotations
@@ -10,14 +10,10 @@ from collections import deque
 from typing import Collection, Iterator, Sequence
 
 from palm.core.message import Batch, Payload, Peer, TaskKind
-from palm.core.route import Stage
+from palm.core.scheduling.fair_queue import FairQueue
 
 GOES_ON = (TaskKind.PART, TaskKind.GATHER)
 """Tasks that continue a message. Another task has begun it."""
-
-
-QueueKey = tuple[Stage, int]
-"""What is run: the stage, and which task of it."""
 
 
 class WorkUnit:
@@ -26,7 +22,7 @@ class WorkUnit:
     __slots__ = (
         "ticket",
         "header",
-        "kind",
+        "flow",
         "watermark",
         "sequences",
         "payloads",
@@ -38,13 +34,14 @@ class WorkUnit:
         "wanted",
         "deaths",
         "place",
+        "tries",
+        "avoid",
     )
 
     def __init__(self, ticket: int, batch: Batch, expires: int | None) -> None:
         self.ticket = ticket
         self.header = batch.header
-        self.kind: QueueKey = (batch.header.target, batch.header.task)
-        """Pieces of one kind wait in one queue."""
+        self.flow = batch.header.flow
         self.watermark = batch.watermark
         self.sequences: Sequence[int] = batch.sequences
         self.payloads: Sequence[Payload] = batch.payloads
@@ -61,6 +58,10 @@ class WorkUnit:
         """The most workers that died with one of its messages."""
         self.place = 0
         """Its place in the backlog. Lower numbers come first."""
+        self.tries = batch.tries
+        """How often the function has raised for its messages."""
+        self.avoid: Peer | None = None
+        """The worker on which it last raised. The retry goes to another one if there is any."""
 
     def split(self, indices: Sequence[int]) -> WorkUnit:
         """Take these messages out, as a piece of their own."""
@@ -75,12 +76,13 @@ class WorkUnit:
     def part(self, indices: Sequence[int]) -> WorkUnit:
         """These messages as a new piece, which no worker has."""
         piece = WorkUnit.__new__(WorkUnit)
-        piece.ticket, piece.header, piece.kind, piece.watermark = self.ticket, self.header, self.kind, self.watermark
+        piece.ticket, piece.header, piece.flow, piece.watermark = self.ticket, self.header, self.flow, self.watermark
         piece.sequences = [self.sequences[i] for i in indices]
         piece.payloads = [self.payloads[i] for i in indices]
         piece.attempts = None if self.attempts is None else [self.attempts[i] for i in indices]
         piece.expires, piece.worker, piece.left, piece.since = self.expires, None, len(indices), 0
         piece.wanted, piece.deaths, piece.place = True, self.deaths, self.place
+        piece.tries, piece.avoid = self.tries, self.avoid
         return piece
 
     def batch(self, now: int) -> Batch:
@@ -92,64 +94,81 @@ class WorkUnit:
             list(self.payloads),
             None if self.expires is None else max(0, self.expires - now),
             None if self.attempts is None else list(self.attempts),
+            tries=self.tries,
         )
 
 
 class Backlog:
-    """Pieces that wait for a worker, in a queue for each kind. Tasks that continue a message come before those that
-    begin one, so that few messages are open at one time."""
+    """The pieces that wait for a worker, in a fair queue for each flow.
+
+    Urgent flows come first. Tasks that continue a message come before those that begin one, so that few messages are
+    open at a time.
+    """
 
     def __init__(self) -> None:
         self.count = 0
         """Messages in all queues."""
-        self._lines: dict[QueueKey, deque[WorkUnit]] = {}
-        """The queue of each kind, in the order of `place`."""
+        self.counts: dict[int, int] = {}
+        """The same by flow, without empty ones."""
+        self._queues: dict[int, FairQueue[WorkUnit]] = {}
         self._first = self._last = 0
         """The lowest and the highest place so far."""
 
     def __iter__(self) -> Iterator[WorkUnit]:
-        return (piece for line in self._lines.values() for piece in line)
+        return (piece for queue in self._queues.values() for piece in queue)
 
     def append(self, piece: WorkUnit) -> None:
         self._last += 1
         piece.place = self._last
-        self._lines.setdefault(piece.kind, deque()).append(piece)
-        self.count += piece.left
+        self._line(piece).append(piece)
 
     def appendleft(self, piece: WorkUnit) -> None:
         self._first -= 1
         piece.place = self._first
-        self._lines.setdefault(piece.kind, deque()).appendleft(piece)
-        self.count += piece.left
-
-    def head(self, but: Collection[QueueKey] = ()) -> WorkUnit | None:
-        """The first piece of all kinds but these."""
-        heads = [line[0] for kind, line in self._lines.items() if kind not in but]
-        return min(heads, key=_turn, default=None)
-
-    def popleft(self, kind: QueueKey) -> WorkUnit:
-        """Take the first piece of that kind."""
-        line = self._lines[kind]
-        piece = line.popleft()
-        if not line:
-            del self._lines[kind]
-        self.count -= piece.left
-        return piece
+        self._line(piece).appendleft(piece)
 
     def put_back(self, rest: WorkUnit) -> None:
         """Put back the rest of a piece that was taken. It keeps its place."""
-        self._lines.setdefault(rest.kind, deque()).appendleft(rest)
-        self.count += rest.left
+        self._line(rest).appendleft(rest)
+
+    def _line(self, piece: WorkUnit) -> deque[WorkUnit]:
+        """Count a piece that is being added, and return the line for it."""
+        self.count += piece.left
+        self.counts[piece.flow] = self.counts.get(piece.flow, 0) + piece.left
+        if piece.flow not in self._queues:
+            self._queues[piece.flow] = FairQueue()
+        return self._queues[piece.flow].line(piece.header)
+
+    def heads(self) -> list[WorkUnit]:
+        """Return the next piece of each flow, in the order in which the flows are served."""
+        lines = (queue.first() for queue in self._queues.values())
+        return sorted((line[0] for line in lines if line is not None), key=_turn)
+
+    def head(self, but: Collection[int] = ()) -> WorkUnit | None:
+        """Return the next piece of all flows except these."""
+        return next((piece for piece in self.heads() if piece.flow not in but), None)
+
+    def popleft(self, flow: int, taken: int = 1) -> WorkUnit:
+        """Remove the next piece of the flow. Its job has used a turn of `taken` messages."""
+        queue = self._queues[flow]
+        line = queue.first()
+        assert line is not None, "empty queues are deleted"
+        piece = line.popleft()
+        queue.served(piece.header, taken)
+        self.count -= piece.left
+        self.counts[flow] -= piece.left
+        if not self.counts[flow]:
+            del self.counts[flow], self._queues[flow]
+        return piece
 
     def remove(self, pieces: Collection[WorkUnit]) -> None:
-        for kind, line in list(self._lines.items()):
-            kept = deque(piece for piece in line if piece not in pieces)
-            if kept:
-                self._lines[kind] = kept
-            else:
-                del self._lines[kind]
-        self.count = sum(piece.left for piece in self)
+        for flow, queue in list(self._queues.items()):
+            queue.remove(pieces.__contains__)
+            self.counts[flow] = sum(piece.left for piece in queue)
+            if not self.counts[flow]:
+                del self.counts[flow], self._queues[flow]
+        self.count = sum(self.counts.values())
 
 
-def _turn(piece: WorkUnit) -> tuple[bool, int]:
-    return piece.header.task not in GOES_ON, piece.place
+def _turn(piece: WorkUnit) -> tuple[int, bool, int]:
+    return -piece.header.urgency, piece.header.task not in GOES_ON, piece.place

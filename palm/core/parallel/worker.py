@@ -7,21 +7,26 @@ has other work, and never longer than `ANSWER_DELAY_NS`. `ServerNode` handles th
 from __future__ import annotations
 
 from palm.core.effect import Effect, Send, SendControl
-from palm.core.message import Batch, Control, Instance, Peer, Ping, Pong, Pull
-from palm.core.parallel.credit import Credit
+from palm.core.message import Batch, Control, Instance, Peer, Pull, Status
 from palm.core.peers.links import HEARTBEAT_INTERVAL_NS, Links
 
 MS = 1_000_000
+
+MAX_CREDIT = 4_096
+"""The most messages that a worker accepts. Its leader's send windows normally keep it far below that."""
+
+LEGACY_CREDIT, LEGACY_CONCURRENT_CREDIT = 32, 256
+"""The credit for a leader of a release up to 0.2.0, which has no send windows and uses all of it."""
 
 ANSWER_DELAY_NS = 15_000_000
 """How long (ns) an answer may wait for others while there is other work."""
 
 
 class LeaderLink:
-    """`credit` is how many messages this worker wants."""
+    """A worker's side of the link to its leader. `concurrent` says that its functions run several messages at once."""
 
-    def __init__(self, credit: Credit, *, cluster: str, server: str) -> None:
-        self.credit = credit
+    def __init__(self, *, cluster: str, server: str, concurrent: bool = False) -> None:
+        self._legacy_credit = LEGACY_CONCURRENT_CREDIT if concurrent else LEGACY_CREDIT
         self.leader: Instance | None = None
         """The record of the leader; None while none is known."""
         self.left_silent = ""
@@ -33,8 +38,6 @@ class LeaderLink:
         self.runs = 0
         """Messages that the worker has and has not finished."""
         self._links = Links(cluster=cluster, name=server)
-        self._said = 0
-        """The credit that the leader was last told."""
         self._in_touch_until = 0
         """Until then, this worker considers the registry reachable."""
         self._answers: list[Batch] = []
@@ -43,8 +46,6 @@ class LeaderLink:
         """The number of messages in `_answers`."""
         self._send_at: int | None = None
         """When `_answers` must be sent; None while there are none."""
-        self._pinged: tuple[int, int] | None = None
-        """The number and time of the last ping."""
 
     @property
     def deadline(self) -> int | None:
@@ -87,8 +88,6 @@ class LeaderLink:
     def heard(self, peer: Peer, control: Control | None, now: int) -> list[Effect]:
         """The leader sent something."""
         self._links.heard(peer, now)
-        if isinstance(control, Pong) and self._pinged is not None and control.number == self._pinged[0]:
-            self.credit.took(now - self._pinged[1])
         return [] if control is None else self._links.told(peer, control)
 
     def leave(self, now: int) -> list[Effect]:
@@ -101,24 +100,23 @@ class LeaderLink:
         self._able = able
         return self._pull(now)
 
-    def ask(self, now: int) -> list[Effect]:
-        """Tell the leader the wanted credit if it changed."""
-        return [] if self._said == self._wanted else self._pull(now)
-
     def in_touch(self, until: int) -> None:
         """The registry is reachable until then. The next `Pull` tells the leader."""
         self._in_touch_until = until
 
-    @property
-    def _wanted(self) -> int:
-        return self.credit.size if self._able and not self.leaving else 0
-
     def _pull(self, now: int) -> list[Effect]:
         if self.leader is None:
             return []
-        self._said = self._wanted
-        in_touch_ms = max(0, self._in_touch_until - now) // MS
-        pull = Pull(self.leader.term, self._said, self.runs + self._count, in_touch_ms, not self._able)
+        credit = MAX_CREDIT if self.leader.slots is not None else self._legacy_credit
+        link = self._links.get(self.leader.peer)
+        pull = Pull(
+            self.leader.term,
+            credit if self._able and not self.leaving else 0,
+            self.runs + self._count,
+            max(0, self._in_touch_until - now) // MS,
+            not self._able,
+            0 if link is None else min(link.destination.trip // 1_000, 60_000_000),
+        )
         return [SendControl(self.leader.peer, pull)]
 
     # -- answers ------------------------------------------------------------------------------------------------------
@@ -126,24 +124,23 @@ class LeaderLink:
     def answer(self, batch: Batch, now: int) -> None:
         self._answers.append(batch)
         self._count += len(batch)
-        if self._send_at is None:
+        if batch.header.is_call or (batch.statuses is not None and Status.BUSY in batch.statuses):
+            self._send_at = now
+        elif self._send_at is None:
             self._send_at = now + ANSWER_DELAY_NS
 
-    def send_answers(self, now: int, *, idle: bool) -> list[Effect]:
-        """Send the answers if there are many, if they are old, or if nothing else is to be done."""
+    def send_answers(self, now: int) -> list[Effect]:
+        """Send the answers if they are old, or if the worker has finished half of what it was given."""
         if self.leader is None or self._send_at is None:
             return []
-        if not (idle or now >= self._send_at or 2 * self._count >= self.credit.size):
+        if now < self._send_at and self._count < self.runs:
             return []
         answers, self._answers, self._count, self._send_at = self._answers, [], 0, None
-        return [*self.ask(now), *(Send(self.leader.peer, batch) for batch in answers)]
+        return [Send(self.leader.peer, batch) for batch in answers]
 
     def tick(self, now: int) -> list[Effect]:
         effects = self._links.tick(now)
         if not effects:
             return []
-        for effect in effects:
-            if isinstance(effect, SendControl) and isinstance(effect.control, Ping):
-                self._pinged = (effect.control.number, now)
         # Said again with each beat: a word may have been lost with a link.
         return effects + self._pull(now)

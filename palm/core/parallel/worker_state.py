@@ -1,31 +1,23 @@
-"""What a leader knows of a worker: the messages that it has, and how many more of each function it may get."""
+"""What a leader knows about a worker: the messages that it has, and its send windows."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from palm.core.parallel.work_queue import QueueKey, WorkUnit
-
-
-@dataclass(slots=True)
-class WorkerWindow:
-    """How many messages of one kind a worker has, and may have."""
-
-    most: int
-    has: int = 0
+from palm.core.message import Header
+from palm.core.parallel.work_queue import WorkUnit
+from palm.core.scheduling.send_window import Destination, SendWindow
 
 
 @dataclass(slots=True)
 class Worker:
-    """A worker may have `credit` messages. While it is `paused`, as it may be gone, it keeps its messages and gets no
-    new ones."""
+    """One worker of a leader. While it is `paused`, because it may be gone, it keeps its messages and gets no more."""
 
+    destination: Destination
     credit: int = 0
-    first: int = 0
-    """The first credit that it asked for. It gets no more of a function that it has not run yet."""
-    has: int = 0
-    """The messages that it has: the sum of `left` over `pieces`, and of `has` over `windows`."""
-    windows: dict[QueueKey, WorkerWindow] = field(default_factory=dict)
+    """The most messages that it accepts; 0 if it is draining or cannot run anything."""
+    is_paced: bool = False
+    """It returns messages when they are recalled. Workers of releases up to 0.2.0 do not."""
     paused: bool = False
     takes_suspects: bool = True
     """False for a leader that may still get workers."""
@@ -33,40 +25,29 @@ class Worker:
     """When it last got messages."""
     pieces: dict[WorkUnit, None] = field(default_factory=dict)
 
-    def wants(self, credit: int) -> None:
-        self.credit = credit
-        self.first = self.first or credit
-        for window in self.windows.values():
-            if window.has:  # it speaks of what it runs
-                window.most = max(self.first, min(window.most, credit))
+    @property
+    def has(self) -> int:
+        """The number of its messages: the sum of `left` over `pieces`."""
+        return self.destination.out
 
-    def room(self, kind: QueueKey) -> int:
-        """How many more messages of that kind it may get. 0 until half of the window is free, so that messages travel
-        together."""
-        window = self.windows.get(kind)
+    def window(self, header: Header, slots: int, *, beside: bool) -> SendWindow:
+        """Return the window for the header's flow. With `beside`, each flow may use the whole credit."""
+        window = self.destination.windows.get(header.flow)
         if window is None:
-            window = self.windows[kind] = WorkerWindow(self.first)
-        return window.most - window.has if 2 * window.has <= window.most else 0
+            function = f"{header.target.function}/{header.task}"
+            window = self.destination.open(header.flow, function, slots, is_paced=self.is_paced)
+        window.ceiling = self.credit if beside else self.credit - self.has + window.out
+        return window
 
     def is_calm(self, since: int) -> bool:
         """Whether it has no messages, or got none after `since`."""
         return not self.has or self.given_at <= since
 
-    def took(self, piece: WorkUnit, now: int) -> None:
+    def took(self, piece: WorkUnit, window: SendWindow, now: int) -> None:
         self.given_at = now
-        self.has += piece.left
-        window = self.windows.get(piece.kind)
-        if window is None:
-            window = self.windows[piece.kind] = WorkerWindow(self.first)
-        window.has += piece.left
+        window.sent(piece.left, now)
         self.pieces[piece] = None
 
-    def removed(self, kind: QueueKey, count: int) -> None:
-        """`count` messages of that kind are no longer with it."""
-        self.has -= count
-        self.windows[kind].has -= count
-
-    def ran(self, kind: QueueKey, count: int) -> None:
-        self.removed(kind, count)
-        window = self.windows[kind]
-        window.most = min(window.most + count, max(self.credit, self.first))
+    def removed(self, flow: int, count: int) -> None:
+        """Record that `count` messages of the flow are no longer with it."""
+        self.destination.windows[flow].add(-count)

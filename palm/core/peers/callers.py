@@ -33,6 +33,8 @@ class Callers:
         """Callers that were in `_lost` and did not return in time."""
         # Who waits for this server's leader and does not hear it, with whom it means. Each is in `_heard`.
         self._missing: dict[Peer, str] = {}
+        self._paced: dict[Peer, bool] = {}
+        """The callers that keep send windows. False for one that is draining, and so takes no messages back."""
         self.deadline: int | None = None
         """When `silent` must be called next; None while there are no callers."""
 
@@ -48,6 +50,8 @@ class Callers:
         self._heard[peer] = now
         for known in (self._absent, self._lost, self._gone):
             known.pop(peer, None)
+        if hello.paced:
+            self._paced.setdefault(peer, True)
         self._look_later(now)
         return Welcome(PROTOCOL_VERSION)
 
@@ -74,6 +78,18 @@ class Callers:
             return False
         self._heard[peer] = now
         return True
+
+    def is_paced(self, peer: Peer) -> bool:
+        """Whether the caller wants `Done` reports."""
+        return peer in self._paced
+
+    def takes_back(self, peer: Peer | None) -> bool:
+        """Whether messages can be returned to the caller, for it to send them to another instance."""
+        return peer is not None and peer in self._heard and self._paced.get(peer, False)
+
+    def mark_draining(self, peer: Peer) -> None:
+        if peer in self._paced:
+            self._paced[peer] = False
 
     def known_by_jobs(self, client: Peer, now: int) -> None:
         """The instance holds messages of this client. If the client has no link, the time until it is forgotten begins
@@ -139,7 +155,7 @@ class Callers:
         silent = [peer for peer, heard in last_word.items() if now - heard >= FORGET_SILENT_CALLER_NS]
         for peer in silent:
             self._missing.pop(peer, None)
-            for known in (self._heard, self._absent, self._lost, self._gone):
+            for known in (self._heard, self._absent, self._lost, self._gone, self._paced):
                 known.pop(peer, None)
         self.deadline = None
         if self._heard or self._absent:

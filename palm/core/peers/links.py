@@ -9,10 +9,23 @@ from __future__ import annotations
 from collections import deque
 from typing import Callable, Iterable, Iterator, NamedTuple
 
-from palm.core.delivery.congestion_window import CongestionWindow
 from palm.core.effect import Dial, Effect, HangUp, SendControl
-from palm.core.message import PROTOCOL_VERSION, Control, FunctionCounts, Hello, Instance, Peer, Ping, Pong, Refused
-from palm.core.route import Route, servers_after
+from palm.core.message import (
+    PROTOCOL_VERSION,
+    Control,
+    Done,
+    FunctionCounts,
+    Header,
+    Hello,
+    Instance,
+    Peer,
+    Ping,
+    Pong,
+    Refused,
+    Welcome,
+)
+from palm.core.route import Route, Stage, servers_after
+from palm.core.scheduling.send_window import Destination, SendWindow
 
 HEARTBEAT_INTERVAL_NS = 500_000_000
 SUSPECT_AFTER_NS = 1_500_000_000
@@ -34,8 +47,14 @@ SOON, LATE = 100_000_000, 250_000_000
 """If messages arrive within `SOON` (ns), twice as many bytes may be on their way; after `LATE`, only as many as at
 first."""
 
-ROUTES = 256
-"""How many allowances a link keeps, beside those that are in use."""
+SLOW_LINK_NS = 1_000_000_000
+"""A link on which large payloads take this long is limited by bytes in transit, and not by send windows."""
+
+MAX_IDLE_WINDOWS = 256
+"""How many send windows a link keeps in addition to those in use."""
+
+MAX_FIRST_TRIP_NS = 250_000_000
+"""The limit for a round-trip time that is estimated from the handshake, which may include the peer's start-up."""
 
 
 class _Sent(NamedTuple):
@@ -44,6 +63,8 @@ class _Sent(NamedTuple):
     number: int
     at: int
     behind_bytes: int
+    sent: dict[int, int]
+    """By flow with a reported window that was not empty: how many messages had been sent."""
 
 
 class Link:
@@ -72,7 +93,9 @@ class Link:
         "outranked",
         "outstanding",
         "functions",
-        "_allowances",
+        "destination",
+        "workers",
+        "_trips",
     )
 
     def __init__(self, instance: Instance, now: int) -> None:
@@ -96,16 +119,66 @@ class Link:
         self.outranked = False
         self.outstanding = 0
         self.functions: tuple[FunctionCounts, ...] | None = None
-        self._allowances: dict[Route, CongestionWindow] = {}
+        self.destination = Destination(instance.peer)
+        self.workers = 1
+        """For the leader of a parallel server: how many instances run its messages."""
+        self._trips: deque[int] = deque(maxlen=4)
+        """The latest round-trip times. The shortest one counts, because the others include queueing."""
 
-    def allowance(self, route: Route) -> CongestionWindow:
-        """How many messages of that route may be at this peer."""
-        allowance = self._allowances.get(route)
-        if allowance is None:
-            if len(self._allowances) >= ROUTES:
-                self._allowances = {known: one for known, one in self._allowances.items() if one.out}
-            allowance = self._allowances[route] = CongestionWindow()
-        return allowance
+    def window(self, header: Header) -> SendWindow:
+        """Return the send window for the header's flow."""
+        destination = self.destination
+        window = destination.windows.get(header.flow)
+        if window is None:
+            if len(destination.windows) >= MAX_IDLE_WINDOWS:
+                destination.windows = {flow: one for flow, one in destination.windows.items() if one.out}
+            instance, function = self.instance, header.target.function
+            is_paced = instance.slots is not None and function in instance.functions
+            slots = instance.slots_for(function) * self.workers
+            window = destination.open(header.flow, function, slots, is_paced=is_paced)
+            window.is_reported = header.stage > 0 or (is_paced and len(header.route) > 1)
+        return window
+
+    def set_workers(self, workers: int) -> None:
+        for window in self.destination.windows.values():
+            if window.slots:
+                slots = window.slots // self.workers * workers
+                window.slots, window.limit = slots, window.limit + slots - window.slots
+        self.workers = workers
+
+    def on_done(self, done: Done, now: int) -> None:
+        window = self.destination.windows.get(done.flow)
+        if window is not None and window.is_reported:
+            window.add(-done.messages)
+            if done.succeeded or done.failed:
+                window.finished(done.succeeded, done.failed, now)
+
+    def on_welcome(self, dialed_at: int) -> None:
+        """Estimate the round-trip time until a ping has measured it. Connecting takes at least two round trips."""
+        if not self._trips:
+            self.destination.trip = min(MAX_FIRST_TRIP_NS, (self.heard_at - dialed_at) // 2)
+
+    def on_pong(self, pong: Pong) -> None:
+        self.pong = pong
+        self.leaving = self.leaving or pong.draining
+        destination = self.destination
+        ping = next((ping for ping in self.pings if ping.number == pong.number), None)
+        if ping is not None:
+            self._trips.append(self.heard_at - ping.at)
+            destination.trip = min(self._trips) + pong.worker_trip_us * 1_000
+            self._recount(ping, pong)
+        destination.others = max(0, pong.in_flight - destination.out)
+        destination.busy_ns = pong.busy_us * 1_000
+        self.ponged(pong.number)
+
+    def _recount(self, ping: _Sent, pong: Pong) -> None:
+        """Correct the reported windows: messages and reports can be lost with a connection."""
+        held = dict(pong.held)
+        for flow, sent in ping.sent.items():
+            window = self.destination.windows.get(flow)
+            if window is not None:
+                there = held.get(flow, 0) if window.is_paced else pong.in_flight
+                window.add(there + max(0, window.sent_total - sent) - window.out)
 
     @property
     def usable(self) -> bool:
@@ -130,18 +203,9 @@ class Link:
         return self.pong is not None and self.pong.busy_in != ""
 
     @property
-    def is_idle(self) -> bool:
-        return self.pong is not None and not self.pong.in_flight
-
-    @property
     def stands_still(self) -> bool:
         """Whether it is busy with something long."""
         return self.pong is not None and self.pong.busy_us >= STILL_US
-
-    @property
-    def has_queue_behind(self) -> bool:
-        """Whether it is busy with something long, and other messages may wait for that."""
-        return self.pong is not None and self.pong.in_flight > 1 and self.stands_still
 
     @property
     def ahead_bytes(self) -> int:
@@ -152,15 +216,24 @@ class Link:
     def unpinged_bytes(self) -> int:
         return self.sent_bytes - (self.pings[-1].behind_bytes if self.pings else self.arrived_bytes)
 
+    def sent_large(self, size_bytes: int, now: int) -> None:
+        if not self.ahead_bytes:
+            self.destination.unconfirmed_since = now
+        self.sent_bytes += size_bytes
+
     def pinged(self, number: int, now: int) -> None:
-        self.pings.append(_Sent(number, now, self.sent_bytes))
+        windows = self.destination.windows.items()
+        sent = {flow: window.sent_total for flow, window in windows if window.out and window.is_reported}
+        self.pings.append(_Sent(number, now, self.sent_bytes, sent))
 
     def ponged(self, number: int) -> None:
         arrived_before = self.arrived_bytes
         while self.pings and self.pings[0].number <= number:
-            _, self.arrived_to, self.arrived_bytes = self.pings.popleft()
+            _, self.arrived_to, self.arrived_bytes, _ = self.pings.popleft()
+        destination, took = self.destination, self.heard_at - self.arrived_to
+        destination.is_slow = took > SLOW_LINK_NS and (destination.is_slow or self.arrived_bytes > arrived_before)
         if self.arrived_bytes > arrived_before:
-            took = self.heard_at - self.arrived_to
+            destination.unconfirmed_since = self.arrived_to if self.ahead_bytes else None
             if took > LATE:
                 self.most_ahead_bytes = AHEAD_BYTES
             elif took < SOON and self.arrived_bytes - arrived_before >= self.most_ahead_bytes // 2:
@@ -208,6 +281,8 @@ class Links:
         """When all peers are pinged next; None without links."""
         self._number = 0
         """The number of the last ping."""
+        self.draining = False
+        """The owner is an instance that is about to exit. Pings say so."""
 
     def __contains__(self, peer: Peer) -> bool:
         return peer in self._links
@@ -221,6 +296,14 @@ class Links:
     def of(self, server: str) -> dict[Peer, Link]:
         """The dialed instances of that server, in the order in which they appeared. Do not change the result."""
         return self._by_server.get(server, {})
+
+    def takers(self, stage: Stage) -> list[Link]:
+        """Return the instances that can take messages for the stage now.
+
+        One that reports that it cannot run the function is included only if all do, so that it is asked again.
+        """
+        usable = [link for link in self.of(stage.server).values() if link.usable and link.instance.has(stage.function)]
+        return [link for link in usable if not link.is_unable(stage.function)] or usable
 
     def silenced_by(self, instance: Instance) -> list[Link]:
         """Leaders of this server that are silent, and that this instance now replaces. They may be alive, and have
@@ -264,6 +347,7 @@ class Links:
         if self._by_server.get(server, {}).pop(peer, None) is None:
             return []
         del self._links[peer]
+        self._count_workers(server)
         if not self._links:
             self._beat_at = None
         return [HangUp(peer)]
@@ -280,7 +364,7 @@ class Links:
         return is_news
 
     def told(self, peer: Peer, control: Control) -> list[Effect]:
-        """The peer sent a control message: Welcome, Pong or Refused."""
+        """The peer sent a control message: Welcome, Pong, Done or Refused."""
         link = self._links.get(peer)
         if link is None:
             return []
@@ -288,9 +372,11 @@ class Links:
             case Pong(number=0):
                 link.functions = control.functions
             case Pong():
-                link.pong = control
-                link.ponged(control.number)
-                link.leaving = link.leaving or control.draining
+                link.on_pong(control)
+            case Done():
+                link.on_done(control, link.heard_at)
+            case Welcome():
+                link.on_welcome(link.arrived_to)
             case Refused(why="STRANGER"):
                 return [self._hello(link)]
             case Refused():
@@ -322,7 +408,7 @@ class Links:
                 link.heard_at = max(link.heard_at, now - self._beat)
             elif now - link.heard_at > self._suspect:
                 link.suspected = True
-        ping = Ping(self._number, open_jobs, next_job, watermark=watermark)
+        ping = Ping(self._number, open_jobs, next_job, watermark=watermark, draining=self.draining)
         pings = {server: ping._replace(onward=after) for server, after in servers_after(routes).items()}
         for link in self._links.values():
             if link.suspected and link.instance.term and not link.outranked and waits_for(link.instance):
@@ -337,7 +423,7 @@ class Links:
         """Ping between two heartbeats, to know early what has arrived."""
         self._number += 1
         link.pinged(self._number, now)
-        return SendControl(link.instance.peer, Ping(self._number))
+        return SendControl(link.instance.peer, Ping(self._number, draining=self.draining))
 
     def _rank(self, server: str) -> None:
         """Mark leaders that were replaced. Their records may still call them leaders for a while."""
@@ -345,7 +431,15 @@ class Links:
         latest = max(0 if link.instance.role == "keeper" else link.instance.term for link in links)
         for link in links:
             link.outranked = link.instance.term < latest
+        self._count_workers(server)
+
+    def _count_workers(self, server: str) -> None:
+        links = self._by_server[server].values()
+        workers = sum(link.instance.role == "worker" and not link.instance.draining for link in links)
+        for link in links:
+            if link.instance.role in ("leader", "alone"):
+                link.set_workers(max(1, workers))
 
     def _hello(self, link: Link) -> SendControl:
         peer, term = link.instance.peer, self._terms.get(link.instance.server, 0)
-        return SendControl(peer, Hello(PROTOCOL_VERSION, peer, self._cluster, self._name, term))
+        return SendControl(peer, Hello(PROTOCOL_VERSION, peer, self._cluster, self._name, term, paced=True))

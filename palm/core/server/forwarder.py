@@ -1,70 +1,69 @@
-"""Sends answers on: to an instance of the next server or to the client, or keeps them until one of these can be
-reached.
+"""Sends results to an instance of the next stage, and holds them until one has room.
 
-Answers that did not reach an instance go to another one. All messages of a job go to the same instance of a sink.
+Results that did not reach an instance, or that it returns, go to another one. All messages of a job go to the same
+instance of a sink.
 """
 
 from __future__ import annotations
 
-from typing import Callable, Iterable
+from math import inf
+from typing import Callable, Iterable, Sequence
 
 from palm.core.delivery.dedup import DedupTable
 from palm.core.delivery.joins import sink_instance_for
 from palm.core.effect import Effect, Follow, Send, SendControl
-from palm.core.event import Bounced, InstanceDown, InstanceUp, Yielded
+from palm.core.event import InstanceDown, InstanceUp
 from palm.core.kinds import kind_named
-from palm.core.message import Batch, Control, Header, Instance, JobId, Peer, Pong
-from palm.core.peers.callers import Callers
+from palm.core.limits import MAX_IN_FLIGHT
+from palm.core.message import Batch, Control, Done, Header, Instance, Payload, Peer, Status, picked
+from palm.core.overload import overloaded
 from palm.core.peers.links import Link, Links
+from palm.core.route import stages_before
+from palm.core.scheduling.balancer import Balancer
+from palm.core.scheduling.send_window import SendWindow
+from palm.core.scheduling.throughput import calls_ahead
 from palm.core.server.in_flight import open_to_all
-from palm.core.server.pending_sends import PendingSends, Where
+from palm.core.server.outbox import LineKey, Outbox, Parcel
+from palm.core.server.replies import Replies
+from palm.core.server.spread import AT_ONCE
 
-MOST_EXPECTED = 64
-"""An instance that follows as many servers finds others when it has something for them: callers may name any."""
+MAX_EXPECTED_SERVERS = 64
+"""Callers can name any server as the next stage, so only this many are looked up before there is a result for them."""
 
 
 class Forwarder:
-    """`memory_behind` finds the memory of the stage that gave the answers under a header; None where the job is
-    forgotten."""
+    """An instance's side of the links to later stages.
+
+    `tables_behind` returns the dedup tables of the stages that give results under a header; none if the job is
+    forgotten. `max_in_flight` is this instance's limit, which other instances are assumed to share. The owner calls
+    `flush` after every event.
+    """
 
     def __init__(
-        self, links: Links, callers: Callers, memory_behind: Callable[[Header], DedupTable | None], max_in_flight: int
+        self,
+        links: Links,
+        replies: Replies,
+        tables_behind: Callable[[Header], Sequence[DedupTable]],
+        max_in_flight: int,
     ) -> None:
+        self.outbox = Outbox(max(max_in_flight, MAX_IN_FLIGHT))
         self._links = links
-        self._callers = callers
-        self._memory_behind = memory_behind
-        self._pending = PendingSends(max_in_flight)
-        """Answers that cannot be sent yet."""
-        self._full: set[Peer] = set()
-        """Linked callers that do not read what they were sent. Each gets more once it is heard again."""
+        self._replies = replies
+        self._tables_behind = tables_behind
         self._max_in_flight = max_in_flight
-        """The limit of this instance. Other instances are expected to have the same."""
+        self._balancer = Balancer(self._windows_of)
         self._followed: set[str] = set()
         """Servers whose instances the registry reports."""
-        # Servers all of whose instances were heard of: before that, nobody knows where a job's messages are to meet.
         self._listed: set[str] = set()
-        self._sent_since_pong: dict[Peer, int] = {}
-        """By instance: messages sent to it since it last said how many it has."""
+        """Servers whose first list of instances is complete. Before that, a job's instance of a sink is unknown."""
 
     @property
     def deadline(self) -> int | None:
-        return self._links.deadline
-
-    @property
-    def waiting(self) -> int:
-        """How many answers wait to be sent."""
-        return self._pending.count
-
-    def held_back(self, job: JobId) -> set[int]:
-        """The messages of the job whose results wait for an instance of the next server."""
-        return self._pending.sequences_of(job)
-
-    def may_end(self, now: int) -> bool:
-        """Whether this instance may end: nothing waits that would be lost with it. Answers for clients that have gone
-        away do not count, unless they are of messages that must not run twice."""
-        return not self._pending.count_but(
-            lambda where, batch: self._callers.is_away(Peer(where), now) and not batch.header.at_most_once
-        )
+        first = self._links.deadline
+        for due in (self._balancer.deadline, self.outbox.deadline):
+            if due is not None and (first is None or due < first):
+                first = due
+        return first
 
     def follows(self, server: str) -> bool:
         return server in self._followed
@@ -75,83 +74,186 @@ class Forwarder:
     def silenced_by(self, instance: Instance) -> list[Peer]:
         return [link.instance.peer for link in self._links.silenced_by(instance)]
 
-    # -- answers out --------------------------------------------------------------------------------------------------
+    # -- sending ------------------------------------------------------------------------------------------------------
 
-    def to_client(self, batch: Batch, now: int) -> list[Effect]:
-        client = batch.header.job.client
-        return [Send(client, batch)] if self._reads(client) else self._park(client, batch, now)
-
-    def tell_early(self, event: Yielded) -> list[Effect]:
-        """Nothing of this waits for a client that cannot have it now: the answer has it, too."""
-        return [SendControl(event.client, event.results)] if self._reads(event.client) else []
-
-    def _reads(self, client: Peer) -> bool:
-        return client in self._callers and client not in self._full
-
-    def to_next(self, memory: DedupTable, batch: Batch, before: Peer | None, now: int) -> list[Effect]:
-        """Send the batch to an instance of the next server: to `before`, where it went last time, if that is usable."""
-        server, function = batch.header.target
-        links = self._links.of(server)
-        if any(kind_named(link.instance.kind).meets for link in links.values()):
-            return self._to_sink(memory, batch, links, now)
-        peer = (
-            before
-            if before is not None and before in links and links[before].usable and not links[before].is_unable(function)
-            else self._choose(links, function)
-        )
-        if peer is None:
-            return self._follow(server) + self._park(server, batch, now)
+    def send(self, table: DedupTable, batch: Batch, before: Peer | None, now: int) -> list[Effect]:
+        """Send results on, or queue them. If they were sent to `before` already, they go there again if possible."""
+        batch = self.outbox.without_waiting(batch)
+        if not batch:
+            return []
+        header = batch.header
+        windows = self._windows_of(header)
         if before is not None:
-            memory.note_sent_before(batch.sequences, before)
-        return self._sent(memory, batch, peer)
+            table.note_sent_before(batch.sequences, before)
+            for window in windows:
+                if window.destination.peer == before:
+                    return [self._depart(table, batch, window, now)]
+        parcel, key = Parcel(table, batch, _expires(batch, now)), self._key(header)
+        effects = self._follow(header.target.server)
+        share = -(-len(batch) // max(1, len(windows)))
+        while parcel.batch and key not in self.outbox.lines and (chosen := self._choose(parcel, windows, now)):
+            effects.append(self._depart(table, parcel.split(min(share, chosen[1]), now), chosen[0], now))
+        if parcel.batch and before is None and (wait := self._excessive_wait(key, parcel, windows, now)):
+            count, items = len(parcel.batch), parcel.batch.sequences
+            payloads: list[Payload] = [overloaded(header.target.server, wait)] * count
+            rejected = Batch(header.at(len(header.route)), 0, items, payloads, statuses=[Status.EXPIRED] * count)
+            effects += self._replies.send(rejected, now)
+        elif parcel.batch:
+            self.outbox.put(key, parcel, first=before is not None)
+        return effects
 
-    def _sent(self, memory: DedupTable, batch: Batch, peer: Peer) -> list[Effect]:
-        (memory.note_parts_sent if batch.header.parts else memory.note_sent)(batch.sequences, peer)
-        self._sent_since_pong[peer] = self._sent_since_pong.get(peer, 0) + len(batch)
-        return [Send(peer, batch)]
+    def _excessive_wait(self, key: LineKey, parcel: Parcel, windows: list[SendWindow], now: int) -> int | None:
+        """Return how long the next stage would take (ns) if these are calls that cannot wait that long."""
+        line, header = self.outbox.lines.get(key), parcel.batch.header
+        if not header.is_call or parcel.expires is None or line is None or line.throughput is None:
+            return None
+        ahead = calls_ahead(line.by_client, line.count, header.job.client) + sum(window.out for window in windows)
+        return line.throughput.excessive_wait(ahead + 1, parcel.expires - now, now, is_new=True)
 
-    def _to_sink(self, memory: DedupTable, batch: Batch, links: dict[Peer, Link], now: int) -> list[Effect]:
-        """All messages of a job go to one instance of a sink. While that is silent, they wait until it is heard again,
-        or gone."""
-        server, function = batch.header.target
-        link = sink_instance_for(batch.header.job, links.values(), function)
-        if link is None or server not in self._listed or not link.usable:
-            return self._follow(server) + self._park(server, batch, now)
-        return self._sent(memory, batch, link.instance.peer)
+    def flush(self, now: int) -> list[Effect]:
+        """Send what is waiting in the outbox, as far as there is room."""
+        outbox = self.outbox
+        if not outbox.count:
+            return []
+        outbox.wake(inf if self._links.draining else now)
+        effects: list[Effect] = []
+        for key, line in list(outbox.lines.items()):
+            while (parcel := outbox.first(key)) is not None:
+                windows = self._windows_of(parcel.batch.header)
+                chosen = self._choose(parcel, windows, now)
+                if chosen is None:
+                    break
+                count = min(chosen[1], -(-line.count // len(windows)))
+                effects.append(self._depart(parcel.table, outbox.pop(key, count, now), chosen[0], now))
+        return effects
 
-    def _choose(self, links: dict[Peer, Link], function: str) -> Peer | None:
-        """The usable instance with the fewest messages, by its last status and what was sent since, and of those
-        that can run them. Of equal ones, the first."""
-        best: Peer | None = None
-        least = False, 0
-        for peer, link in links.items():
-            if link.usable and link.instance.has(function):
-                load = link.is_unable(function), self._load(link)
-                if best is None or load < least:
-                    best, least = peer, load
-        return best
+    def _choose(self, parcel: Parcel, windows: list[SendWindow], now: int) -> tuple[SendWindow, int] | None:
+        if not windows:
+            return None
+        chosen = self._balancer.choose(parcel.batch.header, windows, now, parcel.avoid)
+        if chosen is not None:
+            return chosen
+        # An instance of an older release does not say when it has room, and a draining sender cannot wait for it.
+        unlimited = [one for one in windows if not one.is_paced or (self._links.draining and now >= one.paused_until)]
+        return (min(unlimited, key=lambda window: window.out), len(parcel.batch)) if unlimited else None
 
-    def _load(self, link: Link) -> int:
-        sent = self._sent_since_pong.get(link.instance.peer, 0)
-        return sent + (link.pong.in_flight if link.pong is not None else 0)
+    def _depart(self, table: DedupTable, batch: Batch, window: SendWindow, now: int) -> Send:
+        peer = window.destination.peer
+        (table.note_parts_sent if batch.header.parts else table.note_sent)(batch.sequences, peer)
+        window.sent(len(batch), now)
+        return Send(peer, batch)
+
+    def _windows_of(self, header: Header) -> list[SendWindow]:
+        server, function = header.target
+        if not self._is_sink(server):
+            return [link.window(header) for link in self._links.takers(header.target)]
+        link = sink_instance_for(header.job, self._links.of(server).values(), function)
+        return [link.window(header)] if link is not None and link.usable and server in self._listed else []
+
+    def _is_sink(self, server: str) -> bool:
+        return any(kind_named(link.instance.kind).meets for link in self._links.of(server).values())
+
+    def _key(self, header: Header) -> LineKey:
+        server = header.target.server
+        return header.flow, header.job if self._is_sink(server) or not self._links.of(server) else None
+
+    # -- backpressure -------------------------------------------------------------------------------------------------
+
+    def is_backed_up(self, header: Header) -> bool:
+        """Whether more results of this flow are waiting than the next stage's windows can hold.
+
+        At the first stage only those of the header's client count, so that one client does not hold back another.
+        """
+        for line in self.outbox.lines.values():
+            onward, waiting = line.header, line.count if header.stage else line.by_client[header.job.client]
+            if (
+                onward.urgency == header.urgency
+                and onward.route == header.route
+                and header.stage in stages_before(onward.route, onward.stage)
+                and waiting >= max(1, sum(window.limit for window in self._windows_of(onward)))
+            ):
+                return True
+        return False
 
     def has_room(self, header: Header, count: int) -> bool:
-        """Whether the next server is expected to take `count` more messages, and not to refuse them."""
+        """Whether to go on with a message that has many results, of which `count` are next."""
         if header.is_result:
             return True
-        stage = header.target
-        links = self._links.of(stage.server).values()
-        usable = [link for link in links if link.usable and link.instance.has(stage.function)]
-        least = min(map(self._load, usable), default=self._pending.count)
+        line = self.outbox.lines.get(self._key(header))
+        if line is not None and line.count >= AT_ONCE:
+            return False
+        least = min((window.out + window.destination.others for window in self._windows_of(header)), default=0)
         return not least or least + count <= open_to_all(self._max_in_flight)
 
     def ask(self, server: str, now: int) -> list[Effect]:
-        """Ask the instances of the server how many messages they have."""
-        return [self._links.ping(link, now) for link in self._links.of(server).values() if link.usable]
+        """Ask the server's instances of older releases how many messages they have. The others report it."""
+        links = self._links.of(server).values()
+        return [self._links.ping(link, now) for link in links if link.usable and link.instance.slots is None]
+
+    def drain(self, now: int) -> list[Effect]:
+        """Tell the next stages to return nothing from now on. `flush` then sends everything, whatever the windows."""
+        self._links.draining = True
+        return [self._links.ping(link, now) for link in self._links if link.instance.slots is not None]
+
+    # -- results that come back ---------------------------------------------------------------------------------------
+
+    def returned(self, peer: Peer, batch: Batch, now: int) -> None:
+        """Queue messages that the next stage has not started, or whose function is to be retried."""
+        link, header = self._links.get(peer), batch.header
+        if link is None or batch.statuses is None:
+            return
+        if Status.AWAY in batch.statuses:
+            link.leaving = True
+        elif not batch.delay:
+            link.window(header).refused(now)
+        self._balancer.hurry(now)
+        attempts = batch.attempts or [1] * len(batch)
+        for table in self._tables_behind(header):
+            # The report may be a duplicate, and the message may have been sent again since the first.
+            ours = [
+                index
+                for index, item in enumerate(batch.sequences)
+                if table.last_sent_to(item) == peer
+                and (not header.at_most_once or table.attempts([item])[0] == attempts[index])
+            ]
+            if ours:
+                self._requeue(table, picked(batch, ours), peer, now)
+
+    def _requeue(self, table: DedupTable, returned: Batch, peer: Peer, now: int) -> None:
+        header, items = returned.header, returned.sequences
+        table.note_unsent(items, peer)
+        attempts = None
+        if header.at_most_once:
+            attempts = [attempt + 1 for attempt in table.attempts(items)]
+            table.asked(items, attempts)
+        batch = Batch(header, table.floor, items, returned.payloads, None, attempts, tries=returned.tries)
+        parcel = Parcel(table, self.outbox.without_waiting(batch), _expires(returned, now))
+        if returned.delay:
+            parcel.avoid = peer
+        if parcel.batch:
+            self.outbox.put(self._key(header), parcel, first=True, not_before=returned.delay and now + returned.delay)
+
+    def bounced(self, peer: Peer, batch: Batch, now: int) -> list[Effect]:
+        """Send results that never left this process to another instance.
+
+        If an earlier copy may have reached the peer and killed it, the client decides whether to send them again.
+        """
+        link = self._links.get(peer)
+        if link is not None:
+            link.suspected = True
+            link.window(batch.header).add(-len(batch))
+        table = next(iter(self._tables_behind(batch.header)), None)
+        if table is None or table.may_have_had(batch.sequences, peer):
+            return []
+        table.note_unsent(batch.sequences, peer)
+        return self.send(table, batch, None, now)
+
+    # -- the instances of later stages --------------------------------------------------------------------------------
 
     def expect(self, servers: Iterable[str]) -> list[Effect]:
-        """Find these servers before they are needed: the registry may be away then."""
-        return [effect for server in servers if len(self._followed) < MOST_EXPECTED for effect in self._follow(server)]
+        """Look up these servers before they are needed, in case the registry is unavailable then."""
+        wanted = (server for server in servers if len(self._followed) < MAX_EXPECTED_SERVERS)
+        return [effect for server in wanted for effect in self._follow(server)]
 
     def _follow(self, server: str) -> list[Effect]:
         if server in self._followed:
@@ -159,87 +261,24 @@ class Forwarder:
         self._followed.add(server)
         return [Follow(server)]
 
-    # -- what waits ---------------------------------------------------------------------------------------------------
-
-    def _park(self, where: Where, batch: Batch, now: int) -> list[Effect]:
-        self._pending.put(where, batch, now)
-        if batch.header.is_result:
-            self._callers.known_by_jobs(Peer(where), now)
-        return []
-
-    def unpark(self, where: Where, now: int) -> list[Effect]:
-        """Send the answers that waited for this server or client."""
-        self._full.discard(Peer(where))
-        effects: list[Effect] = []
-        for batch in self._pending.take(where, now):
-            if batch.header.is_result:
-                effects += self.to_client(batch, now)
-            else:
-                memory = self._memory_behind(batch.header)
-                if memory is not None:
-                    effects += self.to_next(memory, batch, None, now)
-        return effects
-
-    def has_enough(self, client: Peer) -> bool:
-        """Whether so much waits for the client that no more of its messages should run."""
-        return self._pending.has_many_bytes(client)
-
-    def caller_spoke(self, caller: Peer, now: int) -> list[Effect]:
-        """The caller was heard, so it may have read something: send it more."""
-        return self.unpark(caller, now) if caller in self._full else []
-
-    def drop(self, client: Peer) -> None:
-        self._full.discard(client)
-        self._pending.drop(client)
-
-    def forget(self, job: JobId) -> None:
-        self._pending.forget(job)
-
-    # -- who is there -------------------------------------------------------------------------------------------------
-
     def tick(self, now: int) -> list[Effect]:
-        for caller in [caller for caller in self._full if self._callers.is_quiet(caller, now)]:
-            self._callers.lost(caller, now)
-        return self._links.tick(now, waits_for=lambda leader: leader.server in self._pending)
+        pings = self._links.tick(now, waits_for=lambda leader: leader.server in self.outbox.by_server())
+        return pings + [SendControl(peer, recall) for peer, recall in self._balancer.review(now)]
 
-    def heard(self, peer: Peer, control: Control, now: int) -> list[Effect]:
-        """A dialed instance sent something. If it was silent before, answers that waited for its server are sent
-        now."""
-        if isinstance(control, Pong):
-            self._sent_since_pong.pop(peer, None)
-        woken = self._links.heard(peer, now)
-        effects = self._links.told(peer, control)
-        link = self._links.get(peer)
-        return effects + self.unpark(link.instance.server, now) if woken and link is not None else effects
+    def on_control(self, peer: Peer, control: Control, now: int) -> list[Effect]:
+        if self._links.heard(peer, now) or isinstance(control, Done):
+            self._balancer.hurry(now)
+        return self._links.told(peer, control)
 
-    def listed(self, server: str, now: int) -> list[Effect]:
+    def listed(self, server: str) -> None:
         self._listed.add(server)
-        return self.unpark(server, now)
 
     def instance_up(self, event: InstanceUp, now: int) -> list[Effect]:
-        instance = event.instance
-        return self._links.add(instance, now) + self.unpark(instance.server, now)
+        return self._links.add(event.instance, now)
 
-    def instance_down(self, event: InstanceDown, now: int) -> list[Effect]:
-        self._sent_since_pong.pop(event.peer, None)
-        return [*self._links.remove(event.peer, event.server), *self.unpark(event.server, now)]
+    def instance_down(self, event: InstanceDown) -> list[Effect]:
+        return self._links.remove(event.peer, event.server)
 
-    def bounced(self, event: Bounced, now: int) -> list[Effect]:
-        """The batch did not leave this process. Answers for a client wait for its link, or until it reads. Answers for
-        a server go to another instance, unless an earlier copy may have reached this one and killed it: then the client
-        decides whether to send the message again."""
-        batch, peer = event.batch, event.peer
-        if batch.header.is_result:
-            if event.reason == "full" and peer in self._callers:
-                self._full.add(peer)
-            else:
-                self._callers.lost(peer, now)
-            return self._park(peer, batch, now)
-        link = self._links.get(peer)
-        if link is not None:
-            link.suspected = True
-        memory = self._memory_behind(batch.header)
-        if memory is None or memory.may_have_had(batch.sequences, peer):
-            return []
-        memory.note_unsent(batch.sequences, peer)
-        return self.to_next(memory, batch, None, now)
+
+def _expires(batch: Batch, now: int) -> int | None:
+    return None if batch.remaining is None else now + batch.remaining

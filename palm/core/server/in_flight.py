@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from typing import Iterable, Iterator
 
 from palm.core.delivery.dedup import DedupTable
+from palm.core.effect import Withdraw
 from palm.core.event import Occupied, Unable
-from palm.core.message import Header, JobId, Peer
+from palm.core.message import Batch, Header, JobId, Peer, Recall
 from palm.core.server.dedup_tables import Row, row_of
+from palm.core.server.receipts import Receipt
 
 
 @dataclass(slots=True)
@@ -18,12 +21,26 @@ class Ticket:
     memory: DedupTable
     expires: int | None
     left: int
+    batch: Batch
+    sender: Peer | None
+    """The peer that sent them. None for messages that were joined here, which may be from several."""
+    receipt: Receipt | None
+    """Set if the sender wants `Done` reports."""
 
 
 def open_to_all(most: int) -> int:
     """How many of `most` messages any client may have. The last quarter is for clients that have less than their share,
     so that those who came first keep out nobody."""
     return most - most // 4
+
+
+def withdrawals(tickets: Iterable[tuple[int, int]], recall: Recall) -> Iterator[Withdraw]:
+    """Yield the effects for a recall. `tickets` has the number and the unfinished messages of each, oldest first."""
+    keep = recall.keep
+    for ticket, left in tickets:
+        if left > keep:
+            yield Withdraw(ticket, keep, recall.if_blocked)
+        keep = max(0, keep - left)
 
 
 class InFlight:
@@ -44,14 +61,14 @@ class InFlight:
         self._next_ticket = 0
         """Above all numbers in `_tickets`."""
 
-    def begin(self, header: Header, memory: DedupTable, expires: int | None, count: int, now: int) -> int:
+    def begin(self, taken: Ticket, now: int) -> int:
         """Returns the number for the `Invoke`."""
         ticket = self._next_ticket
         self._next_ticket += 1
-        self._tickets[ticket] = Ticket(header, memory, expires, count)
+        self._tickets[ticket] = taken
         if self.count == 0:
             self.progress_at = now
-        self._add(header.job.client, count)
+        self._add(taken.header.job.client, taken.left)
         return ticket
 
     def _add(self, client: Peer, count: int) -> None:
@@ -59,6 +76,10 @@ class InFlight:
         self._of[client] = self._of.get(client, 0) + count
         if not self._of[client]:
             del self._of[client]
+
+    def tickets(self) -> list[tuple[int, Ticket]]:
+        """Return the tickets with their numbers, oldest first."""
+        return list(self._tickets.items())
 
     def has_some_of(self, client: Peer) -> bool:
         """Whether messages of that client run."""
@@ -88,7 +109,7 @@ class InFlight:
         """The function that runs ("" for none), and since when no message has ended. For a function in a process of its
         own: since when that process has been busy, whatever else ends meanwhile."""
         if self.unable.why:
-            return f"starting a child process (the last one {self.unable.why})", self._unable_since
+            return self.unable.why, self._unable_since
         function = next((taken.header.target.function for taken in self._tickets.values()), "")
         if self.occupied.function and function:
             return self.occupied.function, self.occupied.since

@@ -12,7 +12,7 @@ from typing import Container, Iterable, Mapping, Sequence
 
 from palm.core.delivery.dedup import DedupTable
 from palm.core.delivery.joins import Join, denial_reason
-from palm.core.effect import Abandon, ActivityReport, Drained, Effect, Invoke, Retire, Send, SendControl
+from palm.core.effect import Abandon, ActivityReport, Drained, Effect, Invoke, Retire, Send, SendControl, Withdraw
 from palm.core.event import (
     BatchReceived,
     Bounced,
@@ -35,6 +35,7 @@ from palm.core.limits import MAX_IN_FLIGHT
 from palm.core.message import (
     Batch,
     Cancel,
+    Done,
     Failure,
     GiveBack,
     Has,
@@ -43,17 +44,21 @@ from palm.core.message import (
     Instance,
     JobId,
     Leave,
+    Leg,
     Over,
     Payload,
     Peer,
     Ping,
     Pong,
+    Recall,
     Refused,
+    Retry,
     Status,
     TaskKind,
     WhoHas,
     picked,
 )
+from palm.core.overload import overloaded
 from palm.core.peers.callers import Callers
 from palm.core.peers.links import Links
 from palm.core.peers.presence import Presence
@@ -61,10 +66,13 @@ from palm.core.reduction.folding import Pack
 from palm.core.route import stages_before
 from palm.core.server.dedup_tables import DedupTables, row_of
 from palm.core.server.forwarder import Forwarder
-from palm.core.server.in_flight import InFlight, Ticket
+from palm.core.server.in_flight import InFlight, Ticket, withdrawals
 from palm.core.server.joining import Joining
 from palm.core.server.losses import Losses
+from palm.core.server.receipts import Receipt, Receipts
+from palm.core.server.replies import Replies
 from palm.core.server.results import ResultSender, latest_leg
+from palm.core.server.shedding import Shedder
 from palm.core.server.siblings import Siblings
 from palm.core.text.names import BUILT_IN
 
@@ -91,10 +99,11 @@ class ServerNode:
         max_in_flight: int = MAX_IN_FLIGHT,
         join: Join = "arrival",
         pack: Pack | None = None,
+        slots: Mapping[str, int] | None = None,
         now: int = 0,
     ) -> None:
         """`pack` makes it the node of a reducer: it joins all parts of a message to one payload for the code that folds
-        them."""
+        them. `slots` says how many messages of each function can run at once; without it, no call is rejected."""
         self.peer = peer
         self.server = server
         self.functions = tuple(functions)
@@ -106,6 +115,11 @@ class ServerNode:
         """False for a worker of a parallel server: it takes messages from its leader only."""
         self.leader: Peer | None = None
         """The leader that this worker answers to."""
+        self.leader_takes_back = False
+        """Whether messages can be returned to `leader`. Leaders of releases up to 0.2.0 do not take them."""
+        self.shedder = Shedder(slots or {})
+        self.worker_trip = 0
+        """For a leader: the longest round-trip time to one of its workers (ns)."""
         self._has_drained = False
         """`Drained` was returned: it is returned once."""
         self._started = now
@@ -118,8 +132,10 @@ class ServerNode:
         self._siblings = Siblings(peer, server)
         self._joining = Joining(join, pack, self._siblings, self._memories)
         self._callers = Callers(peer=peer, server=server, cluster=cluster)
-        self._onward = Forwarder(Links(cluster=cluster, name=server), self._callers, self._memory_behind, max_in_flight)
-        self._results = ResultSender(self._onward, self._to_leader)
+        self._replies = Replies(self._callers, max_in_flight)
+        self._onward = Forwarder(Links(cluster=cluster, name=server), self._replies, self._tables_behind, max_in_flight)
+        self._receipts = Receipts(self._onward.is_backed_up)
+        self._results = ResultSender(self._onward, self._replies, self._to_leader)
         self._losses = Losses(server, self._memories, self._callers, self._onward, self._results)
         self._presence = Presence(self._callers, self._memories.jobs_of)
 
@@ -128,14 +144,16 @@ class ServerNode:
         """Messages that were taken and have not ended."""
         return self._running.count
 
+    def backlog(self) -> Mapping[str, int]:
+        """Return how many results are waiting here for each server of a later stage."""
+        return self._onward.outbox.by_server()
+
     # -- the Node protocol --------------------------------------------------------------------------------------------
 
     @property
     def deadline(self) -> int | None:
-        if self._results.due is not None:
-            return self._results.due
         first = self._onward.deadline
-        for due in (self._callers.deadline, self._presence.deadline):
+        for due in (self._results.due, self._receipts.deadline, self._callers.deadline, self._presence.deadline):
             if due is not None and (first is None or due < first):
                 first = due
         return first
@@ -148,8 +166,9 @@ class ServerNode:
             self._joining.leave()
         if self._joining.moved:
             effects += self._hand_back(now)
+        effects += self._onward.flush(now) + self._receipts.report(now)
         if self.draining and not self._has_drained and self._running.count == 0 and self._results.due is None:
-            self._has_drained = self._onward.may_end(now)
+            self._has_drained = not self._onward.outbox.count and self._replies.may_exit(now)
             effects += [Drained()] if self._has_drained else self._presence.seek(now)
         return effects
 
@@ -162,7 +181,7 @@ class ServerNode:
             case ControlReceived():
                 return self._heard(event, now)
             case Bounced():
-                return self._onward.bounced(event, now)
+                return self._bounced(event, now)
             case LinkClosed():
                 self._callers.lost(event.peer, now)
             case ClientGone() if event.peer not in self._callers:
@@ -170,19 +189,21 @@ class ServerNode:
             case InstanceUp() | InstanceDown() | Listed():
                 return self._peers_changed(event, now)
             case Tick():
-                goes_on = bool(self._running.count or self._onward.waiting)
+                goes_on = bool(self._running.count or self._waiting)
                 effects = self._presence.look(now, gives_back=self._gives_back, goes_on=goes_on)
                 effects = [effect for effect in effects if not self._is_once(effect)]
+                self._replies.tick(now)
                 return self._onward.tick(now) + effects + self._sweep(now) + self._results.go_on(now)
             case Yielded():
-                return self._onward.tell_early(event)
+                return self._replies.send_early(event)
             case Occupied():
                 self._running.occupied = event
             case Unable():
                 self._running.cannot(event, now)
+                return self.withdraw(event.functions)
             case DrainAsked():
                 self.draining = True
-                return self._presence.ask()
+                return self._onward.drain(now) + self.withdraw() + self._presence.ask()
             case Malformed():
                 self.counters.bad_frames += 1
         return []
@@ -197,9 +218,10 @@ class ServerNode:
             case InstanceUp():
                 return self._losses.silenced(event) + self._onward.instance_up(event, now)
             case InstanceDown():
-                return self._losses.gone(event) + self._onward.instance_down(event, now)
+                return self._losses.gone(event) + self._onward.instance_down(event)
             case Listed():
-                return self._onward.listed(event.server, now)
+                self._onward.listed(event.server)
+                return []
 
     def pong(self, number: int, now: int) -> Pong:
         """The present status of the instance."""
@@ -217,6 +239,7 @@ class ServerNode:
             bad_frames=counters.bad_frames,
             uptime_us=(now - self._started) // 1_000,
             unable=tuple(sorted(self._running.unable.functions)),
+            worker_trip_us=self.worker_trip // 1_000,
         )
 
     @property
@@ -239,7 +262,11 @@ class ServerNode:
             for key, memory in self._memories.by_row.items()
             if key[0] not in still_open
         ]
-        return held + ([f"holds {self._onward.waiting} answers back"] if self._onward.waiting else [])
+        return held + ([f"holds {self._waiting} answers back"] if self._waiting else [])
+
+    @property
+    def _waiting(self) -> int:
+        return self._onward.outbox.count + self._replies.count
 
     def missed(self, now: int) -> str:
         """The leader of this server that a caller does not hear, while it hears this instance; "" for none."""
@@ -273,10 +300,13 @@ class ServerNode:
                 if control.counts:
                     return [ActivityReport(peer, self.pong(control.number, now))]
                 self._callers.misses(peer, control.unheard)
-                effects = [SendControl(peer, self.pong(control.number, now)), *self._forget_ended(peer, control)]
+                if control.draining:
+                    self._callers.mark_draining(peer)
+                pong = self.pong(control.number, now)._replace(held=self._receipts.held_for(peer))
+                effects = [SendControl(peer, pong), *self._forget_ended(peer, control)]
                 if self.leads:
                     effects += self._onward.expect(control.onward)
-                return effects + self._go_on(peer, control, now) + self._onward.caller_spoke(peer, now)
+                return effects + self._go_on(peer, control, now) + self._replies.on_ping(peer, now)
             case Over():
                 return self._job_over(JobId(peer, control.incarnation, control.number))
             case Cancel():
@@ -287,17 +317,21 @@ class ServerNode:
                 if peer in self._callers and self._gives_back:
                     return [Abandon(JobId(peer, incarnation, number), frozenset(sequences), is_over=False)]
                 return []
+            case Recall():
+                return self._recall(peer, control)
+            case Done():
+                self._results.hurry(now)
             case Leave():
                 return (
                     [Retire(control.restart, control.start_timeout_ms)]
                     if peer in self._callers
                     else [self._stranger(peer)]
                 )
-        return self._onward.heard(peer, control, now)
+        return self._onward.on_control(peer, control, now)
 
     def _greeted(self, peer: Peer, hello: Hello, now: int) -> list[Effect]:
         word = self._callers.greeted(peer, hello, now)
-        return [SendControl(peer, word), *(self._onward.unpark(peer, now) if peer in self._callers else [])]
+        return [SendControl(peer, word), *(self._replies.resume(peer, now) if peer in self._callers else [])]
 
     def _stranger(self, peer: Peer) -> SendControl:
         return SendControl(peer, Refused("STRANGER", "say Hello first"))
@@ -312,7 +346,8 @@ class ServerNode:
         return effects
 
     def _forget_client(self, client: Peer) -> list[Effect]:
-        self._onward.drop(client)
+        self._replies.drop(client)
+        self._receipts.forget(client)
         return [effect for job in list(self._memories.jobs_of.get(client, {})) for effect in self._forget(job)]
 
     def _forget_ended(self, client: Peer, ping: Ping) -> list[Effect]:
@@ -346,7 +381,7 @@ class ServerNode:
         """Tell the client which of these messages wait or run here, so that it does not send them again."""
         job = JobId(client, asked.incarnation, asked.number)
         memories = self._memories.of_job(job)
-        held_back = self._onward.held_back(job)
+        held_back = self._onward.outbox.sequences_of(job)
         has = [
             sequence
             for sequence in asked.sequences
@@ -359,6 +394,7 @@ class ServerNode:
         the instances that got them."""
         job, sequences = word
         effects: list[Effect] = [Abandon(job, frozenset(sequences))]
+        self._onward.outbox.cancel(job, frozenset(sequences))
         for memory in self._memories.of_job(job):
             effects += [SendControl(peer, Cancel(job, tuple(went))) for peer, went in memory.give_up(sequences).items()]
         return effects
@@ -368,15 +404,24 @@ class ServerNode:
         for row in self._memories.forget(job):
             self._joining.forget(row)
         self._results.forget(job)
-        self._onward.forget(job)
+        self._onward.outbox.cancel(job)
+        self._replies.forget(job)
         return [Abandon(job)]
 
     # -- messages in --------------------------------------------------------------------------------------------------
 
     def _received(self, peer: Peer, batch: Batch, now: int) -> list[Effect]:
+        header = batch.header
+        if batch.statuses is not None and (returned := _returned_among(batch)):
+            self._onward.returned(peer, picked(batch, returned), now)
+            if len(returned) == len(batch):
+                return []
+            batch = picked(batch, sorted(set(range(len(batch))).difference(returned)))
         if not self._callers.heard(peer, now):
             return [self._stranger(peer)]
-        header = batch.header
+        receipt = None
+        if len(header.route) > 1 and self._callers.is_paced(peer):
+            receipt = self._receipts.arrived(peer, header, len(batch))
         if header.is_result or header.leg or header.target.server != self.server or header.job in self._memories.over:
             self.counters.stale += len(batch)
             return []
@@ -390,7 +435,7 @@ class ServerNode:
                 batch = picked(batch, memory.ask(batch.sequences, batch.attempts))
             status = Status.AWAY if self.draining else Status.BUSY
             return self._refuse(memory, header, batch.sequences, status, now)
-        return self._take(batch, now)
+        return self._take(batch, peer, receipt, now)
 
     def hand(self, batch: Batch, now: int) -> list[Effect]:
         """Take messages from the leader of this worker. There is no limit, as the leader knows how many it may send."""
@@ -398,12 +443,15 @@ class ServerNode:
             self.counters.stale += len(batch)
             return []
         self._callers.heard_of(batch.header.job.client, now)
-        return self._take(batch, now)
+        return self._take(batch, self.leader, None, now)
 
     def release(self, ticket: int, sequences: Sequence[int], status: Status | None, now: int) -> list[Effect]:
         """Messages of this `Invoke` will not run here. `status` is what the client is told: AWAY or BUSY; None:
         nothing."""
-        return self._give_back(self._running.end(ticket, len(sequences)), sequences, status, now)
+        taken = self._end(ticket, len(sequences), now)
+        if status is not None and self._can_return(taken):
+            return self._return(taken, sequences, status, now)
+        return self._give_back(taken, sequences, status, now)
 
     def _give_back(self, taken: Ticket, sequences: Sequence[int], status: Status | None, now: int) -> list[Effect]:
         memory, header = taken.memory, taken.header
@@ -424,7 +472,7 @@ class ServerNode:
             self._callers.known_by_jobs(header.job.client, now)
         return memory
 
-    def _take(self, batch: Batch, now: int) -> list[Effect]:
+    def _take(self, batch: Batch, sender: Peer | None, receipt: Receipt | None, now: int) -> list[Effect]:
         header = batch.header
         memory = self._memory_of(header, now)
         memory.header = header
@@ -434,7 +482,7 @@ class ServerNode:
         built_in = header.target.function in BUILT_IN
         if self._joins and self._joining.concerns(header) and not built_in:
             return self._received_to_join(memory, batch, now)
-        if header.at_most_once and not header.parts and not header.leg:
+        if header.at_most_once and not header.parts:
             batch = picked(batch, memory.ask(batch.sequences, batch.attempts))
 
         fresh = memory.take_all(batch.sequences)
@@ -449,9 +497,10 @@ class ServerNode:
             room = len(batch)
         if len(batch) > room:
             # What fits is taken: else a batch over the whole bound would come again for ever.
-            effects += self._turn_away(memory, picked(batch, list(range(room, len(batch)))), now)
+            rest = picked(batch, list(range(room, len(batch))))
+            effects += self._reject(Ticket(header, memory, _expires(rest, now), len(rest), rest, sender, None), now)
             batch = picked(batch, list(range(room)))
-        return effects + (self._admit(memory, batch, now) if len(batch) else [])
+        return effects + (self._admit(memory, batch, now, sender, receipt) if len(batch) else [])
 
     def _received_to_join(self, memory: DedupTable, batch: Batch, now: int) -> list[Effect]:
         """Take messages in a sink that joins. What may run depends on what else has come."""
@@ -489,7 +538,9 @@ class ServerNode:
         released = self._joining.release(self._running.rows())
         return [effect for memory, batch in released for effect in self._turn_away(memory, batch, now)]
 
-    def _admit(self, memory: DedupTable, batch: Batch, now: int) -> list[Effect]:
+    def _admit(
+        self, memory: DedupTable, batch: Batch, now: int, sender: Peer | None = None, receipt: Receipt | None = None
+    ) -> list[Effect]:
         """Run the messages. Those that have ended at an earlier stage are sent on, and those that cannot run end."""
         header = batch.header
         if batch.remaining is not None and batch.remaining <= 0:
@@ -504,7 +555,7 @@ class ServerNode:
             effects = self._settle(memory, header, passed.sequences, passed.payloads, passed.statuses, expires, now)
             batch = picked(batch, rest)
             batch.statuses = None
-            return effects + (self._admit(memory, batch, now) if rest else [])
+            return effects + (self._admit(memory, batch, now, sender, receipt) if rest else [])
         if header.target.function not in self.functions and header.target.function not in BUILT_IN:
             failure = Failure(
                 "NO_FUNCTION",
@@ -518,10 +569,113 @@ class ServerNode:
             return self._settle(
                 memory, header, batch.sequences, [failure] * len(batch), [Status.FAILED] * len(batch), None, now
             )
-        expires = None if batch.remaining is None else now + batch.remaining
-        ticket = self._running.begin(header, memory, expires, len(batch), now)
+        count = len(batch)
+        if header.is_call and not header.leg:
+            if batch.remaining is not None and (wait := self.shedder.excessive_wait(header, batch.remaining, now)):
+                payloads: list[Payload] = [overloaded(self.server, wait)] * count
+                return self._settle(memory, header, batch.sequences, payloads, [Status.EXPIRED] * count, None, now)
+            self.shedder.count(header, count, now)
+        taken = Ticket(header, memory, _expires(batch, now), count, batch, sender, receipt)
+        if receipt is not None:
+            receipt.held += count
         self._presence.watch(now)
-        return [Invoke(ticket, batch, expires)]
+        return [Invoke(self._running.begin(taken, now), batch, taken.expires, self._takes_retries(taken))]
+
+    def _end(self, ticket: int, count: int, now: int, succeeded: int = 0, failed: int = 0) -> Ticket:
+        """Record that `count` messages of the ticket are no longer here. The function has run for some of them."""
+        taken = self._running.end(ticket, count)
+        if taken.receipt is not None:
+            taken.receipt.succeeded += succeeded
+            taken.receipt.failed += failed
+            self._receipts.left(taken.receipt, count)
+        if taken.header.is_call and not taken.header.leg:
+            self.shedder.count(taken.header, -count, now, succeeded + failed)
+        return taken
+
+    # -- messages that go back to their sender ------------------------------------------------------------------------
+
+    def withdraw(self, functions: Container[str] | None = None) -> list[Effect]:
+        """Return all messages that have not started to their senders, or only those for these functions."""
+        return [
+            Withdraw(ticket)
+            for ticket, taken in self._running.tickets()
+            if (functions is None or taken.header.target.function in functions)
+            and (self._can_return(taken) or (functions is not None and self._can_refuse(taken)))
+        ]
+
+    def _recall(self, sender: Peer, recall: Recall) -> list[Effect]:
+        tickets = (
+            (ticket, taken.left)
+            for ticket, taken in self._running.tickets()
+            if taken.sender == sender and recall.flow in (0, taken.header.flow) and self._can_return(taken)
+        )
+        return list(withdrawals(tickets, recall))
+
+    def _can_return(self, taken: Ticket) -> bool:
+        """Whether the sender can give these messages to another instance, without earlier stages running again."""
+        header = taken.header
+        if self._join == "order" or (header.at_most_once and header.parts):
+            return False  # parts have no attempt numbers, so a duplicate of a returned one could run twice
+        if header.leg:
+            return self.leader_takes_back and taken.sender == self.leader
+        return header.stage == 0 or self._callers.takes_back(taken.sender)
+
+    def _can_refuse(self, taken: Ticket) -> bool:
+        """Whether the client can send these messages again from the start of their route."""
+        return self._join != "order" and not taken.header.leg and not taken.header.at_most_once
+
+    def _takes_retries(self, taken: Ticket) -> bool:
+        return self._can_return(taken) and bool(taken.header.leg or self._callers.takes_back(taken.sender))
+
+    def _reject(self, taken: Ticket, now: int) -> list[Effect]:
+        """Refuse new messages. If their client is the reason, it is told, and not the stage before."""
+        client = taken.header.job.client
+        if self._can_return(taken) and not (self._callers.is_gone(client) or self._replies.has_enough(client)):
+            return self._return(taken, taken.batch.sequences, Status.AWAY if self.draining else Status.BUSY, now)
+        return self._turn_away(taken.memory, taken.batch, now)
+
+    def _return(
+        self, taken: Ticket, sequences: Sequence[int], status: Status, now: int, retry: Retry | None = None
+    ) -> list[Effect]:
+        """Return messages to their sender. Those for a later stage carry their payloads, which it may have dropped."""
+        memory = taken.memory
+        if self._memories.by_row.get(row_of(taken.header)) is not memory:
+            return []
+        header = latest_leg(memory, taken.header)
+        wanted = list(filter(memory.runs, sequences))
+        for sequence in wanted:
+            memory.untake(sequence)
+        if retry is None:
+            self.counters.turned_away += len(wanted)
+        items = list(sequences) if header.leg else wanted  # a leader counts cancelled messages until it is told
+        if not items or (header.leg and not self.leader_takes_back):
+            return []
+        if not header.leg and (header.stage == 0 or taken.header.leg or not self._callers.takes_back(taken.sender)):
+            return self._refuse(memory, header, items, status, now, retry if header.stage == 0 else None)
+        attempts = memory.refuse(items) if header.at_most_once else None
+        batch = Batch(header, 0, items, [b""] * len(items), None, attempts, [status] * len(items))
+        batch.tries, batch.delay = retry or (taken.batch.tries, 0)
+        if header.leg:
+            batch.header, batch.statuses = header.on(Leg.FROM_WORKER, header.term), [Status.BUSY] * len(items)
+            return self._to_leader(batch)
+        assert taken.sender is not None, "takes_back said so"
+        payload_of = dict(zip(taken.batch.sequences, taken.batch.payloads, strict=True))
+        batch.payloads = [payload_of[item] for item in items]
+        batch.remaining = None if taken.expires is None else max(0, taken.expires - now)
+        return [Send(taken.sender, batch)]
+
+    def _bounced(self, event: Bounced, now: int) -> list[Effect]:
+        batch, header = event.batch, event.batch.header
+        if header.is_result:
+            self._replies.bounced(event, now)
+            return []
+        returned = _returned_among(batch)
+        if not returned:
+            return self._onward.bounced(event.peer, batch, now)
+        memory = self._memories.by_row.get(row_of(header))
+        effects = self._refuse(memory, header, picked(batch, returned).sequences, Status.BUSY, now)
+        rest = picked(batch, sorted(set(range(len(batch))).difference(returned)))
+        return effects + (self._onward.bounced(event.peer, rest, now) if rest else [])
 
     def _is_once(self, effect: Effect) -> bool:
         """Whether the effect would refuse messages that must not run twice, so that their client would send them
@@ -534,7 +688,7 @@ class ServerNode:
         client = header.job.client
         if header.target.function in self._running.unable.functions and self._gives_back:
             return True
-        has_enough = self._callers.is_gone(client) or self._onward.has_enough(client)
+        has_enough = self._callers.is_gone(client) or self._replies.has_enough(client)
         return self.draining or (self.leads and not header.at_most_once and has_enough)
 
     def _turn_away(self, memory: DedupTable, batch: Batch, now: int) -> list[Effect]:
@@ -547,7 +701,13 @@ class ServerNode:
         return self._refuse(memory, batch.header, batch.sequences, status, now)
 
     def _refuse(
-        self, memory: DedupTable | None, header: Header, sequences: Sequence[int], status: Status, now: int
+        self,
+        memory: DedupTable | None,
+        header: Header,
+        sequences: Sequence[int],
+        status: Status,
+        now: int,
+        retry: Retry | None = None,
     ) -> list[Effect]:
         """The answer to messages that are refused. A later stage names itself, because the stages before it have run.
         For messages that must not run twice it names the attempt, and a second copy of that attempt is refused, too."""
@@ -557,7 +717,9 @@ class ServerNode:
         count = len(sequences)
         later = str(header.target).encode() if header.stage else b""
         batch = Batch(header.at(len(header.route)), 0, sequences, [later] * count, None, attempts, [status] * count)
-        return self._onward.to_client(batch, now) if count else []
+        if retry is not None:
+            batch.tries, batch.delay = retry
+        return self._replies.send(batch, now) if count else []
 
     def _answer_again(self, memory: DedupTable, batch: Batch, fresh: set[int], now: int) -> list[Effect]:
         """These messages came before. Those that have an answer get it again; the others still run."""
@@ -582,19 +744,22 @@ class ServerNode:
 
     def _finished(self, event: Finished, now: int) -> list[Effect]:
         count = len(event.sequences)
-        taken = self._running.end(event.ticket, count)
-        header = taken.header
         effects: list[Effect] = []
         sequences, payloads, statuses = event.sequences, event.payloads, event.statuses
-        if statuses is not None:
-            self.counters.failed += statuses.count(Status.FAILED)
-            count -= statuses.count(Status.EXPIRED) + statuses.count(Status.CANCELLED)
-            kept = [i for i, status in enumerate(statuses) if status != Status.CANCELLED]
-            if len(kept) < len(statuses):
-                skipped = [sequences[i] for i, status in enumerate(statuses) if status == Status.CANCELLED]
-                effects = self._skipped(taken, skipped, now)
+        if statuses is None:
+            taken = self._end(event.ticket, count, now, count)
+        else:
+            failed = statuses.count(Status.FAILED)
+            retried = sum(isinstance(payload, Retry) for payload in payloads) if Status.BUSY in statuses else 0
+            self.counters.failed += failed
+            count -= statuses.count(Status.EXPIRED) + statuses.count(Status.CANCELLED) + statuses.count(Status.BUSY)
+            taken = self._end(event.ticket, len(statuses), now, count - failed, failed + retried)
+            if Status.CANCELLED in statuses or Status.BUSY in statuses:
+                effects = self._not_ended(taken, event, statuses, now)
+                kept = [i for i, status in enumerate(statuses) if status not in (Status.CANCELLED, Status.BUSY)]
                 sequences = [sequences[i] for i in kept]
                 payloads, statuses = [payloads[i] for i in kept], [statuses[i] for i in kept]
+        header = taken.header
         if sequences:
             self._running.progress_at = now
         self.counters.handled += count
@@ -602,9 +767,23 @@ class ServerNode:
         if memory is None or not sequences:
             return effects
         effects += self._settle(memory, header, sequences, payloads, statuses, taken.expires, now)
-        if self._onward.has_enough(header.job.client) and self._gives_back and not self._running.is_once(header.job):
+        if self._replies.has_enough(header.job.client) and self._gives_back and not self._running.is_once(header.job):
             effects.append(Abandon(header.job, is_over=False))
         return effects
+
+    def _not_ended(self, taken: Ticket, event: Finished, statuses: list[int], now: int) -> list[Effect]:
+        """Handle the messages of the event that were abandoned or withdrawn, or are to be retried."""
+        effects: list[Effect] = []
+        skipped: list[int] = []
+        withdrawn: list[int] = []
+        for sequence, payload, status in zip(event.sequences, event.payloads, statuses, strict=True):
+            if isinstance(payload, Retry):
+                effects += self._return(taken, [sequence], Status.BUSY, now, payload)
+            elif status in (Status.CANCELLED, Status.BUSY):
+                (withdrawn if status == Status.BUSY else skipped).append(sequence)
+        if withdrawn:
+            effects += self._return(taken, withdrawn, Status.AWAY if self.draining else Status.BUSY, now)
+        return effects + (self._skipped(taken, skipped, now) if skipped else [])
 
     def _skipped(self, taken: Ticket, sequences: list[int], now: int) -> list[Effect]:
         """These messages were abandoned before they began. If a client still waits for them, it was away, and must send
@@ -651,12 +830,23 @@ class ServerNode:
     def _to_leader(self, batch: Batch) -> list[Effect]:
         return [] if self.leader is None else [Send(self.leader, batch)]
 
-    def _memory_behind(self, header: Header) -> DedupTable | None:
-        """The memory of the stage that gave these answers; None if the job is forgotten."""
+    def _tables_behind(self, header: Header) -> list[DedupTable]:
+        """Return the dedup tables of the stages that give results under this header; none if the job is forgotten."""
         before = stages_before(header.route, header.stage)
-        memories = (self._memories.by_row.get((header.job, stage, TaskKind.RUN)) for stage in before)
-        return next((memory for memory in memories if memory is not None), None)
+        tables = (self._memories.by_row.get((header.job, stage, TaskKind.RUN)) for stage in before)
+        return [table for table in tables if table is not None]
 
     def died_with(self, worker: Peer, messages: Iterable[tuple[JobId, int]]) -> list[Effect]:
         """A worker of this leader died with these messages."""
         return self._losses.died_with(worker, messages)
+
+
+def _expires(batch: Batch, now: int) -> int | None:
+    return None if batch.remaining is None else now + batch.remaining
+
+
+def _returned_among(batch: Batch) -> list[int]:
+    """Return the indices of the messages that an instance is returning to the stage before it."""
+    if batch.statuses is None or batch.header.is_result:
+        return []
+    return [index for index, status in enumerate(batch.statuses) if status in (Status.BUSY, Status.AWAY)]

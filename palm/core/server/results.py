@@ -14,6 +14,7 @@ from palm.core.message import Batch, Death, Header, JobId, Leg, Payload, Peer, S
 from palm.core.reduction.folding import outward
 from palm.core.route import stage_after
 from palm.core.server.forwarder import Forwarder
+from palm.core.server.replies import Replies
 from palm.core.server.spread import Columns, spread
 
 POLL_INTERVAL_NS = 50_000_000
@@ -33,10 +34,12 @@ class _Spreading:
 
 
 class ResultSender:
-    """`onward` sends to the next stage and to clients, `to_leader` to the leader of this worker."""
+    """Routes results: `onward` sends to the next stage, `replies` to clients and `to_leader` to this worker's
+    leader."""
 
-    def __init__(self, onward: Forwarder, to_leader: Callable[[Batch], list[Effect]]) -> None:
+    def __init__(self, onward: Forwarder, replies: Replies, to_leader: Callable[[Batch], list[Effect]]) -> None:
         self._onward = onward
+        self._replies = replies
         self._to_leader = to_leader
         self._headers: dict[JobId, dict[Header, Header]] = {}
         """By job: the header under which messages came, and that under which their results go on."""
@@ -50,6 +53,10 @@ class ResultSender:
     def due(self) -> int | None:
         """When `go_on` must be called next; None where nothing waits."""
         return self._due if self._spreading else None
+
+    def hurry(self, now: int) -> None:
+        """Check for room at the next tick, because the next stage has finished something."""
+        self._due = min(self._due, now)
 
     def under_way(self, memory: DedupTable) -> set[int]:
         """Messages whose results are being sent to the client piece by piece. If the client asks for them again,
@@ -99,8 +106,8 @@ class ResultSender:
         if onward.leg:
             return self._to_leader(batch)
         if onward.is_result:
-            return self._onward.to_client(batch, now)
-        return self._onward.to_next(memory, batch, before, now)
+            return self._replies.send(batch, now)
+        return self._onward.send(memory, batch, before, now)
 
     def _spread(
         self,
@@ -142,13 +149,13 @@ class ResultSender:
             attempts = memory.attempts(items) if header.at_most_once else None
             whole = Batch(onward, memory.floor, items, results, remaining, attempts, ends)
             if onward.is_result:
-                effects += self._onward.to_client(whole, now)
+                effects += self._replies.send(whole, now)
                 continue
             places: dict[Peer | None, list[int]] = {}
             for place, item in enumerate(items):
                 places.setdefault(memory.last_sent_to(item), []).append(place)
             for before, indices in places.items():
-                effects += self._onward.to_next(memory, picked(whole, indices), before, now)
+                effects += self._onward.send(memory, picked(whole, indices), before, now)
         return effects
 
     def go_on(self, now: int) -> list[Effect]:

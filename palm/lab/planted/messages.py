@@ -22,7 +22,7 @@ BUGS = (
     Planted(
         "no-retry",
         "core.client.resending:Resending.overdue",
-        without("waiting"),
+        without("requeue"),
         "a message that gets no response is never resent",
         {
             "network/one-way-cut": "exactly-once",
@@ -37,28 +37,28 @@ BUGS = (
     Planted(
         "bounced-and-forgotten",
         "core.client.resending:Resending.bounced",
-        without("waiting"),
+        without("requeue"),
         "a message that could not be sent to a dead peer is not sent to another one",
         {"registered/gone-peer": "exactly-once"},
     ),
     Planted(
         "left-behind-at-an-old-address",
         "core.client.resending:Resending._lost_flights",
-        without("waiting"),
+        without("requeue"),
         "messages held by an instance that exited cleanly are not redelivered",
         {"butterfly/old-address": "exactly-once"},
     ),
     Planted(
         "busy-is-final",
         "core.client.resending:Resending.turned_away",
-        without("waiting"),
+        without("delay"),
         "a message that a server rejected as busy is not resent",
         {"pressure/twice-through-a-slow-server": "exactly-once", "pressure/ten-clients": "exactly-once"},
     ),
     Planted(
         "lost-and-not-asked-for",
         "core.client.resending:Resending.lost_behind",
-        without("waiting"),
+        without("requeue"),
         "the client does not resend messages that a later stage has lost",
         {"reduce/reducer-restarts": "results"},
     ),
@@ -98,8 +98,8 @@ BUGS = (
     ),
     Planted(
         "stays-behind-a-long-one",
-        "core.client.rebalancing:rebalance",
-        first("return []"),
+        "core.scheduling.balancer:_recall",
+        first("return None"),
         "messages queued behind a slow one stay there while another instance is idle",
         {"registered/behind-a-long-one": "latency"},
     ),
@@ -228,8 +228,8 @@ BUGS = (
     ),
     Planted(
         "nobody-next-in-line",
-        "core.client.load_balancer:LoadBalancer.next_in_line",
-        first("return None"),
+        "core.client.load_balancer:LoadBalancer.serve_lines",
+        first("return []"),
         "a job that was waiting for capacity at an instance is not woken when there is some",
         {"pressure/many-jobs": "exactly-once"},
     ),
@@ -250,7 +250,7 @@ BUGS = (
     ),
     Planted(
         "slow-to-read-is-gone",
-        "core.server.forwarder:Forwarder.bounced",
+        "core.server.replies:Replies.bounced",
         never("reason"),
         "a caller that reads slowly is treated as gone, so its messages are dropped and resent",
         {"network/slow-caller": "never redelivered job large"},

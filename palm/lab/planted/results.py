@@ -77,15 +77,17 @@ BUGS = (
     ),
     Planted(
         "early-results-at-the-end",
-        "core.server.forwarder:Forwarder.tell_early",
+        "core.server.replies:Replies.send_early",
         first("return []"),
         "a message's results are delivered only when its function has finished",
         {"calls/stream": "exactly-once"},
     ),
     Planted(
         "sink-meets-anywhere",
-        "core.server.forwarder:Forwarder._to_sink",
-        instead("sink_instance_for", "max(links.values(), key=lambda link: link.heard_at, default=None)"),
+        "core.server.forwarder:Forwarder._windows_of",
+        instead(
+            "sink_instance_for", "max(self._links.of(server).values(), key=lambda link: link.heard_at, default=None)"
+        ),
         "parts of one message go to different instances of a sink, each of which waits for the rest",
         {"flow/zip": "exactly-once"},
     ),
@@ -166,8 +168,8 @@ BUGS = (
     ),
     Planted(
         "no-second-try",
-        "runtime.user_code.retries:Retries.later",
-        without("call_at"),
+        "runtime.user_code.retries:Retries.decide",
+        first("return failure"),
         "a function with `retries` is not retried",
         {"functions/retries": "exactly-once"},
     ),

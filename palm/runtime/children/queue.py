@@ -13,14 +13,14 @@ from itertools import compress
 from typing import TYPE_CHECKING, Any
 
 from palm.core.delivery.lost_messages import is_poison
-from palm.core.message import Status, column
+from palm.core.message import Retry, Status, column
 from palm.ports.child import ChildMessages
 from palm.ports.host import Host, Timer
 from palm.runtime.children.pool import Children
 from palm.runtime.user_code.options import Options
 from palm.runtime.user_code.outcomes import Lost
 from palm.runtime.user_code.retries import Retries
-from palm.runtime.user_code.runner import Invocation, Raised
+from palm.runtime.user_code.runner import Invocation, OwnInvocation, Raised
 
 if TYPE_CHECKING:
     from palm.runtime.user_code.invoke import Invoker
@@ -87,8 +87,17 @@ class ChildQueue:
         """1 <= _size <= MOST: the number of calls that take about `TARGET_BATCH_NS`."""
 
     def take(self, invocation: Invocation) -> None:
-        self._queue.append(MessageGroup(invocation, range(invocation.left)))
-        self.pump()
+        self._queue.append(MessageGroup(invocation, range(invocation.left), invocation.effect.batch.tries))
+        if self.batch is None:
+            self.pump()
+        else:  # a batch can be made of several invocations that arrive together
+            self.host.call_soon(self.pump)
+
+    def give_back(self, invocation: Invocation) -> None:
+        """Report the invocation's messages that no child has had as cancelled."""
+        for group in [group for group in self._queue if group.invocation is invocation and not group.deaths]:
+            self._queue.remove(group)
+            self.invoker.finish_soon(invocation, group.places, [Status.CANCELLED] * len(group.places))
 
     def withdraw(self) -> None:
         """End messages that wait here and need not run any more."""
@@ -141,13 +150,11 @@ class ChildQueue:
     def raised(self, group: MessageGroup, place: int, outcome: Raised) -> None:
         """The function may be run again for that message."""
         invocation, tries = group.invocation, group.tries + 1
-        end = self.retries.later(
-            tries,
-            outcome.failure,
-            invocation.effect.expires,
-            lambda: self._requeue(MessageGroup(invocation, [place], tries, group.deaths)),
-        )
-        if end is not None:
+        end = self.retries.decide(tries, outcome.failure, invocation.effect.expires)
+        if isinstance(end, Retry) and isinstance(invocation, OwnInvocation):  # the scheduler does not know these calls
+            again = MessageGroup(invocation, [place], tries, group.deaths)
+            self.host.call_at(self.host.now() + end.delay, lambda: self._requeue(again))
+        else:
             self.invoker.finish_soon(invocation, [place], [end])
 
     def lost(self, group: MessageGroup, how: str) -> None:

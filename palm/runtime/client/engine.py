@@ -92,6 +92,8 @@ class ClientEngine:
             log=log,
         )
         self.registration.on_return = self._look_again
+        if membership is not None:
+            membership.on_roll_call = self.registration.rewrite
         self._sinks: dict[int, JobSink] = {}
         """By job: its sink."""
         self._early: dict[int, Callable[[Early], None]] = {}
@@ -200,6 +202,7 @@ class ClientEngine:
         session: str = "",
         endless: bool = False,
         early: Callable[[Early], None] | None = None,
+        priority: int = 0,
     ) -> None:
         """Open a job. The sink gets `ready` and `demand` once all servers of the route are there, perhaps before this
         returns. `early` gets results while the function of the last stage goes on; the sink gets them again at the end,
@@ -219,6 +222,7 @@ class ClientEngine:
                 session=session,
                 endless=endless,
                 early=early is not None,
+                priority=priority,
             )
         )
 

@@ -1,8 +1,9 @@
 """Runs functions that have options: again after an error, for a limited time, several beside each other, or in batches.
 
 A queue belongs to one function. What is ready waits there and leaves in units: one message, or as many as the
-function takes at once. Nothing here waits: a pause before the next try, and the end of a function's time, are timers of
-the host. Functions without options never come here; they are run by `palm.runtime.user_code.invoke` alone.
+function takes at once. Nothing here waits: the end of a function's time is a timer of the host, and a retry is
+reported as an outcome. Functions without options never come here; they are run by `palm.runtime.user_code.invoke`
+alone.
 """
 
 from __future__ import annotations
@@ -62,8 +63,18 @@ class FunctionQueue:
         """Results that came after their function's time was over, and were dropped."""
 
     def take(self, invocation: Invocation) -> None:
-        self._queue.extend(RunningMessage(invocation, index) for index in range(invocation.left))
-        self.pump()
+        tries = invocation.effect.batch.tries
+        self._queue.extend(RunningMessage(invocation, index, tries) for index in range(invocation.left))
+        if not self._batched:
+            self.pump()
+        elif not self._goes_on:  # a batch can be made of several invocations that arrive together
+            self._goes_on = True
+            self._host.call_soon(self._go_on)
+
+    def give_back(self, invocation: Invocation) -> None:
+        """Report the invocation's messages that have not begun as cancelled."""
+        invocation.abandoned = range(len(invocation.effect.batch))
+        self.withdraw()
 
     def withdraw(self) -> None:
         """End abandoned messages that have not begun."""
@@ -180,8 +191,7 @@ class FunctionQueue:
             stats.ran += call.ran * len(call.items)
             for item, outcome in zip(call.items, outcomes, strict=True):
                 if isinstance(outcome, Raised):
-                    expires, again = item.invocation.effect.expires, partial(self._requeue, item)
-                    outcome = self.retries.later(item.tries, outcome.failure, expires, again)
+                    outcome = self.retries.decide(item.tries, outcome.failure, item.invocation.effect.expires)
                 if outcome is not None:
                     ends.append((item, outcome))
         self._ended(ends)
@@ -191,10 +201,6 @@ class FunctionQueue:
         """Messages, each with its outcome."""
         for item, outcome in ends:
             self._invoker.finish_soon(item.invocation, (item.index,), (outcome,))
-
-    def _requeue(self, item: RunningMessage) -> None:
-        self._queue.append(item)
-        self.pump()
 
     # -- where user code runs -----------------------------------------------------------------------------------------
 

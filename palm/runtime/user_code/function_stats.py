@@ -68,7 +68,8 @@ class FunctionStats:
         count = len(payloads)
         self.in_flight -= count
         if statuses is not None:
-            count -= statuses.count(Status.CANCELLED)
+            count -= statuses.count(Status.CANCELLED) + statuses.count(Status.BUSY)
+            self.took += took * statuses.count(Status.BUSY)  # these have run, and will be retried
             for status in _FAILURES:
                 if failed := statuses.count(status):
                     self.failed += failed

@@ -15,7 +15,7 @@ from typing import Any
 from palm.core.effect import Invoke
 from palm.core.event import Finished, Yielded
 from palm.core.limits import MAX_PAYLOAD_BYTES
-from palm.core.message import Batch, Failure, Header, JobId, Payload, Peer, Split, Status, TaskKind, column
+from palm.core.message import Batch, Failure, Header, JobId, Payload, Peer, Retry, Split, Status, TaskKind, column
 from palm.core.route import Stage
 from palm.errors import BadRequest
 from palm.observe.log_ring import RING, LogRing
@@ -44,7 +44,7 @@ CHILD_EXIT_TIMEOUT_NS = 10_000_000_000
 """How long child processes may take to end (ns), with their `on_stop`."""
 
 _PLAIN = {bytes}
-_STATUS_OF = {bytes: Status.OK, Failure: Status.FAILED, Split: Status.MANY}
+_STATUS_OF = {bytes: Status.OK, Failure: Status.FAILED, Split: Status.MANY, Retry: Status.BUSY}
 
 
 class Invoker:
@@ -146,6 +146,15 @@ class Invoker:
                 queues[name] = self._queues[name]
         for queue in queues.values():
             queue.withdraw()
+
+    def withdraw(self, job: JobId, ticket: int) -> None:
+        """Report the messages of this ticket that have not begun as cancelled. Those that have begun are unaffected."""
+        for call in [call for call in self._open.get(job, ()) if call.effect.ticket == ticket]:
+            if isinstance(call, _Call):
+                call.abandoned = range(len(call.effect.batch))
+                call.withdraw()
+            elif type(call) is Invocation:
+                self._queues[called(call.effect.batch.header)].give_back(call)
 
     def may_refuse(self, invocation: Invocation) -> bool:
         """Whether another instance can have messages that were taken here and have not begun. Not so in an ordered
@@ -299,7 +308,7 @@ class Invoker:
             self._close(call.effect.batch.header.job, call)
         finished = _told(call.effect, sequences, outcomes)
         stats, now = self.stats_of[called(call.effect.batch.header)], self._host.now()
-        stats.record_ends(finished.payloads, finished.statuses, now - call.began, now)
+        stats.record_ends(finished.payloads, finished.statuses, now - call.began + call.effect.queued, now)
         return finished
 
     def finish_all(self, call: RunningFold, sequences: list[int], payloads: list[Payload], statuses: list[int]) -> None:
@@ -309,7 +318,7 @@ class Invoker:
         took = now - call.began
         stats = self.stats_of[called(header)]
         stats.ran += took * len(sequences)  # a fold does not time its messages separately
-        stats.record_ends(payloads, statuses, took, now)
+        stats.record_ends(payloads, statuses, took + call.effect.queued, now)
         self._post(Finished(call.effect.ticket, sequences, payloads, statuses))  # which are encoded in place
 
 

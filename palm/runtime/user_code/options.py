@@ -6,6 +6,7 @@ The decorator only notes the options on the function. `palm.runtime.user_code.fu
 from __future__ import annotations
 
 import inspect
+import re
 from dataclasses import dataclass
 from typing import Any, Callable, Collection, TypeVar, overload
 
@@ -17,6 +18,9 @@ MAX_RETRIES = 100
 MAX_CONCURRENCY = 4_096
 MAX_BATCH = 4_096
 CODECS = ("bytes", "text", "json", "pickle")
+
+_RATE = re.compile(r"\s*([0-9]{1,9}(?:\.[0-9]{1,9})?)\s*/\s*([a-z]+)\s*")
+_SECONDS_IN = {"s": 1, "sec": 1, "second": 1, "m": 60, "min": 60, "minute": 60, "h": 3_600, "hour": 3_600}
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -37,6 +41,8 @@ class Options:
     """It runs in a child process of the instance."""
     callers: tuple[str, ...] | None = None
     """Who may call it in a secure cluster; None: every member."""
+    rate: float = 0.0
+    """The most calls per second on all instances together; 0 for no limit."""
 
     @property
     def are_plain(self) -> bool:
@@ -70,6 +76,7 @@ def function(
     codec: str = "",
     process: bool = False,
     callers: Collection[str] | None = None,
+    rate: str | None = None,
 ) -> Callable[[F], F]: ...
 
 
@@ -87,39 +94,43 @@ def function(
     codec: str = "",
     process: bool = False,
     callers: Collection[str] | None = None,
+    rate: str | None = None,
 ) -> F | Callable[[F], F]:
-    """Options of a server's function: `@palm.function(retries=3, timeout=2)`. Without options the decorator changes
-    nothing.
+    """Set the options of a server function. Without options, the decorator has no effect.
 
-    `retries`: how often the function runs again at the same instance when it raises one of `retry_on`. The first retry
-    comes after `backoff` seconds, and each further one after twice as long, up to a minute, while the message's
-    deadline allows. The caller gets the last error, with the number of tries; `self.message.tries` counts them.
-    Timeouts are not retried.
+    Args:
+        given: The method, when the decorator is used without parentheses.
+        retries: How many times to run the function again after it raises, within the message's deadline. The
+            caller gets the last error.
+        backoff: Seconds before the first retry. The delay doubles each time, up to a minute.
+        retry_on: The exception type, or tuple of types, to retry. Timeouts are retried only if it names
+            `TimeoutError` itself.
+        timeout: Seconds that one try may take. A coroutine is then cancelled, and a child process is killed. A
+            `def` function cannot be interrupted, so its message fails and its late result is discarded.
+        at_most_once: Never rerun a message that may have run. It fails with `FateUnknown` instead. This applies to
+            every job that has the function on its route.
+        concurrency: How many messages one instance processes at once. By default, `def` functions run one at a
+            time and coroutines have no limit. Above 1, a `def` function runs in threads and must be thread-safe.
+        batch: Pass a list of up to this many payloads. The function returns a list with one item per payload: a
+            result, None, a list of results, or an exception. Raising an exception fails the whole batch.
+        codec: `"bytes"`, `"text"`, `"json"` or `"pickle"`. By default the type hints decide. Unpickling can run
+            arbitrary code, so use it only if you trust every sender.
+        process: Run this `def` function in child processes, for code that holds the GIL or can crash. Each child
+            has its own server object, and `concurrency` is the number of children.
+        callers: The servers and clients that may call the function in a secure cluster. The server itself and
+            operators always may. This has no effect in an open cluster.
+        rate: The limit on calls across all instances, such as `"50/s"`, `"600/min"` or `"1000/h"`. Each instance
+            gets an equal share of it, and spaces its calls evenly.
 
-    `timeout`: how many seconds one try may take. A coroutine is cancelled then. A plain function cannot be stopped: its
-    message fails, its later result is dropped and counted, and the messages behind it wait until it returns.
+    Returns:
+        The method itself, with the options attached.
 
-    `at_most_once`: never run a message again that may have run. If an instance is lost, such a message fails with
-    `FateUnknown`. This holds for every job with such a function on its route.
+    Raises:
+        palm.errors.BadRequest: An option is invalid, or conflicts with another.
 
-    `concurrency`: how many messages of this function run at the same time in one instance. By default, the plain
-    functions of an instance run one at a time, all of them together. A number above 1 says that the function may run in
-    that many threads, and beside other functions. Coroutines have no limit by default.
-
-    `batch`: the function takes a list of the payloads that are ready, at most this many, and returns a list with the
-    result of each: bytes, None, or a list of several. An exception in the list fails its message; an exception that is
-    raised fails all.
-
-    `codec`: "bytes", "text", "json" or "pickle", for payloads and results. By default the type hints decide. Pickle can
-    run code of the sender: use it only where all senders are trusted.
-
-    `process`: the function runs in a child process of the instance. Use it for code that keeps the processor or the GIL
-    for long, as a slow regular expression or a call into C: heartbeats and other functions go on. `concurrency` is then
-    the number of such processes, `timeout` kills one that takes too long, and the death of one affects no other. Each
-    has a server object of its own, whose `on_start` runs there, too. Not for `async def`.
-
-    `callers`: who may call the function in a secure cluster: names of servers whose functions do, or of clients. The
-    server itself and operators always may. In an open cluster the option has no effect.
+    Example:
+        @palm.function(retries=3, retry_on=ConnectionError, timeout=2)
+        def fetch(self, url: str) -> bytes: ...
     """
 
     def decorate(wanted: F) -> F:
@@ -156,6 +167,7 @@ def function(
             codec=codec,
             process=process,
             callers=None if callers is None else tuple(check_name("caller", one) for one in callers),
+            rate=0.0 if rate is None else calls_per_second(name, rate),
         )
         setattr(wanted, _NAME, options)
         return wanted
@@ -171,6 +183,16 @@ def options_of(given: Callable[..., Any]) -> Options:
 def whole(name: str, option: str, value: object, least: int, most: int) -> None:
     if not isinstance(value, int) or isinstance(value, bool) or not least <= value <= most:
         raise BadRequest(f"function {name!r}: {option} is {value!r}; a whole number from {least} to {most} is needed")
+
+
+def calls_per_second(name: str, rate: object) -> float:
+    found = _RATE.fullmatch(rate) if isinstance(rate, str) else None
+    if found is None or found[2] not in _SECONDS_IN or not float(found[1]):
+        raise BadRequest(
+            f'function {name!r}: rate is {rate!r}; it must be a number above 0 and a unit, as in "50/s", "600/min" or '
+            '"1000/h"'
+        )
+    return float(found[1]) / _SECONDS_IN[found[2]]
 
 
 def nanoseconds(name: str, option: str, value: object) -> int:

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-
 from palm.core.backoff import Backoff
-from palm.core.message import Failure
+from palm.core.message import Failure, Retry
 from palm.ports.host import Host
 from palm.runtime.user_code.function_stats import FunctionStats
 from palm.runtime.user_code.options import Options
@@ -26,9 +24,8 @@ class Retries:
         """Number of random pauses drawn so far."""
         self._stats = stats
 
-    def later(self, tries: int, failure: Failure, expires: int | None, run: Callable[[], None]) -> Failure | None:
-        """Have `run` called when it is time for the next try. If there is no further try, return the failure that ends
-        the message."""
+    def decide(self, tries: int, failure: Failure, expires: int | None) -> Retry | Failure:
+        """Return the retry for a message whose function has raised, or the failure that ends it if there is none."""
         options, now = self._options, self._host.now()
         if tries > options.retries:
             return _told(failure, f"{tries} tries")
@@ -37,13 +34,7 @@ class Retries:
         if expires is not None and due >= expires:
             return _told(failure, f"{tries} of {options.retries + 1} tries; its deadline leaves no time for more")
         self._stats.record_retry(failure, now)
-        self._stats.awaiting_retry += 1
-        self._host.call_at(due, lambda: self._retry(run))
-        return None
-
-    def _retry(self, run: Callable[[], None]) -> None:
-        self._stats.awaiting_retry -= 1
-        run()
+        return Retry(tries, max(1_000, due - now))
 
 
 def _told(failure: Failure, tries: str) -> Failure:

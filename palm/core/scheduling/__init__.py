@@ -1,0 +1,1 @@
+"""Decides which message goes where, and when. See docs/internals/scheduling.md."""

@@ -1,0 +1,130 @@
+"""Chooses the instance for each message, and recalls messages that another instance could start sooner.
+
+Clients, the stages of a route and the leaders of parallel servers all use this one policy. They differ only in which
+instances they offer, and in where their waiting messages are.
+"""
+
+from __future__ import annotations
+
+from typing import Callable, Sequence
+
+from palm.core.backoff import Backoff
+from palm.core.message import Header, Peer, Recall
+from palm.core.scheduling.send_window import TARGET_NS, SendWindow
+
+REVIEW_INTERVAL = Backoff(first_ns=TARGET_NS, max_ns=500_000_000)
+"""How often a sender with unfinished messages checks its windows. The interval grows while nothing happens."""
+
+STUCK_NS = 1_000_000_000
+"""Messages are moved away from an instance that has been blocked for this long, even to one that has other work."""
+
+
+class Balancer:
+    """The load balancing state of one sender.
+
+    `windows_of` returns the windows of the instances that can take messages with a header now. The owner calls `review`
+    at `deadline`, and then tries again to send what is waiting: pauses and probe intervals may have ended.
+    """
+
+    def __init__(self, windows_of: Callable[[Header], Sequence[SendWindow]]) -> None:
+        self.deadline: int | None = None
+        self._windows_of = windows_of
+        self._flows: dict[int, Header] = {}
+        """The flows that may have messages out or waiting, each with one of its headers."""
+        self._quiet_reviews = 0
+        self._turns = 0
+
+    def choose(
+        self, header: Header, windows: Sequence[SendWindow], now: int, avoid: Peer | None = None
+    ) -> tuple[SendWindow, int] | None:
+        """Return the window for the next messages and how many it has room for, or None if they must wait.
+
+        That is the instance with the fewest of this sender's messages, and of equal ones the one whose turn was longest
+        ago. `avoid` is the instance on which the messages have failed: they go there only if no other is left. The
+        caller must send at least one message.
+        """
+        self._flows[header.flow] = header
+        if self.deadline is None:
+            self._quiet_reviews, self.deadline = 0, now + TARGET_NS
+        chosen = self._choose(windows, now, avoid)
+        if chosen is None:
+            self.deadline = min([self.deadline, *(one.paused_until for one in windows if one.paused_until > now)])
+        return chosen
+
+    def _choose(self, windows: Sequence[SendWindow], now: int, avoid: Peer | None) -> tuple[SendWindow, int] | None:
+        if len(windows) == 1:
+            room = windows[0].room(now)
+            return (windows[0], room) if room else None
+        ejected = _ejected(windows)
+        if ejected:
+            windows = [window for window in windows if window not in ejected]
+        if avoid is not None:
+            windows = [window for window in windows if window.destination.peer != avoid] or windows
+        elif ejected:
+            finished = sum(window.finished_total for window in windows)
+            for window in ejected:
+                if not window.out and window.room(now) and window.health.start_probe(now, finished):
+                    return window, 1
+        best = min((window for window in windows if window.room(now)), key=_load, default=None)
+        if best is None:
+            return None
+        self._turns += 1
+        best.destination.last_turn = self._turns
+        return best, best.room(now)
+
+    def hurry(self, now: int) -> None:
+        """Review soon: something has changed, so an instance may be idle or a pause may end."""
+        if self._quiet_reviews and self.deadline is not None:
+            self._quiet_reviews = 0
+            self.deadline = min(self.deadline, now + TARGET_NS)
+
+    def review(self, now: int) -> list[tuple[Peer, Recall]]:
+        """Shrink the windows of instances that have slowed down, and return the recalls to send."""
+        if self.deadline is None or now < self.deadline:
+            return []
+        recalls: list[tuple[Peer, Recall]] = []
+        for flow, header in list(self._flows.items()):
+            windows = self._windows_of(header)
+            busy = [window for window in windows if window.out and window.slots]
+            if not busy:
+                del self._flows[flow]
+            ejected = _ejected(windows)
+            healthy = [window for window in windows if window not in ejected]
+            for window in busy:
+                window.shrink(now)
+                if window.is_paced and (recall := _recall(flow, window, healthy, now)) is not None:
+                    recalls.append((window.destination.peer, recall))
+        self._quiet_reviews += 1
+        self.deadline = now + REVIEW_INTERVAL.delay_ns(self._quiet_reviews) if self._flows else None
+        return recalls
+
+
+def _ejected(windows: Sequence[SendWindow]) -> list[SendWindow]:
+    suspects = [window for window in windows if window.health.failures]
+    return [window for window in suspects if window.health.is_outlier(other.health for other in windows)]
+
+
+def _load(window: SendWindow) -> tuple[bool, int, int]:
+    return _is_blocked(window, TARGET_NS), window.destination.out, window.destination.last_turn
+
+
+def _is_blocked(window: SendWindow, for_ns: int) -> bool:
+    """Whether the instance's last heartbeat showed all its slots taken by messages that had run for this long."""
+    destination = window.destination
+    return destination.busy_ns >= for_ns and 0 < window.slots <= destination.others + destination.out
+
+
+def _recall(flow: int, window: SendWindow, healthy: Sequence[SendWindow], now: int) -> Recall | None:
+    if window.destination.is_congested(now):
+        return None
+    if window.out > 2 * window.limit:
+        return Recall(flow, keep=window.limit)
+    if now - window.progress_at < TARGET_NS + window.destination.trip:
+        return None
+    is_stuck = _is_blocked(window, STUCK_NS)
+    for other in healthy:
+        destination = other.destination
+        is_free = other is not window and other.room(now) and not _is_blocked(other, TARGET_NS)
+        if is_free and (destination.out + destination.others < other.slots or (is_stuck and other.out < other.slots)):
+            return Recall(flow, if_blocked=True)
+    return None

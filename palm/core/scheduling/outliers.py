@@ -1,0 +1,81 @@
+"""Outlier detection: an instance that fails messages which other instances can handle gets only occasional probes.
+
+The rule is relative, so input that fails everywhere ejects nobody, and the last instance is never ejected. Each sender
+decides for itself, from the results that it sees.
+"""
+
+from __future__ import annotations
+
+from typing import Iterable
+
+from palm.core.backoff import Backoff
+
+MIN_FAILURES = 5
+"""Consecutive failures before an instance that has worked before can be ejected."""
+
+MAX_CHANCE = 1e-4
+"""An instance is ejected only if its run of failures would be less likely than this at another instance."""
+
+PROBE_INTERVAL = Backoff(first_ns=100_000_000, max_ns=10_000_000_000)
+PROBE_SPACING = 32
+"""Between two probes, other instances must finish up to this many messages, so that probes fail only a small share."""
+
+MAX_PROBE_INTERVAL_NS = 60_000_000_000
+"""An ejected instance is probed at least this often, however slow the others are."""
+
+HISTORY = 64
+"""About this many recent results count. After as many successes in a row, earlier ejections are forgotten."""
+
+
+class Health:
+    """The recent results of one function at one instance."""
+
+    __slots__ = ("failures", "has_succeeded", "_seen", "_failed", "_successes", "_probes", "_last_probe")
+
+    def __init__(self) -> None:
+        self.failures = 0
+        """Failures since the last success."""
+        self.has_succeeded = False
+        self._seen = 0.0
+        self._failed = 0.0
+        self._successes = 0
+        """Successes since the last failure."""
+        self._probes = 0
+        self._last_probe: tuple[int, int] | None = None
+        """The time of the last probe or of the ejection, and how many messages the others had finished by then."""
+
+    def record(self, succeeded: int, failed: int) -> None:
+        if self._seen > HISTORY:
+            self._seen, self._failed = HISTORY / 2, self._failed / self._seen * HISTORY / 2
+        self._seen += succeeded + failed
+        self._failed += failed
+        self._successes = 0 if failed else self._successes + succeeded
+        if succeeded:
+            self.failures, self.has_succeeded, self._last_probe = 0, True, None
+            if self._successes >= HISTORY:
+                self._probes = 0
+        else:
+            self.failures += failed
+
+    @property
+    def is_suspect(self) -> bool:
+        """Whether it has failed often enough to be ejected, if another instance does better."""
+        return self.failures >= (MIN_FAILURES if self.has_succeeded else 1)
+
+    def is_outlier(self, others: Iterable[Health]) -> bool:
+        """Whether it is ejected. An instance that has not answered yet counts as healthy, as it may only be slow."""
+        return self.is_suspect and any(
+            not other.failures and (other._failed / (other._seen or 1)) ** self.failures < MAX_CHANCE
+            for other in others
+        )
+
+    def start_probe(self, now: int, finished: int) -> bool:
+        """Return whether an ejected instance may get one message now. The others have `finished` this many so far."""
+        at, finished_then = self._last_probe = self._last_probe or (now, finished)
+        is_due = now >= at + PROBE_INTERVAL.delay_ns(self._probes + 1)
+        is_spaced = abs(finished - finished_then) >= min(PROBE_SPACING, 1 << min(self._probes, 30))
+        if not (is_due and is_spaced) and now < at + MAX_PROBE_INTERVAL_NS:
+            return False
+        self._probes += 1
+        self._last_probe = now, finished
+        return True

@@ -1,0 +1,208 @@
+"""How many messages of one flow a sender may have at one instance.
+
+The limit is what the instance needs to stay busy, plus what it has recently finished in `TARGET_NS` and one round trip.
+Like BBR (Cardwell et al., 2016), it follows from the measured delivery rate. Senders that share an instance each see
+their share of its rate, so their windows add up to about `TARGET_NS` of work without any coordination.
+"""
+
+from __future__ import annotations
+
+from palm.core.backoff import Backoff
+from palm.core.limits import MAX_IN_FLIGHT
+from palm.core.message import Peer
+from palm.core.scheduling.outliers import Health
+
+TARGET_NS = 100_000_000
+"""How much work may wait at an instance."""
+
+REFUSAL_PAUSE = Backoff(first_ns=50_000_000, max_ns=3_200_000_000)
+"""How long an instance that has refused messages gets no more, unless it finishes one."""
+
+GROWTH_INTERVAL_NS = 500_000_000
+GROWTH_STEP = 16
+"""After a refusal, a window without `slots` grows by at least this much in each `GROWTH_INTERVAL_NS`."""
+
+FIRST_FLIGHT = 32
+"""The most messages that an instance gets before its first result, for `TARGET_NS`. It may fail all of them."""
+
+
+class Destination:
+    """What a sender knows about one instance, across all flows."""
+
+    __slots__ = (
+        "peer",
+        "windows",
+        "out",
+        "last_turn",
+        "trip",
+        "others",
+        "busy_ns",
+        "unconfirmed_since",
+        "is_slow",
+        "_health",
+    )
+
+    def __init__(self, peer: Peer) -> None:
+        self.peer = peer
+        self.windows: dict[int, SendWindow] = {}
+        """By flow."""
+        self.out = 0
+        """The sum of `out` over `windows`."""
+        self.last_turn = 0
+        """Higher than that of every instance that was chosen before this one."""
+        self.trip = 0
+        """The round-trip time (ns); 0 if it is unknown."""
+        self.others = 0
+        """Messages of other senders that it had at its last heartbeat."""
+        self.busy_ns = 0
+        """How long it had been busy without finishing anything at its last heartbeat; 0 once it has finished
+        something."""
+        self.unconfirmed_since: int | None = None
+        """Since when large payloads have been on their way there without confirmation, if any are."""
+        self.is_slow = False
+        """Large payloads have taken seconds to arrive, and no ping has been answered promptly since."""
+        self._health: dict[str, Health] = {}
+
+    def is_congested(self, now: int) -> bool:
+        """Whether large payloads are holding up the link. Windows then say nothing about the instance's queue."""
+        return self.is_slow or (self.unconfirmed_since is not None and now - self.unconfirmed_since >= TARGET_NS)
+
+    def open(self, flow: int, function: str, slots: int, *, is_paced: bool) -> SendWindow:
+        """Create the window for a flow. The arguments are described in `SendWindow`."""
+        health = self._health.setdefault(function, Health())
+        window = self.windows[flow] = SendWindow(self, health, slots, is_paced=is_paced)
+        return window
+
+
+class SendWindow:
+    """The messages of one flow at one instance.
+
+    `slots` is how many the instance needs to stay busy. With 0, as for coroutines that all run at once, the window is
+    limited only by refusals. `is_paced` is false for an instance of a release up to 0.2.0.
+    """
+
+    __slots__ = (
+        "destination",
+        "health",
+        "slots",
+        "is_paced",
+        "is_reported",
+        "out",
+        "limit",
+        "ceiling",
+        "sent_total",
+        "finished_total",
+        "progress_at",
+        "paused_until",
+        "_refusals",
+        "_first_sent_at",
+        "_period_at",
+        "_period_count",
+        "_burst_at",
+        "_burst_count",
+    )
+
+    def __init__(self, destination: Destination, health: Health, slots: int, *, is_paced: bool) -> None:
+        self.destination = destination
+        self.health = health
+        self.slots = slots
+        self.is_paced = is_paced
+        self.is_reported = False
+        """The sender does not see the results, so it counts by the instance's `Done` reports and heartbeats."""
+        self.out = 0
+        """Messages that were sent and have not left the instance. Resent messages may take it above `limit`."""
+        self.limit = slots + 1 if slots else MAX_IN_FLIGHT
+        self.ceiling = MAX_IN_FLIGHT
+        """A further limit that the owner may set."""
+        self.sent_total = 0
+        self.finished_total = 0
+        self.progress_at = 0
+        """When a message last finished, or the window last stopped being empty."""
+        self.paused_until = 0
+        self._refusals = 0
+        self._first_sent_at: int | None = None
+        self._period_at = 0
+        """The start of the current measuring period. It moves forward by the time that the window is empty."""
+        self._period_count = 0
+        self._burst_at = 0
+        """When the window last stopped being empty."""
+        self._burst_count = 0
+
+    def room(self, now: int) -> int:
+        """Return how many more messages may be sent. It is 0 while that is a small part, to keep frames large."""
+        if now < self.paused_until:
+            return 0
+        limit = self.limit
+        if not self.slots and limit < MAX_IN_FLIGHT:
+            limit = self._recover(now)
+        limit = min(limit, self.ceiling)
+        if limit > FIRST_FLIGHT and self._is_untried(now):
+            limit = FIRST_FLIGHT
+        free = limit - self.out
+        return max(0, free) if free >= ((limit - self.slots) // 4 if self.slots else limit // 16) else 0
+
+    def _is_untried(self, now: int) -> bool:
+        if self.health.has_succeeded or not self.is_paced:
+            return False
+        return self._first_sent_at is None or now < self._first_sent_at + TARGET_NS
+
+    def sent(self, count: int, now: int) -> None:
+        if not self.out:
+            self._period_at += now - self.progress_at
+            self.progress_at = self._burst_at = now
+            self._burst_count = 0
+            if self._first_sent_at is None:
+                self._first_sent_at = now
+        self.sent_total += count
+        self.add(count)
+
+    def add(self, count: int) -> None:
+        """Change `out`: by a negative number for messages that have left the instance in any way."""
+        count = max(count, -self.out)
+        self.out += count
+        self.destination.out += count
+
+    def finished(self, succeeded: int, failed: int, now: int) -> None:
+        """Record that the function has run for some messages, after `add` has removed them.
+
+        Failures do not enlarge the window: an instance that fails at once must not attract work.
+        """
+        self.health.record(succeeded, failed)
+        self.finished_total += succeeded + failed
+        self.progress_at = now
+        self.paused_until = self._refusals = self.destination.busy_ns = 0
+        count = succeeded if self.health.is_suspect else succeeded + failed
+        self._period_count += count
+        if not self.slots:
+            return
+        if now - self._period_at >= TARGET_NS + self.destination.trip:
+            self.shrink(now)
+            self._period_at, self._period_count = now, 0
+        extra = self._period_count
+        self._burst_count += count
+        if not self.out and now - self._burst_at < self.destination.trip + TARGET_NS // 4:
+            extra = max(extra, 4 * self._burst_count)  # all of it took less than a quarter of the target
+        if self.slots + extra > self.limit:
+            self.limit = min(self.slots + extra, MAX_IN_FLIGHT)
+
+    def shrink(self, now: int) -> None:
+        """Set the limit by the rate in the current period, if that has lasted long enough."""
+        horizon, elapsed = TARGET_NS + self.destination.trip, now - self._period_at
+        if self.slots and elapsed >= horizon:
+            self.limit = min(self.slots + max(1, round(self._period_count * horizon / elapsed)), MAX_IN_FLIGHT)
+
+    def refused(self, now: int) -> None:
+        """Record that the instance has returned messages, after `add` has removed them."""
+        if now >= self.paused_until:  # one overload causes many refusals
+            self._refusals += 1
+            self.paused_until = now + REFUSAL_PAUSE.delay_ns(self._refusals)
+        self.limit = self.slots + 1 if self.slots else max(1, min(self.limit, self.out))
+        self._period_at, self._period_count = now if self.out else self.progress_at, 0
+
+    def _recover(self, now: int) -> int:
+        """Let a window without `slots` grow by a sixteenth for each full window of results."""
+        is_due = now >= self._period_at + GROWTH_INTERVAL_NS
+        if is_due or self._period_count >= self.limit:
+            self.limit = min(MAX_IN_FLIGHT, self.limit + max(GROWTH_STEP if is_due else 1, self.limit // 16))
+            self._period_at, self._period_count = now, 0
+        return self.limit

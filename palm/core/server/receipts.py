@@ -1,0 +1,89 @@
+"""Tells senders when their messages have left this instance, so that they can send more.
+
+A report is withheld while the results of that flow pile up in front of the next stage. That is how backpressure
+travels up a route. It cannot deadlock, even if the route visits a server twice, because a flow only ever waits for the
+flows of later stages.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Callable
+
+from palm.core.effect import Effect, SendControl
+from palm.core.message import Done, Header, Peer
+
+REPORT_INTERVAL_NS = 10_000_000
+"""Reports are combined for at most this long, unless their size is growing, as it is while a window opens."""
+
+
+@dataclass(slots=True, eq=False)
+class Receipt:
+    """The messages of one flow from one sender."""
+
+    sender: Peer
+    header: Header
+    unreported: int = 0
+    """Messages that have arrived and were in no report yet."""
+    held: int = 0
+    """Those of them that are waiting or running here."""
+    succeeded: int = 0
+    failed: int = 0
+    last_report: int = 0
+    """How many messages the last report had."""
+    report_at: int = 0
+    """When the next report is sent whatever its size."""
+
+
+class Receipts:
+    """The receipts of one instance. `is_backed_up` says whether results of a header's flow are piling up."""
+
+    def __init__(self, is_backed_up: Callable[[Header], bool]) -> None:
+        self.deadline: int | None = None
+        self._is_backed_up = is_backed_up
+        self._of: dict[Peer, dict[int, Receipt]] = {}
+        self._owed: dict[Receipt, None] = {}
+        """Receipts with messages that have left and were not reported yet."""
+
+    def arrived(self, sender: Peer, header: Header, count: int) -> Receipt:
+        """Count new messages. Unless the caller adds them to `held`, they count as having left."""
+        flows = self._of.setdefault(sender, {})
+        receipt = flows.get(header.flow)
+        if receipt is None:
+            receipt = flows[header.flow] = Receipt(sender, header)
+        receipt.unreported += count
+        self._owed[receipt] = None
+        return receipt
+
+    def left(self, receipt: Receipt, count: int) -> None:
+        receipt.held -= count
+        self._owed[receipt] = None
+
+    def held_for(self, sender: Peer) -> tuple[tuple[int, int], ...]:
+        """Return the value for `Pong.held`, and forget the sender's flows that have nothing here."""
+        flows = {flow: receipt for flow, receipt in self._of.pop(sender, {}).items() if receipt.unreported}
+        if flows:
+            self._of[sender] = flows
+        return tuple((flow, receipt.unreported) for flow, receipt in flows.items())
+
+    def forget(self, sender: Peer) -> None:
+        self._of.pop(sender, None)
+
+    def report(self, now: int) -> list[Effect]:
+        """Return the reports that are due, and set `deadline` for the next."""
+        self.deadline = None
+        effects: list[Effect] = []
+        for receipt in list(self._owed):
+            count = receipt.unreported - receipt.held
+            if count and self._is_backed_up(receipt.header):
+                continue
+            if 0 < count <= receipt.last_report and now < receipt.report_at:
+                self.deadline = min(receipt.report_at, self.deadline or receipt.report_at)
+                continue
+            del self._owed[receipt]
+            if count:
+                done = Done(receipt.header.flow, count, receipt.succeeded, receipt.failed)
+                effects.append(SendControl(receipt.sender, done))
+                receipt.unreported, receipt.succeeded, receipt.failed = receipt.held, 0, 0
+                receipt.last_report, receipt.report_at = count, now + REPORT_INTERVAL_NS
+        return effects

@@ -1,0 +1,104 @@
+"""Sends results to their client, and holds them while it is disconnected or not reading.
+
+Each result is also in the dedup table of its stage. So if there is no room for one, it is dropped and the client asks
+again.
+"""
+
+from __future__ import annotations
+
+from palm.core.effect import Effect, Send, SendControl
+from palm.core.event import Bounced, Yielded
+from palm.core.limits import QUEUED_BYTES, STANDING_BYTES
+from palm.core.message import Batch, JobId, Peer
+from palm.core.peers.callers import Callers
+
+ENOUGH_BYTES = STANDING_BYTES // 2
+"""No more of a client's messages run while this much is held for it. At least twice as much is already in transit."""
+
+
+class Replies:
+    """Holds at most `most` results, and at most `QUEUED_BYTES` for each client."""
+
+    def __init__(self, callers: Callers, most: int) -> None:
+        self.count = 0
+        """Results that are being held."""
+        self._callers = callers
+        self._most = most
+        self._held: dict[Peer, list[Batch]] = {}
+        self._bytes: dict[Peer, int] = {}
+        self._full: set[Peer] = set()
+        """Connected clients that are not reading. Each gets more once it is heard from again."""
+
+    def send(self, batch: Batch, now: int) -> list[Effect]:
+        client = batch.header.job.client
+        if self._is_reading(client):
+            return [Send(client, batch)]
+        self._hold(client, batch, now)
+        return []
+
+    def send_early(self, event: Yielded) -> list[Effect]:
+        """Send the results of a function that is still running. They are never held: the final answer has them too."""
+        return [SendControl(event.client, event.results)] if self._is_reading(event.client) else []
+
+    def _is_reading(self, client: Peer) -> bool:
+        return client in self._callers and client not in self._full
+
+    def _hold(self, client: Peer, batch: Batch, now: int) -> None:
+        self._callers.known_by_jobs(client, now)
+        held_bytes = self._bytes.get(client, 0) + _bytes_of(batch)
+        if self.count + len(batch) <= self._most and held_bytes <= QUEUED_BYTES:
+            self._held.setdefault(client, []).append(batch)
+            self._bytes[client] = held_bytes
+            self.count += len(batch)
+
+    def bounced(self, event: Bounced, now: int) -> None:
+        """Hold results that did not leave this process until their client reconnects or reads."""
+        if event.reason == "full" and event.peer in self._callers:
+            self._full.add(event.peer)
+        else:
+            self._callers.lost(event.peer, now)
+        self._hold(event.peer, event.batch, now)
+
+    def resume(self, client: Peer, now: int) -> list[Effect]:
+        """Send what was held for a client that has connected."""
+        return [effect for batch in self.drop(client) for effect in self.send(batch, now)]
+
+    def on_ping(self, client: Peer, now: int) -> list[Effect]:
+        """Try again with a client that was not reading."""
+        return self.resume(client, now) if client in self._full else []
+
+    def tick(self, now: int) -> None:
+        for client in [client for client in self._full if self._callers.is_quiet(client, now)]:
+            self._callers.lost(client, now)
+
+    def has_enough(self, client: Peer) -> bool:
+        """Whether so much is held for the client that no more of its messages should run."""
+        return self._bytes.get(client, 0) > ENOUGH_BYTES
+
+    def may_exit(self, now: int) -> bool:
+        """Whether all that is held is for clients that have gone away, and can be computed again."""
+        return all(
+            self._callers.is_away(client, now) and not batch.header.at_most_once
+            for client, batches in self._held.items()
+            for batch in batches
+        )
+
+    def drop(self, client: Peer) -> list[Batch]:
+        """Remove and return what is held for the client."""
+        self._full.discard(client)
+        self._bytes.pop(client, None)
+        batches = self._held.pop(client, [])
+        self.count -= sum(map(len, batches))
+        return batches
+
+    def forget(self, job: JobId) -> None:
+        batches = self._held.get(job.client)
+        if batches:
+            kept = self._held[job.client] = [batch for batch in batches if batch.header.job != job]
+            self.count -= sum(map(len, batches)) - sum(map(len, kept))
+            self._bytes[job.client] = sum(map(_bytes_of, kept))
+
+
+def _bytes_of(batch: Batch) -> int:
+    """Return the memory that holding adds: none for results that the dedup table keeps in any case."""
+    return 0 if batch.header.at_most_once or batch.header.parts else sum(map(len, batch.payloads))

@@ -1,0 +1,60 @@
+"""Rejects a call on arrival if the calls ahead of it will take longer than its deadline allows.
+
+A client does the same for the calls that wait in it. This is for the other kind of overload, in which many clients
+each have a few calls here.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import Mapping
+
+from palm.core.message import Header, Peer
+from palm.core.scheduling.throughput import Throughput, calls_ahead
+
+
+@dataclass(slots=True)
+class _Calls:
+    """The calls of one flow that are waiting or running."""
+
+    total: int = 0
+    by_client: dict[Peer, int] = field(default_factory=dict)
+    throughput: Throughput | None = None
+    """Set while some of them are waiting."""
+
+
+class Shedder:
+    """Counts an instance's calls. `slots` says how many messages of each function it runs at once; 0 is no limit."""
+
+    def __init__(self, slots: Mapping[str, int]) -> None:
+        self.workers = 1
+        """For the leader of a parallel server: how many instances run its messages."""
+        self._slots = slots
+        self._flows: dict[int, _Calls] = {}
+
+    def excessive_wait(self, header: Header, remaining: int, now: int) -> int | None:
+        """Return how long a new call would take (ns) if that is more than `remaining`, or else None."""
+        calls = self._flows.get(header.flow)
+        if calls is None or calls.throughput is None:
+            return None
+        ahead = calls_ahead(calls.by_client, calls.total, header.job.client) + 1
+        return calls.throughput.excessive_wait(ahead, remaining, now, is_new=True)
+
+    def count(self, header: Header, change: int, now: int, ran: int = 0) -> None:
+        """Record that calls have arrived or, with a negative `change`, ended. The function has run for `ran` of
+        them."""
+        slots = self._slots.get(header.target.function, 0) * self.workers
+        if not slots:
+            return
+        calls = self._flows.get(header.flow) or self._flows.setdefault(header.flow, _Calls())
+        calls.total += change
+        if own := calls.by_client.pop(header.job.client, 0) + change:
+            calls.by_client[header.job.client] = own
+        if not calls.total:
+            del self._flows[header.flow]
+        elif calls.total <= slots:
+            calls.throughput = None
+        elif calls.throughput is None:
+            calls.throughput = Throughput(now)
+        else:
+            calls.throughput.record(ran, now)

@@ -1,0 +1,179 @@
+"""A lane is the queue in front of one set of threads, coroutines or child processes of an instance.
+
+It passes on only `QUANTUM_NS` of work at a time, because what user code has been given runs in arrival order. That is
+one message of a slow function, or thousands of a fast one. `palm.runtime.scheduler` drives the lanes.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from dataclasses import dataclass, field
+from math import ceil, inf
+from statistics import median_low
+from typing import Sequence
+
+from palm.core.effect import Invoke
+from palm.core.scheduling.fair_queue import FairQueue
+from palm.core.scheduling.send_window import TARGET_NS
+from palm.runtime.user_code.capacity import Capacity
+
+QUANTUM_NS = 10_000_000
+"""How much work each slot is given at a time, unless one message takes longer."""
+
+MIN_SAMPLES = 3
+MAX_MARGIN_NS = 50_000_000
+"""A message is dropped under load unless its deadline leaves half its usual time again, or this much, to spare."""
+
+_UNLIMITED = 1 << 30
+
+
+class Cost:
+    """The recent time that one job's messages have taken at one stage."""
+
+    __slots__ = ("each", "_time", "_count", "_seen")
+
+    def __init__(self) -> None:
+        self.each = float(QUANTUM_NS)
+        """The estimate for the next messages (ns), at most `QUANTUM_NS`."""
+        self._time = 0.0
+        self._count = 0.0
+        self._seen = 0
+
+    def record(self, count: int, took: int, slots: int) -> None:
+        """Record that `count` messages have used `took` ns of slot time. A slowdown takes effect at once."""
+        is_slowdown = took > QUANTUM_NS and took > 4 * count * self.each and self.each < QUANTUM_NS
+        kept = 0.0 if is_slowdown else min(1.0, 4 * slots / (self._count or 1))
+        self._time, self._count = self._time * kept + took, self._count * kept + count
+        self._seen += count
+        # Trust grows with the evidence: at most four times as many messages as have finished are passed on at once.
+        self.each = min(QUANTUM_NS, max(self._time / self._count, QUANTUM_NS * slots / (4 * self._seen), 100))
+
+
+@dataclass(slots=True, eq=False)
+class Admission:
+    """The unfinished messages of one `Invoke` of the node."""
+
+    invoke: Invoke
+    function: str
+    lane: Lane
+    cost: Cost
+    arrived_at: int
+    left: int
+    waiting: list[Slice] = field(default_factory=list)
+    """Its slices in the lane's queue. Some may be empty by now."""
+    started: int = 0
+    """Messages that user code has been given."""
+    work: float = 0.0
+    """Its share of `Lane.work`."""
+    started_at: int = 0
+    """When user code was last given some."""
+    charged_until: int = 0
+    is_preempted: bool = False
+    """User code was asked to give back what it had not begun."""
+    is_withdrawn: bool = False
+    """What user code gives back goes to the sender, and not into the queue again."""
+    abandoned: set[int] = field(default_factory=set)
+    """The messages that the node has abandoned."""
+
+
+@dataclass(slots=True, eq=False)
+class Slice:
+    """Some messages of an admission, as indices into its batch. The function has raised `tries` times for them."""
+
+    admission: Admission
+    indices: Sequence[int]
+    tries: int
+
+
+class Lane:
+    """The queue for one function, or for all plain functions together."""
+
+    def __init__(self, capacity: Capacity) -> None:
+        self.capacity = capacity
+        self.queue: FairQueue[Slice] = FairQueue()
+        self.waiting = 0
+        """Messages in `queue`."""
+        self.running: dict[Admission, None] = {}
+        """The admissions that user code has messages of."""
+        self.work = 0.0
+        """The estimated time for those messages (ns), counting at most `QUANTUM_NS` for each call."""
+        self.progress_at = 0
+        """When a message last finished, or the lane last stopped being idle."""
+        self.interval = 1e9 / capacity.rate if capacity.rate else 0.0
+        """The time between calls that this instance's share of the rate limit allows (ns)."""
+        self.next_call_at = -inf
+        self._durations: dict[tuple[str, int], deque[int]] = {}
+        """By function and urgency: how long the last messages took once user code had them."""
+
+    def room(self, cost: Cost, now: int) -> int:
+        """Return how many messages with this cost user code may be given now."""
+        calls, batch = self.capacity.calls, self.capacity.batch
+        free = QUANTUM_NS * calls - self.work
+        if batch:
+            room = int(free + 1 >= QUANTUM_NS)
+        else:
+            room = ceil((free - 1) / cost.each) if calls else _UNLIMITED
+        if self.interval:
+            # Calls that are late make up for at most one quantum, so that a pause is not followed by a burst.
+            self.next_call_at = max(self.next_call_at, now - QUANTUM_NS)
+            room = min(room, int((now - self.next_call_at) // self.interval) + 1)
+        if self.capacity.folds and room > 0 and not self.interval:
+            return _UNLIMITED  # splitting would only make more partial results
+        return max(0, room) * (batch or 1)
+
+    def start(self, admission: Admission, count: int, calls: float, now: int) -> float:
+        """Record that user code is given `count` messages, which make up `calls` calls. Returns their estimated
+        time."""
+        if not self.running:
+            self.progress_at = now
+        if not admission.started:
+            admission.charged_until = now
+        work = calls * (QUANTUM_NS if self.capacity.batch else admission.cost.each)
+        self.running[admission] = None
+        self.work += work
+        self.next_call_at += calls * self.interval
+        admission.work += work
+        admission.started += count
+        admission.started_at = now
+        return work
+
+    def finish(self, admission: Admission, count: int, ran: int, now: int) -> bool:
+        """Record that user code has reported `count` messages, and has run the function for `ran` of them.
+
+        Returns True if they were so much slower than expected that it should give back the rest.
+        """
+        calls, started = self.capacity.calls, admission.started
+        work = admission.work * count / started
+        admission.work -= work
+        admission.started -= count
+        if not admission.started:
+            del self.running[admission]
+        self.work = self.work - work if self.running else 0.0
+        if not ran:
+            return False
+        since = max(admission.charged_until, self.progress_at) if calls == 1 else admission.charged_until
+        took = (now - since) * min(calls or 1, started)
+        admission.charged_until = self.progress_at = now
+        admission.cost.record(ran, took, calls or 1)
+        header = admission.invoke.batch.header
+        if self.waiting:
+            self.queue.charge(header, max(0.0, took - work))
+            if admission.invoke.expires is not None:
+                durations = self._durations.setdefault((admission.function, header.urgency), deque(maxlen=5))
+                durations.append(now - admission.started_at)
+        if not calls or self.capacity.batch or took < ran * QUANTUM_NS // 10:
+            return False
+        surplus = sum(one.started for one in self.running) - calls
+        return surplus > 0 and surplus * took > 4 * QUANTUM_NS * calls * ran
+
+    def is_blocked(self, now: int) -> bool:
+        """Whether what waits here has been waiting behind long messages."""
+        return bool(self.running) and now - self.progress_at >= TARGET_NS
+
+    def time_needed(self, admission: Admission) -> int:
+        """Return how much time a message should have left to be worth starting while others wait; 0 if unknown."""
+        durations = self._durations.get((admission.function, admission.invoke.batch.header.urgency), ())
+        if len(durations) < MIN_SAMPLES:
+            return 0
+        usual = median_low(durations)
+        return usual + min(usual // 2, MAX_MARGIN_NS)

@@ -1,0 +1,326 @@
+"""Decides the order in which an instance runs its messages. It sits between the node and the `Invoker`.
+
+The node hands over messages as they arrive. They wait here, in fair queues, until user code has room for them. So a
+call can go ahead of a batch job, and messages can still be returned to their sender. Rate limits apply here too. See
+docs/internals/scheduling.md.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from functools import partial
+from math import ceil
+from typing import Callable, Mapping, Sequence
+
+from palm.core.effect import Abandon, Invoke, Withdraw
+from palm.core.event import Event, Finished, InstanceDown, InstanceUp, Yielded
+from palm.core.message import Instance, JobId, Payload, Peer, Retry, Status, TaskKind, column, picked
+from palm.core.overload import overloaded
+from palm.ports.host import Host
+from palm.runtime.lane import Admission, Cost, Lane, Slice
+from palm.runtime.user_code.capacity import Capacity
+from palm.runtime.user_code.functions import called
+from palm.runtime.user_code.invoke import Invoker
+
+MAX_RATE_WAIT_NS = 1_000_000_000
+"""A coroutine function has no slots to limit its senders, so with a rate limit it returns what would wait longer."""
+
+_NOT_RUN = (Status.CANCELLED, Status.EXPIRED)
+
+
+class Scheduler:
+    """The queues of one instance.
+
+    `capacities` has every function and hook. `post` gets the events for the node. With `in_order`, the messages of a
+    job are never reordered. Set `invoker` before the first message, and have it report to `on_reported`.
+    """
+
+    invoker: Invoker
+
+    def __init__(
+        self, host: Host, server: str, capacities: Mapping[str, Capacity], post: Callable[..., None], *, in_order: bool
+    ) -> None:
+        self._host = host
+        self._server = server
+        self._post = post
+        self._in_order = in_order
+        plain = Lane(Capacity(calls=1, batch=0, rate=0, is_plain=True))
+        self._lanes = {name: plain if one.is_plain else Lane(one) for name, one in capacities.items()}
+        self._admissions: dict[int, Admission] = {}
+        """By ticket."""
+        self._of_job: dict[JobId, dict[Admission, None]] = {}
+        self._costs: dict[JobId, dict[tuple[int, int], Cost]] = {}
+        """By job, then by stage and task."""
+        self._pumping: set[Lane] = set()
+        self._sleeping: set[Lane] = set()
+        """Lanes that have a timer for their rate limit."""
+        self._siblings: dict[Peer, Instance] = {}
+
+    # -- from the node ------------------------------------------------------------------------------------------------
+
+    def submit(self, invoke: Invoke) -> None:
+        header, count = invoke.batch.header, len(invoke.batch)
+        function = called(header)
+        lane = self._lanes.get(function)
+        if lane is None:  # built-in functions never wait
+            self.invoker.invoke(invoke)
+            return
+        costs = self._costs.get(header.job) or self._costs.setdefault(header.job, {})
+        cost = costs.get((header.stage, header.task)) or costs.setdefault((header.stage, header.task), Cost())
+        now = self._host.now()
+        admission = self._admissions[invoke.ticket] = Admission(invoke, function, lane, cost, now, count)
+        self._of_job.setdefault(header.job, {})[admission] = None
+        if not lane.waiting and not lane.capacity.batch and lane.room(cost, now) >= count:
+            lane.start(admission, count, count, now)
+            self.invoker.invoke(invoke)
+            return
+        self._enqueue(Slice(admission, range(count), invoke.batch.tries))
+        self._pump(lane)
+        if lane.interval and not lane.capacity.calls and invoke.returnable:
+            excess = lane.waiting - ceil(MAX_RATE_WAIT_NS / lane.interval)
+            if excess > 0:
+                self._withdraw_waiting(admission, excess)
+
+    def abandon(self, effect: Abandon) -> None:
+        for admission in list(self._of_job.get(effect.job, ())):
+            items = admission.invoke.batch.sequences
+            gone = {item for item in items if effect.sequences is None or int(item) in effect.sequences}
+            admission.abandoned |= gone
+            for one in admission.waiting if gone else ():
+                indices = [index for index in one.indices if items[index] in gone]
+                if indices:
+                    self._drop(
+                        one, indices, [index for index in one.indices if items[index] not in gone], Status.CANCELLED
+                    )
+        if effect.is_over and effect.sequences is None:
+            self._costs.pop(effect.job, None)
+        self.invoker.abandon(effect.job, effect.sequences, is_over=effect.is_over)
+
+    def withdraw(self, effect: Withdraw) -> None:
+        admission = self._admissions.get(effect.ticket)
+        if admission is None or (effect.if_blocked and not admission.lane.is_blocked(self._host.now())):
+            return
+        self._withdraw_waiting(admission, admission.left - effect.keep)
+        if admission.started and not effect.keep and admission.lane.capacity.calls:
+            admission.is_withdrawn = True
+            self._preempt(admission)
+
+    def _withdraw_waiting(self, admission: Admission, count: int) -> None:
+        """Return up to `count` of the admission's newest waiting messages."""
+        for one in admission.waiting[::-1]:
+            if count > 0 and one.indices:
+                indices = one.indices[-count:]
+                self._drop(one, indices, one.indices[:-count], Status.BUSY)
+                count -= len(indices)
+
+    def on_registry_event(self, event: Event) -> None:
+        """Divide the rate limits among the instances of this server that run functions."""
+        if isinstance(event, InstanceUp) and event.instance.server == self._server:
+            self._siblings[event.instance.peer] = event.instance
+        elif isinstance(event, InstanceDown) and event.server == self._server:
+            self._siblings.pop(event.peer, None)
+        else:
+            return
+        workers = [one for one in self._siblings.values() if not one.draining and one.role != "leader"]
+        for name, lane in self._lanes.items():
+            if lane.capacity.rate:
+                instances = sum(name in one.functions for one in workers) or len(workers) or 1
+                lane.interval = 1e9 * instances / lane.capacity.rate
+
+    @property
+    def has_rate_limits(self) -> bool:
+        return any(lane.capacity.rate for lane in self._lanes.values())
+
+    # -- to user code -------------------------------------------------------------------------------------------------
+
+    def _enqueue(self, one: Slice, *, first: bool = False) -> None:
+        admission = one.admission
+        line = admission.lane.queue.line(admission.invoke.batch.header)
+        if first:
+            # Ahead of what arrived later, but behind older messages that came back too.
+            older = (
+                other.admission.arrived_at <= admission.arrived_at and other.admission is not admission
+                for other in line
+            )
+            line.insert(next((index for index, is_older in enumerate(older) if not is_older), len(line)), one)
+        else:
+            line.append(one)
+        admission.waiting.append(one)
+        self._count_waiting(admission, len(one.indices))
+
+    def _count_waiting(self, admission: Admission, change: int) -> None:
+        admission.lane.waiting += change
+        self.invoker.stats_of[admission.function].in_flight += change
+
+    def _pump(self, lane: Lane) -> None:
+        """Give user code as many waiting messages as it has room for."""
+        if lane in self._pumping:  # a fast function can finish before `invoke` returns
+            return
+        self._pumping.add(lane)
+        try:
+            while (first := self._first(lane)) is not None:
+                now = self._host.now()
+                room = lane.room(first.admission.cost, now)
+                if not room:
+                    self._sleep(lane, now)
+                    break
+                self._start(lane, room, now)
+        finally:
+            self._pumping.discard(lane)
+
+    def _first(self, lane: Lane) -> Slice | None:
+        """Return the slice whose turn it is, after dropping those that can no longer meet their deadline."""
+        while (line := lane.queue.first()) is not None:
+            one = line[0]
+            if one.indices and one.admission.invoke.expires is not None:
+                self._drop_if_late(one, one.admission.invoke.expires - self._host.now())
+            if one.indices:
+                return one
+            line.popleft()
+        return None
+
+    def _drop_if_late(self, one: Slice, remaining: int) -> None:
+        admission = one.admission
+        lane, needed = admission.lane, admission.lane.time_needed(admission)
+        others_wait = lane.waiting > len(one.indices)
+        if remaining <= 0:
+            self._drop(one, one.indices, (), Status.EXPIRED)
+        elif (
+            remaining < needed and others_wait and not one.tries and admission.invoke.batch.header.task == TaskKind.RUN
+        ):
+            # Otherwise an overloaded server would spend all its time on messages that expire while they run.
+            wait = self._host.now() - admission.arrived_at + needed
+            self._drop(one, one.indices, (), Status.EXPIRED, overloaded(self._server, wait))
+
+    def _start(self, lane: Lane, room: int, now: int) -> None:
+        """Give user code the next messages: up to `room` of one job, or one batch from as many jobs as it takes."""
+        batch = lane.capacity.batch
+        taken: list[tuple[Slice, Sequence[int]]] = []
+        while room and (one := self._first(lane)) is not None:
+            # Several slots can be free at once, and other jobs may be waiting for them too.
+            most = room if batch or lane.waiting == len(one.indices) else ceil(room / max(1, lane.capacity.calls))
+            indices, one.indices = one.indices[:most], one.indices[most:]
+            taken.append((one, indices))
+            self._count_waiting(one.admission, -len(indices))
+            lane.queue.served(one.admission.invoke.batch.header, len(indices) * one.admission.cost.each)
+            room = room - len(indices) if batch else 0
+        total = sum(len(indices) for _, indices in taken)
+        for one, indices in taken:
+            lane.start(one.admission, len(indices), len(indices) / total if batch else len(indices), now)
+        for one, indices in taken:
+            admission, invoke = one.admission, one.admission.invoke
+            part = picked(invoke.batch, indices)
+            if part.tries != one.tries:
+                part = replace(part, tries=one.tries)
+            self.invoker.invoke(Invoke(invoke.ticket, part, invoke.expires, queued=now - admission.arrived_at))
+
+    def _sleep(self, lane: Lane, now: int) -> None:
+        if lane.next_call_at > now and lane not in self._sleeping:
+            self._sleeping.add(lane)
+            self._host.call_at(ceil(lane.next_call_at), partial(self._wake, lane))
+
+    def _wake(self, lane: Lane) -> None:
+        self._sleeping.discard(lane)
+        self._pump(lane)
+
+    def _preempt(self, admission: Admission) -> None:
+        admission.is_preempted = True
+        self.invoker.withdraw(admission.invoke.batch.header.job, admission.invoke.ticket)
+
+    # -- back to the node ---------------------------------------------------------------------------------------------
+
+    def on_reported(self, *events: Finished | Yielded) -> None:
+        """Pass on what the invoker reports, except for messages that are to run here later."""
+        lanes: dict[Lane, None] = {}
+        passed: list[Finished | Yielded] = []
+        for event in events:
+            admission = self._admissions.get(event.ticket) if isinstance(event, Finished) else None
+            if admission is None or not isinstance(event, Finished):
+                passed.append(event)
+                continue
+            lanes[admission.lane] = None
+            event = self._finished(admission, event)
+            if event.sequences:
+                passed.append(event)
+        if passed:
+            self._post(*passed)
+        for lane in lanes:
+            self._pump(lane)
+
+    def _finished(self, admission: Admission, event: Finished) -> Finished:
+        lane, count, statuses = admission.lane, len(event.sequences), event.statuses
+        ran = count if statuses is None else count - sum(map(statuses.count, _NOT_RUN))
+        if lane.finish(admission, count, ran, self._host.now()) and not self._in_order:
+            for one in list(lane.running):
+                self._preempt(one)
+        if statuses is not None and (Status.BUSY in statuses or (admission.is_preempted and ran < count)):
+            event = self._keep_for_later(admission, event, statuses)
+        self._ended(admission, len(event.sequences))
+        return event
+
+    def _keep_for_later(self, admission: Admission, event: Finished, statuses: list[int]) -> Finished:
+        """Queue the preempted messages and the local retries among these outcomes, and return the others."""
+        invoke = admission.invoke
+        index_of = {item: index for index, item in enumerate(invoke.batch.sequences)}
+        preempted: list[int] = []
+        kept: list[int] = []
+        for place, (item, payload) in enumerate(zip(event.sequences, event.payloads, strict=True)):
+            if isinstance(payload, Retry) and item in admission.abandoned:
+                event.payloads[place], statuses[place] = b"", Status.CANCELLED
+            elif isinstance(payload, Retry) and not invoke.returnable:
+                self._retry_later(Slice(admission, [index_of[item]], payload.tries), payload.delay)
+                continue
+            elif statuses[place] == Status.CANCELLED and admission.is_preempted and item not in admission.abandoned:
+                if not admission.is_withdrawn:
+                    preempted.append(index_of[item])
+                    continue
+                statuses[place] = Status.BUSY
+            kept.append(place)
+        if preempted:
+            self._enqueue(Slice(admission, preempted, invoke.batch.tries), first=True)
+        return Finished(
+            event.ticket, column(event.sequences, kept), column(event.payloads, kept), column(statuses, kept)
+        )
+
+    def _retry_later(self, one: Slice, delay: int) -> None:
+        admission = one.admission
+        stats = self.invoker.stats_of[admission.function]
+        stats.awaiting_retry += 1
+        stats.in_flight += 1
+
+        def retry() -> None:
+            stats.awaiting_retry -= 1
+            stats.in_flight -= 1
+            self._enqueue(one, first=True)
+            if admission.invoke.batch.sequences[one.indices[0]] in admission.abandoned:
+                self._drop(one, one.indices, (), Status.CANCELLED)
+            self._pump(admission.lane)
+
+        self._host.call_at(self._host.now() + delay, retry)
+
+    def _drop(
+        self, one: Slice, indices: Sequence[int], rest: Sequence[int], status: Status, payload: Payload = b""
+    ) -> None:
+        """Report waiting messages to the node without running them. `rest` stays in the slice."""
+        admission, count = one.admission, len(indices)
+        one.indices = rest
+        self._count_waiting(admission, -count)
+        if status == Status.EXPIRED:
+            stats, now = self.invoker.stats_of[admission.function], self._host.now()
+            stats.in_flight += count
+            stats.record_ends([payload] * count, [status] * count, now - admission.arrived_at, now)
+        self._ended(admission, count)
+        items = column(admission.invoke.batch.sequences, indices)
+        self._host.call_soon(
+            partial(self._post, Finished(admission.invoke.ticket, items, [payload] * count, [status] * count))
+        )
+
+    def _ended(self, admission: Admission, count: int) -> None:
+        admission.left -= count
+        if count and not admission.left:
+            del self._admissions[admission.invoke.ticket]
+            admission.waiting = []
+            job = admission.invoke.batch.header.job
+            del self._of_job[job][admission]
+            if not self._of_job[job]:
+                del self._of_job[job]

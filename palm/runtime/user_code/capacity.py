@@ -1,0 +1,60 @@
+"""How many messages of each function an instance can work on at once, according to the function's options."""
+
+from __future__ import annotations
+
+import inspect
+from typing import Mapping, NamedTuple
+
+from palm.core.kinds import Traits
+from palm.runtime.user_code.functions import Function
+from palm.runtime.user_code.options import options_of
+
+
+class Capacity(NamedTuple):
+    """The limits of one function."""
+
+    calls: int
+    """How many calls run at once; 0 for no limit."""
+    batch: int
+    """The most messages in one call; 0 if the function takes a single message."""
+    rate: float
+    """Calls per second for the whole server; 0 for no limit."""
+    is_plain: bool
+    """It shares one thread with the other plain functions, and has no batches or rate limit."""
+    folds: bool = False
+    """It is a reduction, which gives one partial result for all the messages that it gets together."""
+
+    @property
+    def slots(self) -> int:
+        """How many messages the instance needs to stay busy. With batches, the next one must be full in time."""
+        return self.calls * (2 * self.batch or 1)
+
+
+def capacity_of(function: Function, traits: Traits) -> Capacity:
+    options = options_of(function)
+    is_async = inspect.iscoroutinefunction(function) or inspect.isasyncgenfunction(function)
+    calls = options.concurrency or (0 if is_async and options.batch is None else 1)
+    if is_async and traits.join == "order":
+        calls = 1
+    is_plain = calls == 1 and not (is_async or options.process or options.batch or options.rate or traits.kind.folds)
+    return Capacity(calls, options.batch or 0, options.rate, is_plain, traits.kind.folds)
+
+
+def published_slots(
+    functions: Mapping[str, Function], hooks: Mapping[str, Function], traits: Traits
+) -> tuple[int, ...]:
+    """Return `Instance.slots`. There is no limit if a message may wait at the instance for something other than its
+    turn.
+
+    A sink that joins waits for other messages, and the leader of a parallel server holds retries during their backoff.
+    """
+
+    def slots(function: Function) -> int:
+        involved = [function, *hooks.values()] if traits.scatter is not None else [function]
+        if traits.join != "arrival" or (traits.kind.parallel and any(options_of(one).retries for one in involved)):
+            return 0
+        needs = [capacity_of(one, traits).slots for one in involved]
+        # Each worker also holds one message in reserve, which must not take the place of another worker's.
+        return min(needs) and max(needs) + traits.kind.parallel
+
+    return tuple(map(slots, functions.values()))
