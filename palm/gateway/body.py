@@ -35,7 +35,7 @@ async def read_payload(request: web.Request, reservation: Reservation) -> bytes:
     Raises:
         PayloadTooLarge: The body exceeds the payload limit. If `Content-Length` says so, none of it is read.
         BadRequest: The body is truncated, malformed or stalled, or its encoding is not supported.
-        GatewayOverloaded: There is no memory for it.
+        Overloaded: There is no memory for it.
     """
     body = RequestBody(request)
     announced = request.content_length or 0

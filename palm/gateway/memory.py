@@ -10,8 +10,7 @@ import asyncio
 from typing import Self
 
 from palm.core.limits import MAX_PAYLOAD_BYTES, WINDOW_BYTES
-from palm.errors import BadRequest, PalmError
-from palm.gateway.problems import GatewayOverloaded
+from palm.errors import BadRequest, Overloaded, PalmError
 
 KIB = 1 << 10
 MIB = 1 << 20
@@ -97,15 +96,15 @@ class MemoryBudget:
             share = min(share // 8, SMALL_BYTES // 2)
         return max(share, MIN_WINDOW_BYTES)
 
-    def _overloaded(self) -> GatewayOverloaded:
-        return GatewayOverloaded(
+    def _overloaded(self) -> Overloaded:
+        return Overloaded(
             f"the gateway's {self.limit_bytes // MIB} MiB of buffer memory are in use: "
             "retry later, or raise its --buffer-memory"
         )
 
 
 class Reservation:
-    """One request's part of a `MemoryBudget`. The methods that grow it raise GatewayOverloaded if there is no room."""
+    """One request's part of a `MemoryBudget`. The methods that grow it raise Overloaded if there is no room."""
 
     def __init__(self, budget: MemoryBudget) -> None:
         self.size_bytes = 0

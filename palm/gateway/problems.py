@@ -31,6 +31,7 @@ STATUS: Mapping[type[PalmError], int] = {
     errors.RegistryRefused: 502,
     errors.AuthRefused: 502,
     # A retry may succeed. A missing server is not a 404, because it may be restarting.
+    errors.Overloaded: 503,
     errors.NoSuchServer: 503,
     errors.ClientClosed: 503,
     errors.JobCancelled: 503,
@@ -57,28 +58,24 @@ class RequestRejected(errors.BadRequest):
         self.headers = headers
 
 
-class GatewayOverloaded(PalmError):
-    """The gateway has no room for the request at the moment."""
-
-
 def status_of(error: PalmError) -> int:
     """Return the HTTP status for an error."""
     if isinstance(error, RequestRejected):
         return error.status.value
-    if isinstance(error, GatewayOverloaded):
-        return 503
     return next((STATUS[kind] for kind in type(error).__mro__ if kind in STATUS), 500)
 
 
 def retry_after_s(error: PalmError) -> float:
     """Return how long a client should wait before it retries a request that got status 503."""
-    return DEFAULT_RETRY_AFTER_S
+    return error.retry_after if isinstance(error, errors.Overloaded) and error.retry_after else DEFAULT_RETRY_AFTER_S
 
 
 def details(error: PalmError) -> dict[str, Any]:
     """Return the problem details for an error. If `definite` is false there, the function may have run."""
     name = "BadRequest" if isinstance(error, RequestRejected) else type(error).__name__
     problem = _problem(status_of(error), str(error)) | {"error": name, "definite": error.definite}
+    if isinstance(error, errors.Overloaded):
+        problem |= {"error": "Overloaded", "retry_after": retry_after_s(error)}
     if isinstance(error, HandlerFailed):
         keys = ("kind", "text", "place", "server", "function", "instance", "attempt")
         problem |= {key: getattr(error, key) for key in keys}

@@ -21,12 +21,12 @@ from aiohttp import HttpVersion11, web
 
 from palm.core.limits import MAX_PAYLOAD_BYTES
 from palm.core.text.lines import lines
-from palm.errors import JobCancelled, PalmError, PayloadTooLarge
+from palm.errors import JobCancelled, Overloaded, PalmError, PayloadTooLarge
 from palm.gateway import request_params
 from palm.gateway.body import CHUNK_BYTES, STALL_S, RequestBody, stalled
 from palm.gateway.elements import elements
 from palm.gateway.memory import SMALL_BYTES, Reservation
-from palm.gateway.problems import GatewayOverloaded, release_frames
+from palm.gateway.problems import release_frames
 
 SPOOL_BYTES = 1 << 30
 """The disk space that all spooled bodies may use together."""
@@ -107,7 +107,7 @@ class Upload:
         Raises:
             BadRequest: The body is truncated, malformed or stalled.
             PayloadTooLarge: The body must be spooled, and is larger than the spool.
-            GatewayOverloaded: The body must be spooled, and there is no disk space for it now.
+            Overloaded: The body must be spooled, and there is no disk space for it now.
         """
         announced = self._request.content_length or 0
         if self._spooling is Spooling.ALL:
@@ -116,7 +116,7 @@ class Upload:
         if self._spooling is Spooling.NONE or announced > self._space.limit_bytes:
             return
         if self._spooling is Spooling.WHILE_IT_FLOWS:
-            with suppress(PayloadTooLarge, GatewayOverloaded):
+            with suppress(PayloadTooLarge, Overloaded):
                 await self._spool(PAUSE_S)
         elif not await self._spool(STALL_S):
             raise stalled()
@@ -152,14 +152,14 @@ class Upload:
         data = b"".join(self._unspooled)
         self._check_spool_size(self._file_bytes + len(data))
         if self._space.used_bytes + len(data) > self._space.limit_bytes:
-            raise GatewayOverloaded(f"other uploads fill the gateway's {self._space.limit_bytes} bytes of spool space")
+            raise Overloaded(f"other uploads fill the gateway's {self._space.limit_bytes} bytes of spool space")
         try:
             if self._file is None:
                 self._file = tempfile.TemporaryFile(buffering=0, prefix="palm-upload-")  # noqa: SIM115  # see __aexit__
             if self._file.write(data) != len(data):
                 raise OSError("the disk is full")
         except OSError as error:
-            raise GatewayOverloaded(
+            raise Overloaded(
                 f"the gateway cannot spool the body ({error.strerror or error}): give it a writable TMPDIR"
             ) from error
         self._file_bytes += len(data)

@@ -7,7 +7,7 @@ from urllib.parse import quote
 
 from google.protobuf.message import DecodeError
 
-from palm.errors import BadFrame, BadRequest, HandlerFailed, PalmError
+from palm.errors import BadFrame, BadRequest, DeadlineExpired, HandlerFailed, PalmError, WaitTimeout
 from palm.wire import gateway_pb2 as pb
 from palm.wire.consecutive import as_range, packed_field
 from palm.wire.failure import shorten
@@ -166,8 +166,13 @@ def encode_error(error: PalmError) -> bytes:
     return _error(error).SerializeToString()
 
 
+def error_name(kind: type[PalmError]) -> str:
+    """Return the name by which clients know an error. Released clients catch an overload as the timeout that it is."""
+    return next((base for base in (DeadlineExpired, WaitTimeout) if issubclass(kind, base)), kind).__name__
+
+
 def _error(error: PalmError) -> pb.Error:
-    encoded = pb.Error(name=type(error).__name__, text=_valid_utf8(str(error)), definite=error.definite)
+    encoded = pb.Error(name=error_name(type(error)), text=_valid_utf8(str(error)), definite=error.definite)
     if isinstance(error, HandlerFailed):
         encoded.handler.kind = _valid_utf8(error.kind)
         encoded.handler.text = _valid_utf8(error.text)

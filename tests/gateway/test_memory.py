@@ -14,8 +14,8 @@ import pytest
 from aiohttp import ClientSession
 
 from palm.core.limits import MAX_PAYLOAD_BYTES
+from palm.errors import Overloaded
 from palm.gateway.memory import MAX_WAITERS, MIB, MIN_WINDOW_BYTES, MemoryBudget, ResultDropped
-from palm.gateway.problems import GatewayOverloaded
 from palm.wire import gateway_pb2 as pb
 from tests.gateway.conftest import Served, gateway
 from tests.gateway.raw_http import RawPost
@@ -94,7 +94,7 @@ async def test_small_calls_pass_while_large_ones_are_rejected(capped: Served) ->
             assert upload.socket.recv(12) == b"HTTP/1.1 100"
             await websocket.send(1, **large)
             error = (await websocket.receive()).error
-            assert error.definite and "--buffer-memory" in error.text
+            assert error.name == "Overloaded" and error.definite and "--buffer-memory" in error.text
             assert await websocket.job([b"small"], "letters.echo") == [(0, b"small")]
         assert await post_megabytes(http, f"{capped.url}/call/letters.pid", 20, is_chunked=False) == 200
 
@@ -124,7 +124,7 @@ async def test_waiting_is_limited_in_time_and_in_number() -> None:
     waits = [asyncio.create_task(budget.reservation().reserve(MAX_PAYLOAD_BYTES)) for _ in range(MAX_WAITERS + 1)]
     await asyncio.sleep(0)
     assert [wait.done() for wait in waits] == [False] * MAX_WAITERS + [True]
-    assert {type(error) for error in await asyncio.gather(*waits, return_exceptions=True)} == {GatewayOverloaded}
+    assert {type(error) for error in await asyncio.gather(*waits, return_exceptions=True)} == {Overloaded}
 
 
 @in_loop

@@ -18,6 +18,7 @@ from aiohttp import ClientSession, web
 from palm import errors
 from palm.gateway.problems import STATUS
 from palm.wire import gateway_pb2 as pb
+from palm.wire.gateway import error_name
 from tests.gateway.conftest import Served, gateway
 from tests.gateway.test_http import in_flight
 from tests.support.aio import until
@@ -312,7 +313,7 @@ def test_a_gateway_with_a_certificate(
 def test_each_error_that_a_gateway_tells_has_its_class_in_java(classes: str) -> None:
     """Under its own name."""
     told = {
-        name
+        error_name(error)
         for name, error in inspect.getmembers(errors, inspect.isclass)
         if issubclass(error, errors.MessageFailed) or (error in STATUS and not name.startswith("Store"))
     }

@@ -40,6 +40,7 @@ public class PalmException extends RuntimeException {
             case "NoSuchFunction" -> new NoSuchFunction(text, definite);
             case "PayloadTooLarge" -> new PayloadTooLarge(text, definite);
             case "WaitTimeout" -> new WaitTimeout(text, definite);
+            case "Overloaded" -> new Overloaded(text, definite);
             case "ClientClosed" -> new ClientClosed(text, definite);
             case "RegistryError" -> new RegistryError(text, definite);
             case "RegistryUnavailable" -> new RegistryUnavailable(text, definite);
@@ -111,6 +112,13 @@ public class PalmException extends RuntimeException {
     /** The store cannot serve now; a write may have been done. */
     public static class StoreUnavailable extends PalmException {
         StoreUnavailable(String text, boolean definite) {
+            super(text, definite);
+        }
+    }
+
+    /** The gateway has no memory for the request at the moment. Retry later. */
+    public static class Overloaded extends PalmException {
+        Overloaded(String text, boolean definite) {
             super(text, definite);
         }
     }
