@@ -23,7 +23,7 @@ QUICK = (
     "tests/runtime/test_type_aliases.py",
     "tests/net/test_parent_death.py",
     "tests/conformance/test_storage_real.py",
-    "tests/conformance/test_apart_real.py::test_a_child_that_is_killed_is_made_anew",
+    "tests/conformance/test_apart_real.py::test_killed_child_is_replaced",
     "tests/cli/test_run.py::test_a_dead_worker_is_started_again",
 )
 TOOLS = ("numpy", "psutil", "pytest-timeout", "pytest-xdist")
