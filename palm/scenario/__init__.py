@@ -1,4 +1,4 @@
-"""Scenario files: read strictly, with errors that name the line, into values that need no second look."""
+"""Parses and validates scenario files. Errors name the file and line, so later code can trust the parsed values."""
 
 from palm.scenario.scenario import VERSION as VERSION
 from palm.scenario.scenario import Scenario as Scenario

@@ -1,4 +1,6 @@
-"""What an administrator does to a cluster in a scenario, by the code behind `palm secure`; the same in both worlds."""
+"""Administrative actions in scenarios. They use the code behind `palm secure`, in the simulator and on real
+processes.
+"""
 
 from __future__ import annotations
 
@@ -12,16 +14,17 @@ from palm.wire.record import cluster_prefix
 from palm.wire.secure_record import standing_of
 
 Work = Callable[[ClientEngine, set[Peer]], Awaitable[None]]
-"""Changes instances or members, and adds them to the set."""
+"""An administrative task. It adds the instances or members that it changes to the set."""
 
 TIMEOUT_NS = 30_000_000_000
 RETRY_DELAY_NS = 300_000_000
 
 
 async def administer(engine: ClientEngine, work: Work, touched: set[Peer]) -> None:
-    """Do the work, repeated while the registry is away, and then add what it changed to `touched`. The engine need not
-    be started."""
-    found = set[Peer]()  # also by attempts that failed half-way: what they did is done
+    """Run `work`, retrying while the registry is unavailable, then add the peers that it changed to `touched`. The
+    engine does not have to be started.
+    """
+    found = set[Peer]()  # includes changes made by attempts that failed partway
     try:
         while True:
             try:
@@ -29,7 +32,7 @@ async def administer(engine: ClientEngine, work: Work, touched: set[Peer]) -> No
             except RegistryError:
                 await engine.host.sleep(RETRY_DELAY_NS)
             except BadRequest:
-                return  # some instance did not follow, and all is as it was: that has touched nothing
+                return  # an instance did not switch, so the change was rolled back
             else:
                 touched |= found
                 return
@@ -48,7 +51,7 @@ async def make_open(engine: ClientEngine, found: set[Peer]) -> None:
 
 
 async def revoke(engine: ClientEngine, found: set[Peer], members: Collection[Peer]) -> None:
-    """Delete the records of these members, wherever they are."""
+    """Delete the membership records of these peers."""
     registry = engine.host.registry
     for key in [record.key for record in (await registry.get(cluster_prefix(engine.cluster))).records]:
         standing = standing_of(key)

@@ -1,7 +1,7 @@
-"""Reads the file that `palm calibrate` writes, and fills in its times and costs where a scenario gives none.
+"""Applies a file written by `palm calibrate`, which supplies the times and CPU costs that a scenario omits.
 
-A scenario names the file with `calibration: fit.yaml`. The links of the file come first, so the scenario's own override
-them. Its cores are those of every host, and its times and costs are for the servers of the same names.
+A scenario names the file with `calibration: fit.yaml`. The file's links come first, so the scenario's own links
+override them. Its core count applies to every host, and its times and costs apply to the servers with matching names.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ def _version(node: Node) -> str:
     if not isinstance(node, Text) or node.value != VERSION:
         what = node.value if isinstance(node, Text) else ""
         of_ours = what.startswith("calibration/")
-        hint = " (a file of another version: calibrate again)" if of_ours else did_you_mean(what, [VERSION])
+        hint = " (written by another version: calibrate again)" if of_ours else did_you_mean(what, [VERSION])
         node.refuse(VERSION, hint)
     return node.value
 
@@ -38,7 +38,7 @@ _VERSION = Form(VERSION, _version, lambda: {"const": VERSION})
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ServerTimes:
-    """Of one server."""
+    """The service time and CPU costs of one server."""
 
     service: Annotated[Distribution, FieldKey("service", DELAY)] = ZERO
     cpu: Annotated[Costs, FieldKey("cpu", CPU)] = FREE
@@ -46,7 +46,7 @@ class ServerTimes:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ClientTimes:
-    """Of all clients."""
+    """The CPU costs shared by all clients."""
 
     cpu: Annotated[Costs, FieldKey("cpu", CLIENT_CPU)] = FREE
 
@@ -65,16 +65,16 @@ class Calibration:
 
 
 def calibrated(root: Node) -> Node:
-    """The scenario with the values of its calibration file; unchanged if it names none. Raises ScenarioError."""
+    """Merge the calibration file, if any, into the scenario. Raises ScenarioError."""
     if not isinstance(root, YamlMapping) or "calibration" not in root.entries:
         return root
     named = root.entries["calibration"]
     path = find_at(named, TEXT.read(named))
     fitted = yaml_strict.parse(yaml_strict.read_file(path), str(path))
     if isinstance(at(fitted, "palm"), Text):
-        _version(at(fitted, "palm"))  # first: in a file of another version everything else may be otherwise
+        _version(at(fitted, "palm"))  # checked first, because other versions may have different keys
     take(fitted, Calibration, what="calibration")
-    assert isinstance(fitted, YamlMapping), "it was taken as a mapping"
+    assert isinstance(fitted, YamlMapping), "it was parsed as a mapping"
     servers = at(root, "world", "servers")
     ours, theirs = _entries(servers), _entries(fitted.entries.get("servers"))
     if theirs and isinstance(servers, YamlMapping) and not ours.keys() & theirs.keys():
@@ -105,14 +105,14 @@ def _entries(node: Node | None) -> Mapping[str, Node]:
 
 
 def _filled(node: Node, more: Mapping[str, Node]) -> Node:
-    """The block, with these values for keys that it does not have."""
+    """Return the block with `more` as defaults for its missing keys."""
     if isinstance(node, Text) and node.kind == "null" and more:
         return YamlMapping(more, node.place)
     return YamlMapping({**more, **node.entries}, node.place) if isinstance(node, YamlMapping) else node
 
 
 def _with(table: YamlMapping, key: str, entries: Mapping[str, Node]) -> YamlMapping:
-    """The mapping with other entries at `key`, if there is a mapping."""
+    """Replace the entries of the nested mapping at `key`, if it exists."""
     inner = table.entries.get(key)
     if not isinstance(inner, YamlMapping):
         return table

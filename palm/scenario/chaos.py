@@ -1,7 +1,7 @@
-"""The `chaos` block: which faults a run may draw, how many, until when, and what they spare.
+"""The `chaos` block, which configures random faults: their kinds, number, time limit and exempt targets.
 
-`MENU` lists the faults. A fault is written as a line of a script and read like one, so a file that a search has written
-looks like one written by hand.
+`MENU` lists the available faults. Each is generated as a line of script text and then parsed, so a scenario saved by a
+search looks like a handwritten one.
 """
 
 from __future__ import annotations
@@ -21,18 +21,19 @@ WEIGHT = whole(1, 1000)
 
 @dataclass(frozen=True, slots=True)
 class Victims:
-    """What faults may be done to."""
+    """The possible targets of random faults."""
 
     instances: Sequence[str]
     hosts: Sequence[str]
     ends: Sequence[str]
-    """The hosts and the registry, as ends of links."""
+    """The possible ends of a link: the hosts and the registry."""
 
 
 @dataclass(frozen=True, slots=True)
 class Drawn:
-    """The keys of a step, without its id and trigger. The fault is over after `lasts_ns`. `undo` has the keys of a
-    second step that ends it then."""
+    """A generated fault. `keys` is the text of its step, without an id or trigger. The fault ends after `lasts_ns`. If
+    it needs a second step to end it, `undo` is the text of that step.
+    """
 
     keys: str
     lasts_ns: int = 0
@@ -149,13 +150,13 @@ MENU: Mapping[str, Draw] = {
 
 
 def _mix(node: Node) -> Mapping[str, int]:
-    """`{crash: 3, cut: 1}`: a crash three times as often as a cut."""
+    """Parse the weights. With `{crash: 3, cut: 1}`, a crash is three times as likely as a cut."""
     if not isinstance(node, YamlMapping) or not node.entries:
         node.refuse(MIX.expected)
     for name, value in node.entries.items():
         if name not in MENU:
             hint = did_you_mean(name, MENU) or f"; there are {', '.join(MENU)}"
-            value.place.refuse(f"{name!r:.80} is not an action that can be drawn{hint}")
+            value.place.refuse(f"{name!r:.80} is not an action that chaos can generate{hint}")
     return MappingProxyType({name: WEIGHT.read(value) for name, value in node.entries.items()})
 
 
@@ -173,28 +174,30 @@ MIX = Form(
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Budget:
-    """How many faults there may be."""
+    """Limits on the number and spacing of random faults."""
 
     at_once: Annotated[int, FieldKey("at-once", whole(1, 100))] = 2
     """How many faults may be active at one time."""
     total: Annotated[int, FieldKey("total", whole(1, 1000))] = 8
     gap_ns: Annotated[int, FieldKey("gap", DURATION)] = S
-    """The least time between the starts of two faults."""
+    """The minimum time between the starts of two faults."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Chaos:
-    """Faults that each seed draws, in addition to the script."""
+    """Random faults, generated from the seed and injected in addition to the script."""
 
     mix: Annotated[Mapping[str, int], FieldKey("mix", MIX)]
-    """The faults that may be drawn, with weights."""
+    """The kinds of fault to choose from, with their weights."""
     swarm: Annotated[bool, FieldKey("swarm", FLAG)] = True
-    """Each seed leaves out some of the mix, as a fault that is always there hides what happens without it."""
+    """Whether each seed omits part of the mix. A fault that is always present can hide bugs that occur only without
+    it.
+    """
     budget: Annotated[Budget, FieldKey("budget", block_of(Budget, "budget"))] = Budget()
     until_ns: Annotated[int, FieldKey("until", DURATION)]
-    """No fault begins later."""
+    """No fault starts after this time."""
     spare: Annotated[tuple[str, ...], FieldKey("spare", list_of(NAME))] = ()
-    """Nothing is done to these hosts and their links, to the processes of these servers, or to `registry`."""
+    """Hosts (with their links), servers or `registry` that are exempt from random faults."""
 
 
 CHAOS = block_of(Chaos, "chaos")

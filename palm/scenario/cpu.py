@@ -1,5 +1,4 @@
-"""Reads processor times: what the handling of a message needs, and what PALM itself needs for each frame and
-message."""
+"""Parses `cpu` blocks: the CPU time used by user code, and PALM's overhead per frame and message."""
 
 from __future__ import annotations
 
@@ -14,7 +13,7 @@ from palm.sim.processor import Costs
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class _ClientCpu:
-    """Processor time of PALM in a client."""
+    """PALM's CPU overhead in a client."""
 
     frame: Annotated[int, FieldKey("frame", DURATION)] = 0
     message: Annotated[int, FieldKey("message", DURATION)] = 0
@@ -22,8 +21,9 @@ class _ClientCpu:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class _Cpu:
-    """Processor time: of each handling, beside its service time; and of PALM, to hand each over to user code, for each
-    frame, and for each message in one."""
+    """CPU times of a server. `handling` is used by user code for each message, in addition to its service time. The
+    others are PALM's overhead: per call of user code (`handover`), per frame, and per message in a frame.
+    """
 
     handling: Annotated[Distribution, FieldKey("handling", DELAY)] = ZERO
     handover: Annotated[int, FieldKey("handover", DURATION)] = 0

@@ -45,7 +45,7 @@ class _SizeSpan:
 
 
 def check_quantiles(node: Node, p50_ns: int | None, p99_ns: int | None) -> None:
-    """Refuse a p99 below its p50."""
+    """Reject a p99 that is below the p50."""
     if p50_ns is not None and p99_ns is not None and p99_ns < p50_ns:
         at(node, "p99").refuse(f"p99 to be at least p50 ({units.show_duration(p50_ns)})")
 
@@ -78,14 +78,14 @@ def _mix(node: Node) -> Distribution:
 
 
 def _empirical(node: Node) -> Distribution:
-    """Measured times, as a list in the scenario, or as the name of a file with one time in each line."""
+    """Parse measured times, given as a list or as the name of a file with one time per line."""
     if not isinstance(node, Text):
         return Empirical.of(list_of(DURATION, least=1).read(node))
     lines = {
         number: text for number, line in enumerate(lines_at(node), 1) if (text := line.decode(errors="replace").strip())
     }
     if not 1 <= len(lines) <= SAMPLES_MAX:
-        node.refuse(f"a file of 1 to {SAMPLES_MAX} times, one a line", f" ({len(lines)} lines)")
+        node.refuse(f"a file of 1 to {SAMPLES_MAX} times, one per line", f" ({len(lines)} lines)")
     samples = []
     for number, text in lines.items():
         try:
@@ -96,7 +96,7 @@ def _empirical(node: Node) -> Distribution:
 
 
 def _part_schema() -> Mapping[str, Any]:
-    """The weight, and one distribution beside it."""
+    """Return the schema of one part of a mix: a weight and a distribution."""
     kinds = {name: dict(form.schema()) for name, form in KINDS.items()}
     shape = {"type": "object", "properties": {**schema_of(_Weight)["properties"], **kinds}, "required": ["weight"]}
     return {**shape, "additionalProperties": False, "minProperties": 2, "maxProperties": 2}
@@ -130,7 +130,7 @@ SIZES: Form[Distribution] = choice(
     },
     bare="fixed",
 )
-"""The same distributions, in bytes."""
+"""Distributions of sizes, in bytes."""
 
 
 def shared_schemas() -> Mapping[str, Any]:
@@ -139,7 +139,7 @@ def shared_schemas() -> Mapping[str, Any]:
 
 
 def written(shape: Distribution, time: Callable[[int], str] = units.show_duration) -> str:
-    """This distribution as text that is read back as the same value. `time` writes its times."""
+    """Format a distribution as text that parses to the same value. `time` formats each duration."""
     match shape:
         case Fixed(value=value):
             return time(value)
@@ -152,7 +152,7 @@ def written(shape: Distribution, time: Callable[[int], str] = units.show_duratio
         case Empirical(samples=samples):
             return f"{{empirical: [{', '.join(map(time, samples))}]}}"
         case Mix(parts=parts):
-            # A file has whole weights.
+            # Weights in a file must be integers.
             scale = 1.0 if all(weight == int(weight) for weight, _ in parts) else 100_000 / sum(one for one, _ in parts)
             shapes = (
                 f"{{fixed: {time(part.value)}}}" if isinstance(part, Fixed) else written(part, time)
@@ -163,4 +163,4 @@ def written(shape: Distribution, time: Callable[[int], str] = units.show_duratio
                 for (weight, _), shape in zip(parts, shapes, strict=True)
             )
             return f"{{mix: [{', '.join(each)}]}}"
-    raise ValueError(f"{type(shape).__name__} is not written here")
+    raise ValueError(f"{type(shape).__name__} cannot be written to a scenario")

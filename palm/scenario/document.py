@@ -1,8 +1,7 @@
-"""A scenario file as a tree of tables, lists and words, which can be changed and written again.
+"""A scenario file as an editable tree of mappings, lists and scalars.
 
-A search changes the file and not the values read from it. So each attempt is read and checked like a file written by
-hand, can be given to another process as text, and can be kept. This file knows YAML, and which blocks of a scenario
-look better on lines of their own.
+Shrinking edits this tree instead of the parsed `Scenario`. Each candidate is therefore validated like a handwritten
+file, and can be saved or passed to another process as text.
 """
 
 from __future__ import annotations
@@ -14,7 +13,7 @@ import yaml
 
 from palm.scenario.yaml_strict import Node, Text, YamlList, YamlMapping, parse
 
-Tree = dict[str, Any]  # of trees, lists and words: as deep as the file is
+Tree = dict[str, Any]  # values are trees, lists or scalars, nested to any depth
 
 _TABLES = {("world",), ("world", "servers"), ("expect",)}
 _LISTS = {"links", "load", "stores", "script", "expect"}
@@ -23,14 +22,14 @@ _PLAIN = frozenset("ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz01234567
 
 
 def read(text: str, file: str) -> Tree:
-    """Raises ScenarioError if the text is not a table in YAML."""
+    """Parse the text into a tree. Raises ScenarioError if it is not a YAML mapping."""
     root = parse(text, file)
     if not isinstance(root, YamlMapping):
         root.refuse("a scenario: a mapping of its blocks")
     return {key: _tree_of(node) for key, node in root.entries.items()}
 
 
-def _tree_of(node: Node) -> Any:  # a tree, a list or a word, as the node is
+def _tree_of(node: Node) -> Any:  # a tree, list or scalar, depending on the node
     match node:
         case YamlMapping(entries=entries):
             return {key: _tree_of(one) for key, one in entries.items()}
@@ -43,7 +42,7 @@ def _tree_of(node: Node) -> Any:  # a tree, a list or a word, as the node is
 
 
 def quoted(text: str) -> str:
-    """A word that YAML reads back as this text: with quotes only where it needs them."""
+    """Return `text` as a YAML scalar, quoted only if necessary."""
     kind: str = _RESOLVER.resolve(yaml.ScalarNode, text, (True, False))  # type: ignore[no-untyped-call]  # PyYAML's stubs leave it out
     if text and text[0].isalnum() and _PLAIN.issuperset(text) and kind.endswith(":str"):
         return text
@@ -52,14 +51,14 @@ def quoted(text: str) -> str:
 
 
 def said(word: object) -> str:
-    """The text of a word; "" for anything else."""
+    """Return the text of a scalar, or "" for any other value."""
     if not isinstance(word, str):
         return ""
     return str(yaml.safe_load(word)) if word.startswith('"') else word
 
 
 def write(tree: Tree) -> str:
-    """The text of a file, in the form of scenarios that are written by hand."""
+    """Format the tree in the layout of a handwritten scenario."""
     return "".join(f"{line}\n" for line in _lines(tree, ()))
 
 
@@ -78,7 +77,7 @@ def _lines(tree: Tree, path: tuple[str, ...]) -> Iterator[str]:
 
 
 def flow(value: object) -> str:
-    """The tree on one line."""
+    """Format the tree on one line, in YAML flow style."""
     match value:
         case dict():
             return "{" + ", ".join(f"{quoted(key)}: {flow(one)}" for key, one in value.items()) + "}"

@@ -1,6 +1,6 @@
-"""The checks and events that an `expect` block may ask for. `palm.scenario.checks` judges them.
+"""The checks and events that an `expect` block can specify. `palm.scenario.checks` evaluates them.
 
-`CHECKS` has all of them: a new check is a class and a line here, and a line in `palm.scenario.checks.judge`.
+To add a check, write a class, list it in `CHECKS`, and add a case to `palm.scenario.checks.judge`.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ Phase = Literal["always", "eventually", "finally"]
 
 def _gauge(text: str) -> str:
     if re.fullmatch(r"[A-Za-z0-9_-]{1,128}\.in-flight", text) is None:
-        raise ValueError("what can be bounded is JOB.in-flight")
+        raise ValueError("only JOB.in-flight can be bounded")
     return text.removesuffix(".in-flight")
 
 
@@ -48,13 +48,14 @@ IN_FLIGHT = scalar("a quantity such as main.in-flight", _gauge, pattern=r"\.in-f
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Conserved:
-    """At all times sent = delivered + failed + expired + dead lettered + in flight. Checked for every job in any
-    case."""
+    """At all times, sent = delivered + failed + expired + dead-lettered + in flight. This is always checked for every
+    job.
+    """
 
     name: ClassVar[str] = "conserved"
     phases: ClassVar[tuple[Phase, ...]] = ("always", "finally")
     job: Annotated[str | None, FieldKey("job", NAME)] = None
-    """None: every job."""
+    """The job to check, or None for every job."""
     line: int = 0
 
 
@@ -75,7 +76,7 @@ def _lines(node: Node) -> tuple[bytes, ...]:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ExpectedResults:
-    """The caller got the lines of this file as results, in any order."""
+    """The caller received the lines of this file as results, in any order."""
 
     name: ClassVar[str] = "results"
     phases: ClassVar[tuple[Phase, ...]] = ("finally",)
@@ -86,7 +87,7 @@ class ExpectedResults:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class InOrder:
-    """Results came in the order in which their messages were sent."""
+    """Results arrived in the order in which their messages were sent."""
 
     name: ClassVar[str] = "in-order"
     phases: ClassVar[tuple[Phase, ...]] = ("always", "finally")
@@ -96,7 +97,7 @@ class InOrder:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Bounded:
-    """There were never more than `limit` messages of the job that were sent and had not ended."""
+    """The job never had more than `limit` messages in flight."""
 
     name: ClassVar[str] = "bounded"
     phases: ClassVar[tuple[Phase, ...]] = ("always",)
@@ -107,8 +108,9 @@ class Bounded:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Drained:
-    """Nothing of the job is in flight: at the end, or at some moment within `within` after step `after` (or the
-    start)."""
+    """The job has no messages in flight at the end of the run, or at some time no later than `within` after step
+    `after` (by default, the start of the run).
+    """
 
     name: ClassVar[str] = "drained"
     phases: ClassVar[tuple[Phase, ...]] = ("eventually", "finally")
@@ -120,8 +122,9 @@ class Drained:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Registered:
-    """At one moment within `within` after step `after` (or the start), all instances of these servers live and are in
-    the registry."""
+    """All instances of these servers are alive and registered at some time no later than `within` after step `after`
+    (by default, the start of the run).
+    """
 
     name: ClassVar[str] = "registered"
     phases: ClassVar[tuple[Phase, ...]] = ("eventually",)
@@ -133,8 +136,9 @@ class Registered:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Latency:
-    """Quantiles of the time from the first sending of a message to its delivery. Messages that were in flight during a
-    step of `outside` are left out."""
+    """Upper limits for quantiles of the time from a message's first attempt to its delivery. Messages that were in
+    flight during a step listed in `outside` are excluded.
+    """
 
     name: ClassVar[str] = "latency"
     phases: ClassVar[tuple[Phase, ...]] = ("finally",)
@@ -156,8 +160,9 @@ class NoOrphans:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class OneHolder:
-    """Only the server's latest leader acts, even if an earlier one may_send that it still leads. Keeping the server's
-    store counts as acting. `fenced`: no worker obeys an earlier leader after a later one."""
+    """Only the server's latest leader acts, even if an earlier one believes that it still leads. Serving as store
+    primary counts as acting. With `fenced`, no worker obeys an earlier leader after a later one.
+    """
 
     name: ClassVar[str] = "one-holder"
     phases: ClassVar[tuple[Phase, ...]] = ("always", "finally")
@@ -168,8 +173,9 @@ class OneHolder:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Linearizable:
-    """What the clients of this store saw fits one order of operations, in which each happens between its call and its
-    return. `model` is the kind of value; "register": one value, or none."""
+    """The store is linearizable: its clients' results match an order in which each operation takes effect between its
+    call and its return. `model` is the data type. A "register" holds one value or none.
+    """
 
     name: ClassVar[str] = "linearizable"
     phases: ClassVar[tuple[Phase, ...]] = ("always", "finally")
@@ -190,7 +196,7 @@ class AtMostOnce:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PerKeyOrder:
-    """For messages whose payloads begin with the same word, results came in the order sent."""
+    """Results of messages whose payloads begin with the same word arrived in the order sent."""
 
     name: ClassVar[str] = "per-key-order"
     phases: ClassVar[tuple[Phase, ...]] = ("always", "finally")
@@ -200,7 +206,7 @@ class PerKeyOrder:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DeadlineHonest:
-    """Each message of a job with a deadline ended within it and the grace, and none expired too early."""
+    """Each message of the job ended within its deadline plus `grace`, and none expired early."""
 
     name: ClassVar[str] = "deadline-honest"
     phases: ClassVar[tuple[Phase, ...]] = ("always", "finally")
@@ -211,7 +217,7 @@ class DeadlineHonest:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Goodput:
-    """Results came at this rate at least: on average, or while step `during` was active."""
+    """Results arrived at a rate of at least `least`, on average or while step `during` was active."""
 
     name: ClassVar[str] = "goodput"
     phases: ClassVar[tuple[Phase, ...]] = ("finally",)
@@ -223,8 +229,9 @@ class Goodput:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StaleRoute:
-    """An instance that has left the registry runs nothing from `within` later on. `server`: only instances of that
-    server."""
+    """No instance runs a message more than `within` after it left the registry. `server` limits the check to the
+    instances of one server.
+    """
 
     name: ClassVar[str] = "stale-route"
     phases: ClassVar[tuple[Phase, ...]] = ("always", "finally")
@@ -235,8 +242,9 @@ class StaleRoute:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Converged:
-    """At some moment within `within` after step `after` (or the start), all living processes see the registry as it
-    is."""
+    """Every live process has an up-to-date view of the registry at some time no later than `within` after step `after`
+    (by default, the start of the run).
+    """
 
     name: ClassVar[str] = "converged"
     phases: ClassVar[tuple[Phase, ...]] = ("eventually",)
@@ -247,8 +255,9 @@ class Converged:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Custom:
-    """A function of the scenario's own. It gets the history (`palm.sim.history.History`), whose `received` has the
-    results and errors of each job in order, and returns what is wrong in words, or nothing."""
+    """A user-defined check. The function receives a `palm.sim.history.History`, whose `received` lists each job's
+    results and errors in order. It returns a description of the problem, or None.
+    """
 
     name: ClassVar[str] = "custom"
     phases: ClassVar[tuple[Phase, ...]] = ("finally",)
@@ -301,8 +310,9 @@ CHECKS: Mapping[str, type[Check]] = {
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Sighting:
-    """An event that must (`sometimes`) or must not (`never`) happen: at this server, in this job, while step `during`
-    is active."""
+    """An event that must occur (`sometimes`) or must not (`never`), optionally limited to a server, a job, or the time
+    when step `during` is active.
+    """
 
     seen: Annotated[str, FieldKey("seen", one_of("an event", [kind.value for kind in EntryKind]))]
     server: Annotated[str | None, FieldKey("server", NAME)] = None
@@ -329,7 +339,7 @@ def _check_in(phase: Phase) -> Form[Check]:
         name = CHECK.read(node.entries["check"])
         shape = CHECKS[name]
         if phase not in shape.phases:
-            node.entries["check"].place.refuse(f"{name} is a check of {' and '.join(shape.phases)}, not of {phase}")
+            node.entries["check"].place.refuse(f"{name} belongs under {' or '.join(shape.phases)}, not under {phase}")
         check = take(node, shape, what=f"check {name}", beside=keys_of(_CheckKeys))
         if isinstance(check, Latency):
             if check.p50_ns is None and check.p99_ns is None:
@@ -357,8 +367,9 @@ def _bite(text: str) -> bool:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Expect:
-    """What a run must fulfil: checks that hold at all times, from some moment on, or at the end, and events that must
-    or must not happen."""
+    """The requirements for a run: checks that must hold always, eventually or at the end, and events that must or must
+    not occur.
+    """
 
     always: Annotated[tuple[Check, ...], FieldKey("always", list_of(_check_in("always")))] = ()
     eventually: Annotated[tuple[Check, ...], FieldKey("eventually", list_of(_check_in("eventually")))] = ()
@@ -366,4 +377,4 @@ class Expect:
     sometimes: Annotated[tuple[Sighting, ...], FieldKey("sometimes", list_of(SEEN))] = ()
     never: Annotated[tuple[Sighting, ...], FieldKey("never", list_of(SEEN))] = ()
     faults_must_bite: Annotated[bool, FieldKey("faults", scalar("must-bite or may-miss", _bite))] = True
-    """A step that was never done, or touched nothing, makes the run inconclusive."""
+    """Whether the run is inconclusive if a step never ran or had no effect."""

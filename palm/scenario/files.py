@@ -1,4 +1,4 @@
-"""Finds the files that a scenario names, starting from its own folder, and reads source files without running them."""
+"""Finds the files that a scenario names, and inspects Python source files without running them."""
 
 from __future__ import annotations
 
@@ -16,9 +16,9 @@ FILE_BYTES_MAX = 256 << 20
 
 
 def find(name: str, scenario: str) -> Path:
-    """The file `name`, relative to the folder of the scenario or the nearest folder above it that has such a file.
+    """Find `name` relative to the scenario's directory, or to the nearest parent directory that contains it.
 
-    So a scenario means the same wherever it is run from. Raises ValueError if there is no such file.
+    The result does not depend on the working directory. Raises ValueError if there is no such file.
     """
     if Path(name).is_absolute():
         raise ValueError("write a path relative to the scenario's directory or one above it")
@@ -31,7 +31,7 @@ def find(name: str, scenario: str) -> Path:
 
 
 def find_at(node: Node, name: str) -> Path:
-    """As `find`, for the name at `node`. Raises ScenarioError if there is no such file."""
+    """Like `find`, but raises a ScenarioError that points at `node`."""
     try:
         path = find(name, node.place.file)
         size = path.stat().st_size
@@ -43,7 +43,7 @@ def find_at(node: Node, name: str) -> Path:
 
 
 def lines_of(path: Path) -> list[bytes]:
-    """The lines of the file, as `palm job` reads them. Raises BadRequest if a file in UTF-16 is broken."""
+    """Read the file's lines as `palm job` does. Raises BadRequest for invalid UTF-16."""
     return list(lines([path.read_bytes()]))
 
 
@@ -58,24 +58,25 @@ def lines_at(node: Node) -> list[bytes]:
 
 @dataclass(frozen=True, slots=True)
 class Source:
-    """What a source file defines: its classes and functions, and what its `run_server` serves."""
+    """The classes and functions defined in a source file, and the functions that its `run_server` call serves."""
 
     classes: tuple[str, ...]
     functions: tuple[str, ...]
     served: Mapping[str, tuple[str, ...]]
     bases: Mapping[str, tuple[str, ...]]
-    """For each class: the names of its base classes, as far as they are plain names."""
+    """The names of each class's base classes, if they are plain names."""
     methods: Mapping[str, tuple[str, ...]]
-    """For each class: the methods that it defines itself."""
+    """The methods that each class defines, excluding inherited ones."""
     calls: bool
     """Whether a function in it may call another server."""
     marks: tuple[str, ...] | None
-    """The names that it gives to `mark`. None if some are not literal, or a module beside it may place more."""
+    """The names passed to `mark`. None if some are not literals, or if an imported local module may add more."""
 
 
 def read_source(node: Text, path: Path) -> Source:
-    """Parse the file without running it, so that a scenario can be checked without the imports of its servers. Raises
-    ScenarioError if it is no Python."""
+    """Parse the file without running it, so that a scenario can be validated without its servers' dependencies. Raises
+    ScenarioError if it is not valid Python.
+    """
     try:
         tree = ast.parse(readable(path.read_bytes(), path.name), filename=path.name)
     except (SyntaxError, ValueError, OSError, RecursionError) as error:
@@ -134,7 +135,7 @@ def _defined(body: list[ast.stmt]) -> Iterator[str]:
 
 
 def _names(bases: list[ast.expr]) -> Iterator[str]:
-    """The last part of a name: `ButterflyServer` also for `palm.ButterflyServer`."""
+    """Yield the last part of each dotted name, such as `ButterflyServer` for `palm.ButterflyServer`."""
     for base in bases:
         if isinstance(base, ast.Name):
             yield base.id

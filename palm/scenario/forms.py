@@ -1,7 +1,8 @@
-"""Reads the values of a scenario: a `Form` turns a YAML node into a typed value, and dataclasses describe whole blocks.
+"""Converts YAML nodes to typed values. A `Form` parses one value, and a dataclass describes a whole block.
 
-A block is a frozen dataclass whose fields are annotated with a `FieldKey`: their key in the file, and their form.
-`take` reads a mapping into such a class and refuses other keys. The JSON Schema is made from the same annotations.
+A block is a frozen dataclass whose fields are annotated with a `FieldKey`, which gives the field's key in the file and
+its form. `take` parses a mapping into such a class and rejects unknown keys. The JSON Schema is generated from the same
+annotations.
 """
 
 from __future__ import annotations
@@ -43,28 +44,31 @@ D = TypeVar("D", bound=DataclassType)
 
 @dataclass(frozen=True, slots=True)
 class Form(Generic[T_co]):
-    """One way to write a value. `read` raises ScenarioError, which names `expected`."""
+    """A parser for one kind of value. `read` raises a ScenarioError that quotes `expected`."""
 
     expected: str
     read: Callable[[Node], T_co]
     schema: Callable[[], Mapping[str, Any]] = dict
-    """The form as JSON Schema, as far as that can express it. Empty: anything."""
+    """Returns the closest JSON Schema for the form. An empty schema accepts anything."""
 
 
 @dataclass(frozen=True, slots=True)
 class FieldKey:
-    """In `Annotated`: the key of a field in the file, and its form. Fields without one are not read from the file."""
+    """`Annotated` metadata with a field's key in the file and its form. Fields without it are not read from the
+    file.
+    """
 
     name: str
-    form: Form[Any]  # the annotated type beside it says what the form reads
+    form: Form[Any]  # the field's annotation gives the value's type
 
 
 # -- scalars ----------------------------------------------------------------------------------------------------------
 
 
 def scalar(expected: str, value: Callable[[str], T], kinds: Iterable[str] = ("str",), *, pattern: str = "") -> Form[T]:
-    """A form for text. `value` converts it, or raises ValueError with what to write instead. `pattern` describes such
-    text in the schema."""
+    """Return a form for a scalar. `value` converts the text, or raises ValueError with a hint. `pattern` is the regular
+    expression for the schema.
+    """
     allowed = frozenset(kinds)
 
     def read(node: Node) -> T:
@@ -87,7 +91,7 @@ def scalar(expected: str, value: Callable[[str], T], kinds: Iterable[str] = ("st
 
 
 def whole(least: int, most: int) -> Form[int]:
-    """A whole number within bounds, both inclusive; `20_000` is taken too."""
+    """Return a form for an integer from `least` to `most` inclusive. Underscores, as in `20_000`, are allowed."""
     expected = f"a whole number from {least} to {most}"
 
     def value(text: str) -> int:
@@ -102,7 +106,7 @@ def whole(least: int, most: int) -> Form[int]:
 
 
 def one_of(what: str, known: Iterable[str]) -> Form[str]:
-    """One word of a literal table; another is refused with the nearest name."""
+    """Return a form for one of the `known` words. The error for any other word suggests the closest match."""
     known = tuple(known)
 
     def value(text: str) -> str:
@@ -239,9 +243,9 @@ def required_of(block: type[DataclassType]) -> tuple[str, ...]:
 
 
 def take(node: Node, block: type[D], *, what: str, beside: Iterable[str] = ()) -> D:
-    """Read a mapping as `block`. The keys in `beside` are read elsewhere; all other keys are refused.
+    """Parse a mapping as `block`. Keys listed in `beside` are ignored, and other unknown keys are rejected.
 
-    A field named `line` gets the line in which the mapping begins.
+    A field named `line` is set to the mapping's first line number.
     """
     if not isinstance(node, YamlMapping):
         node.refuse(f"a mapping with {', '.join([*beside, *keys_of(block)])}")
@@ -272,8 +276,9 @@ def block_of(
     check: Callable[[D, Node], None] | None = None,
     rules: Mapping[str, Any] = MappingProxyType({}),
 ) -> Form[D]:
-    """A form for a mapping that is read as `block`. `check` refuses values that contradict each other; `rules` say the
-    same in the schema, as far as possible."""
+    """Return a form that parses a mapping as `block`. `check` rejects contradictory values, and `rules` expresses the
+    same constraints in the schema as far as possible.
+    """
 
     def read(node: Node) -> D:
         value = take(node, block, what=what)
@@ -285,7 +290,7 @@ def block_of(
 
 
 def schema_of(block: type[DataclassType], *beside: type[DataclassType]) -> Mapping[str, Any]:
-    """The schema of mappings that `take` reads as `block`, with the keys of `beside`."""
+    """Return the JSON Schema of `block`, extended with the keys of the blocks in `beside`."""
     properties: dict[str, Any] = {}
     required: list[str] = []
     for one in (*beside, block):
@@ -295,6 +300,6 @@ def schema_of(block: type[DataclassType], *beside: type[DataclassType]) -> Mappi
     shape: dict[str, Any] = {"type": "object", "properties": properties, "additionalProperties": False}
     if required:
         shape["required"] = required
-    if block.__doc__ and not block.__doc__.startswith(f"{block.__name__}("):  # which dataclass writes by itself
+    if block.__doc__ and not block.__doc__.startswith(f"{block.__name__}("):  # skip the generated docstring
         shape["description"] = " ".join(block.__doc__.split())
     return shape

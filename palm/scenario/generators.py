@@ -26,4 +26,6 @@ def _words(key: DrawKey) -> Iterator[bytes]:
 
 
 GENERATORS: Mapping[str, Callable[[DrawKey], Iterator[bytes]]] = {"numbers": _numbers, "words": _words}
-"""`numbers`: 0, 1, 2 ... as text, so that each message tells its place. `words`: lines of 3 to 12 made-up words."""
+"""`numbers` yields 0, 1, 2 ... as text, so each payload is its own index. `words` yields lines of 3 to 12 made-up
+words.
+"""

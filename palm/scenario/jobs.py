@@ -47,7 +47,7 @@ _GENERATOR = one_of("a payload generator", GENERATORS)
 
 
 def _payload(node: Node) -> str | Run:
-    """`words`, `numbers`, or a function of the user's own."""
+    """Parse `words`, `numbers`, or a reference to a user-defined generator function."""
     return FUNCTION.read(node) if isinstance(node, Text) and ".py" in node.value else _GENERATOR.read(node)
 
 
@@ -60,8 +60,9 @@ PAYLOAD = Form(
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Messages:
-    """`count` messages: from a generator by name, from a function of the user's own, from the lines of a file (repeated
-    if there are fewer), or random bytes of given sizes."""
+    """The source of a job's `count` messages: a built-in generator, a user-defined function, the lines of a file
+    (repeated if necessary), or random bytes of the given sizes.
+    """
 
     count: Annotated[int, FieldKey("count", whole(1, MESSAGES_MAX))]
     payload: Annotated[str | Run | None, FieldKey("payload", PAYLOAD)] = None
@@ -98,7 +99,7 @@ def _route(node: Node) -> Route:
 
 
 def _stages(node: Node) -> list[str | list[RouteText] | dict[str, RouteText]]:
-    """The route as it is written: stages, lists of branches, and branches by name."""
+    """Convert the route to plain values: stages, lists of branches, and mappings of named branches."""
     route: list[str | list[RouteText] | dict[str, RouteText]] = []
     for one in list_of(_AS_IT_IS, least=1).read(node):
         if isinstance(one, YamlList):
@@ -125,8 +126,9 @@ ROUTE: Form[Route] = Form("a list of stages such as clean.line", _route, lambda:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class JobBlock:
-    """One job. With `rate`, messages are sent at that rate. With `window`, that many are under way; by default, as many
-    as the client allows."""
+    """One job. With `rate`, messages are sent at that rate. With `window`, that many are kept in flight. By default,
+    the job sends as many as the client allows.
+    """
 
     id: Annotated[str, FieldKey("id", NAME)]
     client: Annotated[str, FieldKey("client", NAME)]
@@ -136,13 +138,15 @@ class JobBlock:
     rate: Annotated[Rate | None, FieldKey("rate", RATE)] = None
     window: Annotated[int | None, FieldKey("window", whole(1, 1_000_000))] = None
     clients: Annotated[int, FieldKey("clients", whole(1, 10_000))] = 1
-    """How many clients run the job, each in a process of its own and with its own payloads: `main[0]` and so on."""
+    """The number of clients that run the job. Each has its own process and payloads, and is named `main[0]` and so
+    on.
+    """
     start_ns: Annotated[int, FieldKey("start", DURATION)] = 0
     """When the client starts."""
     takes: Annotated[Distribution, FieldKey("takes", DELAY)] = ZERO
-    """How long the caller works on each result before it takes the next one."""
+    """How long the caller spends on each result before it reads the next one."""
     cpu: Annotated[Costs, FieldKey("cpu", CLIENT_CPU)] = FREE
-    """The processor time of PALM in the client. Jobs that share a client must give the same."""
+    """PALM's CPU overhead in the client. It must be equal for jobs that share a client."""
     ordered: Annotated[bool, FieldKey("ordered", FLAG)] = False
     deadline_ns: Annotated[int | None, FieldKey("deadline", DURATION)] = None
     at_most_once: Annotated[bool, FieldKey("at_most_once", FLAG)] = False

@@ -23,7 +23,7 @@ FOUND_FORMAT = 1
 def read_version(node: Node) -> str:
     if not isinstance(node, Text) or node.value != VERSION:
         what = node.value if isinstance(node, Text) else ""
-        hint = " (a file of another version: this PALM reads only this one)" if what.startswith("scenario/") else ""
+        hint = " (this release of PALM reads no other version)" if what.startswith("scenario/") else ""
         node.refuse(VERSION, hint or did_you_mean(what, [VERSION]))
     return node.value
 
@@ -37,13 +37,13 @@ def read_format(node: Node) -> int:
     return FOUND_FORMAT
 
 
-# Not written within the annotation: what a lambda names there is not found when it is called.
+# Defined outside the annotation, because a lambda in an annotation cannot see this module's names.
 _FORMAT = Form(f"format {FOUND_FORMAT}", read_format, lambda: {"const": FOUND_FORMAT})
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class FoundBlock:
-    """Says how a file came about that a search has written."""
+    """Metadata of a scenario that was saved by a failure search."""
 
     format: Annotated[int, FieldKey("format", _FORMAT)]
     check: Annotated[str, FieldKey("check", TEXT)]
@@ -54,29 +54,29 @@ class FoundBlock:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Scenario:
-    """One scenario: which processes run, what they are asked, which faults happen, and what must hold."""
+    """One scenario: the processes, their load, the faults to inject, and the checks that must hold."""
 
     version: Annotated[str, FieldKey("palm", _VERSION)]
     name: Annotated[str, FieldKey("name", NAME)]
     about: Annotated[str, FieldKey("about", TEXT)]
-    """One sentence that says what it proves."""
+    """One sentence that says what the scenario demonstrates."""
     clock: Annotated[ClockBlock, FieldKey("clock", CLOCK)]
     world: Annotated[WorldBlock, FieldKey("world", block_of(WorldBlock, "world"))]
     load: Annotated[tuple[JobBlock, ...], FieldKey("load", LOAD)]
     stores: Annotated[tuple[StoreUse, ...], FieldKey("stores", STORES)] = ()
     runs: Annotated[RunsBlock, FieldKey("runs", block_of(RunsBlock, "runs"))] = RunsBlock()
     calibration: Annotated[str | None, FieldKey("calibration", TEXT)] = None
-    """A file of `palm calibrate`, with times and costs for links and servers that have none here."""
+    """A file written by `palm calibrate`. It supplies the times and costs that the scenario omits."""
     links: Annotated[tuple[LinkBlock, ...], FieldKey("links", LINKS)] = ()
-    """Of several entries for a link, the last one counts."""
+    """If several entries match a link, the last one wins."""
     script: Annotated[tuple[Step, ...], FieldKey("script", SCRIPT)] = ()
     chaos: Annotated[Chaos | None, FieldKey("chaos", CHAOS)] = None
     expect: Annotated[Expect, FieldKey("expect", block_of(Expect, "expect"))] = Expect()
     found: Annotated[FoundBlock | None, FieldKey("found", block_of(FoundBlock, "found"))] = None
     file: str = field(default="", compare=False)
-    """The name of the file, for errors that only a run finds."""
+    """The file name, for errors that are only detected during a run."""
 
     @property
     def can_be_secure(self) -> bool:
-        """Whether a step makes the cluster secure. Only then do its processes ask the registry about that."""
+        """Whether a step turns secure mode on. Only then do processes check the registry for the mode."""
         return any(isinstance(step.action, Secure) for step in self.script)

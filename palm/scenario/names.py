@@ -1,6 +1,6 @@
 """Parses the names of links (`zone:a <-> registry`) and of processes (`one(worker)`) in scenarios.
 
-The values are not looked up here: `palm.scenario.references` does that, once the whole file is read.
+`palm.scenario.references` checks that the names exist, after the whole file has been read.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from palm.core.text.names import is_name
 from palm.sim.network import Ends
 
 LOCAL = Ends("local", "local", True)
-"""`local`: the links between processes of one host. No fault touches them."""
+"""`local`: the links between processes on the same host. Faults never affect them."""
 
 REGISTRY = "registry"
 """The host of the registry. It can be an end of a link, and is in no zone."""
@@ -50,15 +50,16 @@ class InZone:
 
 @dataclass(frozen=True, slots=True)
 class OneOf:
-    """`one(worker)`: one of its living instances, drawn by the step's name."""
+    """`one(worker)`: a random live instance of the server. The choice depends on the seed and the step's id."""
 
     server: str
 
 
 @dataclass(frozen=True, slots=True)
 class HalfOf:
-    """`half(worker)`: half of its living instances; `half(hosts)`: half of all hosts. Rounded down, but at least
-    one."""
+    """`half(worker)`: half of the server's live instances. `half(hosts)`: half of all hosts. The number is rounded
+    down, but is at least one.
+    """
 
     of: str
 
@@ -97,7 +98,7 @@ class TheRegistry:
 
 @dataclass(frozen=True, slots=True)
 class Named:
-    """A plain name. `references` finds out whether it is a server or a host."""
+    """A plain name, which `references` resolves to a server or a host."""
 
     name: str
 
@@ -130,14 +131,14 @@ def parse_link(text: str) -> Ends:
         raise ValueError("write two ends with ' -> ' or ' <-> ' between them, as one -> two")
     left, arrow, right = match[1], match[2], match[3]
     if left == right and left != "*" and not left.startswith("zone:"):
-        raise ValueError(f"both ends are {left!r}, and what a host says to itself is on no link")
+        raise ValueError(f"both ends are {left!r}, but traffic within a host does not use a link")
     _check_end(left)
     _check_end(right)
     return Ends(left, right, arrow == "<->")
 
 
 def parse_target(text: str) -> Target:
-    """Parses whom an action is done to. Raises ValueError with a hint."""
+    """Parse the target of an action. Raises ValueError with a hint."""
     if text == "that":
         return Subject()
     if text in (REGISTRY, f"{REGISTRY}.leader"):
@@ -164,7 +165,7 @@ def parse_target(text: str) -> Target:
 
 
 def members_meant(end: str) -> TheRegistry | None:
-    """The members of the registry that this end of a link names; None for hosts, zones and `*`."""
+    """Return the registry members named by this end of a link, or None for hosts, zones and `*`."""
     if end in (REGISTRY, f"{REGISTRY}.leader"):
         return TheRegistry(leader=end != REGISTRY)
     index = _INDEX.fullmatch(end)
@@ -172,8 +173,9 @@ def members_meant(end: str) -> TheRegistry | None:
 
 
 def covers(link: Ends, other: Ends, zones: Mapping[str, str] | None) -> bool:
-    """Whether `link` includes all links of `other`. `zones` has the zone of each host; None: any host may be in any
-    zone."""
+    """Return whether `link` includes all links of `other`. `zones` maps hosts to zones. If it is None, any host may be
+    in any zone.
+    """
 
     def within(end: str, of: str) -> bool:
         if of.startswith("zone:") and not end.startswith(("zone:", "*")):

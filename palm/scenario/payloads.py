@@ -1,5 +1,4 @@
-"""Makes the payloads of a scenario's jobs from the seed: by a named generator or the user's own, from the lines of a
-file, or as bytes of random sizes."""
+"""Generates a job's payloads from the seed, using a built-in or user-defined generator, a file or random bytes."""
 
 from __future__ import annotations
 
@@ -19,7 +18,7 @@ from palm.sim.user_code.server_files import load_function
 
 
 def payloads(messages: Messages, seed: int, job: str) -> Iterator[bytes]:
-    """All payloads of a job in order, made as they are needed."""
+    """Generate a job's payloads lazily, in order."""
     key = DrawKey(seed, f"payload/{job}")
     if isinstance(messages.payload, Run):
         return islice(_made(messages.payload, seed, job), messages.count)
@@ -33,8 +32,10 @@ def payloads(messages: Messages, seed: int, job: str) -> Iterator[bytes]:
 
 
 def _made(run: Run, seed: int, job: str) -> Iterator[bytes]:
-    """The payloads that the user's function makes with a `random.Random`. It runs before the simulation starts, so no
-    simulated time passes. Raises HarnessError if it raises, ends too soon, or gives something else than bytes."""
+    """Yield the payloads that a user-defined function generates from a `random.Random`. The function runs before the
+    simulation starts, so no simulated time passes. Raises HarnessError if it raises an exception, ends too soon, or
+    yields something other than bytes.
+    """
     name, function = run.class_name, load_function(run.file, run.class_name)
     still = ImportTimeEnvironment(seed, f"payload/{job}", refuses=True)
 
@@ -44,12 +45,12 @@ def _made(run: Run, seed: int, job: str) -> Iterator[bytes]:
             return step()
         except PalmError:
             raise
-        except Exception as error:  # whatever a user's function raises is shown as one error
+        except Exception as error:  # user code may raise anything
             raise HarnessError(f"payloads of {job}: {name} raised {said_by(error, run.file)}") from error
         finally:
             sandbox.enter(before)
 
-    made: Any = within(lambda: iter(function(DrawKey(seed, f"payload/{job}").random(0))))  # type: ignore[call-overload]  # what it gives is looked at where it is wrong
+    made: Any = within(lambda: iter(function(DrawKey(seed, f"payload/{job}").random(0))))  # type: ignore[call-overload]  # the values are checked below
     count = 0
     while (payload := within(lambda: next(made, None))) is not None:
         if not isinstance(payload, bytes):

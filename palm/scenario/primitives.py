@@ -1,6 +1,7 @@
-"""The operations that faults consist of. The simulator and real processes both offer them.
+"""The basic operations that faults are built from, implemented by both the simulator and real processes.
 
-`palm.scenario.actions` says what each fault does with them, and `palm.scenario.run.steps` when and to whom.
+`palm.scenario.actions` defines each fault in terms of these operations. `palm.scenario.run.steps` decides when to
+inject it and selects its targets.
 """
 
 from __future__ import annotations
@@ -16,15 +17,16 @@ from palm.sim.network import Ends
 from palm.sim.registry.server import Applied
 
 Undos = tuple[Callable[[], None], ...]
-"""The calls that end a fault, one for each thing that it was done to. If two faults were done to the same thing, it
-stays faulty until the last one ends. So calls that do the same must be equal, as bound methods and `Undo` are."""
+"""The callables that end a fault, one per target. A target with two faults recovers only when the last one ends, so
+callables with the same effect must compare equal. Bound methods and `Undo` objects do.
+"""
 
 F = TypeVar("F", bound=Hashable)
 
 
 @dataclass(frozen=True, slots=True)
 class Undo:
-    """Calls `do` with `what`. Two of them are equal if they do the same to the same thing."""
+    """A call of `do(what)` that compares equal to any other `Undo` with the same function and argument."""
 
     do: Callable[..., object]
     what: object
@@ -34,7 +36,7 @@ class Undo:
 
 
 def end_fault(fault: F, lasting: dict[F, Undos]) -> None:
-    """End one of the lasting faults, except on things that another one still covers."""
+    """End an active fault, except on targets that another active fault still covers."""
     undo = lasting.pop(fault)
     others = [one for undos in lasting.values() for one in undos]
     for one in undo:
@@ -44,15 +46,16 @@ def end_fault(fault: F, lasting: dict[F, Undos]) -> None:
 
 @dataclass(frozen=True, slots=True)
 class Done:
-    """What an action did. `touched` returns how often it has had an effect so far; it is called at the end of a run.
-    `undo` ends a lasting fault."""
+    """The result of an action. `touched` returns the number of effects that it has had so far, and is called at the end
+    of the run. `undo` ends the fault if it has a duration.
+    """
 
     touched: Callable[[], int]
     undo: Undos = ()
 
     @classmethod
     def times(cls, count: int, undo: Undos = ()) -> Done:
-        """For an action that has already had all its effects."""
+        """Return the result of an action whose number of effects is already final."""
         return cls(lambda: count, undo)
 
     @classmethod
@@ -61,26 +64,26 @@ class Done:
         return cls(lambda: sum(part.touched() for part in parts), tuple(one for part in parts for one in part.undo))
 
 
-# -- inside of a process ----------------------------------------------------------------------------------------------
+# -- inside a process -------------------------------------------------------------------------------------------------
 
 
 class SkewedClock(Protocol):
     wall_offset: int
-    """How much the wall clock is ahead (ns)."""
+    """How far the wall clock is ahead (ns)."""
 
     def drift_more(self, ppm: int) -> None:
-        """Make the clock run faster by that many millionths, in addition to its present drift."""
+        """Add `ppm` parts per million to the clock's current drift."""
         ...
 
 
 class ProcessFaults(Protocol):
-    """What the process of an instance can do to itself."""
+    """Faults that are injected from inside an instance's process."""
 
     @property
     def clock(self) -> SkewedClock: ...
 
     def slow(self, by: Distribution) -> Done:
-        """Make each message take longer, by a time drawn from `by`."""
+        """Make each message take longer, by a time sampled from `by`."""
         ...
 
     def refuse_writes(self) -> Done:
@@ -89,34 +92,34 @@ class ProcessFaults(Protocol):
 
 
 class ConnectionFaults(Protocol):
-    """Faults of connections: of all processes, or of one."""
+    """Connection faults, applied to one process or to all of them."""
 
     def reset(self, link: Ends) -> Done:
         """Break the connections on these links."""
         ...
 
     def drop_watches(self) -> Done:
-        """Break the connections to the registry that have a watch."""
+        """Break the registry connections that carry a watch."""
         ...
 
     def lag_watches(self, by_ns: int) -> Done:
-        """Delay all that watches report."""
+        """Delay all watch events."""
         ...
 
 
 class PointReached(RuntimeError):
-    """Raised in a function that a scenario lets fail."""
+    """The exception that a `point` step injects into user code."""
 
 
 class UserCode(Protocol):
-    """A running function, as called from its own stack."""
+    """Operations on a running user function. They must be called on that function's stack."""
 
     def crash(self) -> None:
-        """End its process. Does not return."""
+        """Kill the function's process. Does not return."""
         ...
 
     def pause(self, duration: int) -> None:
-        """Wait for so long (ns)."""
+        """Block for `duration` nanoseconds."""
         ...
 
 
@@ -124,7 +127,7 @@ class UserCode(Protocol):
 
 
 class Actor(Protocol):
-    """One place of a server, with all processes that run there one after another. Steps act on it."""
+    """An instance slot of a server, which is the target of a step. It keeps its identity across restarts."""
 
     @property
     def name(self) -> str: ...
@@ -137,7 +140,7 @@ class Actor(Protocol):
 
     @property
     def leaves(self) -> bool:
-        """Its present process was asked to drain."""
+        """Whether the current process has been asked to drain."""
         ...
 
 
@@ -147,48 +150,51 @@ A_contra = TypeVar("A_contra", bound=Actor, contravariant=True)
 
 class InstanceFaults(Protocol[A_contra]):
     def start(self, instance: A_contra) -> None:
-        """Start a new process for an instance that is down. One that was suspended goes on."""
+        """Start a new process for an instance that is down, or resume a suspended one."""
         ...
 
     def crash(self, instance: A_contra) -> None:
-        """Kill its process. Does nothing if it is down."""
+        """Kill the instance's process. Does nothing if it is down."""
         ...
 
     def suspend(self, instance: A_contra) -> None:
-        """Suspend its process with its memory; its connections break. Does nothing if it is down."""
+        """Suspend the instance's process, keeping its memory but breaking its connections. Does nothing if it is
+        down.
+        """
         ...
 
     def drain(self, instance: A_contra) -> None:
-        """Drain its process. Does nothing if it is down or drains already."""
+        """Drain the instance's process. Does nothing if it is down or already draining."""
         ...
 
     def freeze(self, instance: A_contra) -> Callable[[], None]:
-        """Freeze a process that is up. Returns the call that lets it go on; for the same process it is equal each time
-        (see `Undos`)."""
+        """Freeze a running process, and return a callable that resumes it. Callables for the same process compare equal
+        (see `Undos`).
+        """
         ...
 
     def upgrade(self, who: Sequence[A_contra], to: Run) -> None:
-        """Drain these instances. Their next processes run that class, and the first of them starts at once."""
+        """Drain these instances and make their future processes run `to`. The first new process starts immediately."""
         ...
 
     def scale(self, server: str, to: int) -> int:
-        """Start or drain instances until there are `to`. Returns how many."""
+        """Start or drain instances until there are `to`. Returns the number started or drained."""
         ...
 
     def expire(self, who: Sequence[A_contra]) -> Done:
-        """End their leases."""
+        """Expire the leases of these instances."""
         ...
 
     def fill_disks(self, who: Sequence[A_contra]) -> Done:
-        """The disks of their stores take nothing more."""
+        """Make disk writes fail in the stores of these instances."""
         ...
 
     def cancel(self, job: str) -> Done:
-        """The caller cancels the job. This touches the messages that had not ended."""
+        """Cancel the job. Each of its unfinished messages counts as an effect."""
         ...
 
     def revoke(self, step: str, job: str) -> Done:
-        """The callers of the job are no members of the secure cluster any more."""
+        """Revoke the membership of the job's clients in the secure cluster."""
         ...
 
 
@@ -196,24 +202,25 @@ class InstanceFaults(Protocol[A_contra]):
 
 
 class RegistryFaults(Protocol):
-    """Faults of the registry. `who` is all of it, one member, or the leader; or `step:ID` for those that another step
-    was done to."""
+    """Registry faults. `who` is the whole registry, one member, the leader, or `step:ID` for the targets of another
+    step.
+    """
 
     @property
     def members(self) -> int:
-        """How many."""
+        """The number of members."""
         ...
 
     def stop(self) -> Done:
-        """All members are away, but their data are kept."""
+        """Stop all members, keeping their data."""
         ...
 
     def save(self) -> Done:
-        """Keep the data for the next `lose`."""
+        """Save a backup for the next `lose`."""
         ...
 
     def lose(self) -> Done:
-        """As `stop`, but they come back with what was saved last, or empty."""
+        """Stop all members. They restart from the last backup, or empty."""
         ...
 
     def crash(self, step: str, who: Target) -> Done: ...
@@ -223,25 +230,25 @@ class RegistryFaults(Protocol):
     def freeze(self, step: str, who: Target) -> Done: ...
 
     def lose_quorum(self) -> Done:
-        """Too few members are left to decide anything."""
+        """Make the registry lose its quorum."""
         ...
 
     def compact(self) -> Done:
-        """Forget all history."""
+        """Compact the whole history."""
         ...
 
     def fill(self) -> Done:
-        """It takes no writes, as its quota is used up."""
+        """Reject writes, as etcd does when it is over its quota."""
         ...
 
     def lose_answers(self, step: str, writes: int, applied: Applied) -> Done:
-        """Lose the answers to the next writes. All, none or some of these are applied."""
+        """Drop the replies to the next `writes` writes, applying all, none or some of them."""
         ...
 
     def refuse_users(self) -> Done:
-        """Refuse all users, as their password has changed."""
+        """Reject all users, as if their passwords had changed."""
         ...
 
     def administer(self, step: str, work: Work) -> Done:
-        """Have an administrator do this beside everything else, with nothing but the registry."""
+        """Run an administrative task in the background, in a client that connects only to the registry."""
         ...

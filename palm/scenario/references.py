@@ -1,6 +1,6 @@
-"""Looks up the names that a scenario uses, and finds steps that can never happen.
+"""Validates the names that a scenario uses, and detects steps that can never run.
 
-These checks need the whole file. Errors name the place where the name is used.
+These checks need the whole file. Errors point at the line that uses the name.
 """
 
 from __future__ import annotations
@@ -46,9 +46,9 @@ from palm.scenario.yaml_strict import Node, at
 from palm.sim.network import Ends
 
 LONGEST_DEATH_NS = 9_000_000_000
-"""The longest fault that is drawn."""
+"""The maximum duration of a random fault."""
 RESERVED = frozenset({REGISTRY, "hosts", "that", "zone", "step"})
-"""Names that would be read as something else where a host or server could stand."""
+"""Keywords that cannot be used as host or server names."""
 
 
 def check_references(scenario: Scenario, root: Node) -> None:
@@ -68,7 +68,7 @@ def check_references(scenario: Scenario, root: Node) -> None:
         for key, hosts in (("clients", use.clients), ("readers", use.readers)):
             for place, client in enumerate(hosts):
                 names.known("host", client, names.hosts, at(root, "stores", index, key, place))
-    _check_unique("use of a store", [use.id for use in scenario.stores], at(root, "stores"))
+    _check_unique("store workload", [use.id for use in scenario.stores], at(root, "stores"))
     _check_unique("job", [job.id for job in scenario.load], at(root, "load"))
     _check_unique("step", [step.id for step in scenario.script], at(root, "script"))
     for index, step in enumerate(scenario.script):
@@ -82,7 +82,7 @@ def check_references(scenario: Scenario, root: Node) -> None:
 def _check_unique(what: str, ids: list[str], node: Node) -> None:
     for index, one in enumerate(ids):
         if one in ids[:index]:
-            at(node, index, "id").refuse(f"an id of its own for each {what}")
+            at(node, index, "id").refuse(f"a unique id for each {what}")
 
 
 class _Names:
@@ -108,10 +108,10 @@ class _Names:
             for name in names:
                 node = at(root, "world", block, name)
                 if name in RESERVED:
-                    node.place.refuse(f"{name!r} means something else in a script; choose another name")
+                    node.place.refuse(f"{name!r} is a reserved word in scripts; choose another name")
                 if block == "servers" and name in self.hosts:
                     node.place.refuse(
-                        f"{name!r} is a host too, so that a script could mean either; choose another name"
+                        f"{name!r} is also the name of a host, which is ambiguous in scripts; choose another name"
                     )
         for name, server in self.servers.items():
             node = at(root, "world", "servers", name)
@@ -123,13 +123,13 @@ class _Names:
                 at(node, "instances").refuse(f"at least one instance for each of its {len(server.hosts)} hosts")
 
     def check_link(self, ends: Ends, node: Node, *, standing: bool = False) -> None:
-        """`standing`: the link is described in `links`, and not in a step."""
+        """Validate both ends of a link. `standing` is true for a link in the `links` block, and false in a step."""
         for end in (ends.src, ends.dst):
             if end == "*":
                 continue
             if (member := members_meant(end)) is not None:
                 if standing and member.is_one:
-                    node.refuse("registry", " (its members are alike; a script can cut off one of them)")
+                    node.refuse("registry", " (all members share one link setting; only a script can name one)")
                 self.check_member(member, node)
             elif end.startswith("zone:"):
                 self.known("zone", end.removeprefix("zone:"), self.zones, node)
@@ -158,14 +158,16 @@ class _Names:
             case When() as when:
                 self.check_when(when, at(node, "when"))
         if isinstance(step.action, Point) and (step.action.effect == "wait") != (step.action.by_ns > 0):
-            at(node, "effect").place.refuse("effect: wait needs the key 'by', how long; the others have none")
+            at(node, "effect").place.refuse("effect: wait needs a duration in 'by'; other effects do not accept 'by'")
         match step.action:
             case Cancel(job=job):
                 self.known("job", job, self.jobs, at(node, "job"))
             case Revoke(job=job):
                 self.known("job", job, self.jobs, at(node, "job"))
                 if not any(isinstance(other.action, Secure) for other in self.steps.values()):
-                    at(node, "do").refuse("a cluster that some step makes secure", " (in an open one all are let in)")
+                    at(node, "do").refuse(
+                        "a cluster that some step makes secure", " (an open cluster admits every client)"
+                    )
             case Point(server=None, name=name):
                 self.check_mark(name, at(node, "name"))
             case Scale(server=server):
@@ -193,9 +195,9 @@ class _Names:
                 link = step.action.link
                 self.check_link(link, at(node, "link"))
                 if members_meant(link.src) and members_meant(link.dst) and not isinstance(step.action, Cut):
-                    at(node, "do").refuse("cut", " (between members of the registry nothing else has a meaning)")
+                    at(node, "do").refuse("cut", " (no other fault applies between registry members)")
             case Refuse() if not self.asks_for_a_password:
-                at(node, "do").refuse("a registry that wants a password", " (see world.registry.auth)")
+                at(node, "do").refuse("a registry that requires a password", " (see world.registry.auth)")
             case _:
                 assert isinstance(step.action, OnRegistry), step.action
 
@@ -209,7 +211,7 @@ class _Names:
                 at(node, "job").place.refuse(f"{when.event} is not about a job")
             self.known("job", when.job, self.jobs, at(node, "job"))
         if when.name is not None and when.event != "mark":
-            at(node, "name").place.refuse(f"{when.event} has no name: only a mark has")
+            at(node, "name").place.refuse(f"{when.event} has no name: only marks have names")
         if when.event == "mark":
             self.check_mark(when.name, at(node, "name" if when.name else "event"))
         if when.event in ("handling", "answered"):
@@ -220,16 +222,17 @@ class _Names:
             durable = [name for name, server in self.servers.items() if server.memory == "durable"]
             if not durable or when.server not in (None, *durable):
                 at(node, "server" if when.server else "event").refuse(
-                    "a server with memory: durable", f" (nobody else commits to a disk; here: {_listed(durable)})"
+                    "a server with memory: durable",
+                    f" (other servers do not write to disk; durable servers: {_listed(durable)})",
                 )
         if when.during is not None:
             self.known("step", when.during, self.steps, at(node, "during"))
             during = self.steps[when.during]
             if not during.action.lasts:
-                at(node, "during").refuse(f"a step that lasts ({during.do} is over at once)")
+                at(node, "during").refuse(f"a step that lasts ({during.do} has no duration)")
 
     def check_mark(self, name: str | None, node: Node) -> None:
-        """If all marks in the servers' files are known, the name must be one of them."""
+        """Reject an unknown mark name, if all marks in the servers' files are known."""
         runs = [server.run for server in self.servers.values()]
         runs += [step.action.to for step in self.steps.values() if isinstance(step.action, Upgrade)]
         marks: dict[str, None] = {}
@@ -238,14 +241,14 @@ class _Names:
                 return
             marks.update(dict.fromkeys(run.marks))
         if not marks or (name is not None and name not in marks):
-            hint = did_you_mean(name or "", marks) or f" (they place {_listed(marks)})"
-            node.refuse("a mark that a server's file places", hint)
+            hint = did_you_mean(name or "", marks) or f" (they contain {_listed(marks)})"
+            node.refuse("a mark that appears in a server's file", hint)
 
     def check_visited(self, when: When, node: Node) -> None:
         jobs = self.jobs.values() if when.job is None else [self.jobs[when.job]]
         visited = {stage.server for job in jobs for stage in job.route}
         if any(self.servers[name].run.calls for name in visited):
-            return  # its functions may visit any other
+            return  # its functions may call any server
         if when.server is not None and when.server not in visited:
             at(node, "server").refuse("a server that a job's route visits", f" (they visit {_listed(sorted(visited))})")
 
@@ -255,7 +258,7 @@ class _Names:
         on_route = [self.servers[stage.server].run for job in jobs for stage in job.route]
         may_be_reduced = any(run.parallel is not False for run in on_route)
         if when.nth > most and not (when.event == "delivered" and may_be_reduced):
-            at(node, "nth").refuse(f"at most {most}", " (so many messages are sent; more there never are)")
+            at(node, "nth").refuse(f"at most {most}", " (the total number of messages sent)")
 
     def check_target(self, who: Target, step: Step, node: Node) -> None:
         match who:
@@ -276,7 +279,7 @@ class _Names:
             case SameAs(step=other):
                 self.known("step", other, self.steps, node)
                 if not isinstance(self.steps[other].action, OnProcesses):
-                    node.refuse("a step that was done to processes", f" ({other} is a {self.steps[other].do})")
+                    node.refuse("a step that targets processes", f" ({other} is a {self.steps[other].do})")
                 self.check_chain(who, step, node)
             case TheRegistry():
                 self.check_registry(who, step, node)
@@ -284,16 +287,16 @@ class _Names:
                 self.check_subject(step, node)
 
     def check_chain(self, who: Target | None, step: Step, node: Node) -> None:
-        """A step may act on whatever another step acted on. The last step of such a chain must name something."""
+        """Check that a chain of `step:ID` targets ends in a concrete target."""
         seen = {step.id}
         while isinstance(who, SameAs):
             if who.step in seen:
-                node.refuse("a step that was done to somebody", f" ({who.step} is done to whom {step.id} is done to)")
+                node.refuse("a step with its own target", f" ({who.step} takes its target from {step.id})")
             seen.add(who.step)
             who = getattr(self.steps[who.step].action, "who", None) if who.step in self.steps else None
 
     def check_disk(self, who: Target, node: Node) -> None:
-        """One of the targets must have a disk. Targets that are known only during the run are checked there."""
+        """Check that at least one target has a disk. Targets chosen during the run are checked then."""
         durable = {name: server.places for name, server in self.servers.items() if server.memory == "durable"}
         places = {place for one in durable.values() for place in one}
         match who:
@@ -312,7 +315,7 @@ class _Names:
         if not has_disk:
             node.refuse(
                 "the registry, or instances of a server with memory: durable",
-                f" (only those keep anything on a disk; here: {_listed(durable)})",
+                f" (nothing else writes to disk; durable servers: {_listed(durable)})",
             )
 
     def check_registry(self, who: TheRegistry, step: Step, node: Node) -> None:
@@ -320,16 +323,16 @@ class _Names:
             who.is_one and isinstance(step.action, DiskFull)
         ):
             ways = "crash, restart or freeze" if who.is_one else "crash, restart, freeze or disk-full"
-            node.refuse("instances of a server", f" (what can be done to it is {ways}, and the actions registry.*)")
+            node.refuse("instances of a server", f" (the registry supports {ways}, and the actions registry.*)")
         if isinstance(step.action, Crash) and step.action.memory == "kept":
-            node.refuse("instances of a server", " (the registry's data are kept in any case: leave memory out)")
+            node.refuse("instances of a server", " (the registry's data is always kept: remove the key 'memory')")
         if who.leader and isinstance(step.action, Restart):
-            node.refuse("step:ID or registry[INDEX]", " (who leads is up)")
+            node.refuse("step:ID or registry[INDEX]", " (the leader is already running)")
         self.check_member(who, node)
 
     def check_member(self, who: TheRegistry, node: Node) -> None:
         if who.is_one and self.members == 1:
-            node.refuse("the whole registry", " (one of one member has no others; see world.registry.members)")
+            node.refuse("the whole registry", " (it has only one member; see world.registry.members)")
         if who.member is not None and who.member >= self.members:
             node.refuse(f"an index from 0 to {self.members - 1}", f" (the registry has {self.members} members)")
 
@@ -340,22 +343,24 @@ class _Names:
             node.refuse("a name", f" ({step.trigger.event} is not about an instance of a server)")
 
     def check_chaos(self, chaos: Chaos, clock: ClockBlock, node: Node) -> None:
-        """Drawn crashes end within 8 s, which must also be before the last part of the run."""
+        """Validate a `chaos` block. Random crashes last up to 8 s, and must end before the fault-free final phase."""
         for index, name in enumerate(chaos.spare):
             known = [*self.hosts, *self.servers, REGISTRY]
             self.known("host, server, or registry", name, known, at(node, "spare", index))
         if chaos.until_ns + LONGEST_DEATH_NS > clock.faults_until_ns:
             latest = show_duration(max(0, clock.faults_until_ns - LONGEST_DEATH_NS))
-            at(node, "until").refuse(f"at most {latest} (clock.limit less clock.settle, less 9s for what lasts)")
+            at(node, "until").refuse(
+                f"at most {latest} (clock.limit minus clock.settle, minus 9s for the longest fault)"
+            )
         ends = [place for place in [*self.hosts, REGISTRY] if place not in chaos.spare]
         for name in chaos.mix:
             if REGISTRY in chaos.spare and issubclass(ACTIONS[name], OnRegistry | DiskFull):
-                at(node, "mix", name).place.refuse(f"{name} is done to the registry, which is spared")
+                at(node, "mix", name).place.refuse(f"{name} targets the registry, which is spared")
             if len(ends) < 2 and issubclass(ACTIONS[name], OnLink | Reset):
                 at(node, "mix", name).place.refuse(f"{name} needs two ends that are not spared (here: {_listed(ends)})")
         left = [place for name, one in self.servers.items() if name not in chaos.spare for place in one.places]
         if all(place in chaos.spare for place in left):
-            at(node, "spare").refuse("somebody to be left who is not spared")
+            at(node, "spare").refuse("at least one target that is not spared")
 
     # -- expect ------------------------------------------------------------------------------------------------------
 
@@ -372,16 +377,16 @@ class _Names:
                 node = at(root, "expect", phase, index)
                 self.check_named(one, node)
                 if isinstance(one, InOrder) and not self.jobs[one.job].ordered:
-                    at(node, "job").refuse("a job with ordered: true", " (no other promises an order)")
+                    at(node, "job").refuse("a job with ordered: true", " (other jobs do not guarantee order)")
                 if isinstance(one, PerKeyOrder) and not self.jobs[one.job].ordered:
-                    at(node, "job").refuse("a job with ordered: true", " (no other promises an order)")
+                    at(node, "job").refuse("a job with ordered: true", " (other jobs do not guarantee order)")
                 if isinstance(one, DeadlineHonest) and self.jobs[one.job].deadline_ns is None:
                     at(node, "job").refuse("a job with a deadline", f" ({one.job} has none)")
 
     def check_named(self, one: Check | Sighting, node: Node) -> None:
-        """The jobs, servers and steps that a check or event names, by the names of its fields."""
+        """Validate the jobs, servers and steps that a check or expected event refers to."""
         if isinstance(one, Sighting) and one.name is not None and one.seen != "mark":
-            at(node, "name").place.refuse(f"{one.seen} has no name: only a mark has")
+            at(node, "name").place.refuse(f"{one.seen} has no name: only marks have names")
         if isinstance(one, Sighting) and one.seen == "mark":
             self.check_mark(one.name, at(node, "name" if one.name else "seen"))
         if (job := getattr(one, "job", None)) is not None:
@@ -398,8 +403,7 @@ class _Names:
 
 
 class _Times:
-    """The earliest time at which each step can happen. A step that waits for itself, or would come too late, never
-    does."""
+    """Computes the earliest time of each step, to reject steps that wait for themselves or would run too late."""
 
     def __init__(self, scenario: Scenario, root: Node) -> None:
         self._scenario = scenario
@@ -416,10 +420,10 @@ class _Times:
                 self._never(step, f"the run ends at {show_duration(clock.limit_ns)} (clock.limit)")
             if step.action.lasts and earliest >= clock.faults_until_ns:
                 until = show_duration(clock.faults_until_ns)
-                self._never(step, f"from {until} on (clock.limit less clock.settle) there are no faults")
+                self._never(step, f"from {until} on (clock.limit minus clock.settle) there are no faults")
 
     def _earliest_of(self, step: Step) -> int:
-        """Follows the steps that `step` waits for, in a loop, as the chain may be long."""
+        """Return the step's earliest time. Uses a loop instead of recursion, because chains of steps can be long."""
         chain: list[Step] = []
         seen: set[str] = set()
         while step.id not in self._earliest:
@@ -465,6 +469,6 @@ def _waits_for(step: Step) -> str | None:
 
 
 def _listed(names: Collection[str]) -> str:
-    """The first few, for an error."""
+    """Format the first few names for an error message."""
     shown = list(names)[:10]
     return ", ".join(shown) + (", ..." if len(names) > len(shown) else "") if shown else "none"

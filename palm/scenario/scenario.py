@@ -1,7 +1,7 @@
-"""Reads a whole scenario: `load` a file, or `parse` text.
+"""The entry points for reading a scenario: `load` for a file, and `parse` for text.
 
-The result has been checked, also the names in it. Every mistake in a file is a `palm.errors.ScenarioError` that says
-`file:line: key: expected ..., found ...`.
+The result is fully validated, including the names that it refers to. Every mistake raises a `palm.errors.ScenarioError`
+of the form `file:line: key: expected ..., found ...`.
 """
 
 from __future__ import annotations
@@ -29,10 +29,10 @@ def load(path: str | Path) -> Scenario:
 
 
 def parse(text: str, file: str = "scenario") -> Scenario:
-    """Read and check text. `file` is its name in errors, and files that the text names are searched for from there."""
+    """Parse and validate `text`. `file` is its name in errors, and the base for the relative paths in it."""
     root = yaml_strict.parse(text, file)
     if isinstance(root, YamlMapping) and "palm" in root.entries:
-        read_version(root.entries["palm"])  # first: in a file of another version everything else may be otherwise
+        read_version(root.entries["palm"])  # checked first, because other versions may have different keys
     found = root.entries.get("found") if isinstance(root, YamlMapping) else None
     if isinstance(found, YamlMapping) and "format" in found.entries:
         read_format(found.entries["format"])

@@ -46,14 +46,14 @@ EVENTS_OF_AN_INSTANCE = frozenset(
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class At:
-    """At this time of the run."""
+    """Triggers a step at a fixed time."""
 
     at_ns: int
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class After:
-    """This long after that step was done, whether or not its fault is over."""
+    """Triggers a step `plus` after another step ran, whether or not that step's fault has ended."""
 
     step: Annotated[str, FieldKey("step", NAME)]
     plus_ns: Annotated[int, FieldKey("plus", DURATION)] = 0
@@ -61,7 +61,7 @@ class After:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class When:
-    """At the `nth` such event of the run. With `during`: counted from that step on, and while it lasts."""
+    """Triggers a step at the `nth` matching event. With `during`, only events while that step is active count."""
 
     event: Annotated[str, FieldKey("event", one_of("an event", EVENTS))]
     server: Annotated[str | None, FieldKey("server", NAME)] = None
@@ -86,7 +86,7 @@ class Step:
     """The name of the action in the file."""
     line: int
     drawn: bool = False
-    """Whether a `chaos` block drew it. Then it may touch nothing."""
+    """Whether a `chaos` block generated the step. Such a step is allowed to have no effect."""
 
 
 DO = one_of("an action", ACTIONS)
@@ -123,7 +123,7 @@ def _step(node: Node) -> Step:
 
 
 def _schema() -> Mapping[str, Any]:
-    """One shape for each action, whose name decides which keys there are."""
+    """Return a schema with one variant per action, because the action determines the allowed keys."""
     shapes = []
     for name, shape in ACTIONS.items():
         one = dict(schema_of(shape, _StepKeys))

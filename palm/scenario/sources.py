@@ -1,4 +1,4 @@
-"""Code that a scenario names: the class that a server runs, as `examples/text/clean.py:Clean`, or a function."""
+"""Parses references to code, such as the server class `examples/text/clean.py:Clean` or a function."""
 
 from __future__ import annotations
 
@@ -23,20 +23,19 @@ class Run:
     class_name: str
     served: tuple[str, ...] | None
     parallel: bool | None = None
-    """Whether a leader hands out the work. None if a base class is not in the file."""
+    """Whether it is a parallel server. None if a base class is defined in another file."""
     methods: tuple[str, ...] | None = None
-    """The methods that may be its functions. None if a base class is not in the file."""
+    """The methods that could be served. None if a base class is defined in another file."""
     calls: bool = False
     """Whether its functions may call other servers."""
     marks: tuple[str, ...] | None = None
-    """The marks in its file. None if some of them are not literal."""
+    """The mark names in its file. None if some of them are not literals."""
     command: tuple[str, ...] = ()
-    """The command that starts it, if it is in another language. `class_name` is then the name that the file gives
-    it."""
+    """The command that starts a server written in another language. `class_name` is then the text from the scenario."""
 
 
 def _named(node: Node, expected: str) -> tuple[str, str]:
-    """The file, and the name in it."""
+    """Split `file.py:name` into the file and the name."""
     if not isinstance(node, Text):
         node.refuse(expected)
     file, colon, name = node.value.rpartition(":")
@@ -49,7 +48,7 @@ def _run(node: Node) -> Run:
     if isinstance(node, Text) and (program := _program(node)) is not None:
         return program
     file, class_name = _named(node, RUN.expected)
-    assert isinstance(node, Text), "it has been looked at"
+    assert isinstance(node, Text), "checked by _named"
     path = find_at(node, file)
     source = read_source(node, path)
     if class_name not in source.classes:
@@ -66,7 +65,7 @@ def _run(node: Node) -> Run:
 
 
 def _program(node: Text) -> Run | None:
-    """A program in another language. What it serves is known only once it runs."""
+    """Parse a reference to a program in another language. Its functions are unknown until it runs."""
     name = node.value
     if starter := starter_of(name):
         path = find_at(node, name)
@@ -95,7 +94,7 @@ def _methods(class_name: str, source: Source) -> tuple[str, ...] | None:
 
 
 def _is_parallel(class_name: str, bases: Mapping[str, tuple[str, ...]]) -> bool | None:
-    """Judged by the names of the base classes in the file."""
+    """Infer from the base classes named in the file whether the class is a parallel server."""
     waiting, seen = [class_name], set[str]()
     known: bool | None = None
     while waiting:
@@ -112,7 +111,7 @@ def _is_parallel(class_name: str, bases: Mapping[str, tuple[str, ...]]) -> bool 
 
 def _function(node: Node) -> Run:
     file, name = _named(node, FUNCTION.expected)
-    assert isinstance(node, Text), "it has been looked at"
+    assert isinstance(node, Text), "checked by _named"
     path = find_at(node, file)
     functions = read_source(node, path).functions
     if name not in functions:

@@ -1,4 +1,4 @@
-"""The `stores` of a scenario: clients that use a server's store, one operation after another, and note the times."""
+"""The `stores` block: clients that perform timed, sequential operations on a server's store."""
 
 from __future__ import annotations
 
@@ -24,8 +24,8 @@ class StoreUse:
     keys: Annotated[int, FieldKey("keys", whole(1, 1_000))] = 2
     pause_ns: Annotated[int, FieldKey("pause", DURATION)] = 0
     timeout_ns: Annotated[int, FieldKey("timeout", DURATION)] = 20 * S
-    """After this time it is unknown whether the operation was done."""
+    """The timeout for one operation. The outcome of an operation that times out is unknown."""
     line: int = 0
 
 
-STORES = list_of(block_of(StoreUse, "use of a store"))
+STORES = list_of(block_of(StoreUse, "store workload"))

@@ -1,7 +1,6 @@
-"""Reads quantities with their units, such as `12s`, `64KiB`, `500/s` and `0.5%`, to exact values, and writes them.
+"""Parses and formats quantities with units, such as `12s`, `64KiB`, `500/s` and `0.5%`.
 
-Every function raises ValueError with a hint of what to write. There are no floats on the way: `0.1s` is exactly
-100,000,000 ns.
+The parsers raise ValueError with a hint. They use exact arithmetic, so `0.1s` is exactly 100,000,000 ns.
 """
 
 from __future__ import annotations
@@ -37,34 +36,34 @@ CHANCE_PATTERN = rf"^({_AMOUNT}%|0?\.\d{{1,15}}|0|1\.0+)$"
 
 @dataclass(frozen=True, slots=True)
 class Rate:
-    """`count` things for each `per_ns` nanoseconds, exactly."""
+    """An exact rate of `count` items per `per_ns` nanoseconds."""
 
     count: int
     per_ns: int
 
     def due_ns(self, n: int) -> int:
-        """When the n-th of them is due, if number 0 is due at 0."""
+        """Return the time at which item `n` is due, if item 0 is due at time 0."""
         return n * self.per_ns // self.count
 
 
 def duration_ns(text: str) -> int:
-    """`1500ms` in nanoseconds."""
+    """Parse a duration such as `1500ms` to nanoseconds."""
     return _quantity(text, DURATIONS, "a time", "s", DURATION_MAX)
 
 
 def shift_ns(text: str) -> int:
-    """`1h` or `-90s` in nanoseconds."""
+    """Parse a signed duration such as `1h` or `-90s` to nanoseconds."""
     sign = -1 if text.startswith("-") else 1
     return sign * duration_ns(text.removeprefix("-"))
 
 
 def size_bytes(text: str) -> int:
-    """`64KiB` in bytes. KB is 1,000 bytes, KiB 1,024."""
+    """Parse a size such as `64KiB` to bytes. KB is 1,000 bytes and KiB is 1,024."""
     return _quantity(text, SIZES, "a size", "KiB", SIZE_MAX)
 
 
 def rate(text: str) -> Rate:
-    """`500/s` as a Rate."""
+    """Parse a rate such as `500/s`."""
     match = _RATE.fullmatch(text)
     if match is None or match[2]:
         raise ValueError(f"write {text}/s" if _BARE.fullmatch(text) else "write a count per unit of time, as 500/s")
@@ -72,19 +71,18 @@ def rate(text: str) -> Rate:
 
 
 def bytes_per_s(text: str) -> int:
-    """`10MiB/s` in bytes per second, rounded down."""
+    """Parse a bandwidth such as `10MiB/s` to bytes per second, rounding down."""
     match = _RATE.fullmatch(text)
     if match is None or match[2] not in SIZES:
         raise ValueError(f"write a size ({', '.join(SIZES)}) per unit of time, as 10MiB/s")
     exact = _rate(match[1], SIZES[match[2]], match[3])
     if exact.count * S < exact.per_ns:
-        raise ValueError("the least is 1B/s")
+        raise ValueError("the minimum is 1B/s")
     return exact.count * S // exact.per_ns
 
 
 def chance(text: str) -> float:
-    """`0.5%` as 0.005. A decimal fraction such as `0.005` is accepted; a bare 1 is refused, as it may mean 1 % or
-    always."""
+    """Parse a probability such as `0.5%` or `0.005`. A bare 1 is rejected, because it could mean 1% or 100%."""
     match = _CHANCE.fullmatch(text)
     if match is not None:
         value = Fraction(match[1].replace("_", "")) / 100
@@ -106,7 +104,7 @@ def show_duration(ns: int) -> str:
 
 
 def moment(ns: int) -> str:
-    """Seconds with three decimals, for people."""
+    """Format a time as seconds with three decimals."""
     return f"{ns / 1_000_000_000:.3f} s"
 
 
@@ -121,7 +119,7 @@ def _quantity(text: str, units: dict[str, int], what: str, example: str, most: i
         raise ValueError(f"{match[2]!r} is not a unit of {what}: {', '.join(near or units)}")
     value = _exact(match[1], units[match[2]], "ns" if units is DURATIONS else "B")
     if value > most:
-        raise ValueError(f"the most is {show_duration(most) if units is DURATIONS else f'{most}B'}")
+        raise ValueError(f"the maximum is {show_duration(most) if units is DURATIONS else f'{most}B'}")
     return value
 
 
@@ -137,5 +135,5 @@ def _rate(number: str, factor: int, unit: str) -> Rate:
         raise ValueError(f"{unit!r} is not a unit of time: {', '.join(DURATIONS)}")
     count = Fraction(number.replace("_", "")) * factor
     if not 0 < count <= COUNT_MAX:
-        raise ValueError(f"a rate is more than 0, and at most {COUNT_MAX} per unit")
+        raise ValueError(f"a rate must be more than 0 and at most {COUNT_MAX} per unit")
     return Rate(count.numerator, DURATIONS[unit] * count.denominator)

@@ -1,6 +1,6 @@
-"""The blocks of a scenario that describe its world: runs, clock, hosts, servers, registry and links.
+"""The blocks of a scenario that describe its environment: runs, clock, hosts, servers, registry and links.
 
-Each block is a frozen dataclass that also says how it is written. Times are in nanoseconds, sizes in bytes.
+Each block is a frozen dataclass whose annotations define its syntax. Times are in nanoseconds and sizes in bytes.
 """
 
 from __future__ import annotations
@@ -62,7 +62,7 @@ class RunsBlock:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ClockBlock:
-    """The run ends at `limit_ns` at the latest. Its last `settle_ns` have no faults: everything must recover then."""
+    """The run's time limit. The last `settle` of it is free of faults, so that everything can recover."""
 
     limit_ns: Annotated[int, FieldKey("limit", DURATION)]
     settle_ns: Annotated[int, FieldKey("settle", DURATION)] = 0
@@ -100,15 +100,15 @@ def _check_lease(lease: LeaseSettings, node: Node) -> None:
 @dataclass(frozen=True, slots=True, kw_only=True)
 class WatchSettings:
     progress_ns: Annotated[int | None, FieldKey("progress", DURATION)] = None
-    """How often a quiet watch reports its progress by itself; None: never, as PALM does not ask for that."""
+    """The interval of progress notifications on an idle watch. None disables them; PALM does not request them."""
     overtakes: Annotated[bool, FieldKey("overtakes", FLAG)] = False
-    """Whether an answer about progress may overtake events that are late, as in etcd before 3.4.25 and 3.5.8."""
+    """Whether a progress reply may overtake delayed events, as in etcd before 3.4.25 and 3.5.8."""
 
 
 def _members(node: Node) -> int:
     members = whole(1, 9).read(node)
     if members % 2 == 0:
-        node.refuse("an odd number of members", " (one more survives no more failures)")
+        node.refuse("an odd number of members", " (an even number adds no fault tolerance)")
     return members
 
 
@@ -122,7 +122,7 @@ def _check_watch(watch: WatchSettings, node: Node) -> None:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AuthSettings:
-    """The registry wants a user and a password. Every process has them."""
+    """Makes the registry require a user name and password. Every process is given valid credentials."""
 
     token_ns: Annotated[int, FieldKey("token", DURATION)] = 300 * units.S
     """How long an unused token is valid."""
@@ -143,9 +143,9 @@ class RegistryBlock:
         WatchSettings()
     )
     auth: Annotated[AuthSettings | None, FieldKey("auth", block_of(AuthSettings, "auth", check=_check_auth))] = None
-    """None: no user is needed."""
+    """None disables authentication."""
     history: Annotated[int | None, FieldKey("history", whole(1, 10**9))] = None
-    """How many revisions are kept before older ones are compacted; None: all."""
+    """The number of revisions kept before older ones are compacted. None keeps all."""
 
 
 # -- hosts and servers ------------------------------------------------------------------------------------------------
@@ -154,13 +154,13 @@ class RegistryBlock:
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HostBlock:
     zone: Annotated[str | None, FieldKey("zone", NAME)] = None
-    """None: the host is in no zone."""
+    """The host's zone, if any."""
     cores: Annotated[int | None, FieldKey("cores", whole(1, 4096))] = None
-    """How many of its processes can compute at one time; None: all. `cpu` says how much they compute."""
+    """The number of processes that can use the CPU at once, or None for no limit. `cpu` sets how much they use."""
 
 
 def _host(node: Node) -> HostBlock:
-    """`{zone: a}`, or nothing."""
+    """Parse `{zone: a}` or an empty value."""
     if isinstance(node, Text) and node.kind == "null":
         return HostBlock()
     return take(node, HostBlock, what="host")
@@ -196,20 +196,24 @@ class ServerBlock:
     host: Annotated[str | None, FieldKey("host", NAME)] = None
     hosts: Annotated[tuple[str, ...], FieldKey("hosts", list_of(NAME, least=1))] = ()
     instances: Annotated[int | None, FieldKey("instances", whole(1, 100_000))] = None
-    """How many there are in all; None: one on each host, or as `workers` says."""
+    """The total number of instances. The default is one per host, or the number implied by `workers`."""
     workers: Annotated[int | None, FieldKey("workers", whole(1, 1_024))] = None
-    """The processes of `palm run --workers` on each host. A parallel server has one more, which leads."""
+    """The number of workers per host, as in `palm run --workers`. A parallel server has one more process, its
+    leader.
+    """
     functions: Annotated[tuple[str, ...], FieldKey("functions", list_of(NAME, least=1))] = ()
-    """Empty: those of `run.served`."""
+    """The functions to serve. Defaults to `run.served`."""
     memory: Annotated[str, FieldKey("memory", one_of("a kind of memory", ["volatile", "durable"]))] = "volatile"
     service: Annotated[Distribution, FieldKey("service", DELAY)] = ZERO
-    """How long each message takes. The computing of user code takes no simulated time by itself; sleeps, and calls of
-    other servers, are a part of this time."""
+    """The service time of each message. Computation in user code takes no simulated time. Sleeps and calls to other
+    servers count towards this time.
+    """
     cpu: Annotated[Costs, FieldKey("cpu", CPU)] = FREE
-    """Processor time. None is used by default."""
+    """CPU costs, which are zero by default."""
     port: Annotated[int | None, FieldKey("port", whole(1, 65_000))] = None
-    """The port of its first instance, also after a restart; the others use the next ports. None: a new port for each
-    process."""
+    """The port of the first instance, kept across restarts. Other instances use the following ports. By default, each
+    process gets a new port.
+    """
     start_ns: Annotated[int, FieldKey("start", DURATION)] = 0
     """When its processes start."""
     options: Annotated[Mapping[str, int], FieldKey("options", _OPTIONS)] = field(
@@ -227,7 +231,7 @@ class ServerBlock:
 
     @property
     def served(self) -> tuple[str, ...] | None:
-        """The functions that it offers. None if only running the file can tell."""
+        """The functions that the server offers, or None if they are only known once its file runs."""
         return self.functions or self.run.served
 
 
@@ -246,8 +250,8 @@ def _check_server(server: ServerBlock, node: Node) -> None:
         if server.run.parallel is None:
             at(node, "workers").refuse(
                 "instances instead of workers",
-                f" (whether {server.run.class_name} is a parallel server, and has one process more to lead, is seen "
-                "from its bases; one of them is not in that file)",
+                f" (cannot tell whether {server.run.class_name} is a parallel server, which needs an extra leader"
+                "process, because one of its base classes is defined in another file)",
             )
 
 
@@ -297,7 +301,7 @@ _BETWEEN = scalar(
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LinkBlock:
-    """How the matching links behave. Of several blocks for a link, only the last one counts."""
+    """The behaviour of the matching links. If several blocks match a link, only the last one applies."""
 
     between: Annotated[network.Ends, FieldKey("between", _BETWEEN)]
     delay: Annotated[Distribution, FieldKey("delay", DELAY)] = network.Link().delay
@@ -305,9 +309,9 @@ class LinkBlock:
     twice: Annotated[float, FieldKey("twice", CHANCE)] = 0.0
     shuffle: Annotated[float, FieldKey("shuffle", CHANCE)] = 0.0
     rate: Annotated[int | None, FieldKey("rate", BANDWIDTH)] = None
-    """Bytes per second; None: no limit."""
+    """The bandwidth in bytes per second, or None for no limit."""
     queue: Annotated[int | None, FieldKey("queue", SIZE)] = None
-    """How many bytes may wait for a link with a rate. More are lost; None: no limit."""
+    """The number of bytes that can queue on a link with a `rate`, or None for no limit. Excess frames are dropped."""
 
     def link(self) -> network.Link:
         return network.Link(
@@ -317,9 +321,9 @@ class LinkBlock:
 
 def _check_link(link: LinkBlock, node: Node) -> None:
     if link.between == LOCAL and link.link() != network.Link(link.delay):
-        at(node, "between").place.refuse("a local link has a delay and nothing else: a host loses nothing to itself")
+        at(node, "between").place.refuse("a local link accepts only a delay: traffic within a host is reliable")
     if link.queue is not None and link.rate is None:
-        at(node, "queue").place.refuse("a queue is what waits for a link's rate: give the link a rate too")
+        at(node, "queue").place.refuse("a queue only fills on a link with a rate: give the link a rate too")
 
 
 LINKS = list_of(block_of(LinkBlock, "link", check=_check_link))

@@ -1,7 +1,7 @@
-"""Parses YAML to nodes that know their line and path, without YAML's own guesses.
+"""Parses YAML into nodes that know their line and path, without YAML's implicit type conversions.
 
-Built on PyYAML's events, so that size, depth, aliases and tags are refused before anything is built. Scalars stay text,
-and whoever reads a node says what it expects. This file knows nothing of scenarios.
+It uses PyYAML's event API, so oversized or deeply nested input, aliases and tags are rejected before anything is built.
+Scalars stay text until the caller converts them. This module is not specific to scenarios.
 """
 
 from __future__ import annotations
@@ -20,12 +20,12 @@ NODES_MAX = 100_000
 DEPTH_MAX = 50
 
 SHOWN = 200
-"""The most characters of a value that an error shows."""
+"""The maximum number of characters of a value shown in an error."""
 
 
 @dataclass(frozen=True, slots=True)
 class YamlPosition:
-    """The position of a node. Its path is put together only for an error, as deep files have long ones."""
+    """The position of a node. Its path is built only when needed for an error, because paths can be long."""
 
     file: str
     line: int
@@ -126,8 +126,7 @@ def at(node: Node, *path: str | int) -> Node:
 
 
 def read_file(path: str | Path) -> str:
-    """The text of the file, up to the size limit. Raises ScenarioError if it cannot be read, is too large or is no
-    Unicode."""
+    """Read the file as text. Raises ScenarioError if it is unreadable, too large or not valid Unicode."""
     try:
         with open(path, "rb") as file:
             data = file.read(BYTES_MAX + 1)
@@ -145,7 +144,7 @@ def read_file(path: str | Path) -> str:
 
 
 def _beside(path: Path) -> list[str]:
-    """The names of files beside it, if the folder can be read."""
+    """List the other files in the same directory, if it is readable."""
     try:
         return [one.name for one in path.parent.iterdir() if one.is_file()]
     except OSError:
@@ -153,7 +152,7 @@ def _beside(path: Path) -> list[str]:
 
 
 def parse(text: str, file: str) -> Node:
-    """The only document of `text`. Raises ScenarioError with `file`, line and key."""
+    """Parse `text`, which must hold one document. Raises ScenarioError with the file, line and key."""
     if len(text.encode("utf-8", "surrogatepass")) > BYTES_MAX:
         raise ScenarioError(f"{file}:1: a scenario file has at most {BYTES_MAX} bytes, this one has more")
     try:
@@ -171,14 +170,14 @@ def parse(text: str, file: str) -> Node:
 
 
 def _typed(text: str, problem: str) -> str:
-    """Characters that people type or paste, and that YAML does not accept."""
+    """Return a hint if the text contains commonly pasted characters that YAML does not accept."""
     before, space, _ = text.partition("\xa0")
     if space:
-        return f" (line {before.count(chr(10)) + 1} has a no-break space, as web pages do: type a plain one)"
+        return f" (line {before.count(chr(10)) + 1} has a no-break space: replace it with a plain space)"
     if r"character '\t'" in problem:
         return " (a tab: YAML is indented by spaces)"
     if "character '`'" in problem:
-        return " (the marks around code in a chat or a README are no part of it: delete their lines)"
+        return " (Markdown code fences are not YAML: delete those lines)"
     return ""
 
 
@@ -203,7 +202,7 @@ class _Builder:
         if not isinstance(start, yaml.DocumentStartEvent):
             whole.refuse("expected a scenario, found an empty file")
         if start.version or start.tags:
-            whole.refuse("YAML directives are not taken: delete the line that begins with %")
+            whole.refuse("YAML directives are not supported: delete the line that begins with %")
         node = self.node(next(self.events), whole, 1)
         next(self.events)
         more = next(self.events)
@@ -220,12 +219,12 @@ class _Builder:
         if depth > DEPTH_MAX:
             YamlPosition(self.file, _line(event)).refuse(f"nested deeper than {DEPTH_MAX} levels")
         if isinstance(event, yaml.AliasEvent):
-            place.refuse(f"YAML aliases are not taken: write the value of *{clipped(str(event.anchor))} out")
+            place.refuse(f"YAML aliases are not supported: write the value of *{clipped(str(event.anchor))} out")
         assert isinstance(event, yaml.ScalarEvent | yaml.SequenceStartEvent | yaml.MappingStartEvent), event
         if event.anchor is not None:
-            place.refuse(f"YAML anchors are not taken: delete &{clipped(event.anchor)}")
+            place.refuse(f"YAML anchors are not supported: delete &{clipped(event.anchor)}")
         if event.tag is not None:
-            place.refuse(f"YAML tags are not taken: delete the tag {clipped(event.tag)}")
+            place.refuse(f"YAML tags are not supported: delete the tag {clipped(event.tag)}")
         if isinstance(event, yaml.ScalarEvent):
             return self.scalar(event, place)
         if isinstance(event, yaml.SequenceStartEvent):
@@ -244,26 +243,26 @@ class _Builder:
             line = _line(event)
             key = self.node(event, YamlPosition(self.file, line, parent=place), depth + 1)
             if not isinstance(key, Text) or key.kind != "str" or not key.value:
-                hint = "; quote it if it is meant" if isinstance(key, Text) and key.value else ""
+                hint = "; quote it if it is meant as text" if isinstance(key, Text) and key.value else ""
                 key.place.refuse(f"expected a key that is text, found {key.found()}{hint}")
             if key.value in entries:
                 first = entries[key.value].place.line
-                place.key(key.value, line).refuse(f"the key is here twice (first in line {first})")
+                place.key(key.value, line).refuse(f"duplicate key (first on line {first})")
             entries[key.value] = self.node(next(self.events), place.key(key.value, line), depth + 1)
         return entries
 
     def scalar(self, event: yaml.ScalarEvent, place: YamlPosition) -> Text:
         if any("\ud800" <= character <= "\udfff" for character in event.value):
-            place.refuse("an escape of half a character (\\uD800 to \\uDFFF) is not text: write it as \\U and 8 digits")
+            place.refuse("a surrogate escape (\\uD800 to \\uDFFF) is not text: write it as \\U and 8 digits")
         if not event.implicit[0]:
             return Text(event.value, "str", place)
         tag: str = self.resolver.resolve(yaml.ScalarNode, event.value, (True, False))  # type: ignore[no-untyped-call]  # PyYAML's stubs leave it out
         kind = tag.rpartition(":")[2]
         if kind == "timestamp":
-            place.refuse(f"YAML takes {event.value!r} for a date: quote it if it is meant as text")
+            place.refuse(f"YAML reads {event.value!r} as a date: quote it if it is meant as text")
         if kind in ("int", "float") and ":" in event.value:
             shown = clipped(event.value)
-            place.refuse(f"YAML takes {shown!r} for a number in base 60: quote it, or write a time as 90s or 15m")
+            place.refuse(f"YAML reads {shown!r} as a number in base 60: quote it, or write a time as 90s or 15m")
         return Text(event.value, kind if kind != "value" else "str", place)
 
 

@@ -172,7 +172,10 @@ def test_too_little_is_refused_with_what_is_missing() -> None:
 @pytest.mark.parametrize(
     ("fragment", "said"),
     [
-        ("palm: calibration/0\n", "fit.yaml:1: palm: expected calibration/1, found 'calibration/0' (a file of another"),
+        (
+            "palm: calibration/0\n",
+            "fit.yaml:1: palm: expected calibration/1, found 'calibration/0' (written by another version",
+        ),
         ("palm: scenario/1\n", "fit.yaml:1: palm: expected calibration/1"),
         ("palm: calibration/1\ncore: 2\n", "fit.yaml:2: core: calibration has no key 'core' (did you mean 'cores'?)"),
         (

@@ -137,8 +137,8 @@ def test_what_befalls_the_registry_is_told_as_such() -> None:
     frame_log = FrameLog()
     texts = " ".join(line.text for line in story(scenario, run(scenario, 7, frame_log=frame_log), frame_log))
     assert "At 1.000 s the registry died, and was down for 2.000 s (die)" in texts
-    assert "the registry was started again (back)" in texts
-    assert re.search(r"the registry forgot its history \(short\): [1-9]\d* changes\.", texts)
+    assert "the registry was restarted (back)" in texts
+    assert re.search(r"the registry compacted its history \(short\): [1-9]\d* changes\.", texts)
 
 
 def test_the_story_says_why_an_instance_is_gone_that_nobody_killed() -> None:

@@ -55,7 +55,7 @@ def test_scenarios_are_counted_by_themselves():
     coverage.add("one", [("s", "sent", "-")])
     coverage.add("two", [("s", "sent", "-")])
     assert coverage.seen == 2 and coverage.unseen == 0.0
-    assert str(coverage).startswith("2 pairs (server, event, fault); how many are left is told by more seeds")
+    assert str(coverage).startswith("2 pairs (server, event, fault); run more seeds to estimate how many remain")
 
 
 def test_two_processes_run_what_one_runs_in_the_same_order():

@@ -94,14 +94,18 @@ def test_the_plain_file_replays_without_being_told_its_seed(tmp_path: Path) -> N
 @pytest.mark.parametrize(
     ("old", "new", "said"),
     [
-        ("crash: 2", "crush: 2", "chaos.mix.crush: 'crush' is not an action that can be drawn (did you mean 'crash'?)"),
+        (
+            "crash: 2",
+            "crush: 2",
+            "chaos.mix.crush: 'crush' is not an action that chaos can generate (did you mean 'crash'?)",
+        ),
         ("until: 18s", "until: 40s", "chaos.until: expected at most 21s"),
         ("until: 18s", "until: 18s\n  spare: [two, tow]", "did you mean 'two'?"),
-        ("until: 18s", "until: 18s\n  spare: [clean, count]", "somebody to be left who is not spared"),
+        ("until: 18s", "until: 18s\n  spare: [clean, count]", "at least one target that is not spared"),
         (
             "until: 18s",
             "until: 18s\n  spare: [registry]",
-            "chaos.mix.registry.down: registry.down is done to the registry",
+            "chaos.mix.registry.down: registry.down targets the registry",
         ),
         (
             "until: 18s",

@@ -282,7 +282,7 @@ def test_a_fault_that_was_not_done_or_bit_nothing_makes_the_run_inconclusive():
     run = history([], active={"cut": (Interval(1, 2),), "die": (Interval(1, 1),)}, touched={"cut": 3})
     assert must_bite(["cut"], run).verdict is HOLDS
     result = must_bite(["cut", "die", "back"], run)
-    assert (result.verdict, result.why) == (INCONCLUSIVE, "back was never done, die touched nothing")
+    assert (result.verdict, result.why) == (INCONCLUSIVE, "back never ran, die touched nothing")
 
 
 # -- reductions -------------------------------------------------------------------------------------------------------
@@ -317,7 +317,7 @@ def test_results_are_those_expected_however_they_are_ordered():
     """None missing, none beyond, none twice; where nobody kept them, nobody can tell."""
     run = History(entries=[], end_ns=S, results={"main": [b"2", b"1"]})
     assert results_check(run, job="main", expected=[b"1", b"2"]).verdict is HOLDS
-    for expected, said in (([b"1"], "beyond"), ([b"1", b"2", b"2"], "missing"), ([b"1", b"3"], "missing b'3'")):
+    for expected, said in (([b"1"], "unexpected"), ([b"1", b"2", b"2"], "missing"), ([b"1", b"3"], "missing b'3'")):
         result = results_check(run, job="main", expected=expected)
         assert result.verdict is BROKEN and said in result.why
     assert results_check(history([]), job="main", expected=[]).verdict is INCONCLUSIVE

@@ -43,7 +43,7 @@ def test_durations_are_exact_nanoseconds(text, ns):
         ("1m30s", "write one number and its unit"),
         ("-3s", "write one number and its unit"),
         ("0.5ns", "this is not a whole number of ns"),
-        ("1001h", "the most is 1000h"),
+        ("1001h", "the maximum is 1000h"),
         ("9" * 5000 + "s", "write one number and its unit"),
     ],
 )

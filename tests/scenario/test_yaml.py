@@ -72,21 +72,21 @@ def test_what_is_read_is_what_pyyaml_reads(text):
 @pytest.mark.parametrize(
     ("text", "said"),
     [
-        ("a: &x 1\nb: 2\n", "x.yaml:1: a: YAML anchors are not taken: delete &x"),
-        ("a: 1\nb: *x\n", "x.yaml:2: b: YAML aliases are not taken: write the value of *x out"),
-        ("a: !!str 1\n", "x.yaml:1: a: YAML tags are not taken: delete the tag tag:yaml.org,2002:str"),
-        ("a: !!python/object/apply:os.system [ls]\n", "x.yaml:1: a: YAML tags are not taken"),
-        ("a:\n  b: 1\n  c: 2\n  b: 3\n", "x.yaml:4: a.b: the key is here twice (first in line 2)"),
+        ("a: &x 1\nb: 2\n", "x.yaml:1: a: YAML anchors are not supported: delete &x"),
+        ("a: 1\nb: *x\n", "x.yaml:2: b: YAML aliases are not supported: write the value of *x out"),
+        ("a: !!str 1\n", "x.yaml:1: a: YAML tags are not supported: delete the tag tag:yaml.org,2002:str"),
+        ("a: !!python/object/apply:os.system [ls]\n", "x.yaml:1: a: YAML tags are not supported"),
+        ("a:\n  b: 1\n  c: 2\n  b: 3\n", "x.yaml:4: a.b: duplicate key (first on line 2)"),
         ("runs:\n  on: [sim]\n", "x.yaml:2: runs: expected a key that is text, found the YAML boolean on"),
         ("3: x\n", "x.yaml:1: expected a key that is text, found the number 3; quote it"),
         ("? [a]\n: x\n", "x.yaml:1: expected a key that is text, found a list of 1"),
         ("<<: {a: 1}\n", "x.yaml:1: expected a key that is text"),
-        ("a: 12:30:45\n", "x.yaml:1: a: YAML takes '12:30:45' for a number in base 60"),
-        ("a: 2026-11-23\n", "x.yaml:1: a: YAML takes '2026-11-23' for a date"),
-        ("%YAML 1.1\n---\na: 1\n", "x.yaml:1: YAML directives are not taken"),
+        ("a: 12:30:45\n", "x.yaml:1: a: YAML reads '12:30:45' as a number in base 60"),
+        ("a: 2026-11-23\n", "x.yaml:1: a: YAML reads '2026-11-23' as a date"),
+        ("%YAML 1.1\n---\na: 1\n", "x.yaml:1: YAML directives are not supported"),
         ("a: 1\n---\nb: 1\n", "x.yaml:2: a second document begins here"),
         ("", "x.yaml:1: expected a scenario, found an empty file"),
-        ('a: "\\ud800"\n', "x.yaml:1: a: an escape of half a character"),
+        ('a: "\\ud800"\n', "x.yaml:1: a: a surrogate escape"),
         ("a: [1\nb: 2\n", "x.yaml:2: this is not YAML"),
         ("a: \x07\n", "x.yaml:1: this is not YAML: special characters are not allowed (U+0007)"),
         ("\n\na: '\n", "x.yaml:4: this is not YAML"),
@@ -109,7 +109,7 @@ def test_aliases_that_multiply_are_refused_before_they_are_built():
     said = refused("a0: &a0 [x]\n" + "\n".join(levels))
     _, peak = tracemalloc.get_traced_memory()
     tracemalloc.stop()
-    assert "a0: YAML anchors are not taken" in said and peak < 4 << 20
+    assert "a0: YAML anchors are not supported" in said and peak < 4 << 20
 
 
 def test_ten_megabytes_of_aliases_are_refused_by_their_size():

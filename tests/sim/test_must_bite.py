@@ -184,4 +184,4 @@ def test_what_touches_nothing_makes_the_run_inconclusive(action: str, tmp_path: 
 def test_a_step_that_never_comes_makes_the_run_inconclusive(tmp_path: Path) -> None:
     """Its trigger waits for what did not happen."""
     result = under("when: {event: handling, nth: 5000}, do: crash, who: that", "", tmp_path)
-    assert why_not(result) == ["faults must-bite: it was never done"]
+    assert why_not(result) == ["faults must-bite: it never ran"]

@@ -206,7 +206,7 @@ def test_costs_that_are_none_are_refused(tmp_path: Path, right: str, wrong: str,
 def test_a_local_link_has_a_delay_only(tmp_path: Path) -> None:
     """A host loses nothing to itself."""
     text = written(tmp_path, cores=1, instances=2).read_text().replace("delay: 60us", "loss: 1%")
-    with pytest.raises(ScenarioError, match="a local link has a delay and nothing else"):
+    with pytest.raises(ScenarioError, match="a local link accepts only a delay"):
         parse(text, str(tmp_path / "cores.yaml"))
 
 

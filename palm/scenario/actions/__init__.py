@@ -1,7 +1,7 @@
-"""The actions of a scenario's steps: how a file writes them, and what they do.
+"""The actions that a scenario step can perform: their syntax and their implementation.
 
-Simulator and real processes run the same classes, and offer what `palm.scenario.primitives` lists. `ACTIONS` has all of
-them: a new action is a class and a line here.
+The same classes run in the simulator and on real processes, using the operations in `palm.scenario.primitives`. To add
+an action, write a class and list it in `ACTIONS`.
 """
 
 from __future__ import annotations
@@ -43,11 +43,11 @@ from palm.scenario.actions.registry import (
 from palm.scenario.actions.services import Intercept, LoseReplies, ServiceDown, ServiceSlow
 
 OnLink = Cut | Hold | Slow | Lose | Twice | Shuffle | Throttle
-"""Actions that put a `rule` on links."""
+"""Actions that install a `rule` on network links."""
 OnProcesses = Crash | Drain | Restart | Freeze | Busy | Drift | JumpClock | ReadOnly | Upgrade | Expire | DiskFull
-"""Actions on the processes that `who` names."""
+"""Actions on the processes selected by `who`."""
 InProcess = Busy | Drift | JumpClock | ReadOnly
-"""Those of `OnProcesses` that each process does to itself, with `begin`."""
+"""Process actions whose `begin` method runs inside the target process."""
 OnRegistry = (
     RegistryDown
     | BackUp
@@ -63,9 +63,9 @@ OnRegistry = (
     | Open
 )
 OnConnections = Reset | LagWatch | DropWatch
-"""Actions that `begin` at both ends of connections."""
+"""Actions whose `begin` method runs at both ends of a connection."""
 EitherWay = Crash | Restart | Freeze | DiskFull
-"""Those of `OnProcesses` that can also be done to the registry."""
+"""Process actions that can also target the registry."""
 OnService = ServiceDown | ServiceSlow | LoseReplies
 """Actions that `start` a fault of a simulated service."""
 OnEffects = OnService | Intercept

@@ -1,4 +1,4 @@
-"""What a script can do to links: rules that frames meet there, and connections that break."""
+"""Network faults: partitions, delays, lost or reordered frames, and connection resets."""
 
 from __future__ import annotations
 
@@ -24,8 +24,9 @@ LINK = scalar("a link such as one -> two or zone:a <-> registry", parse_link, pa
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Cut:
-    """Nothing gets through, and no end is told. Lasts until `heal`, the end of `for`, or the last part of the run,
-    which is without faults."""
+    """Partitions the link without notifying either end. Lasts until a `heal` step, the end of `for`, or the fault-free
+    final phase of the run.
+    """
 
     lasts: ClassVar[bool] = True
     told: ClassVar[Told] = Told(
@@ -40,16 +41,16 @@ class Cut:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Heal:
-    """End all faults on these links. Without `link`, on all links."""
+    """Ends all faults on the given links, or on all links if `link` is omitted."""
 
     lasts: ClassVar[bool] = False
-    told: ClassVar[Told] = Told("the faults on {} were ended", "fault", "faults")
+    told: ClassVar[Told] = Told("the faults on {} were healed", "fault", "faults")
     link: Annotated[network.Ends | None, FieldKey("link", LINK)] = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Hold:
-    """Frames wait, and go on in order when it ends."""
+    """Holds frames back, and delivers them in order when the fault ends."""
 
     lasts: ClassVar[bool] = True
     told: ClassVar[Told] = Told("frames on {} were held", "frame was held", "frames were held")
@@ -62,10 +63,10 @@ class Hold:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Slow:
-    """Each frame takes longer, by a delay drawn from `by`."""
+    """Adds a delay, sampled from `by`, to each frame."""
 
     lasts: ClassVar[bool] = True
-    told: ClassVar[Told] = Told("{} was slow", "frame was slowed down", "frames were slowed down")
+    told: ClassVar[Told] = Told("{} was slow", "frame was delayed", "frames were delayed")
     link: Annotated[network.Ends, FieldKey("link", LINK)]
     by: Annotated[Distribution, FieldKey("by", DELAY)]
     for_ns: Annotated[int | None, FieldKey("for", DURATION)] = None
@@ -76,7 +77,7 @@ class Slow:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Lose:
-    """Each frame is lost with this chance."""
+    """Drops each frame with probability `chance`."""
 
     lasts: ClassVar[bool] = True
     told: ClassVar[Told] = Told("{} lost frames", "frame was lost", "frames were lost")
@@ -90,10 +91,10 @@ class Lose:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Twice:
-    """Each frame arrives a second time with this chance."""
+    """Duplicates each frame with probability `chance`."""
 
     lasts: ClassVar[bool] = True
-    told: ClassVar[Told] = Told("{} doubled frames", "frame came twice", "frames came twice")
+    told: ClassVar[Told] = Told("{} duplicated frames", "frame was duplicated", "frames were duplicated")
     link: Annotated[network.Ends, FieldKey("link", LINK)]
     chance: Annotated[float, FieldKey("chance", CHANCE)]
     for_ns: Annotated[int | None, FieldKey("for", DURATION)] = None
@@ -104,10 +105,10 @@ class Twice:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Shuffle:
-    """Each frame may be overtaken by later ones with this chance."""
+    """Reorders frames: later frames may overtake each frame with probability `chance`."""
 
     lasts: ClassVar[bool] = True
-    told: ClassVar[Told] = Told("{} shuffled frames", "frame left its place", "frames left their places")
+    told: ClassVar[Told] = Told("{} shuffled frames", "frame was reordered", "frames were reordered")
     link: Annotated[network.Ends, FieldKey("link", LINK)]
     chance: Annotated[float, FieldKey("chance", CHANCE)]
     for_ns: Annotated[int | None, FieldKey("for", DURATION)] = None
@@ -118,10 +119,10 @@ class Shuffle:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Throttle:
-    """The links carry no more than `rate` bytes per second."""
+    """Limits the bandwidth of the links to `rate` bytes per second."""
 
     lasts: ClassVar[bool] = True
-    told: ClassVar[Told] = Told("{} was throttled", "frame met the limit", "frames met the limit")
+    told: ClassVar[Told] = Told("{} was throttled", "frame hit the limit", "frames hit the limit")
     link: Annotated[network.Ends, FieldKey("link", LINK)]
     rate: Annotated[int, FieldKey("rate", BANDWIDTH)]
     for_ns: Annotated[int | None, FieldKey("for", DURATION)] = None
@@ -132,7 +133,7 @@ class Throttle:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Reset:
-    """Connections on these links break, and what is on its way is lost. They come up again by themselves."""
+    """Resets the connections on these links. Data in transit is lost, and the peers reconnect automatically."""
 
     lasts: ClassVar[bool] = False
     told: ClassVar[Told] = Told("the connections on {} broke", "connection", "connections")

@@ -1,4 +1,4 @@
-"""What a script can do to processes: servers' instances, clients, and user code at its marks."""
+"""Actions on processes: server instances, clients, and marks in user code."""
 
 from __future__ import annotations
 
@@ -28,15 +28,16 @@ from palm.scenario.sources import RUN, Run
 from palm.sim.draws import Distribution
 
 PPM_MAX = 100_000
-"""No quartz is off by a tenth."""
+"""Largest allowed clock drift: 10%, far more than any real clock."""
 
 WHO = scalar("a target such as worker, worker[1], one(worker), that or step:ID", parse_target, pattern=TARGET_PATTERN)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Crash:
-    """The process dies without a word, and is down until a `restart`. With `memory: kept` its machine is suspended
-    instead: connections break, and the same process goes on at the `restart`."""
+    """Kills the process without warning. It stays down until a `restart`. With `memory: kept`, its machine is suspended
+    instead: connections break, and the same process resumes at the `restart`.
+    """
 
     lasts: ClassVar[bool] = True
     who: Annotated[Target, FieldKey("who", WHO)]
@@ -58,10 +59,10 @@ class Crash:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Drain:
-    """The process is told to drain, as by SIGTERM or `palm drain`. Then it is down until a `restart`."""
+    """Drains the process, as SIGTERM or `palm drain` would. It then stays down until a `restart`."""
 
     lasts: ClassVar[bool] = False
-    told: ClassVar[Told] = Told("{} was told to finish and to leave")
+    told: ClassVar[Told] = Told("{} was told to drain")
     who: Annotated[Target, FieldKey("who", WHO)]
 
     def make(self, processes: InstanceFaults[A], step: str, who: Sequence[A]) -> Done:
@@ -73,10 +74,10 @@ class Drain:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Restart:
-    """Start a process that crashed again; one that kept its memory goes on. One that runs is killed first."""
+    """Restarts a crashed process, or resumes a suspended one. A running process is killed first."""
 
     lasts: ClassVar[bool] = False
-    told: ClassVar[Told] = Told("{} was started again")
+    told: ClassVar[Told] = Told("{} was restarted")
     who: Annotated[Target, FieldKey("who", WHO)]
 
     def make(self, processes: InstanceFaults[A], step: str, who: Sequence[A]) -> Done:
@@ -92,10 +93,10 @@ class Restart:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Freeze:
-    """The process stops as by SIGSTOP, and goes on later. Frames for it wait."""
+    """Freezes the process, as SIGSTOP would, and resumes it later. Frames sent to it are queued."""
 
     lasts: ClassVar[bool] = True
-    told: ClassVar[Told] = Told("{} stood still")
+    told: ClassVar[Told] = Told("{} was frozen")
     who: Annotated[Target, FieldKey("who", WHO)]
     for_ns: Annotated[int, FieldKey("for", DURATION)]
 
@@ -109,10 +110,10 @@ class Freeze:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Busy:
-    """The processes get little processor time: each message takes longer, by a time drawn from `by`."""
+    """Starves the processes of CPU: each message takes longer, by a time sampled from `by`."""
 
     lasts: ClassVar[bool] = True
-    told: ClassVar[Told] = Told("{} had little of its processor", "handling took longer", "handlings took longer")
+    told: ClassVar[Told] = Told("{} was starved of CPU", "call took longer", "calls took longer")
     who: Annotated[Target, FieldKey("who", WHO)]
     by: Annotated[Distribution, FieldKey("by", DELAY)]
     for_ns: Annotated[int, FieldKey("for", DURATION)]
@@ -123,10 +124,10 @@ class Busy:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Drift:
-    """The clocks of these processes run fast by that many millionths, or slow (below 0)."""
+    """Makes the clocks of these processes run fast by `ppm` parts per million, or slow if `ppm` is negative."""
 
     lasts: ClassVar[bool] = True
-    told: ClassVar[Told] = Told("the clock of {} ran wrong")
+    told: ClassVar[Told] = Told("the clock of {} drifted")
     who: Annotated[Target, FieldKey("who", WHO)]
     ppm: Annotated[int, FieldKey("ppm", whole(-PPM_MAX, PPM_MAX))]
     for_ns: Annotated[int | None, FieldKey("for", DURATION)] = None
@@ -138,10 +139,10 @@ class Drift:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class JumpClock:
-    """The wall clocks of these processes are set forward, or back (`-1h`). Monotonic clocks go on."""
+    """Sets the wall clocks of these processes forward or back (`-1h`). Monotonic clocks are not affected."""
 
     lasts: ClassVar[bool] = False
-    told: ClassVar[Told] = Told("the wall clock of {} was set")
+    told: ClassVar[Told] = Told("the wall clock of {} jumped")
     who: Annotated[Target, FieldKey("who", WHO)]
     by_ns: Annotated[int, FieldKey("by", SHIFT)]
 
@@ -152,10 +153,10 @@ class JumpClock:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ReadOnly:
-    """The registry refuses all writes of these processes for a while, even of their own records."""
+    """Makes the registry reject all writes from these processes, including writes to their own records."""
 
     lasts: ClassVar[bool] = True
-    told: ClassVar[Told] = Told("{} might write nothing in the registry", "write was refused", "writes were refused")
+    told: ClassVar[Told] = Told("{} could not write to the registry", "write was refused", "writes were refused")
     who: Annotated[Target, FieldKey("who", WHO)]
     for_ns: Annotated[int, FieldKey("for", DURATION)]
 
@@ -165,8 +166,9 @@ class ReadOnly:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DiskFull:
-    """Writes are refused: by the registry, as by an etcd whose quota is used up (reads, leases and deletes go on), or
-    by the disks of servers with `memory: durable`."""
+    """Makes writes fail, either in the registry or on the disks of servers with `memory: durable`. The registry behaves
+    like an etcd that is over its quota: reads, leases and deletes still work.
+    """
 
     lasts: ClassVar[bool] = True
     told: ClassVar[Told] = Told("the disk of {} was full", "write was refused", "writes were refused")
@@ -182,10 +184,10 @@ class DiskFull:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Expire:
-    """The leases of these instances end now, as if they had not been renewed."""
+    """Expires the leases of these instances immediately, as if they had not been renewed."""
 
     lasts: ClassVar[bool] = False
-    told: ClassVar[Told] = Told("the lease of {} was ended")
+    told: ClassVar[Told] = Told("the lease of {} was expired")
     who: Annotated[Target, FieldKey("who", WHO)]
 
     def make(self, processes: InstanceFaults[A], step: str, who: Sequence[A]) -> Done:
@@ -194,10 +196,10 @@ class Expire:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Upgrade:
-    """The processes of one server end, and their next lives run another class."""
+    """Drains the processes of one server and restarts them with a different class."""
 
     lasts: ClassVar[bool] = False
-    told: ClassVar[Told] = Told("{} was told to leave for another class")
+    told: ClassVar[Told] = Told("{} was upgraded to another class")
     who: Annotated[Target, FieldKey("who", WHO)]
     to: Annotated[Run, FieldKey("to", RUN)]
 
@@ -208,10 +210,12 @@ class Upgrade:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Scale:
-    """The server has `to` instances from now on. New ones start on its hosts in turn; the last ones drain and end."""
+    """Scales the server to `to` instances. New instances are placed on its hosts round-robin. When scaling down, the
+    last instances drain and exit.
+    """
 
     lasts: ClassVar[bool] = False
-    told: ClassVar[Told] = Told("{} was scaled", "instance began or left", "instances began or left")
+    told: ClassVar[Told] = Told("{} was scaled", "instance started or stopped", "instances started or stopped")
     server: Annotated[str, FieldKey("server", NAME)]
     to: Annotated[int, FieldKey("to", whole(1, 100_000))]
 
@@ -221,7 +225,7 @@ class Scale:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Cancel:
-    """The caller cancels that job."""
+    """Cancels the job, as its caller would."""
 
     lasts: ClassVar[bool] = False
     told: ClassVar[Told] = Told("the job {} was cancelled", "message had not ended", "messages had not ended")
@@ -233,7 +237,7 @@ class Cancel:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Revoke:
-    """The callers of that job are no members of the secure cluster any more: an administrator deletes their records."""
+    """Revokes the job's clients: an administrator deletes their membership records from the secure cluster."""
 
     lasts: ClassVar[bool] = False
     told: ClassVar[Told] = Told("the callers of {} were revoked", "member", "members")
@@ -245,11 +249,12 @@ class Revoke:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Point:
-    """When user code next reaches the mark `name` (`self.mark`), `times` times, the function fails, its process dies,
-    or it waits for `by`."""
+    """Injects a fault the next `times` times that user code reaches the mark `name` (see `self.mark`). The function
+    raises an exception, crashes its process, or waits for the duration `by`.
+    """
 
     lasts: ClassVar[bool] = True
-    told: ClassVar[Told] = Told("a fault waited for user code at the mark {}", "call met it", "calls met it")
+    told: ClassVar[Told] = Told("a fault was armed at the mark {}", "call hit it", "calls hit it")
     name: Annotated[str, FieldKey("name", NAME)]
     effect: Annotated[str, FieldKey("effect", one_of("what happens there", ["fail", "crash", "wait"]))]
     server: Annotated[str | None, FieldKey("server", NAME)] = None
@@ -261,10 +266,10 @@ class Point:
         return self.name == mark and self.server in (None, server)
 
     def strike(self, server: str, code: UserCode) -> None:
-        """User code has reached such a mark."""
+        """Inject the fault. Called when user code reaches a matching mark."""
         match self.effect:
             case "fail":
-                raise PointReached(f"the scenario lets {server} fail at {self.name}")
+                raise PointReached(f"the scenario injected a failure into {server} at {self.name}")
             case "crash":
                 code.crash()
             case _:

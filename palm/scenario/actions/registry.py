@@ -1,4 +1,4 @@
-"""What a script can do to the registry, and what an administrator does there."""
+"""Registry faults, and administrative actions on the registry."""
 
 from __future__ import annotations
 
@@ -19,16 +19,15 @@ from palm.scenario.primitives import (
 from palm.sim.registry.server import Applied
 
 ELECTION_NS = 1_500_000_000
-"""How long a member is away when it is made to give up the lead. A registry of one member has no leader for this
-long."""
+"""How long the leader is down during a forced leader change. A single-member registry has no leader for this long."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RegistryDown:
-    """The whole registry is away. It keeps its data and leases, as etcd does on disk."""
+    """Stops the whole registry. Its data and leases are kept, as etcd keeps them on disk."""
 
     lasts: ClassVar[bool] = True
-    told: ClassVar[Told] = Told("the registry was away", "request had no answer", "requests had no answer")
+    told: ClassVar[Told] = Told("the registry was down", "request got no reply", "requests got no reply")
     for_ns: Annotated[int, FieldKey("for", DURATION)]
 
     def make(self, registry: RegistryFaults, step: str) -> Done:
@@ -40,7 +39,7 @@ class BackUp:
     """Save the registry's data for a later `registry.forget`."""
 
     lasts: ClassVar[bool] = False
-    told: ClassVar[Told] = Told("the registry's data were saved")
+    told: ClassVar[Told] = Told("the registry's data was saved")
 
     def make(self, registry: RegistryFaults, step: str) -> Done:
         return registry.save()
@@ -48,10 +47,10 @@ class BackUp:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Forget:
-    """The whole registry is away and loses data: it comes back as it was at the last `registry.backup`, or empty."""
+    """Stops the whole registry and discards its data. It restarts from the last `registry.backup`, or empty."""
 
     lasts: ClassVar[bool] = True
-    told: ClassVar[Told] = Told("the registry was away, and lost data")
+    told: ClassVar[Told] = Told("the registry was down, and lost data")
     for_ns: Annotated[int, FieldKey("for", DURATION)]
 
     def make(self, registry: RegistryFaults, step: str) -> Done:
@@ -60,11 +59,12 @@ class Forget:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LoseQuorum:
-    """Too few members of the registry are left to decide anything, and no lease ends. A single member says that it has
-    no leader; of several, a majority are frozen."""
+    """Makes the registry lose its quorum, so that it commits nothing and no lease expires. A single member reports that
+    it has no leader. With several members, a majority of them are frozen.
+    """
 
     lasts: ClassVar[bool] = True
-    told: ClassVar[Told] = Told("the registry had no quorum", "request had no answer", "requests had no answer")
+    told: ClassVar[Told] = Told("the registry had no quorum", "request got no reply", "requests got no reply")
     for_ns: Annotated[int, FieldKey("for", DURATION)]
 
     def make(self, registry: RegistryFaults, step: str) -> Done:
@@ -73,11 +73,12 @@ class LoseQuorum:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ChangeLeader:
-    """The registry's leader dies, and is back after 1.5 s. There is no leader during the election, and all leases begin
-    anew."""
+    """Crashes the registry's leader and restarts it after 1.5 s. There is no leader during the election, and all leases
+    restart with their full TTL.
+    """
 
     lasts: ClassVar[bool] = True
-    told: ClassVar[Told] = Told("the registry's leader was gone", "request had no answer", "requests had no answer")
+    told: ClassVar[Told] = Told("the registry's leader was gone", "request got no reply", "requests got no reply")
     for_ns: ClassVar[int] = ELECTION_NS
 
     def make(self, registry: RegistryFaults, step: str) -> Done:
@@ -86,10 +87,10 @@ class ChangeLeader:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Compact:
-    """The registry deletes its history. A watch that is behind learns that."""
+    """Compacts the registry's history. A watch that is behind gets a compaction error."""
 
     lasts: ClassVar[bool] = False
-    told: ClassVar[Told] = Told("the registry forgot its history", "change", "changes")
+    told: ClassVar[Told] = Told("the registry compacted its history", "change", "changes")
 
     def make(self, registry: RegistryFaults, step: str) -> Done:
         return registry.compact()
@@ -97,10 +98,10 @@ class Compact:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LagWatch:
-    """All that watches report comes later by `by`, and at once when the fault ends."""
+    """Delays all watch events by `by`. Pending events are delivered immediately when the fault ends."""
 
     lasts: ClassVar[bool] = True
-    told: ClassVar[Told] = Told("what watches say came late")
+    told: ClassVar[Told] = Told("watch events were delayed")
     by_ns: Annotated[int, FieldKey("by", DURATION)]
     for_ns: Annotated[int, FieldKey("for", DURATION)]
 
@@ -110,10 +111,10 @@ class LagWatch:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DropWatch:
-    """Every connection to the registry that has a watch breaks."""
+    """Resets every registry connection that carries a watch."""
 
     lasts: ClassVar[bool] = False
-    told: ClassVar[Told] = Told("the connections that have a watch broke", "connection", "connections")
+    told: ClassVar[Told] = Told("the watch connections broke", "connection", "connections")
 
     def begin(self, connections: ConnectionFaults) -> Done:
         return connections.drop_watches()
@@ -121,8 +122,9 @@ class DropWatch:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Unsure:
-    """The answers to the next writes are lost. `applied` says how many of the writes are done: all, none, or some by
-    chance."""
+    """Drops the replies to the next `writes` writes. `applied` says which of these writes take effect: all, none, or a
+    random subset.
+    """
 
     lasts: ClassVar[bool] = False
     told: ClassVar[Told] = Told("answers to writes were lost", "answer", "answers")
@@ -137,7 +139,7 @@ class Unsure:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Refuse:
-    """The registry has another password for a while: it refuses all tokens and gives none."""
+    """Temporarily changes the registry's password, so that it rejects all tokens and issues no new ones."""
 
     lasts: ClassVar[bool] = True
     told: ClassVar[Told] = Told("the registry refused all passwords", "request was refused", "requests were refused")
@@ -149,10 +151,10 @@ class Refuse:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Secure:
-    """An administrator makes the cluster secure, as by `palm secure on`: from then on only members get in."""
+    """Turns secure mode on, as `palm secure on` does. Only members can connect after that."""
 
     lasts: ClassVar[bool] = False
-    told: ClassVar[Told] = Told("the cluster was made secure", "instance changed over", "instances changed over")
+    told: ClassVar[Told] = Told("the cluster was made secure", "instance switched", "instances switched")
 
     def make(self, registry: RegistryFaults, step: str) -> Done:
         return registry.administer(step, make_secure)
@@ -160,10 +162,10 @@ class Secure:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Open:
-    """An administrator opens the cluster again, as by `palm secure off`."""
+    """Turns secure mode off, as `palm secure off` does."""
 
     lasts: ClassVar[bool] = False
-    told: ClassVar[Told] = Told("the cluster was opened", "instance changed over", "instances changed over")
+    told: ClassVar[Told] = Told("the cluster was opened", "instance switched", "instances switched")
 
     def make(self, registry: RegistryFaults, step: str) -> Done:
         return registry.administer(step, make_open)

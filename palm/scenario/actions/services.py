@@ -29,7 +29,7 @@ class ServiceDown:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ServiceSlow:
-    """Requests reach the service later by `by`. It executes them even if the client has timed out."""
+    """Delays requests to the service by `by`. The service executes them even if the client has timed out."""
 
     lasts: ClassVar[bool] = True
     told: ClassVar[Told] = Told("the service {} was slow", "request was delayed", "requests were delayed")
@@ -62,7 +62,7 @@ class Intercept:
     """
 
     lasts: ClassVar[bool] = True
-    told: ClassVar[Told] = Told("a fault waited for the effect {}", "effect met it", "effects met it")
+    told: ClassVar[Told] = Told("a fault was armed at the effect {}", "effect hit it", "effects hit it")
     effect: Annotated[str, FieldKey("effect", TEXT)]
     fault: Annotated[str, FieldKey("fault", one_of("a fault", ["crash", *TIMED_FAULTS, *REQUEST_FAULTS]))]
     phase: Annotated[str, FieldKey("phase", one_of("a phase", ["before", "after"]))] = "before"

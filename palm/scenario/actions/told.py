@@ -1,4 +1,4 @@
-"""How a report tells of an action."""
+"""The phrases that reports use for an action."""
 
 from __future__ import annotations
 
@@ -6,8 +6,9 @@ from typing import NamedTuple
 
 
 class Told(NamedTuple):
-    """How a report describes an action. `done` is a sentence, with {} for what the action was done to. `one` and `more`
-    name what it touched, in singular and plural, where there is something to count."""
+    """The phrases for one action. `done` is a sentence with {} for the action's target. `one` and `more` are the
+    singular and plural of the things that it affected, if they can be counted.
+    """
 
     done: str
     one: str = ""

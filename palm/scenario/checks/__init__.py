@@ -1,1 +1,1 @@
-"""What must hold of a run, and the verdict."""
+"""Checks on a finished run, and the resulting verdict."""

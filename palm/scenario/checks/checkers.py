@@ -1,7 +1,7 @@
-"""Checks that read a run's history and say whether something holds, is broken, or cannot be told, and why.
+"""Checks that read a run's history and report whether a property holds, is broken or is inconclusive, and why.
 
-They know neither the simulator nor scenario files, so they also judge runs on real processes.
-`palm.scenario.checks.judge` calls those that a scenario asks for.
+They do not depend on the simulator or on scenario files, so they also work for runs on real processes.
+`palm.scenario.checks.judge` calls the checks that a scenario asks for.
 """
 
 from __future__ import annotations
@@ -30,8 +30,9 @@ from palm.sim.linearizable import Operation, linearizable
 
 
 def conserved(history: History, *, jobs: Sequence[str]) -> CheckResult:
-    """Each message that was sent ends at most once, no other message ends, and the clients' own ledgers agree with the
-    events."""
+    """Check that each sent message ends at most once, that no unsent message ends, and that the clients' ledgers agree
+    with the events.
+    """
     name = "conserved"
     said = []
     for job in jobs:
@@ -52,7 +53,7 @@ def conserved(history: History, *, jobs: Sequence[str]) -> CheckResult:
 
 
 def _tally(history: History, job: str) -> tuple[Ledger, str]:
-    """The ledger by the events, and the first contradiction in them."""
+    """Compute the job's ledger from the events. Also return the first contradiction found, or ""."""
     open_: set[int] = set()
     ended: dict[int, EntryKind] = {}
     absorbed, settled = 0, Counter[str]()
@@ -84,14 +85,15 @@ def _tally(history: History, job: str) -> tuple[Ledger, str]:
 
 
 def _settled(entry: Entry) -> dict[str, int]:
-    """How many absorbed messages have ended in which way."""
+    """Count the messages absorbed by a reduction, by outcome."""
     count, _, end = entry.detail.partition(" ")
     return {ENDS[EntryKind(end)]: int(count)}
 
 
 def exactly_once(history: History, *, job: str, count: int) -> CheckResult:
-    """All `count` messages were sent, and each was delivered once. Messages that a reduction absorbed count as
-    delivered with its results."""
+    """Check that all `count` messages were sent and that each was delivered once. Messages absorbed by a reduction
+    count as delivered when its results are.
+    """
     name = "exactly-once"
     kinds = [EntryKind.DELIVERED]
     absorbed = sum(1 for _ in _of(history, job, EntryKind.ABSORBED))
@@ -124,7 +126,7 @@ def exactly_once(history: History, *, job: str, count: int) -> CheckResult:
 
 
 def results(history: History, *, job: str, expected: Sequence[bytes]) -> CheckResult:
-    """The caller got the expected results, in any order."""
+    """Check that the caller received the expected results, in any order."""
     name = "results"
     got = history.results.get(job)
     if got is None:
@@ -132,13 +134,13 @@ def results(history: History, *, job: str, expected: Sequence[bytes]) -> CheckRe
     missing, beyond = Counter(expected) - Counter(got), Counter(got) - Counter(expected)
     if missing or beyond:
         said = [f"missing {_some(list(missing))}"] if missing else []
-        said += [f"beyond what was expected {_some(list(beyond))}"] if beyond else []
+        said += [f"unexpected {_some(list(beyond))}"] if beyond else []
         return _broken(name, f"{job}: {' and '.join(said)}, of {len(expected)} expected")
     return _holds(name, f"{job}: all {len(expected)} as expected")
 
 
 def in_order(history: History, *, job: str) -> CheckResult:
-    """Results came in the order in which their messages were sent. Messages without a result may be missing."""
+    """Check that results arrived in the order in which their messages were sent. Gaps are allowed."""
     highest = -1
     seen = 0
     for entry in _of(history, job, EntryKind.DELIVERED):
@@ -147,12 +149,12 @@ def in_order(history: History, *, job: str) -> CheckResult:
         highest = entry.sequence
         seen += 1
     if seen < 2:
-        return _unclear("in-order", f"{job}: {seen} delivered, which has no order")
+        return _unclear("in-order", f"{job}: {seen} delivered, too few to check the order")
     return _holds("in-order", f"{job}: {seen} delivered in the order sent")
 
 
 def bounded(history: History, *, job: str, limit: int) -> CheckResult:
-    """There were never more than `limit` messages that were sent and had not ended."""
+    """Check that no more than `limit` messages were ever in flight."""
     most, most_at = 0, 0
     for then, in_flight in _in_flight(history, job):
         if in_flight > most:
@@ -164,8 +166,9 @@ def bounded(history: History, *, job: str, limit: int) -> CheckResult:
 
 
 def drained(history: History, *, job: str, within_ns: int | None, after: str | None) -> CheckResult:
-    """Nothing is in flight: at the end, or with `within_ns` at some moment after step `after`. Before the first message
-    does not count."""
+    """Check that no message is in flight at the end of the run or, if `within_ns` is given, at some time within that
+    long after step `after`. The time before the first message is ignored.
+    """
     name = "drained"
     levels = list(_in_flight(history, job))
     if not levels:
@@ -177,7 +180,7 @@ def drained(history: History, *, job: str, within_ns: int | None, after: str | N
         return _holds(name, f"{job}: nothing in flight since {moment(levels[-1][0])}")
     window = _window(history, within_ns, after)
     if window is None:
-        return _unclear(name, f"{job}: step {after} was never done")
+        return _unclear(name, f"{job}: step {after} never ran")
     start = max(window.start, levels[0][0])  # before that, there was nothing to drain
     before = [level for then, level in levels if then <= start]
     moments = [(start, before[-1]), *((then, level) for then, level in levels if then > start)]
@@ -190,7 +193,9 @@ def drained(history: History, *, job: str, within_ns: int | None, after: str | N
 def latency(
     history: History, *, job: str, p50_ns: int | None, p99_ns: int | None, outside: Sequence[str] = ()
 ) -> CheckResult:
-    """Quantiles by nearest rank, without messages that were in flight during a step of `outside`."""
+    """Check nearest-rank latency quantiles, excluding messages that were in flight during a step listed in
+    `outside`.
+    """
     name = "latency"
     sent = {entry.sequence: entry.at for entry in _of(history, job, EntryKind.SENT)}
     faults = [interval for step in outside for interval in history.active.get(step, ())]
@@ -216,12 +221,13 @@ def latency(
 
 
 def registered(history: History, *, sizes: Mapping[str, int], within_ns: int, after: str | None) -> CheckResult:
-    """At one moment after step `after`, every instance of these servers lives and is in the registry. The record of one
-    that has crashed does not count."""
+    """Check that at some time after step `after`, all instances of these servers are alive and registered. The leftover
+    record of a crashed instance does not count.
+    """
     name = "registered"
     window = _window(history, within_ns, after)
     if window is None:
-        return _unclear(name, f"step {after} was never done")
+        return _unclear(name, f"step {after} never ran")
     lives: set[tuple[str, str, str]] = set()
     then, at = window.start, 0
     entries = history.entries
@@ -250,7 +256,7 @@ _OF_LEASES = (
 
 
 def _count_lease(entry: Entry, lives: set[tuple[str, str, str]]) -> bool:
-    """Returns whether this lease counts."""
+    """Update `lives` with a lease event, and return whether the lease counts."""
     if entry.kind not in _OF_LEASES:
         return False
     life = (entry.server, entry.instance, entry.detail)
@@ -264,17 +270,18 @@ def _count_lease(entry: Entry, lives: set[tuple[str, str, str]]) -> bool:
 
 
 def no_orphans(history: History) -> CheckResult:
-    """Nothing is open at the end."""
+    """Check that no resources are left open at the end of the run."""
     if history.left_open is None:
-        return _unclear("no-orphans", "nobody looked at what was left open")
+        return _unclear("no-orphans", "open resources were not recorded")
     if history.left_open:
         return _broken("no-orphans", f"{len(history.left_open)} left open: {_some(history.left_open)}")
     return _holds("no-orphans", "nothing was left open")
 
 
 def one_holder(history: History, *, server: str, fenced: bool = False) -> CheckResult:
-    """Each term has one leader, and none acts after a later one was elected. `fenced`: no worker obeys an earlier
-    leader after a later one."""
+    """Check that each term has one leader, and that no leader acts after a later one is elected. With `fenced`, also
+    check that no worker obeys an earlier leader after a later one.
+    """
     name = "one-holder"
     latest, holders, acts = 0, dict[int, str](), 0
     obeyed: dict[str, int] = {}
@@ -298,19 +305,19 @@ def one_holder(history: History, *, server: str, fenced: bool = False) -> CheckR
         latest = term
         acts += entry.kind is EntryKind.LED
     if not acts:
-        return _unclear(name, f"{server}: nobody acted as its leader")
-    return _holds(name, f"{server}: {acts} acts of {len(holders)} leaders, each in its own time")
+        return _unclear(name, f"{server}: no instance acted as its leader")
+    return _holds(name, f"{server}: {acts} actions by {len(holders)} leaders, each within its own term")
 
 
 # -- stores -----------------------------------------------------------------------------------------------------------
 
 
 def linear(history: History, *, use: str) -> CheckResult:
-    """All that the clients of this store saw fits one order of operations."""
+    """Check that the operations observed by the store's clients are linearizable."""
     name = "linearizable"
     operations = history.operations.get(use, ())
     ended = sum(one.returned is not None for one in operations)
-    said = f"{use}: {ended} operations, and {len(operations) - ended} whose end is unknown"
+    said = f"{use}: {ended} operations, and {len(operations) - ended} with an unknown outcome"
     if ended < 10 or not any(one.kind == "get" and one.returned is not None for one in operations):
         return _unclear(name, f"{said}: too few to tell")
     finding = linearizable(operations)
@@ -318,8 +325,8 @@ def linear(history: History, *, use: str) -> CheckResult:
         return _holds(name, said)
     where = f"key {finding.key!r}" + (f", at or after {_operation(finding.last)}" if finding.last else "")
     if finding.holds is None:
-        return _unclear(name, f"{said}: the search was given up at {where}")
-    return _broken(name, f"{said}: no order fits what was seen of {where}")
+        return _unclear(name, f"{said}: the search gave up at {where}")
+    return _broken(name, f"{said}: no order of operations explains the results for {where}")
 
 
 def _operation(one: Operation) -> str:
@@ -327,11 +334,11 @@ def _operation(one: Operation) -> str:
     return f"{one.kind} {one.value!r:.80} -> {one.result!r:.80} of {one.client} ({moment(one.called)} to {end})"
 
 
-# -- sightings and faults ---------------------------------------------------------------------------------------------
+# -- expected events and faults ---------------------------------------------------------------------------------------
 
 
 def sometimes(sighting: Sighting, history: History) -> CheckResult:
-    """The event was seen at least once. Otherwise the run has not shown what it was for."""
+    """Check that the event occurred. If it did not, the run is inconclusive, because it missed the case under test."""
     name = f"sometimes {_words(sighting)}"
     count, first = _seen(sighting, history)
     if first is None:
@@ -349,8 +356,8 @@ def never(sighting: Sighting, history: History) -> CheckResult:
 
 
 def must_bite(steps: Sequence[str], history: History) -> CheckResult:
-    """Every step was done, and touched something."""
-    idle = [f"{step} was never done" for step in steps if step not in history.active]
+    """Check that every step ran and had an effect."""
+    idle = [f"{step} never ran" for step in steps if step not in history.active]
     idle += [f"{step} touched nothing" for step in steps if step in history.active and not history.touched.get(step)]
     if idle:
         return _unclear("faults must-bite", ", ".join(idle))
@@ -358,9 +365,9 @@ def must_bite(steps: Sequence[str], history: History) -> CheckResult:
 
 
 def chaos_must_bite(steps: Sequence[str], history: History) -> CheckResult:
-    """At least one of the drawn faults touched something."""
+    """Check that at least one random fault had an effect."""
     bit = [step for step in steps if history.touched.get(step)]
-    why = f"{len(bit)} of {len(steps)} drawn steps touched something"
+    why = f"{len(bit)} of {len(steps)} random faults touched something"
     return _holds("chaos must-bite", why) if bit else _unclear("chaos must-bite", why)
 
 
@@ -381,12 +388,13 @@ def _seen(sighting: Sighting, history: History) -> tuple[int, Entry | None]:
     return count, first
 
 
-# -- small things -----------------------------------------------------------------------------------------------------
+# -- helpers ----------------------------------------------------------------------------------------------------------
 
 
 def _in_flight(history: History, job: str) -> Iterator[tuple[int, int]]:
-    """After each change: the time, and how many messages were sent and have not ended. Absorbed messages are not in
-    flight here."""
+    """Yield the time and the number of messages in flight after each change. Messages absorbed by a reduction are not
+    counted.
+    """
     open_: set[int] = set()
     for entry in _of(history, job, EntryKind.SENT, EntryKind.ABSORBED, *ENDS):
         if entry.kind is EntryKind.SENT:

@@ -1,8 +1,7 @@
-"""What the runs of a sweep have covered: pairs of an event at a server and the fault that was active.
+"""Measures the coverage of a seed sweep, as pairs of an event at a server and a fault that was active at the time.
 
-A pair that never occurred is a situation that no check has judged. Their number is estimated as ecologists estimate how
-many species they have not seen: from the pairs that occurred in only one or two runs (Chao 1987; Good 1953). This file
-knows histories, and not how runs are made.
+A pair that never occurred is a situation that was never checked. The number of such pairs is estimated the way
+ecologists estimate unseen species: from the pairs that occurred in only one or two runs (Chao 1987; Good 1953).
 """
 
 from __future__ import annotations
@@ -19,7 +18,7 @@ CALM = "-"
 
 
 def pairs_of(history: History, actions: Mapping[str, str]) -> frozenset[Pair]:
-    """All pairs of one run. `actions` has the action of each step."""
+    """Return the pairs that occurred in one run. `actions` maps each step to its action."""
     changes = sorted(
         [(interval.start, 0, actions[step]) for step, spans in history.active.items() for interval in spans]
         + [(interval.end, 1, actions[step]) for step, spans in history.active.items() for interval in spans]
@@ -39,13 +38,13 @@ def pairs_of(history: History, actions: Mapping[str, str]) -> frozenset[Pair]:
 
 
 def _is_past(change: tuple[int, int, str], at: int) -> bool:
-    """A fault is active from its start up to and including its end."""
+    """Return whether the change has taken effect at `at`. A fault is still active at its end time."""
     moment, ends, _ = change
     return moment < at if ends else moment <= at
 
 
 class Coverage:
-    """Counts in how many runs of each scenario each pair occurred."""
+    """Counts, for each scenario, the number of runs in which each pair occurred."""
 
     def __init__(self) -> None:
         self._seen: dict[str, Counter[Pair]] = {}
@@ -61,19 +60,21 @@ class Coverage:
 
     @property
     def unseen(self) -> float:
-        """About how many more pairs there are: a lower bound, by Chao's estimate."""
+        """Chao's lower-bound estimate of the number of pairs not yet seen."""
         return sum(_chao(counts, self._runs[name]) for name, counts in self._seen.items())
 
     @property
     def chance_of_new(self) -> float:
-        """The chance that a pair of the next run is a new one, by Good and Turing."""
+        """The Good-Turing estimate of the probability that a pair in the next run is new."""
         sightings = sum(sum(counts.values()) for counts in self._seen.values())
         once = sum(_shown_by(counts, 1) for counts in self._seen.values())
         return once / sightings if sightings else 1.0
 
     def __str__(self) -> str:
         if max(self._runs.values(), default=0) < 2:
-            return f"{self.seen} pairs (server, event, fault); how many are left is told by more seeds (--seeds 1..20)"
+            return (
+                f"{self.seen} pairs (server, event, fault); run more seeds to estimate how many remain (--seeds 1..20)"
+            )
         whole = self.seen + self.unseen
         return (
             f"{self.seen} pairs (server, event, fault) of about {whole:.0f}; "

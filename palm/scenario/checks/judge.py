@@ -1,4 +1,4 @@
-"""Judges a run by the `expect` block of its scenario: calls the checks, and makes one verdict of their results."""
+"""Runs the checks in a scenario's `expect` block and combines their results into one verdict."""
 
 from __future__ import annotations
 
@@ -66,8 +66,7 @@ from palm.sim.user_code.server_files import load_function, services_reachable
 
 
 def judge(scenario: Scenario, history: History) -> list[CheckResult]:
-    """The result of each expectation, in the order of the file. That no message is lost is always checked, and comes
-    first."""
+    """Return the result of each expectation, in file order. The check for lost messages always runs and comes first."""
     expect = scenario.expect
     asked = [*expect.always, *expect.eventually, *expect.finally_]
     is_asked = any(isinstance(check, Conserved) and check.job is None for check in asked)
@@ -95,18 +94,18 @@ def judge(scenario: Scenario, history: History) -> list[CheckResult]:
 
 def _refused(calls: Sequence[str]) -> CheckResult:
     more = f" (and {len(calls) - 1} more)" if len(calls) > 1 else ""
-    return unclear("refused", f"user code went another way than on real processes: {calls[0]}{more}")
+    return unclear("refused", f"user code behaved differently than it would on real processes: {calls[0]}{more}")
 
 
 def looked_at(scenario: Scenario) -> frozenset[str]:
-    """The jobs whose results a check needs. All jobs, if the scenario has a check of its own."""
+    """Return the jobs whose results the checks need. A custom check needs all of them."""
     if any(isinstance(check, Custom) for check in scenario.expect.finally_):
         return frozenset(job.id for job in scenario.load)
     return frozenset(check.job for check in scenario.expect.finally_ if isinstance(check, ExpectedResults))
 
 
 def judged_until(scenario: Scenario, active: Mapping[str, tuple[Interval, ...]]) -> int:
-    """When the last check of `eventually` can be decided (ns)."""
+    """Return the time (ns) by which every `eventually` check can be decided."""
     last = 0
     for check in scenario.expect.eventually:
         if isinstance(check, Registered | Drained | Converged) and check.within_ns is not None:
@@ -126,29 +125,29 @@ def _of(check: Check) -> str:
 
 
 def _for_each_client(check: Check, jobs: Mapping[str, JobBlock]) -> list[Check]:
-    """A check of a job, for each of its clients."""
+    """Expand a check on a job into one check per client."""
     job = getattr(check, "job", None)
     if job is None:
         return [check]
-    named: Any = check  # one of those that have a job
+    named: Any = check  # a check that has a `job` field
     return [replace(named, job=part) for part in jobs[job].parts]
 
 
 def _together(results: list[CheckResult]) -> CheckResult:
-    """The worst result of one check over several clients."""
+    """Return the worst result of one check across several clients."""
     verdict = overall(results)
     shown = next(result for result in results if result.verdict is verdict)
     return shown if len(results) == 1 else replace(shown, why=f"{shown.why} (of {len(results)} clients)")
 
 
 def overall(results: Iterable[CheckResult]) -> Verdict:
-    """The worst result. A broken check counts more than one that could not be decided."""
+    """Return the worst verdict. A broken check is worse than an inconclusive one."""
     verdicts = [result.verdict for result in results]
     return max(verdicts, key=[Verdict.HOLDS, Verdict.INCONCLUSIVE, Verdict.BROKEN].index, default=Verdict.HOLDS)
 
 
 def run_check(check: Check, history: History, sizes: Mapping[str, int], jobs: Mapping[str, JobBlock]) -> CheckResult:
-    """Call the check. `sizes` has the number of instances of each server. A job that `check` names has one client."""
+    """Run one check. `sizes` maps each server to its number of instances. A job named by `check` has one client."""
     match check:
         case Conserved(job=None):
             return conserved(history, jobs=[part for job in jobs.values() for part in job.parts])
@@ -191,7 +190,7 @@ def run_check(check: Check, history: History, sizes: Mapping[str, int], jobs: Ma
             return converged(history, within_ns=within, after=after)
         case Custom(run=function):
             return _custom(function, history)
-    raise AssertionError(f"{check} is a check of the table without a line here")
+    raise AssertionError(f"{check} is listed in CHECKS but not handled here")
 
 
 def _job(jobs: Mapping[str, JobBlock], part: str) -> JobBlock:
@@ -199,7 +198,7 @@ def _job(jobs: Mapping[str, JobBlock], part: str) -> JobBlock:
 
 
 def _keys(job: JobBlock, part: str, seed: int) -> list[bytes]:
-    """The first word of each payload. Payloads follow from the seed."""
+    """Return the first word of each payload, regenerating the payloads from the seed."""
     return [(payload.split(maxsplit=1) or [b""])[0] for payload in payloads(job.messages, seed, part)]
 
 
@@ -209,7 +208,7 @@ def _custom(function: Run, history: History) -> CheckResult:
             wrong = load_function(function.file, function.class_name)(history)
     except AssertionError as error:
         wrong = said_by(error, function.file)
-    except Exception as error:  # whatever a user's check raises is shown as one error
+    except Exception as error:  # a custom check may raise anything
         raise HarnessError(f"check {function.class_name} raised {said_by(error, function.file)}") from error
     verdict = Verdict.BROKEN if wrong else Verdict.HOLDS
     return CheckResult(check="custom", verdict=verdict, why=f"{function.class_name}: {wrong or 'nothing is wrong'}")

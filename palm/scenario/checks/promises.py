@@ -1,6 +1,6 @@
-"""Checks of PALM's other promises: how often functions run, deadlines, rates, order by key, and views of the registry.
+"""Checks for at-most-once execution, deadlines, throughput, per-key order and registry views.
 
-Like those in `palm.scenario.checks.checkers`, they know only a run's history.
+Like the checks in `palm.scenario.checks.checkers`, they depend only on a run's history.
 """
 
 from __future__ import annotations
@@ -16,34 +16,36 @@ GONE = (EntryKind.DEREGISTERED, EntryKind.LEASE_EXPIRED)
 
 
 def at_most_once(history: History, *, job: str, visits: Mapping[str, int]) -> CheckResult:
-    """No server ran user code more often for a message than the route visits that server."""
+    """Check that no server ran user code for a message more often than the route visits that server."""
     runs = Counter((entry.server, entry.sequence) for entry in of(history, job, EntryKind.HANDLING))
     again = [f"{sequence} by {server}" for (server, sequence), count in runs.items() if count > visits.get(server, 0)]
     if again:
-        return broken("at-most-once", f"{job}: run more often than its route says: {some(again)}")
+        return broken("at-most-once", f"{job}: ran more often than its route allows: {some(again)}")
     if not runs:
         return unclear("at-most-once", f"{job}: nothing was run")
     return holds("at-most-once", f"{job}: {len(runs)} runs, none of them a second time")
 
 
 def per_key_order(history: History, *, job: str, keys: Sequence[bytes]) -> CheckResult:
-    """For messages with the same key, results came in the order sent. `keys` has the key of each sequence."""
+    """Check that results with the same key arrived in the order sent. `keys` is indexed by sequence number."""
     name = "per-key-order"
     highest: dict[bytes, int] = {}
     delivered = 0
     for entry in of(history, job, EntryKind.DELIVERED):
         key = keys[entry.sequence]
         if entry.sequence <= highest.get(key, -1):
-            return broken(name, f"{message(entry)} was delivered after message {highest[key]}, of one key {key!r:.80}")
+            return broken(
+                name, f"{message(entry)} was delivered after message {highest[key]}, with the same key {key!r:.80}"
+            )
         highest[key] = entry.sequence
         delivered += 1
     if delivered == len(highest):
-        return unclear(name, f"{job}: {delivered} delivered, no two of one key")
-    return holds(name, f"{job}: {delivered} delivered, of {len(highest)} keys, each key's in order")
+        return unclear(name, f"{job}: {delivered} delivered, no two with the same key")
+    return holds(name, f"{job}: {delivered} delivered, of {len(highest)} keys, in order for each key")
 
 
 def deadline_honest(history: History, *, job: str, deadline_ns: int, grace_ns: int) -> CheckResult:
-    """Every message ended within its deadline and the grace, and none expired too early."""
+    """Check that every message ended within its deadline plus the grace period, and that none expired early."""
     name = "deadline-honest"
     sent = {entry.sequence: entry.at for entry in of(history, job, EntryKind.SENT)}
     latest = 0
@@ -57,7 +59,7 @@ def deadline_honest(history: History, *, job: str, deadline_ns: int, grace_ns: i
     silent = [sequence for sequence, at in sent.items() if history.end_ns - at > deadline_ns + grace_ns]
     if silent:
         return broken(name, f"{job}: never ended, though their deadline has passed: {some(silent)}")
-    return holds(name, f"{job}: the slowest end came after {ms(latest)}; {_limit(deadline_ns)}")
+    return holds(name, f"{job}: the slowest message ended after {ms(latest)}; {_limit(deadline_ns)}")
 
 
 def _limit(deadline_ns: int) -> str:
@@ -65,7 +67,7 @@ def _limit(deadline_ns: int) -> str:
 
 
 def goodput(history: History, *, job: str, least: Rate, during: str | None) -> CheckResult:
-    """Results came at that rate: on average, or while step `during` was active."""
+    """Check that results arrived at a rate of at least `least`, on average or while step `during` was active."""
     name = "goodput"
     times = [entry.at for entry in of(history, job, EntryKind.DELIVERED)]
     if during is not None:
@@ -74,16 +76,16 @@ def goodput(history: History, *, job: str, least: Rate, during: str | None) -> C
         sent = [entry.at for entry in of(history, job, EntryKind.SENT)]
         spans = [(sent[0], times[-1])] if sent and times and times[-1] > sent[0] else []
     if not spans:
-        return unclear(name, f"{job}: " + ("nothing was delivered" if during is None else f"{during} never lasted"))
+        return unclear(name, f"{job}: " + ("nothing was delivered" if during is None else f"{during} was never active"))
     span_ns = sum(end - start for start, end in spans)
     count = sum(start <= at <= end for at in times for start, end in spans)
     where = f"in {moment(span_ns)}" + (f" of {during}" if during else "")
-    why = f"{job}: {count} delivered {where}; the least is {least.count} in {show_duration(least.per_ns)}"
+    why = f"{job}: {count} delivered {where}; the minimum is {least.count} in {show_duration(least.per_ns)}"
     return holds(name, why) if count * least.per_ns >= least.count * span_ns else broken(name, why)
 
 
 def stale_route(history: History, *, server: str | None, within_ns: int) -> CheckResult:
-    """An instance that has left the registry runs nothing from `within_ns` later on, as nobody sends to it any more."""
+    """Check that no instance runs a message more than `within_ns` after it left the registry."""
     name = "stale-route"
     gone: dict[tuple[str, str], int] = {}
     left = 0
@@ -98,27 +100,27 @@ def stale_route(history: History, *, server: str | None, within_ns: int) -> Chec
             gone.pop(life, None)
         elif entry.kind is EntryKind.HANDLING and entry.at > gone.get(life, entry.at) + within_ns:
             since = ms(entry.at - gone[life])
-            return broken(name, f"{message(entry)} ran at {entry.instance}, {since} after that left the registry")
+            return broken(name, f"{message(entry)} ran at {entry.instance}, {since} after it left the registry")
     if not left:
-        return unclear(name, "nobody left the registry")
+        return unclear(name, "no instance left the registry")
     return holds(name, f"{left} left the registry, and were sent nothing {show_duration(within_ns)} later")
 
 
 def converged(history: History, *, within_ns: int, after: str | None) -> CheckResult:
-    """At some moment after step `after`, all living processes see the registry as it is."""
+    """Check that at some time after step `after`, every live process has an up-to-date view of the registry."""
     name = "converged"
     span = window(history, within_ns, after)
     if span is None:
-        return unclear(name, f"step {after} was never done")
+        return unclear(name, f"step {after} never ran")
     looks = [entry for entry in history.entries if entry.kind in (EntryKind.CONVERGED, EntryKind.DIVERGED)]
     if not looks:
-        return unclear(name, "nobody compared what is seen")
+        return unclear(name, "registry views were not recorded")
     before = [entry for entry in looks if entry.at <= span.start]
     behind: Entry | None = None
     for entry in [*before[-1:], *(one for one in looks if span.start < one.at <= span.end)]:
         if entry.kind is EntryKind.CONVERGED:
             at = max(entry.at, span.start)
-            return holds(name, f"all saw the same at {moment(at)}, {ms(at - span.start)} after {after or 'the start'}")
+            return holds(name, f"all views agreed at {moment(at)}, {ms(at - span.start)} after {after or 'the start'}")
         behind = entry
-    who = behind.detail if behind is not None else "nobody had looked"
+    who = behind.detail if behind is not None else "no views were recorded"
     return late(name, f"views differ: {who}", span, history)

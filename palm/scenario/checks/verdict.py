@@ -10,7 +10,7 @@ from palm.scenario.units import moment
 from palm.sim.history import Entry, EntryKind, History, Interval
 
 SHOWN = 5
-"""How many messages a result names."""
+"""The maximum number of messages listed in a result."""
 
 
 class Verdict(Enum):
@@ -25,7 +25,7 @@ class Verdict(Enum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CheckResult:
-    """The result of one check. `why` names the time and the messages, also where the check holds."""
+    """The result of one check. `why` gives the time and the messages involved, even if the check holds."""
 
     check: str
     verdict: Verdict
@@ -39,7 +39,7 @@ def of(history: History, job: str, *kinds: EntryKind) -> Iterator[Entry]:
 
 
 def window(history: History, within_ns: int | None, after: str | None) -> Interval | None:
-    """The time from the end of step `after`, for `within_ns`; None if the step was never done."""
+    """Return the interval of `within_ns` that starts when step `after` ends, or None if the step never ran."""
     start = 0
     if after is not None:
         if not history.active.get(after):
@@ -49,7 +49,7 @@ def window(history: History, within_ns: int | None, after: str | None) -> Interv
 
 
 def late(name: str, what: str, window: Interval, history: History) -> CheckResult:
-    """The result if something has not happened: broken, or inconclusive if the run ended before the time was over."""
+    """Return the result for an event that did not occur in `window`: broken, or inconclusive if the run ended first."""
     span = f"from {moment(window.start)} to {moment(window.end)}"
     if history.end_ns < window.end:
         return unclear(name, f"{what}, {span}; the run ended at {moment(history.end_ns)}")

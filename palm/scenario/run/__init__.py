@@ -1,1 +1,1 @@
-"""Runs scenarios: their load, faults and script, in either world."""
+"""Runs a scenario's load, faults and script, in the simulator or on real processes."""

@@ -1,6 +1,6 @@
-"""Draws the faults of one seed from a `chaos` block, as lines of a script.
+"""Generates the random faults of a `chaos` block for one seed, as lines of a script.
 
-Each fault is drawn by its number, so with fewer faults the others stay the same.
+Each fault has its own random stream, so reducing the number of faults does not change the remaining ones.
 """
 
 from __future__ import annotations
@@ -21,12 +21,13 @@ from palm.sim.draws import DrawKey
 
 PREFIX = "chaos-"
 FIRST_NS = 500 * MS
-"""No fault is drawn before this time, as nothing has started yet."""
+"""The earliest time of a random fault. Nothing is running before then."""
 
 
 def with_chaos(scenario: Scenario, seed: int) -> tuple[Scenario, tuple[str, ...]]:
-    """The scenario with the faults of that seed in its script, and the lines of these faults. Unchanged if it has no
-    `chaos` block."""
+    """Return the scenario with this seed's random faults added to its script, and the script lines of those faults. A
+    scenario without a `chaos` block is returned unchanged.
+    """
     if scenario.chaos is None:
         return scenario, ()
     lines = draw(scenario.chaos, scenario.world, seed, _short_load(scenario, scenario.chaos))
@@ -35,10 +36,10 @@ def with_chaos(scenario: Scenario, seed: int) -> tuple[Scenario, tuple[str, ...]
 
 
 def draw(chaos: Chaos, world: WorldBlock, seed: int, short_load: int = 0) -> tuple[str, ...]:
-    """At most `total` faults, `gap` apart, at most `at-once` at one time, and none that begins after `until`.
+    """Generate up to `total` faults, at least `gap` apart and starting by `until`, with at most `at-once` active.
 
-    If the load is only `short_load` messages, the first fault begins while one of them is handled. The others keep
-    their distance from it.
+    If the load has only `short_load` messages, the first fault starts while one of them is being handled, and the other
+    faults are timed relative to it.
     """
     victims = _victims(chaos, world)
     mix = _swarm(chaos, DrawKey(seed, "chaos/swarm").random(0))
@@ -105,14 +106,14 @@ def _victims(chaos: Chaos, world: WorldBlock) -> Victims:
 
 
 def _swarm(chaos: Chaos, random: Random) -> dict[str, int]:
-    """About half of the mix, at least one."""
+    """Pick about half of the fault kinds in the mix, and at least one."""
     kept = {name: weight for name, weight in chaos.mix.items() if not chaos.swarm or random.random() < 0.5}
     return kept or dict([random.choice(list(chaos.mix.items()))])
 
 
 def as_plain_script(text: str, lines: Sequence[str]) -> str:
-    """The text of the scenario with the drawn faults in its script, and without its `chaos` block."""
+    """Return the scenario's text with the `chaos` block replaced by the generated script lines."""
     tree = read(text, "scenario")
-    drawn = read("\n".join(["script:", *lines]), "what was drawn")["script"]
+    drawn = read("\n".join(["script:", *lines]), "generated faults")["script"]
     rest = {key: value for key, value in tree.items() if key not in ("chaos", "script", "expect")}
     return write({**rest, "script": [*tree.get("script", []), *drawn], "expect": tree.get("expect", {})})

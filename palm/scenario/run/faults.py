@@ -1,5 +1,6 @@
-"""The operations of `palm.scenario.primitives` in the simulator, for processes, connections and the registry. Faults on
-links are rules of `palm.sim.network`."""
+"""Implements `palm.scenario.primitives` for simulated processes, connections and the registry. Link faults are
+implemented as rules in `palm.sim.network`.
+"""
 
 from __future__ import annotations
 
@@ -69,13 +70,13 @@ class SimRegistryFaults:
         self._cluster = cluster
         self._registry = cluster.registry
         self._done_to: dict[str, int | None] = {}
-        """By step: the member that it acted on; None: all members."""
+        """The member that each step acted on, or None for all members."""
 
     @property
     def members(self) -> int:
         return self._registry.members.count
 
-    # -- all of it ----------------------------------------------------------------------------------------------------
+    # -- the whole registry -------------------------------------------------------------------------------------------
 
     def stop(self) -> Done:
         touched = self._bites("down")
@@ -129,10 +130,12 @@ class SimRegistryFaults:
         host.spawn(do(), "administer")
         return Done(lambda: len(touched))
 
-    # -- all of it, or one member -------------------------------------------------------------------------------------
+    # -- the whole registry or one member -----------------------------------------------------------------------------
 
     def crash(self, step: str, who: Target) -> Done:
-        """Touches the processes that are connected to the member or try to be; if it leads, all processes."""
+        """Crash a member. This affects the processes that use or try to reach it, or all processes if it is the
+        leader.
+        """
         registry, member = self._registry, self._member(step, who)
         if member is None:
             touched = self._bites("down")
@@ -154,7 +157,7 @@ class SimRegistryFaults:
         return Done.times(int(was_down))
 
     def freeze(self, step: str, who: Target) -> Done:
-        """Connections stay, and nothing is answered until the member goes on."""
+        """Freeze a member. Its connections stay open, but it does not reply until it resumes."""
         member = self._member(step, who)
         if member is None:
             network = self._cluster.world.network
@@ -166,7 +169,7 @@ class SimRegistryFaults:
         return Done(lambda: frozen.bitten + (headless() if led else 0), (Undo(members.thaw, member),))
 
     def _member(self, step: str, who: Target) -> int | None:
-        """The member that is meant; None for all."""
+        """Resolve the target to a member index, or None for all members."""
         member: int | None = None
         match who:
             case SameAs():
@@ -183,13 +186,13 @@ class SimRegistryFaults:
 
 
 def bites(cluster: Cluster, trouble: str) -> Callable[[], int]:
-    """Returns a function that says how often the registry's fault has had an effect since now."""
+    """Return a function that counts the effects of a registry fault from now on."""
     before = cluster.registry.bitten.get(trouble, 0)
     return lambda: cluster.registry.bitten.get(trouble, 0) - before
 
 
 def with_leader(ends: Ends, cluster: Cluster) -> Ends:
-    """The target, with the present leader in the place of `registry.leader`."""
+    """Replace `registry.leader` in a link with the current leader."""
     members = cluster.registry.members
 
     def place(end: str) -> str:

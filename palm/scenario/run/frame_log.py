@@ -1,4 +1,4 @@
-"""Records every frame of a run for its report: where it went and what became of it."""
+"""Records the path and outcome of every frame in a run, for the HTML report."""
 
 from __future__ import annotations
 
@@ -12,10 +12,12 @@ from palm.sim.network import Pipe
 from palm.sim.timeline.model import Timeline
 
 FRAMES_MAX = 400_000
-"""Later frames are only counted. The page still answers with this many; with ten times as many it would not open."""
+"""Frames beyond this limit are only counted. The report stays responsive at this size, but would not open at ten times
+it.
+"""
 
 BROKEN = "broken"
-"""The fate of a frame that was sent and whose connection broke before it arrived."""
+"""The outcome of a frame whose connection broke while it was in transit."""
 
 
 class LoggedFrame(NamedTuple):
@@ -41,7 +43,7 @@ class FrameLog:
         self.left_out = 0
         self.jobs: Mapping[JobId, str] = {}
         self.subjects: Mapping[str, tuple[str, ...]] = {}
-        """By step: the instances that it acted on."""
+        """The instances that each step acted on."""
         self._frames_max = frames_max
         self._frames: list[LoggedFrame] = []
         self._missed: dict[tuple[str, int], None] = {}

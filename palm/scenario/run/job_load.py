@@ -1,4 +1,4 @@
-"""Runs the jobs of a scenario: sends their messages, at a rate or as the window allows, and takes their results."""
+"""Runs a scenario's jobs: sends messages at a fixed rate or as the window allows, and reads the results."""
 
 from __future__ import annotations
 
@@ -24,8 +24,9 @@ DELIVERED = (Status.OK, Status.MANY)
 
 
 class JobLoad:
-    """One job. It is the sink of its engine and its source. Results are taken at once, and in order if the job asks for
-    that."""
+    """Runs one job, acting as both its payload source and its result sink. Results are read immediately, and in order
+    if the job is ordered.
+    """
 
     def __init__(self, job: JobBlock, name: str, clock: Clock, recorder: Recorder) -> None:
         """`name` is one of the job's `parts`."""
@@ -35,7 +36,7 @@ class JobLoad:
         self.ledger = Ledger()
         self.ended_at: int | None = None
         self.received: list[Received] | None = None
-        """The results and errors that the caller got, if a check needs them."""
+        """The results and errors that the caller received. Only kept if a check needs them."""
         self.on_end: Callable[[], None] = lambda: None
         self._payloads = payloads(job.messages, clock.seed, name)
         self._clock = clock
@@ -72,7 +73,7 @@ class JobLoad:
         )
 
     def cancel(self) -> int:
-        """Cancel the job. Returns how many of its messages had not ended, with those that were never sent."""
+        """Cancel the job, and return the number of unfinished messages, including those never sent."""
         self.note_ledger()
         if self._engine is None or self.has_ended:
             return 0
@@ -97,7 +98,7 @@ class JobLoad:
         ok = [Status.OK] * len(sequences) if statuses is None else statuses
         if self.received is not None:
             self._keep(sequences, payloads, ok, outcomes.in_order)
-        counts = outcomes.in_order and not outcomes.emitted  # else whether a message was delivered is told by `Settled`
+        counts = outcomes.in_order and not outcomes.emitted  # otherwise `Settled` reports which messages were delivered
         if self.job.takes != ZERO:
             was_idle = not self._untaken
             self._untaken.extend(zip(sequences, ok, map(results_bytes, payloads, ok), repeat(counts), strict=False))
@@ -111,7 +112,7 @@ class JobLoad:
         self._engine.taken(self._number, len(sequences), sum(status in DELIVERED for status in ok), size)
 
     def _keep(self, sequences: Sequence[int], payloads: list[Payload], statuses: Sequence[int], in_order: bool) -> None:
-        assert self.received is not None, "somebody looks at it"
+        assert self.received is not None, "a check needs the results"
         for sequence, payload, status in zip(sequences, payloads, statuses, strict=True):
             if self.job.ordered and in_order:
                 self._kept_early[sequence] = _received(sequence, payload, status)
@@ -122,7 +123,7 @@ class JobLoad:
             self._next_kept += 1
 
     def _take_next(self) -> None:
-        """For a caller that works on one result at a time."""
+        """Start on the next result, for a caller that processes one result at a time."""
         self._taken += 1
         duration = self.job.takes.sample(self._takes.unit(self._taken))
         self._clock.call_at(self._clock.now + duration, self._took)
@@ -164,7 +165,7 @@ class JobLoad:
         self.on_end()
 
     def note_ledger(self) -> None:
-        """Note the client's present counts."""
+        """Record the client's current message counts."""
         if self._engine is not None and not self.has_ended:
             self.ledger = self._engine.ledger(self._number) or self.ledger
 
@@ -176,7 +177,7 @@ class JobLoad:
     # -- the source ---------------------------------------------------------------------------------------------------
 
     def _send(self) -> None:
-        """Send what is allowed now: with a rate as many messages as are due, otherwise all that the window allows."""
+        """Send the messages that are due at the job's rate, or all that the window allows if it has no rate."""
         self._waits = False
         if self._source_ended or self._engine is None:
             return
@@ -199,7 +200,7 @@ class JobLoad:
         return self._began_at + (0 if rate is None else rate.due_ns(n))
 
     def _due(self) -> int:
-        """How many more messages are due now. Without a rate: all that are allowed."""
+        """Return the number of messages that are due now. Without a rate, all allowed messages are due."""
         if self.job.rate is None:
             return self._allowed
         count = 0

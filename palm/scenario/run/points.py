@@ -1,4 +1,4 @@
-"""Faults inside of user code: at a mark that it has placed, a function fails, its process dies, or it waits."""
+"""Injects faults at marks in user code: an exception, a process crash or a delay."""
 
 from __future__ import annotations
 
@@ -25,8 +25,9 @@ class SimUserCode:
 
 
 class Points:
-    """The armed faults. `reached` is called on the stack of the user code that has reached a mark, so the code sees
-    what it raises."""
+    """The armed `point` faults. `reached` runs on the stack of the user code that hit the mark, so its exceptions
+    propagate into that code.
+    """
 
     def __init__(self) -> None:
         self._armed: dict[str, Point] = {}
@@ -47,6 +48,6 @@ class Points:
                 self.touched[step] += 1
                 if self.touched[step] >= point.times:
                     self.disarm(step)
-                host = process_at_work()  # of an instance, or a child of one
-                assert isinstance(host, Host), "who comes to a mark is user code of a process"
+                host = process_at_work()  # an instance's process or one of its children
+                assert isinstance(host, Host), "marks are only reached by user code in a simulated process"
                 point.strike(entry.server, SimUserCode(host))

@@ -14,7 +14,7 @@ from palm.sim.user_code.server_files import load_class
 
 
 def class_of(run: Run, seed: int) -> Callable[[], object]:
-    """Raises ScenarioError or BadRequest if there is no such class."""
+    """Load the server class. Raises ScenarioError or BadRequest if it does not exist."""
     if run.command:
         made: Callable[[], object] = _programs().simulated(run.command)
         return made
@@ -22,7 +22,7 @@ def class_of(run: Run, seed: int) -> Callable[[], object]:
 
 
 def prepare(scenario: Scenario) -> None:
-    """Import modules before the sandbox is in place, as they keep what they find at their import."""
+    """Import modules before the sandbox is installed, so that they do not keep references to patched functions."""
     runs = [server.run for server in scenario.world.servers.values()]
     runs += [step.action.to for step in scenario.script if isinstance(step.action, Upgrade)]
     if any(run.command for run in runs):
@@ -31,5 +31,5 @@ def prepare(scenario: Scenario) -> None:
 
 @cache
 def _programs() -> Any:
-    # By name, as it stands above: what runs there are real processes. Other scenarios do without all that it needs.
+    # Imported by name because it is in a higher layer (it starts real processes), and most scenarios do not need it.
     return import_module("palm.process.in_simulator")

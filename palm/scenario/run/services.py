@@ -59,7 +59,7 @@ def start_services(scenario: Scenario, world: World) -> None:
 
 
 def fail_service(cluster: Cluster, fault: OnService) -> Done:
-    """Begin a fault of a service. It counts the requests and connections that meet it."""
+    """Start a service fault, and count the requests and connections that it affects."""
     service = find_service(cluster.world.kernel, fault.service)
     before = service.requests
     at_end: list[int] = []

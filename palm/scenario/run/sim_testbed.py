@@ -1,4 +1,4 @@
-"""The simulated cluster, as `palm.scenario.run.steps` needs it."""
+"""Adapts the simulated cluster to the interface that `palm.scenario.run.steps` uses."""
 
 from __future__ import annotations
 
@@ -84,7 +84,7 @@ class SimTestbed:
 
     def freeze(self, instance: SimInstance) -> Callable[[], None]:
         host = instance.host
-        assert host is not None, "only one that is up can be frozen"
+        assert host is not None, "only a running instance can be frozen"
         host.freeze()
         return host.thaw
 
@@ -105,7 +105,7 @@ class SimTestbed:
             return False
         try:
             self._cluster.registry.expire(registration.lease)
-        except EtcdRefused:  # it had ended, and the instance has not heard of that
+        except EtcdRefused:  # the lease has already expired, but the instance does not know yet
             return False
         return True
 

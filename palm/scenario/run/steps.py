@@ -1,4 +1,4 @@
-"""Plays the script of a scenario: waits for the trigger of each step, does its action, and counts what it touched."""
+"""Runs a scenario's script: waits for each step's trigger, performs its action, and counts its effects."""
 
 from __future__ import annotations
 
@@ -32,7 +32,11 @@ from palm.sim.history import Entry, EntryKind, Interval, is_of
 
 
 class Script(Generic[A]):
-    """Runs on the clock of its testbed. `done` has the time of each step, and `active` when it first had an effect."""
+    """Schedules and performs the steps of a script on a simulated or real testbed.
+
+    A step is triggered by a time, another step or an event. The script resolves its targets, ends its fault when due,
+    and records when each fault was active and how many effects it had, for the checks.
+    """
 
     def __init__(self, steps: tuple[Step, ...], testbed: Testbed[A], zones: Mapping[str, str], seed: int) -> None:
         self._steps = steps
@@ -41,21 +45,21 @@ class Script(Generic[A]):
         self._zones = zones
         self._seed = seed
         self._started: dict[str, int] = {}
-        """By step: when it was done, or will be in a moment."""
+        """The time at which each step ran or is about to run."""
         self._ended: dict[str, int] = {}
-        """By step: when its fault was over. A subset of the steps in `_started`."""
+        """The time at which each step's fault ended. The keys are a subset of those in `_started`."""
         self._touched: dict[str, Callable[[], int]] = {}
         self._subjects: dict[str, Sequence[A]] = {}
         self._to_registry: set[str] = set()
         """The steps that acted on the registry or on one of its members."""
         self._counts: dict[str, int] = {}
-        """By step that waits for an event: how many such events have come."""
+        """The number of matching events so far, for each step with a `when` trigger."""
         self._undo: dict[str, Undos] = {}
-        """By lasting step: the calls that end it."""
+        """The callables that end each active fault."""
         self._unsure: dict[str, tuple[int, Done]] = {}
-        """By step after which the registry loses answers: how many."""
+        """The number of replies to drop, for each `registry.unsure` step."""
         self._waiting: dict[EntryKind, list[tuple[Step, When]]] = {}
-        """By event: the steps that wait for it. Every event of a run is looked up here."""
+        """The steps waiting for each kind of event. Every event of a run is looked up here."""
         self.on_step: Callable[[Step], None] = lambda step: None
         """Called just before a step is performed."""
         for step in steps:
@@ -64,7 +68,7 @@ class Script(Generic[A]):
 
     def begin(self) -> None:
         if self._waiting or any(isinstance(step.action, Point) for step in self._steps):
-            self._testbed.recorder.notice = self.on_entry  # else nobody needs to hear of every message
+            self._testbed.recorder.notice = self.on_entry  # otherwise skip the per-message callback
         for step in self._steps:
             if isinstance(step.trigger, At):
                 self._clock.call_at(step.trigger.at_ns, lambda step=step: self._do(step, []))  # type: ignore[misc]  # bound per step
@@ -84,11 +88,11 @@ class Script(Generic[A]):
 
     @property
     def is_done(self) -> bool:
-        """Whether every step was done, and every fault with an end is over."""
+        """Whether every step has run and every fault with a duration has ended."""
         return len(self._started) == len(self._steps) and not self._undo
 
     def heal(self) -> None:
-        """End all faults except the deaths of processes: the fault-free part begins."""
+        """End all faults except crashes, at the start of the fault-free phase."""
         for step in list(self._undo):
             self._end(step)
         for step, (writes, done) in self._unsure.items():
@@ -98,7 +102,7 @@ class Script(Generic[A]):
                     undo()
 
     def intervals(self) -> dict[str, tuple[Interval, ...]]:
-        """When the fault of each step was active. A death lasts until the next start."""
+        """Return the intervals in which each step's fault was active. A crash lasts until the restart."""
         now = self._clock.now
         return {
             step.id: (Interval(self._started[step.id], self._ended.get(step.id, now)),)
@@ -110,7 +114,7 @@ class Script(Generic[A]):
         return {step: touched() for step, touched in self._touched.items()}
 
     def subjects(self) -> dict[str, tuple[str, ...]]:
-        """By step: the instances that it acted on."""
+        """Return the instances that each step acted on."""
         return {step: tuple(instance.name for instance in who) for step, who in self._subjects.items()}
 
     # -- triggers -----------------------------------------------------------------------------------------------------
@@ -128,7 +132,7 @@ class Script(Generic[A]):
                         for instance in self._testbed.instances.get(entry.server, [])
                         if instance.name == entry.instance
                     ]
-                    # Not from inside of user code or a node: after what runs now.
+                    # Deferred, so that the step does not run inside user code or a node.
                     self._started[step.id] = self._clock.now
                     self._clock.call_soon(lambda step=step, subjects=subjects: self._do(step, subjects))  # type: ignore[misc]  # bound
 
@@ -185,7 +189,7 @@ class Script(Generic[A]):
 
     def _do_to_registry(self, step: Step, action: actions.EitherWay) -> None:
         if isinstance(action.who, SameAs) and action.who.step not in self._to_registry:
-            self._touched[step.id] = lambda: 0  # that step has not happened, or was done to nobody itself
+            self._touched[step.id] = lambda: 0  # the referenced step has not run, or had no target
             return
         self._to_registry.add(step.id)
         self._follow(step, action.make_in_registry(self._testbed.registry, step.id))
@@ -193,8 +197,9 @@ class Script(Generic[A]):
             self._end_crash_of_registry(action.who)
 
     def _follow(self, step: Step, done: Done) -> None:
-        """Remember how to count what the step touched, and how to end it. A fault without `for` is over at once, or
-        ends by another step."""
+        """Store the callables that count a step's effects and end its fault. A fault without `for` is either
+        instantaneous or ended by another step.
+        """
         self._touched[step.id] = done.touched
         if isinstance(step.action, Unsure):
             self._unsure[step.id] = step.action.writes, done
@@ -204,7 +209,7 @@ class Script(Generic[A]):
                 self._clock.call_at(self._clock.now + step.action.for_ns, lambda: self._end(step.id))
 
     def _of_registry(self, who: Target) -> bool:
-        """Whether the target is the registry, or what another step did to the registry."""
+        """Return whether the target is the registry, directly or through `step:ID`."""
         while isinstance(who, SameAs):
             who = next(_who(step) for step in self._steps if step.id == who.step)
         return isinstance(who, TheRegistry)
@@ -234,7 +239,7 @@ class Script(Generic[A]):
         self._touched[step.id] = lambda: len(healed)
 
     def _end_deaths(self, who: Sequence[A]) -> None:
-        """A crash is active until all processes that it killed are started again."""
+        """End each crash fault whose processes have all been restarted."""
         for step in self._steps:
             lasts = isinstance(step.action, Crash) and step.id in self._started and step.id not in self._ended
             if lasts and all(instance in who or instance.is_up for instance in self._subjects.get(step.id, [])):
@@ -252,7 +257,7 @@ class Script(Generic[A]):
             case Servers() | Named() if self._server_of(target) in self._testbed.instances:
                 who = self._testbed.instances[self._server_of(target)]
             case InstanceOf():
-                who = self._testbed.instances[target.server][target.index :][:1]  # it may come with a later `scale`
+                who = self._testbed.instances[target.server][target.index :][:1]  # may not exist until a later `scale`
             case OnHost() | Named():
                 place = target.host if isinstance(target, OnHost) else target.name
                 who = [instance for instance in everybody if instance.place == place]

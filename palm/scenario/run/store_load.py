@@ -1,4 +1,4 @@
-"""Runs the store operations of a scenario: each client process does one after another, and notes what it saw."""
+"""Runs a scenario's store workloads. Each client performs operations in sequence and records their results."""
 
 from __future__ import annotations
 
@@ -25,11 +25,11 @@ KINDS: list[tuple[float, Kind, Op]] = [
     (0.95, "set", Op.SET),
     (1.00, "delete", Op.DELETE),
 ]
-"""The kinds of operations, each up to that random number."""
+"""The kinds of operation, with their cumulative probabilities."""
 
 
 class StoreLoad:
-    """One client. It is the sink of its engine. A read that the store did not serve does not count."""
+    """One store client, which is also its engine's result sink. Reads that the store did not serve are not recorded."""
 
     def __init__(self, use: StoreUse, client: str, place: str, kernel: Clock, *, reads_only: bool) -> None:
         self.use = use
@@ -65,7 +65,7 @@ class StoreLoad:
     # -- JobSink ------------------------------------------------------------------------------------------------------
 
     def ready(self) -> None:
-        """The instances are known. `demand` comes next."""
+        """Do nothing: the first operation starts when `demand` is called."""
 
     def demand(self, count: int, until_bytes: int) -> None:
         self._allowed = count > 0
@@ -86,11 +86,11 @@ class StoreLoad:
 
     def ended(self, error: PalmError | None) -> None:
         if error is not None:
-            raise HarnessError(f"the use {self.use.id} of a store was refused: {error}") from error
+            raise HarnessError(f"the store workload {self.use.id} was refused: {error}") from error
         self.has_ended = True
         self.on_end()
 
-    # -- one after another --------------------------------------------------------------------------------------------
+    # -- operations ---------------------------------------------------------------------------------------------------
 
     def _rested(self) -> None:
         self._due = True
@@ -119,7 +119,7 @@ class StoreLoad:
         if reply.code == Code.REFUSED and self._instrument is not None:
             self._instrument.refused(self.use.server, reply.text)
         if reply.code not in (Code.OK, Code.MISSING):
-            # A write that was refused may have been done by a copy of its message, whoever took that.
+            # A rejected write may still have been applied, through a duplicate of its message.
             self.seen += [] if operation.kind == "get" else [operation]
             return
         result: bytes | int | None = None
@@ -134,7 +134,7 @@ class StoreLoad:
 
     @staticmethod
     def of(uses: Sequence[StoreUse], clock: Clock) -> list[StoreLoad]:
-        """One for each client of each use of a store, and for each reader."""
+        """Create one load for each client and reader of each store workload."""
         return [
             StoreLoad(use, f"{use.id}-{number}", place, clock, reads_only=number >= len(use.clients))
             for use in uses
@@ -142,5 +142,5 @@ class StoreLoad:
         ]
 
     def all_seen(self) -> list[Operation]:
-        """All operations, with the present one, whose outcome is unknown."""
+        """Return all operations, including one still in progress, whose outcome is unknown."""
         return self.seen + ([] if self._at_hand is None else [self._at_hand])

@@ -1,5 +1,4 @@
-"""The interface between a script and its world, simulated or of real processes, as `palm.scenario.run.steps` needs
-it."""
+"""The interface through which `palm.scenario.run.steps` controls a simulated or real cluster."""
 
 from __future__ import annotations
 
@@ -24,30 +23,30 @@ class Testbed(InstanceFaults[A], Protocol[A]):
 
     @property
     def instances(self) -> Mapping[str, Sequence[A]]:
-        """By server: its instances."""
+        """The instances of each server."""
         ...
 
     @property
     def registry(self) -> RegistryFaults: ...
 
     def leader(self, server: str) -> Sequence[A]:
-        """The instance that was elected last; None if there was no election."""
+        """Return the most recently elected instance, or an empty sequence if there has been no election."""
         ...
 
     def lay(self, ends: Ends, action: LinkAction, name: str) -> Rule:
-        """Put a rule on links."""
+        """Install a rule on the matching links."""
         ...
 
     def lift(self, rule: Rule) -> None:
-        """End a rule. Does nothing if it has ended."""
+        """Remove a rule. Does nothing if it has already been removed."""
         ...
 
     def inside(self, step: str, fault: InProcess, who: Sequence[A]) -> Done:
-        """Begin the action in each of these processes that is up."""
+        """Start the fault inside each of these processes that is running."""
         ...
 
     def at_connections(self, step: str, fault: OnConnections) -> Done:
-        """Begin the action at the connections of all processes."""
+        """Start the fault on the connections of all processes."""
         ...
 
     def at_effects(self, fault: OnEffects) -> Done:
@@ -55,9 +54,9 @@ class Testbed(InstanceFaults[A], Protocol[A]):
         ...
 
     def arm(self, step: str, point: Point) -> Done:
-        """Let the fault happen when user code reaches its mark."""
+        """Arm a fault to be injected when user code reaches its mark."""
         ...
 
     def heard(self, entry: Entry) -> None:
-        """An event was written to the ledger, at the place where it happened."""
+        """Handle an event that was just recorded. Called from the code that caused the event."""
         ...
