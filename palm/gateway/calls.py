@@ -40,10 +40,11 @@ class CallRoutes:
     async def call(self, request: web.Request) -> web.StreamResponse:
         """Send the body as one message, and respond with its result."""
         route, timeout = request_params.route(request), request_params.timeout(request)
+        trace, priority = request_params.trace(request), request_params.priority(request)
         with self._memory.reservation() as reservation:
             with self._drain.interruptible():
                 payload = await read_payload(request, reservation)
-                result = await self._client.call(route, payload, timeout=timeout, trace=request_params.trace(request))
+                result = await self._client.call(route, payload, timeout=timeout, trace=trace, priority=priority)
             del payload
             reservation.hold_result(len(result))
             return await send_result(request, result)
@@ -51,6 +52,7 @@ class CallRoutes:
     async def job(self, request: web.Request) -> web.StreamResponse:
         """Send each line or array element of the body as a message, and respond with a line for each result."""
         route, timeout = request_params.route(request), request_params.timeout(request)
+        trace, priority = request_params.trace(request), request_params.priority(request)
         is_text, ordered = request_params.prefers_text(request), request_params.flag(request, "ordered")
         with self._memory.reservation() as reservation:
             async with Upload(request, reservation, self._spool_space) as upload:
@@ -59,7 +61,8 @@ class CallRoutes:
                     route,
                     ordered=ordered,
                     errors="raise" if is_text else "yield",
-                    trace=request_params.trace(request),
+                    trace=trace,
+                    priority=priority,
                 )
                 if not is_text:
                     runner_of(job).values = NumberedResults(bytes)
@@ -72,11 +75,12 @@ class CallRoutes:
     async def stream(self, request: web.Request) -> web.StreamResponse:
         """Send the body as one message, and respond with its results as the function yields them."""
         route, timeout = request_params.route(request), request_params.timeout(request)
+        trace, priority = request_params.trace(request), request_params.priority(request)
         is_text = request_params.prefers_text(request)
         with self._memory.reservation() as reservation:
             with self._drain.interruptible():
                 payload = await read_payload(request, reservation)
-            results = self._client.stream(route, payload, timeout=timeout, trace=request_params.trace(request))
+            results = self._client.stream(route, payload, timeout=timeout, trace=trace, priority=priority)
             return await self._send_results(request, results, bytes if is_text else _stream_line, is_text)
 
     async def _send_results(

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Sequence
 from importlib.metadata import version
 from typing import Any
 
-from palm.gateway.request_params import TIMEOUT
+from palm.gateway.request_params import PRIORITY, TIMEOUT
 
 Json = dict[str, Any]
 
@@ -72,6 +72,7 @@ def _call_paths(functions: list[str]) -> Json:
             _STRING | {"examples": functions},
         ),
         _parameter("header", TIMEOUT, "Seconds to wait for each result", {"type": "number"}),
+        _parameter("header", PRIORITY, "From -100 to 100; higher runs first", {"type": "integer"}),
         _parameter("header", "traceparent", "The trace that functions and logs see (W3C Trace Context)", _STRING),
     ]
     job = [

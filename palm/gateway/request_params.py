@@ -1,4 +1,4 @@
-"""Parses the path, query and headers of a request: the route, the timeout, the trace and the response format."""
+"""Parses the path, query and headers of a request: the route, its options and the response format."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from aiohttp import web
 
-from palm.client.client_core import check_seconds
+from palm.client.client_core import check_priority, check_seconds
 from palm.core.route import RouteText
 from palm.errors import BadRequest
 from palm.gateway.guard import granted_scopes
@@ -16,6 +16,7 @@ from palm.gateway.problems import RequestRejected
 from palm.gateway.tokens import require_route
 
 TIMEOUT = "Palm-Timeout"
+PRIORITY = "Palm-Priority"
 
 _TRACEPARENT = re.compile(r"(?!ff)[0-9a-f]{2}-(?!0{32})([0-9a-f]{32})-(?!0{16})[0-9a-f]{16}-[0-9a-f]{2}(?:-.*)?")
 _QUOTED = re.compile(r'"(?:[^"\\]|\\.)*"?')
@@ -43,6 +44,15 @@ def timeout(request: web.Request) -> float | None:
         return check_seconds(TIMEOUT, float(text))
     except ValueError as error:
         raise BadRequest(f"{TIMEOUT} is {text!r:.80}; it must be a positive number of seconds") from error
+
+
+def priority(request: web.Request) -> int:
+    """Return the `Palm-Priority` header, or 0 without one. Raises BadRequest if it is not a valid priority."""
+    text = request.headers.get(PRIORITY, "0")
+    try:
+        return check_priority(int(text))
+    except ValueError as error:
+        raise BadRequest(f"{PRIORITY} is {text!r:.80}; it must be an integer") from error
 
 
 def trace(request: web.Request) -> bytes:

@@ -52,6 +52,8 @@ async def test_call_passes_bytes_unchanged(served: Served) -> None:
         ("/call/letters", {}, 400, "BadRequest", "server.function"),
         ("/call/letters.doze", {"Palm-Timeout": "0.2"}, 504, "WaitTimeout", "within 0.2 s"),
         ("/call/letters.echo", {"Palm-Timeout": "soon"}, 400, "BadRequest", "soon"),
+        ("/call/letters.echo", {"Palm-Priority": "high"}, 400, "BadRequest", "high"),
+        ("/job/letters.echo", {"Palm-Priority": "101"}, 400, "BadRequest", "-100 to 100"),
         ("/job/letters.shuot", {}, 404, "NoSuchFunction", "shout"),
         ("/job/letters.fail", TEXT, 500, "HandlerFailed", "KeyError"),
         ("/job/letters.echo", JSON, 400, "BadRequest", "not a JSON array"),

@@ -1,4 +1,4 @@
-"""A call that an overloaded server rejects tells its client when to retry, over HTTP and gRPC."""
+"""Under load, urgent calls go first, and rejected calls tell their client when to retry."""
 
 from __future__ import annotations
 
@@ -84,3 +84,22 @@ async def test_calls_that_cannot_finish_in_time_get_503(served: Served) -> None:
         responses = await asyncio.gather(*(call("2") for _ in range(100)))
     delays = [int(delay or 0) for status, delay in responses if status == 503]
     assert delays and min(delays) >= 1
+
+
+@in_loop
+async def test_urgent_call_overtakes_queued_calls(served: Served) -> None:
+    """It finishes before the last of the calls that were queued ahead of it."""
+    async with ClientSession() as http:
+
+        async def call(seconds: bytes, priority: int) -> None:
+            url = f"{served.url}/call/letters.nap"
+            async with http.post(url, data=seconds, headers={"Palm-Priority": str(priority)}) as response:
+                assert response.status == 200
+
+        queued = [asyncio.create_task(call(b"0.5", 0)) for _ in range(40)]
+        await asyncio.wait(queued, return_when=asyncio.FIRST_COMPLETED)
+        await call(b"0", 1)
+        assert sum(not one.done() for one in queued) >= 10
+        for one in queued:
+            one.cancel()
+        await asyncio.wait(queued)
