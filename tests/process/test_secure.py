@@ -9,6 +9,7 @@ import logging
 import os
 import time
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -23,7 +24,7 @@ from palm.net.zmq.transport import ZmqTransport
 from palm.runtime.security.secure_mode import security
 from palm.wire.secure_record import MemberRecord
 from tests.conformance.ports.transport import Inbox
-from tests.support.cluster import Cluster, Running, cluster, wait_until
+from tests.support.cluster import Cluster, Running, cluster, palm, wait_until
 from tests.support.etcd import ROOT_PASSWORD, etcd_with_auth, free_ports, wheel_program
 from tests.support.etcd import Cluster as Etcd
 
@@ -216,6 +217,53 @@ def test_who_is_revoked_is_cut_off_while_connected(users: Etcd, ledger: Running)
         with pytest.raises(WaitTimeout, match="this client may have been revoked: etcd at .* refused"):
             revoked.call("ledger.keep", b"after", timeout=1)
         assert other.call("ledger.keep", b"other") == b"other"
+
+
+def test_revoke_disconnects_an_operator_and_nobody_else(
+    users: Etcd, ledger: Running, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The user loses every role that reaches into the namespace, whatever its name, and keeps the others."""
+    etcdctl = partial(users.etcdctl, user=f"root:{ROOT_PASSWORD}")
+    etcdctl("user", "add", f"ann:{PASSWORD}")
+    etcdctl("role", "add", "billing-app")
+    etcdctl("role", "grant-permission", "billing-app", "--prefix", "readwrite", "/palm/palm2/")
+    for role in ("palm-palm-operate", "palm", "billing-app"):
+        etcdctl("user", "grant-role", "ann", role)
+    revoke = partial(Cluster(tmp_path, users.endpoints[0]).palm, "secure", "revoke")
+    denied = revoke("ann", "--user", "operator")
+    assert denied.returncode == 1 and b"role root" in denied.stderr
+    monkeypatch.setenv("PALM_ETCD_PASSWORD", ROOT_PASSWORD)
+    with member(users, "ann") as ann, member(users, "caller") as other:
+        assert other.call("ledger.keep", b"secret") == ann.store("ledger").get("key") == b"secret"
+        done = revoke("ann", "--user", "root", "--json")
+        assert json.loads(done.stdout) == {
+            "user": "ann",
+            "roles": ["palm", "palm-palm-operate"],
+            "removed": [f"/palm/palm/operators/{ann.connect().host.transport.peer}"],
+        }
+        assert other.call("ledger.keep", b"other") == b"other"
+        with pytest.raises(WaitTimeout, match="revoked"):
+            ann.call("ledger.keep", b"after", timeout=1)
+    misspelled = revoke("anne", "--user", "root")
+    assert misspelled.returncode == 1 and b"etcd has no user 'anne'" in misspelled.stderr
+
+
+def test_health_fails_once_a_changed_password_has_removed_a_server(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("PALM_ETCD_PASSWORD", "secret")
+    with etcd_with_auth("current") as etcd:
+        made = Cluster(tmp_path, etcd.endpoints[0])
+        try:
+            name = f"rotated-{os.getpid()}"
+            server = made.serve("--user", "palm", "--name", name)
+            wait_until(lambda: palm("health", name).returncode == 0, 30, lambda: server.said)
+            etcd.etcdctl("user", "passwd", "palm", "--interactive=false", user=f"root:{ROOT_PASSWORD}", stdin="new\n")
+            assert "invalid user ID or password" in server.wait_for("cannot be discovered")
+            health = palm("health", name)
+            assert health.returncode == 1 and b"is no longer registered" in health.stdout
+        finally:
+            made.end()
 
 
 def test_no_secret_key_leaves_the_process(
