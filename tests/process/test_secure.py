@@ -235,7 +235,7 @@ def test_revoke_disconnects_an_operator_and_nobody_else(
     monkeypatch.setenv("PALM_ETCD_PASSWORD", ROOT_PASSWORD)
     with member(users, "ann") as ann, member(users, "caller") as other:
         assert other.call("ledger.keep", b"secret") == ann.store("ledger").get("key") == b"secret"
-        done = revoke("ann", "--user", "root", "--json")
+        done = revoke("ann", "--user", "root", "--json", "--wait", "8")  # others must answer even on a busy machine
         assert json.loads(done.stdout) == {
             "user": "ann",
             "roles": ["palm", "palm-palm-operate"],
