@@ -151,6 +151,13 @@ def test_first_example_of_the_testing_page_passes() -> None:
     space["test_nothing_is_lost_when_an_instance_dies"]()
 
 
+def test_example_of_the_page_on_simulated_services_passes() -> None:
+    (text,) = blocks(ROOT / "docs" / "simulated-services.md", "python")
+    space: dict[str, Any] = {"__name__": "docs_services"}
+    exec(text, space)
+    space["test_a_cached_price_is_served_while_the_catalog_is_down"]()
+
+
 def test_api_page_is_up_to_date() -> None:
     """Regenerate it with `python tools/api.py`."""
     assert (ROOT / "docs/api.md").read_text(encoding="utf-8") == api.text()

@@ -166,6 +166,16 @@ def test_a_file_lock_excludes_others_until_its_holder_is_killed(tmp_path: Path, 
     assert ends[-1] == (None, pytest.approx(end, abs=0.11))
 
 
+@pytest.mark.parametrize(("kill_at", "seen"), [(None, None), (1, "[Errno 3] No such process")])
+def test_a_pid_file_tells_whether_its_process_still_runs(tmp_path: Path, kill_at, seen) -> None:
+    def check() -> None:
+        time.sleep(2)
+        os.kill(int((tmp_path / "pid").read_text()), 0)
+
+    ends = in_processes(lambda: (tmp_path / "pid").write_text(str(os.getpid())), check, kill_first_at=kill_at)
+    assert ends[-1] == (seen, 2.1)
+
+
 def test_changed_files_are_restored(tmp_path: Path, database: Path) -> None:
     (tmp_path / "tree").mkdir()
     for name in ("old", "renamed", "tree/leaf"):

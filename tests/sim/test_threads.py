@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import importlib
 import queue
 import random
 import threading
@@ -14,6 +15,7 @@ import cachetools.func
 import pytest
 
 from palm import RegisteredServer
+from palm.sim.user_code import sandbox
 from palm.testing import simulate
 from tests.sim.test_sandbox import inside
 
@@ -148,3 +150,14 @@ def test_caches_that_bound_the_clock_at_import_expire_in_simulated_time() -> Non
             seen.append([round(at) for at in client.call("work.caches", b"", returns=list[float])])
             sim.run(30)
     assert seen == [[0] * 3, [0] * 3, [60] * 3]
+
+
+def test_a_library_that_imported_datetime_sees_the_simulated_date(tmp_path, monkeypatch) -> None:
+    """Otherwise a token that user code has just issued would look expired."""
+    (tmp_path / "site-packages").mkdir()
+    source = "from datetime import datetime\ndef year(): return datetime.now().year"
+    (tmp_path / "site-packages" / "dated_library.py").write_text(source)
+    monkeypatch.syspath_prepend(tmp_path / "site-packages")
+    sandbox._uninstall()  # another test's world may have left the replacements in place
+    library = importlib.import_module("dated_library")
+    assert inside(library.year) == 2023 < library.year()

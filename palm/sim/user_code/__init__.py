@@ -1,1 +1,1 @@
-"""Users' code in the simulator: kept apart, deterministic, refused what no simulated process can have."""
+"""The sandbox that runs user code deterministically inside simulated processes."""

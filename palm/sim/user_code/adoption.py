@@ -6,11 +6,13 @@ revisit the references that were found.
 
 from __future__ import annotations
 
+import re
 import sys
 import threading
 from collections.abc import Iterable
 from datetime import date, datetime
 from functools import partial
+from pathlib import Path
 from types import BuiltinMethodType, ModuleType
 from typing import Any
 from weakref import WeakKeyDictionary
@@ -29,8 +31,9 @@ _TOOLS = frozenset({"_pytest", "coverage", "hypothesis", "pluggy", "pygments", "
 _NEED_LOCALS = frozenset({"anyio", "filelock"})
 """Libraries that fail if simulated threads share their module-level `threading.local`."""
 _LIBRARY_NAMES = frozenset({"time", "random", "uuid", "posix", "_queue", "_thread", "threading", "_sqlite3", None})
-"""Libraries get the replacements for names from these modules. They keep the real date classes, because they may
-compare types by identity."""
+"""Libraries get the replacements for names from these modules. They get the simulated date classes only if
+they ask for the current date, because others may compare types by identity."""
+_ASKS_FOR_DATE = re.compile(rb"\bdate(?:time)?\.(?:now|utcnow|today)\b")
 
 
 class Adoption:
@@ -61,6 +64,10 @@ class Adoption:
             if type(module) is ModuleType and package not in _TOOLS and is_library(vars(module).get("__file__") or ""):
                 wanted = self._is_local_or_for_libraries if package in _NEED_LOCALS else self._is_for_libraries
                 self._in_libraries += references_in(module, wanted, in_objects=False)
+                if any(value is datetime or value is date for value in vars(module).values()) and _asks_for_date(
+                    module
+                ):
+                    self._in_libraries += references_in(module, self._is_date, in_objects=False)
         self._replace(self._in_libraries)
 
     def _replace(self, references: Iterable[Reference]) -> None:
@@ -98,8 +105,18 @@ class Adoption:
             return False
         return getattr(value, "__module__", None) in _LIBRARY_NAMES
 
+    def _is_date(self, value: object, is_own: bool) -> bool:
+        return value is datetime or value is date
+
     def _is_local_or_for_libraries(self, value: object, is_own: bool) -> bool:
         return _is_local(value) or self._is_for_libraries(value, is_own)
+
+
+def _asks_for_date(module: ModuleType) -> bool:
+    try:
+        return bool(_ASKS_FOR_DATE.search(Path(module.__file__ or "").read_bytes()))
+    except OSError:
+        return False
 
 
 def _is_local(value: object) -> bool:

@@ -1,4 +1,4 @@
-"""Where an exception was raised, in words for people: the file and line of the innermost frame that is of interest."""
+"""Tells the user's own files from libraries, and describes where an exception was raised."""
 
 from __future__ import annotations
 
@@ -51,9 +51,9 @@ def _installed_in(folder: str) -> frozenset[str]:
 
 
 def raised_at(error: BaseException, file: Path | None = None) -> str:
-    """` (FILE:LINE)`: the innermost line that is the user's own, else the innermost of all.
+    """Return ` (FILE:LINE)` for the innermost line of the user's code, or failing that of any code.
 
-    With `file` the innermost line of that file, or the file alone where none of it ran.
+    With `file`, use the innermost line of that file, or only its name if none of its code ran.
     """
     frames = traceback.extract_tb(error.__traceback__)
     if isinstance(error, SyntaxError) and error.filename:
@@ -65,6 +65,6 @@ def raised_at(error: BaseException, file: Path | None = None) -> str:
 
 
 def said_by(error: BaseException, file: Path | None = None) -> str:
-    """`KeyError: 'config' (FILE:LINE)`."""
+    """Describe an exception in one line, as in `KeyError: 'config' (FILE:LINE)`."""
     text = error.msg if isinstance(error, SyntaxError) else str(error)
     return f"{type(error).__name__}{': ' if text else ''}{text}{raised_at(error, file)}"

@@ -1,6 +1,6 @@
-"""Child processes in the simulator: a host of its own for each, attached to that of its instance.
+"""Child processes in the simulator. Each is a host that is attached to the host of its instance.
 
-So they are frozen and die with it, and each dies alone when its own code calls `os._exit`, or runs out of time.
+A child is frozen and killed together with its instance. It dies alone if it calls `os._exit` or exceeds its timeout.
 """
 
 from __future__ import annotations
@@ -19,17 +19,19 @@ from palm.runtime.user_code.runner import RunningMessage
 from palm.sim.host import Host
 
 START_TIME_NS = 300_000_000
-"""What an interpreter takes (ns) to start and to load a server."""
+"""The time that an interpreter needs to start and load a server."""
 
 
 class SimChild:
-    """`palm.ports.child.Child`."""
+    """Implements `palm.ports.child.Child`."""
 
     def __init__(
         self, host: Host, within: Host, make: Callable[[], tuple[object, ChildServer]], parent: Parent
     ) -> None:
-        """`host` is the child's, `within` its instance's. `make` gives the server object, and what runs its functions;
-        it raises StartFailed."""
+        """Start a child on `host`, as part of the instance on `within`.
+
+        `make` returns the server object and the runner of its functions, or raises StartFailed.
+        """
         self.name = f"process {host.name}"
         self._host = host
         self._parent = parent
@@ -47,7 +49,7 @@ class SimChild:
         self._unbegun = len(calls)
         self._left = len(calls)
         self._told = self._host.now()
-        for call in calls:  # each by itself: the outcome of one does not wait for the next
+        for call in calls:  # separately, so that no outcome waits for the next call
             self._executor.execute(function, partial(self._run, function), [call], self._ended)
 
     def take_back(self) -> int:
@@ -80,7 +82,7 @@ class SimChild:
 
     def _run(self, function: str, call: list[RunningMessage]) -> Any:
         if not self._unbegun:
-            return Status.CANCELLED  # it was taken back
+            return Status.CANCELLED  # the parent has taken this call back
         self._unbegun -= 1
         return self._apart.run(function, call)
 

@@ -1,4 +1,4 @@
-"""Stand-ins for what tells the time: while user code of a simulated process runs they show its clocks."""
+"""Replacements for the standard clocks. In user code, they show the time of the simulated process."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def sleep(real: Callable[[float], None]) -> Callable[[float], None]:
 
 
 def at_present(real: Callable[..., Any]) -> Callable[..., Any]:
-    """`localtime()`, `gmtime()` and `ctime()`: a moment may be given, and is now by default."""
+    """Wrap `localtime`, `gmtime` or `ctime`, whose argument defaults to the current time."""
     utc = time.asctime if real is time.ctime else None
     to_utc = time.gmtime
 
@@ -93,7 +93,7 @@ def strftime(real: Callable[..., str]) -> Callable[..., str]:
 
 
 class _Same(type):
-    """Makes the stand-in of a class that is written in C equal to it for `isinstance` and `issubclass`."""
+    """Makes a replacement class equal to the real one for `isinstance` and `issubclass`."""
 
     def __instancecheck__(cls, instance: object) -> bool:
         return isinstance(instance, STANDS_FOR[cls]) if cls in STANDS_FOR else super().__instancecheck__(instance)
@@ -101,7 +101,7 @@ class _Same(type):
     def __subclasscheck__(cls, subclass: type) -> bool:
         return issubclass(subclass, STANDS_FOR[cls]) if cls in STANDS_FOR else super().__subclasscheck__(subclass)
 
-    # Libraries have tables by type, made when they were loaded: in the simulator, or long before.
+    # Libraries keep tables by type, which they may have built before the sandbox was installed.
     def __eq__(cls, other: object) -> bool:
         return cls is other or vars(cls).get("_real") is other
 
@@ -153,7 +153,7 @@ for _stand_in, _real in STANDS_FOR.items():
 
 
 def reduce(moment: datetime_module.date) -> tuple[Any, ...]:
-    # pickle asks whether `datetime.datetime` still is the class of what it writes: so it writes the stand-in, whose
-    # name is the same, and reads the real one anywhere.
+    # pickle checks that `datetime.datetime` is the class of the object. The replacement has the same name, so the data
+    # loads as the real class anywhere.
     stand_in = Datetime if type(moment) is _RealDatetime else Date
     return (stand_in, moment.__reduce_ex__(4)[1])

@@ -1,8 +1,7 @@
-"""An asyncio event loop whose handles are events of the simulated world, so that `async def` handlers run in its time.
+"""An asyncio event loop whose callbacks are simulated events, so that `async def` functions run in simulated time.
 
-`asyncio.sleep`, `gather`, `wait_for`, `timeout`, queues, locks and events need nothing but callbacks and a clock, and
-get the host's; `to_thread` runs its function on a stack of its own. Whatever needs a socket, a process or a signal is
-refused, by name, with what to do instead.
+`asyncio.sleep`, `gather`, `timeout`, queues, locks and events need only callbacks and a clock. `to_thread` uses a
+simulated thread, and connections go to simulated services. Other uses of sockets, subprocesses and signals are refused.
 """
 
 from __future__ import annotations
@@ -42,7 +41,7 @@ class _TimerHandle(asyncio.TimerHandle):
 
 
 class SimEventLoop(OwnedByProcess, asyncio.AbstractEventLoop):
-    """The loop of one simulated process. It runs when the world runs; nobody runs it."""
+    """The event loop of one simulated process. The simulation drives it, so it has no `run_forever`."""
 
     def __init__(self, scheduler: Process, surroundings: Surroundings) -> None:
         self._scheduler = self.process = scheduler
@@ -62,8 +61,10 @@ class SimEventLoop(OwnedByProcess, asyncio.AbstractEventLoop):
     def run(
         self, function: Callable[[Any], Awaitable[Any]], item: Any, ended: Callable[[asyncio.Task[Any]], None]
     ) -> asyncio.Task[Any]:
-        """Run `function(item)` from outside of the loop: its task. `ended(task)` is called on the host, outside of user
-        code; what it raises is not swallowed."""
+        """Start `function(item)` from outside the loop, and return its task.
+
+        `ended(task)` is called on the host, outside user code, and its exceptions end the run.
+        """
 
         async def call() -> Any:
             return await function(item)
@@ -104,7 +105,7 @@ class SimEventLoop(OwnedByProcess, asyncio.AbstractEventLoop):
         if outer is not None and outer_task is not None:
             tasks._enter_task(outer, outer_task)
 
-    # -- what asyncio's own parts ask of a loop ------------------------------------------------------------------
+    # -- the interface of an asyncio event loop ------------------------------------------------------------------
 
     def time(self) -> float:
         return self._scheduler.now() / NANOSECONDS
@@ -141,7 +142,7 @@ class SimEventLoop(OwnedByProcess, asyncio.AbstractEventLoop):
     def create_task(
         self, coro: Any, *, name: str | None = None, context: Context | None = None, **options: Any
     ) -> asyncio.Task[Any]:
-        # Counted here: asyncio itself goes on counting from one run to the next.
+        # asyncio's own counter would continue from one run to the next.
         name = name or f"Task-{next(self._numbers)}"
         if context is None and self._scheduler.observers:  # a library may send a request from a task of its own
             context = copy_context()
@@ -196,7 +197,7 @@ class SimEventLoop(OwnedByProcess, asyncio.AbstractEventLoop):
         return False
 
     def set_debug(self, enabled: bool) -> None:
-        """Nothing: a debugging loop would look at the real clock."""
+        """Do nothing, because debug mode would read the real clock."""
 
     def get_task_factory(self) -> None:
         return None
@@ -218,16 +219,16 @@ class SimEventLoop(OwnedByProcess, asyncio.AbstractEventLoop):
             self.default_exception_handler(context)
 
     def default_exception_handler(self, context: dict[str, Any]) -> None:
-        """An error that nobody awaits: to the log, as every loop does."""
+        """Log an exception that no task awaits, as a real loop does."""
         _log.error("in an async handler: %s", context.get("message"), exc_info=context.get("exception"))
 
     async def shutdown_asyncgens(self) -> None:
-        """Nothing: a dead process's generators are closed with their tasks."""
+        """Do nothing, because generators are closed together with their tasks."""
 
     async def shutdown_default_executor(self, timeout: float | None = None) -> None:
-        """Nothing: there is no executor."""
+        """Do nothing, because the threads end with their process."""
 
-    # -- inside --------------------------------------------------------------------------------------------------
+    # -- internals -----------------------------------------------------------------------------------------------
 
     def _call_at_ns(
         self, when: int, callback: Callable[..., object], args: tuple[Any, ...], context: Context | None
@@ -294,7 +295,7 @@ _INSTEAD = {
     "run_until_complete": "the simulated world runs the loop: await, or return",
     "stop": "the simulated world runs the loop: return from the handler",
     "close": "the simulated world runs the loop: return from the handler",
-    "set_task_factory": "tasks are made by the loop alone",
+    "set_task_factory": "the simulated loop creates all tasks itself",
 }
 _OUTSIDE = (
     "add_reader", "add_signal_handler", "add_writer", "connect_accepted_socket", "connect_read_pipe",
@@ -308,7 +309,7 @@ _OUTSIDE = (
 
 def _refusal(name: str, instead: str) -> Callable[..., Any]:
     def refused(self: SimEventLoop, *args: Any, **kwargs: Any) -> Any:
-        raise refusal(f"asyncio's {name} is not there in the simulator: {instead}", self._surroundings.world)
+        raise refusal(f"asyncio's {name} is not available in the simulator: {instead}", self._surroundings.world)
 
     return refused
 
@@ -320,5 +321,5 @@ for _name, _instead in _INSTEAD.items():
 
 
 def event_loop(scheduler: Process, surroundings: Surroundings) -> SimEventLoop:
-    """A loop for one process."""
+    """Create the event loop of a process."""
     return SimEventLoop(scheduler, surroundings)  # type: ignore[abstract]  # the rest was set just above

@@ -1,10 +1,9 @@
-"""Where user code runs in the simulator: at its simulated start, in the sandbox, and for as long as its model says.
+"""Runs user code in the simulator, inside the sandbox and for its modelled service time.
 
-An executor is one lane: batches run one after another, each on a stack of its own, so that a handler may block on the
-cluster or sleep while the world goes on. Each item of a batch takes a drawn service time of its own, between its call
-and its outcome: so the second item is called when the first is done, and a crash in between loses the rest. Items that
-take no time have their outcomes handed over together. Coroutines run beside each other. What user code waits for is a
-part of its service time, as it is of one that was measured.
+An executor runs batches one after another, each on its own stack, so a function can sleep or call the cluster while the
+simulation continues. Each item of a batch gets its own service time, and starts when the previous one has ended. A
+crash in between loses the rest of the batch. The outcomes of items that take no time are reported together. Coroutines
+run concurrently. Time that user code spends waiting counts towards its service time, as it does in a measurement.
 """
 
 from __future__ import annotations
@@ -30,15 +29,14 @@ from palm.sim.user_code.eventloop import SimEventLoop
 from palm.sim.user_code.stacks import GreenletExit, greenlet
 from palm.sim.user_code.threads import thread_identity
 
-LOOK_NS = 1_000_000
-_BUSY_DRAW = 1 << 62  # set in an ordinal: a draw of its own, which leaves the service times as they are
+CLOSE_POLL_INTERVAL_NS = 1_000_000
+_BUSY_DRAW = 1 << 62  # selects a separate random stream, so that service times stay the same
 _COST_DRAW = 1 << 61
 
 
 @dataclass(eq=False, slots=True)
 class Slowdown:
-    """Other programs use the processor, too: calls of user code take longer by a time drawn from `by`. `bitten` counts
-    these calls."""
+    """CPU contention: each call of user code takes longer by a sample of `by`. `bitten` counts the affected calls."""
 
     by: Distribution
     bitten: int = 0
@@ -59,8 +57,10 @@ class UserCodeHost(Process, Protocol):
 
 
 class UserSurroundings:
-    """What one executor's user code sees of its host; chance is keyed by the invocation, so that losing one message
-    changes nothing for the next."""
+    """The simulated process as the user code of one executor or thread sees it.
+
+    Random numbers are keyed by the invocation, so losing one message does not change them for the next.
+    """
 
     __slots__ = ("_host", "_key", "_name", "_random", "invocation", "pid", "service_ends", "thread")
 
@@ -78,7 +78,7 @@ class UserSurroundings:
         """Returns the time at which the current message's service time will be over."""
 
     def begin(self) -> None:
-        """Another invocation starts."""
+        """Start the next invocation, with a new random generator."""
         self.invocation += 1
         self._random = None
 
@@ -156,12 +156,12 @@ class UserSurroundings:
 
 
 NOT_RUN = (Status.EXPIRED, Status.CANCELLED)
-"""Outcomes of what was looked at and not run: that takes no time."""
+"""The outcomes of messages that were skipped. They take no service time."""
 
 
 def was_run(outcome: Any) -> bool:
-    """Whether an outcome is of user code that ran: only that takes time."""
-    # A status is a number too: 2 is equal to one of these.
+    """Whether user code ran to produce this outcome."""
+    # A status is an integer, so the result 2 would compare equal to one of these.
     return not (isinstance(outcome, Status) and outcome in NOT_RUN)
 
 
@@ -173,7 +173,7 @@ class _Batch:
 
 
 class SimExecutor:
-    """palm.ports.host.Executor for one server instance."""
+    """Implements `palm.ports.host.Executor` for one server instance."""
 
     __slots__ = (
         "_beside",
@@ -199,11 +199,11 @@ class SimExecutor:
         self._name = name
         self._queue: deque[_Batch] = deque()
         self._ended: list[Any] = []
-        """Outcomes of the present batch that were not handed over yet."""
+        """Outcomes of the current batch that have not been reported yet."""
         self._beside: dict[greenlet, UserSurroundings] = {}
         self._idle_threads: list[threading.Thread] = []
         self._stack: greenlet | None = None
-        self._open = 0  # batches of `execute` and items of `execute_async` that are not over
+        self._open = 0  # number of unfinished batches, coroutines and concurrent calls
 
     def execute(
         self,
@@ -251,7 +251,7 @@ class SimExecutor:
         self._host.stacks.start(body)
 
     def waits(self, label: str) -> None:
-        """Nothing: every batch has a stack of its own."""
+        """Do nothing, because every batch has its own stack."""
 
     def state(self) -> dict[str, int]:
         return {"batches": self._open, "beside": len(self._beside)}
@@ -266,7 +266,7 @@ class SimExecutor:
             elif self._host.now() >= deadline:
                 ended.set(False)
             else:
-                self._host.call_at(min(deadline, self._host.now() + LOOK_NS), look)
+                self._host.call_at(min(deadline, self._host.now() + CLOSE_POLL_INTERVAL_NS), look)
 
         look()
         return await ended
@@ -277,7 +277,7 @@ class SimExecutor:
             self._ended = []
             self._host.stacks.start(partial(self._run, batch))
             if self._ended and self._stack is not None:
-                self._hand_over_all(batch)  # they do not wait for one that takes its time
+                self._hand_over_all(batch)  # finished items do not wait for a slow one
 
     def _run(self, batch: _Batch) -> None:
         host = self._host
@@ -291,7 +291,7 @@ class SimExecutor:
                 self._surroundings.service_ends = partial(self._service_end, began)
                 outcome = batch.run(item)
                 if not host.alive:
-                    return  # it died under its user code, which may have swallowed that
+                    return  # the run is over, and the stack is being unwound
                 took = host.now() - began
                 has_waited = has_waited or took > 0
                 service, computed = self._draw(took), self._draw_computed()
@@ -322,7 +322,7 @@ class SimExecutor:
     def _run_beside(self, run: Callable[[Any], Any], item: Any, index: int, done: Callable[[int, Any], None]) -> None:
         host = self._host
         self._surroundings.invocation += 1
-        surroundings = UserSurroundings(host, self._name)  # its own: others run until this one ends
+        surroundings = UserSurroundings(host, self._name)  # not shared, because other calls run meanwhile
         surroundings.invocation = self._surroundings.invocation
         surroundings.service_ends = partial(self._service_end, host.now())
         surroundings.thread = self._idle_threads.pop() if self._idle_threads else thread_identity(host, self._name)
@@ -367,14 +367,14 @@ class SimExecutor:
 
     def _hand_over(self, index: int, done: Callable[[int, Any], None], task: asyncio.Task[Any]) -> None:
         self._open -= 1
-        outcome = None if task.cancelled() else task.result()  # `run` must not raise: if it did, that ends the run
+        outcome = None if task.cancelled() else task.result()  # an exception from `run` ends the simulation
         done(index, outcome)
 
     def _service_end(self, began: int) -> int:
         return began + self._key.sample(self._service, self._ordinal + 1)
 
     def _draw_computed(self) -> int:
-        """What the same handling needs of the processor."""
+        """Sample the CPU time of the same call."""
         processor = self._host.processor
         if processor is None:
             return 0
@@ -382,7 +382,7 @@ class SimExecutor:
         return costs.handover + self._key.sample(costs.handling, self._ordinal | _COST_DRAW)
 
     def _draw(self, took: int) -> int:
-        """What is left of the service time, when user code let `took` of it pass: it slept, or called the cluster."""
+        """Sample a service time, and return the part that is left after user code has waited for `took` ns."""
         self._ordinal += 1
         service = max(0, self._key.sample(self._service, self._ordinal) - took)
         for busy in self._host.busy:

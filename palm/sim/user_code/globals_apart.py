@@ -1,8 +1,7 @@
-"""What server files keep in their modules and classes: for each simulated process its own, as in production, and lost
-with it.
+"""Gives each simulated process its own module and class variables, which are lost in a crash as in production.
 
-All instances of a world share one interpreter, and so the modules of their server files. Before user code of another
-process runs, the values of those names that can change are exchanged. Default arguments that change are not seen.
+All instances share one interpreter, and so the modules of their server files. The mutable variables are swapped before
+user code of another process runs. Mutable default arguments are not swapped.
 """
 
 from __future__ import annotations
@@ -18,19 +17,19 @@ from typing import Any
 from palm.sim.user_code.locks import Lock, RLock
 
 _CAN_CHANGE = (MutableMapping, MutableSequence, MutableSet, Lock, RLock)
-Names = dict[str, Any]  # whatever user code keeps under a name
+Names = dict[str, Any]  # variables by name
 
 
 class Apart:
-    """The modules of one world, and their classes."""
+    """The swapped variables of one world's modules and their classes."""
 
     def __init__(self) -> None:
         self.holders: list[ModuleType | type] = []
-        """Modules and classes in which something changes; in most worlds none."""
+        """The modules and classes that have mutable variables. Usually there are none."""
         self._loaded: list[Names] = []
-        """Of each holder: what changes in it, as it was loaded."""
+        """For each holder, its mutable variables as they were after the import."""
         self._kept: dict[object, list[Names]] = {}
-        """By process, in the order of the holders."""
+        """The variables of each process, in the order of the holders."""
         self._present: object = None
 
     def watch(self, module: ModuleType, only: Container[str] | None = None) -> None:
@@ -39,13 +38,13 @@ class Apart:
             names = {name: value for name, value in changing.items() if only is None or name in only}
             try:
                 loaded = copy.deepcopy(names)
-            except Exception:  # whatever cannot be copied is shared
+            except Exception:  # values that cannot be copied stay shared
                 continue
             self.holders.append(holder)
             self._loaded.append(loaded)
 
     def bring(self, process: object) -> None:
-        """Put away what the process before keeps, and bring out what this one does."""
+        """Save the variables of the previous process, and restore those of this one."""
         if process is self._present:
             return
         if self._present is not None:
@@ -68,7 +67,7 @@ def _rebound_names(source: bytes) -> frozenset[str]:
 
 
 def _changing(module: ModuleType) -> Iterator[tuple[ModuleType | type, Names]]:
-    """Where something can be changed in place, or is rebound by functions; and that."""
+    """Yield the module and its classes, each with the variables that are mutable or that a function rebinds."""
     try:
         rebound = _rebound_names(Path(module.__file__ or "").read_bytes())
     except (OSError, SyntaxError, ValueError):

@@ -1,7 +1,7 @@
-"""What user code sees before its process lives: while its module loads, and while an object is made to be looked at.
+"""The surroundings of user code that has no process yet: a module being imported, or a server object being inspected.
 
-No time passes there, and chance is a function of the seed and a name. What leaves the world is refused only for
-objects: modules import libraries, and those may look around as they load.
+The clocks are frozen, and random numbers follow from the seed and a name. Modules may use the real network and
+subprocesses, because libraries probe their environment when they are imported. Constructors may not.
 """
 
 from __future__ import annotations
@@ -15,11 +15,11 @@ from palm.errors import HarnessError
 from palm.sim.draws import DrawKey
 
 EPOCH_NS = 1_700_000_000 * 1_000_000_000
-"""What the wall clocks show when a run starts: a Tuesday in November 2023."""
+"""The wall clock time at the start of a run: 14 November 2023."""
 
 
 class ImportTimeEnvironment:
-    """`palm.sim.user_code.surroundings.Surroundings` at the very beginning of a run."""
+    """Implements `palm.sim.user_code.surroundings.Surroundings` for the start of a run."""
 
     def __init__(self, seed: int, name: str, *, refuses: bool) -> None:
         self.random: Random = DrawKey(seed, f"{name}/still").random(0)
@@ -46,10 +46,10 @@ class ImportTimeEnvironment:
         return self.random.randbytes(count)
 
     def pause(self, duration: int) -> None:
-        raise HarnessError("no time passes while a module is loaded or an object is made: sleep in a function")
+        raise HarnessError("no time passes during an import or in a constructor: sleep in a function instead")
 
     def wait(self, waiting: list[Callable[[], None]], limit: int | None) -> None:
-        raise HarnessError("a lock that is taken stays so while a module is loaded or an object is made")
+        raise HarnessError("cannot wait for a lock or another thread during an import or in a constructor")
 
     def exit(self) -> NoReturn:
-        raise HarnessError("the process ends before it lives: a module or a constructor calls os._exit or os.abort")
+        raise HarnessError("a module or a constructor called os._exit or os.abort before the process had started")

@@ -1,4 +1,6 @@
-"""Hears of packages as they are loaded, as most of them are only once user code asks for them."""
+"""An import hook for packages that must be patched, because user code may import them after the sandbox is
+installed.
+"""
 
 from __future__ import annotations
 
@@ -13,8 +15,10 @@ Load = Callable[[Callable[[], None]], None]
 
 
 class Imports(MetaPathFinder):
-    """While it stands first in `sys.meta_path`, each of the modules `names` is loaded by `load`, which is given what
-    does it; and what is written in C by `load_in_c`."""
+    """Wraps the import of the modules in `names` with `load`, and that of C extensions with `load_in_c`.
+
+    Both are called with a function that performs the import. This finder must be first in `sys.meta_path`.
+    """
 
     def __init__(self, names: Collection[str], load: Load, load_in_c: Load) -> None:
         self._names = names
@@ -41,10 +45,10 @@ class _Within(Loader):
 
     def create_module(self, spec: ModuleSpec) -> ModuleType | None:
         made: list[ModuleType | None] = []
-        self._load(lambda: made.append(self._loader.create_module(spec)))  # of some in C this is all there is
+        self._load(lambda: made.append(self._loader.create_module(spec)))  # some C extensions do all their work here
         return made[0]
 
     def exec_module(self, module: ModuleType) -> None:
         assert module.__spec__ is not None, "it is being loaded from one"
-        module.__spec__.loader = module.__loader__ = self._loader  # packages ask it for their files
+        module.__spec__.loader = module.__loader__ = self._loader  # packages load their data files through it
         self._load(partial(self._loader.exec_module, module))

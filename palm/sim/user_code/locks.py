@@ -65,13 +65,13 @@ class Lock:
             self.release()
 
     def __deepcopy__(self, memo: object) -> Lock:
-        return Lock(allocate(), self._here)  # another one, which nobody has
+        return Lock(allocate(), self._here)  # a new, unlocked lock
 
     def locked(self) -> bool:
         return bool(self._lock.locked())
 
     def _at_fork_reinit(self) -> None:
-        """Modules of the standard library ask for it as they are loaded."""
+        """Reset the lock. Standard library modules look this method up when they are imported."""
         self._lock._at_fork_reinit()
         self._waiting.clear()
 
@@ -83,7 +83,7 @@ class Lock:
 
 
 class RLock:
-    """`threading.RLock`: owned by a stack, where that is owned by a thread."""
+    """Replaces `threading.RLock`. Its owner is a stack instead of a thread."""
 
     def __init__(self, lock: Any, here: Here) -> None:
         self._lock = Lock(lock, here)
@@ -107,7 +107,7 @@ class RLock:
             self._lock.release()
 
     def locked(self) -> bool:
-        """Since Python 3.14."""
+        """Whether the lock is held. Python 3.14 added this method."""
         return self._lock.locked()
 
     def __enter__(self) -> bool:
@@ -119,7 +119,7 @@ class RLock:
     def __deepcopy__(self, memo: object) -> RLock:
         return RLock(allocate(), self._lock._here)
 
-    # What the standard library asks of a lock that can be taken more than once.
+    # The standard library expects these methods of a reentrant lock.
 
     def _at_fork_reinit(self) -> None:
         self._lock._at_fork_reinit()

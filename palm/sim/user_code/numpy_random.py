@@ -1,7 +1,7 @@
-"""Chance of `numpy.random` without a generator of one's own: a function of the seed, as that of `random`.
+"""Makes numpy's global random generator a function of the seed, like that of `random`.
 
-Its functions are methods of one generator of the whole process, which libraries also take by itself. Here that
-generator passes each call on to one of the user code that runs.
+The functions of `numpy.random` are methods of one global generator, which libraries also use directly. Its replacement
+forwards each call to a generator of the running user code.
 """
 
 from __future__ import annotations
@@ -13,11 +13,11 @@ from typing import Any
 from weakref import WeakKeyDictionary
 
 Here = Callable[[], Random | None]
-"""The chance of the user code that runs now; None outside of the simulated world."""
+"""Returns the random generator of the running user code, or None outside the simulation."""
 
 
 def stand_in(numpy_random: ModuleType, here: Here) -> Any:
-    """What takes the place of `numpy.random.mtrand._rand`."""
+    """Return the replacement for `numpy.random.mtrand._rand`."""
     real = numpy_random.mtrand._rand
     kind = type(real)
     made: WeakKeyDictionary[Random, Any] = WeakKeyDictionary()
@@ -41,7 +41,7 @@ def stand_in(numpy_random: ModuleType, here: Here) -> Any:
 
 
 def functions_of(numpy_random: ModuleType) -> dict[str, str]:
-    """By name, those that are methods of the process's generator: and which."""
+    """Map each function of `numpy.random` that is a method of the global generator to that method's name."""
     real = numpy_random.mtrand._rand
     return {
         name: value.__name__ for name, value in vars(numpy_random).items() if getattr(value, "__self__", None) is real

@@ -1,19 +1,23 @@
-"""Stand-ins for chance, and for what is a process's or its machine's: ids, locks, names, the end."""
+"""Replacements for random numbers, process and host identifiers, and the functions that end a process."""
 
 from __future__ import annotations
 
+import errno
+import os
 import sys
 import uuid
 from collections.abc import Callable
+from functools import partial
 from random import Random
 from typing import Any
 
+from palm.sim.user_code.effects import current_process
 from palm.sim.user_code.origin import is_importing
 from palm.sim.user_code.refusals import OTHER_PROCESS
 from palm.sim.user_code.refused import refusal
 from palm.sim.user_code.surroundings import Surroundings, around
 
-# -- chance ------------------------------------------------------------------------------------------------------------
+# -- randomness--------------------------------------------------------------------------------------------------------
 
 RANDOM = (
     "betavariate", "binomialvariate", "choice", "choices", "expovariate", "gammavariate", "gauss", "getrandbits",
@@ -41,7 +45,7 @@ def urandom(real: Callable[..., bytes]) -> Callable[..., bytes]:
 def seed(real: Callable[..., None]) -> Callable[..., None]:
     def seed(self: Random, a: Any = None, version: int = 2) -> None:
         here = around()
-        # `Random()` without a seed asks the operating system, behind Python's back.
+        # Without a seed, `Random()` would ask the operating system directly, from C.
         real(self, here.entropy(32) if here is not None and a is None else a, version)
 
     return seed
@@ -84,7 +88,7 @@ def refuse(real: Callable[..., Any], reason: str) -> Callable[..., Any]:
 
 
 def own(real: Callable[[], Any], read: Callable[[Surroundings], Any]) -> Callable[[], Any]:
-    """A fact about the process or its machine."""
+    """Wrap a function that returns a property of the process or its host."""
 
     def fact() -> Any:
         here = around()
@@ -93,12 +97,20 @@ def own(real: Callable[[], Any], read: Callable[[Surroundings], Any]) -> Callabl
     return fact
 
 
+_running: set[tuple[object, int]] = set()
+"""The world and pid of each running process that has asked for its pid. Nobody can know those of the others."""
+
+
 def getpid(real: Callable[[], int]) -> Callable[[], int]:
     def getpid() -> int:
         here = around()
         # filelock takes a changed pid for a fork, and would release the locks of the other simulated processes.
         if here is None or sys._getframe(1).f_globals.get("__name__", "").startswith("filelock"):
             return real()
+        process, key = current_process(), (here.world, here.pid)
+        if process is not None and key not in _running:
+            _running.add(key)
+            process.at_end(partial(_running.discard, key))
         return here.pid
 
     return getpid
@@ -109,6 +121,9 @@ def kill(real: Callable[[int, int], None]) -> Callable[[int, int], None]:
         here = around()
         if here is None:
             real(pid, number)
+        elif pid != here.pid and number == 0:  # as in the check for a stale pid file
+            if (here.world, pid) not in _running:
+                raise ProcessLookupError(errno.ESRCH, os.strerror(errno.ESRCH))
         elif pid != here.pid:
             raise refusal(OTHER_PROCESS, here.world)
         elif number:

@@ -1,13 +1,11 @@
-"""What user code cannot have in the simulator, and what to do instead: a table for `palm.sim.user_code.sandbox`.
+"""The functions that the sandbox refuses, each with advice on what to do instead.
 
-Refused is what would leave the simulated world (sockets, processes, real signals), what would stop it for good (a wait
-that nothing simulated can end), and what would replace it (`exec`). Files are left alone: they are as deterministic as
-what stands in them.
+They would reach outside the simulation (sockets, subprocesses, signals), block it forever, or replace it (`exec`).
 """
 
 from __future__ import annotations
 
-_SERVICE = "how long it takes is said by `service` in the scenario"
+_SERVICE = "state how long it takes as the server's service time"
 
 THREAD = "a thread cannot be started with `_thread` in the simulator: use `threading.Thread`"
 NO_NETWORK = (
@@ -21,19 +19,19 @@ DATABASE = (
 )
 PROCESS = f"a process cannot be started in the simulator: call the work directly; {_SERVICE}"
 LOOP = (
-    "an event loop of its own cannot run in the simulator: make the function `async def`, and await; the simulated "
+    "another event loop cannot run in the simulator: make the function `async def` and use await; the simulated "
     "world runs the loop"
 )
 SIGNAL = (
-    "signals do not exist in the simulator: what ends a process is said by `crash` in the scenario, what is to happen "
-    "later by `asyncio.sleep` or `time.sleep`"
+    "signals do not exist in the simulator: use `crash` to end a process, and `asyncio.sleep` or `time.sleep` to do "
+    "something later"
 )
 WAIT = (
-    "a wait without a limit for another thread would stop the simulated world for good, as there is no other thread: "
-    "make the function `async def` and use asyncio's Event, Condition or Queue, or give the wait a timeout"
+    "this wait would never end, because the simulated process has no other thread: "
+    "start the thread first, use asyncio's Event or Queue in an `async def` function, or give the wait a timeout"
 )
-INPUT = "nobody types in the simulator: take what you need from the message"
-OTHER_PROCESS = "no process but its own can be signalled in the simulator: stop others with `crash` in the scenario"
+INPUT = "there is no keyboard input in the simulator: take what you need from the message"
+OTHER_PROCESS = "a simulated process can signal only itself: stop others with `crash` in the scenario"
 
 REFUSED: tuple[tuple[str, str, str], ...] = (
     ("_thread", "start_new_thread", THREAD),
@@ -63,7 +61,7 @@ REFUSED: tuple[tuple[str, str, str], ...] = (
     ("asyncio.events", "new_event_loop", LOOP),
     ("builtins", "input", INPUT),
 )
-"""Module, name in it, and what the error says."""
+"""The module, the name in it, and the error message."""
 
 REFUSED_IF_LOADED: tuple[tuple[str, str, str], ...] = (
     ("zmq", "Context.socket", SOCKET),
@@ -76,4 +74,4 @@ REFUSED_IF_LOADED: tuple[tuple[str, str, str], ...] = (
     ("psycopg2", "connect", DATABASE),
     ("MySQLdb", "connect", DATABASE),
 )
-"""The same for packages that the simulator itself does not load."""
+"""The same for packages that the simulator does not import itself."""

@@ -1,4 +1,4 @@
-"""What user code was refused, and where it asked: code that swallows the error would leave a run that looks right."""
+"""Records each refusal and its source line, because a run would look correct if user code swallowed the error."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from palm.sim.user_code.blame import is_palms, is_users
 
 
 class RefusedCall(NamedTuple):
-    """`place` is `FILE:LINE: the line`."""
+    """A refused call. `place` has the form `FILE:LINE: source text`."""
 
     place: str
     reason: str
@@ -23,24 +23,26 @@ class RefusedCall(NamedTuple):
 
 
 _noted: WeakKeyDictionary[object, dict[RefusedCall, None]] = WeakKeyDictionary()
-"""By world."""
+"""The refusals of each world."""
 
 
 def refusal(reason: str, world: object) -> HarnessError:
-    """The error for whoever asks now, kept in mind for `refused_in`. `world` is None where there is none yet: what is
-    made there is made again in each process."""
+    """Record a refusal for `refused_in`, and return the error to raise.
+
+    `world` is None before a process exists. Nothing is recorded then, because each process runs that code again.
+    """
     if world is not None:
         _noted.setdefault(world, {})[RefusedCall(_place(), reason)] = None
     return HarnessError(reason)
 
 
 def refused_in(world: object) -> tuple[RefusedCall, ...]:
-    """Each once, in the order in which it was first asked for."""
+    """Return the distinct refusals of a world, in the order of their first occurrence."""
     return tuple(_noted.get(world, ()))
 
 
 def _place() -> str:
-    """Where the user's own code is; or that of a library, where a task of its own runs that alone."""
+    """Return the innermost line of the user's code, or of a library if a task runs only library code."""
     frame: FrameType | None = sys._getframe(1)
     while frame is not None and is_palms(frame.f_code.co_filename):
         frame = frame.f_back

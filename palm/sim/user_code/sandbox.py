@@ -1,11 +1,10 @@
-"""What user code finds when it asks for the time, for chance, or for the outside: the simulated world, or a refusal.
+"""Gives user code simulated clocks, random numbers, threads, files and sockets, and refuses what cannot be simulated.
 
-The standard functions are replaced once, by the wrappers of `clocks` and `outside`, which look at one variable: while
-user code of a simulated process runs, that is the process's `Surroundings`, otherwise None and the wrapper calls the
-original. So entering and leaving costs an assignment each, and nothing outside of user code changes. A name that a
-module took with `from time import sleep` before the replacement is found by `adopt`. Local time is UTC (for the whole
-process, while the replacements are in place), so that a run is the same on every machine. What the simulator cannot
-honour is refused, as the table in `palm.sim.user_code.refusals` says.
+Standard library functions are replaced by wrappers that check one variable. While user code of a simulated process
+runs, it holds that process's `Surroundings`. Otherwise it is None and the wrapper calls the original. Entering and
+leaving therefore cost one assignment each, and other code sees no difference. `adopt` also replaces names that a module
+imported earlier, as in `from time import sleep`. While the replacements are installed, local time is UTC for the whole
+real process, so a run is the same on every machine.
 """
 
 from __future__ import annotations
@@ -56,9 +55,9 @@ _before_collection: list[Surroundings | None] = []
 
 
 def enter(surroundings: Surroundings | None) -> Surroundings | None:
-    """From now on, user code sees `surroundings`; what it saw before, to be given to `enter` again afterwards.
+    """Make `surroundings` current, and return the previous ones, which the caller must pass to `enter` afterwards.
 
-    Puts the replacements in place if nobody has; then they stay until the next `installed` ends.
+    Installs the replacements if necessary. They then stay until the next `installed` block ends.
     """
     if not _undo:
         _install()
@@ -70,14 +69,14 @@ def enter(surroundings: Surroundings | None) -> Surroundings | None:
 
 
 def process_at_work() -> object:
-    """The process whose user code runs now; None where none does."""
+    """Return the process whose user code is running, or None."""
     here = around()
     return None if here is None else here.process
 
 
 @contextmanager
 def installed(modules: Iterable[ModuleType] = ()) -> Iterator[None]:
-    """Keep the replacements in place, also in `modules`; when the last of several ends, everything is as it was."""
+    """Install the replacements, also in `modules`. They are removed when the last nested block ends."""
     global _users
     _users += 1
     try:
@@ -93,12 +92,12 @@ def installed(modules: Iterable[ModuleType] = ()) -> Iterator[None]:
 
 
 def keep_apart(module: ModuleType, only: Container[str] | None = None) -> None:
-    """What it keeps is each process's own, until the last `installed` ends."""
+    """Give each process its own copy of the module's variables, until the last `installed` block ends."""
     _apart.watch(module, only)
 
 
 def at_end(undo: Callable[[], object]) -> None:
-    """Call it when everything becomes as it was."""
+    """Call `undo` when the replacements are removed."""
     _undo.append(undo)
 
 
@@ -112,7 +111,7 @@ def adopt(holder: ModuleType | type) -> None:
     _adoption.adopt(holder)
 
 
-# -- putting it in place -----------------------------------------------------------------------------------------------
+# -- installation ------------------------------------------------------------------------------------------------------
 
 
 def _install() -> None:
@@ -134,7 +133,7 @@ def _install() -> None:
     _local_time_is_utc()
     _replace(datetime_module, "datetime", clocks.Datetime)
     _replace(datetime_module, "date", clocks.Date)
-    _undo.extend(getattr(typing, "_cleanups", ()))  # it keeps `Optional[date]`, and takes one date for the other
+    _undo.extend(getattr(typing, "_cleanups", ()))  # its caches would confuse the real and the simulated date class
     for real in clocks.STANDS_FOR.values():
         copyreg.dispatch_table[real] = clocks.reduce
         _undo.append(partial(copyreg.dispatch_table.pop, real, None))
@@ -143,10 +142,10 @@ def _install() -> None:
             _replace(random, name, outside.random_function(getattr(random, name), name))
     _replace(random.Random, "seed", outside.seed(random.Random.seed))
     _replace(os, "urandom", outside.urandom(os.urandom))
-    _replace(random, "_urandom", os.urandom)  # where SystemRandom, and so `secrets`, gets its bytes
+    _replace(random, "_urandom", os.urandom)  # the source of SystemRandom and `secrets`
     if hasattr(os, "getrandom"):
         _replace(os, "getrandom", outside.urandom(os.getrandom))
-    # The names of temporary files are the machine's business: they must differ from those of another run.
+    # Names of temporary files stay truly random, because they must differ between runs.
     names = Random()
     _replace(tempfile._RandomNameSequence, "rng", property(lambda self: names))  # type: ignore[attr-defined]  # private
     _replace(uuid, "uuid1", outside.uuid1(uuid.uuid1))
@@ -187,7 +186,9 @@ def _on_collection(phase: str, info: dict[str, int]) -> None:
 
 
 def _load_outside(load: Callable[[], None]) -> None:
-    """It is loaded once in a process: its own chance is not to be taken from whichever user code asks first."""
+    """Import a module outside the simulation. An import happens only once, so it must not consume seeded random
+    numbers.
+    """
     before = enter(None)
     try:
         load()
@@ -197,7 +198,9 @@ def _load_outside(load: Callable[[], None]) -> None:
 
 
 def _load_in_c(load: Callable[[], None]) -> None:
-    """Code in C may look at how large a date is when it is loaded, and derive classes from it, as pandas does."""
+    """Import a C extension with the real date classes, whose size it may check and which it may subclass, as pandas
+    does.
+    """
     before = datetime_module.datetime, datetime_module.date
     datetime_module.datetime, datetime_module.date = _RealDatetime, _RealDate  # type: ignore[misc]  # back for a moment
     try:
@@ -207,7 +210,7 @@ def _load_in_c(load: Callable[[], None]) -> None:
 
 
 def _found_loaded() -> None:
-    """Replace what is in packages that the simulator itself does without; again, as soon as there is one more."""
+    """Patch the optional packages that are loaded. Called again whenever another one is imported."""
     _refuse_loaded()
     urllib3 = sys.modules.get("urllib3.connection")
     if hasattr(urllib3, "RECENT_DATE"):
@@ -247,7 +250,7 @@ def _local_time_is_utc() -> None:
             os.environ["TZ"] = before
         time.tzset()
 
-    # Naive datetimes ask the C library, where no wrapper reaches.
+    # Naive datetimes get the time zone from the C library, which no wrapper can intercept.
     os.environ["TZ"] = "UTC"
     time.tzset()
     _undo.append(restore)

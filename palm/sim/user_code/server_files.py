@@ -1,4 +1,4 @@
-"""Loads what a scenario names in Python files: the classes that its servers run, and checks of its own."""
+"""Loads the server classes, applications and custom checks that a scenario names in Python files."""
 
 from __future__ import annotations
 
@@ -22,19 +22,19 @@ from palm.sim.user_code.import_time import ImportTimeEnvironment
 from palm.wire.schemas import side_by_side
 
 importlib.import_module("palm.public")
-"""Server files import it, and it is not to keep what the sandbox puts in place of the standard library meanwhile."""
+"""Imported now, so that it does not keep the sandbox's replacements when a server file imports it."""
 
 
 def load_class(path: Path, class_name: str, seed: int) -> Callable[[], object]:
-    """The class of a server file, which is run as a module: what it does under `__main__` is not done.
+    """Import a server file and return one of its classes. Its `__main__` block does not run.
 
-    Raises ScenarioError for a file that does not load.
+    Raises ScenarioError if the file cannot be imported.
     """
     return _load(path, class_name, seed, is_server=True)
 
 
 def load_function(path: Path, name: str) -> Callable[[Any], object]:
-    """A function of one argument; loaded in the same way."""
+    """Import a file as `load_class` does, and return a function or application from it."""
     return _load(path, name, 0)
 
 
@@ -59,7 +59,7 @@ def _load(path: Path, name: str, seed: int, *, is_server: bool = False) -> Calla
         raise ScenarioError(f"{path} cannot be read: {error.strerror}") from error
     root, in_package = name_in_package(str(path), source)
     package, dot, _ = in_package.rpartition(".")
-    # Another version of a file is another module: what its classes are annotated with is looked up by that name.
+    # Each version of a file gets its own module name, by which the annotations of its classes are resolved.
     digest = blake2b(source, digest_size=4).hexdigest()
     spec = importlib.util.spec_from_file_location(f"{package}{dot}{module_name}_{digest}", path)
     assert spec is not None and spec.loader is not None, "the loader has found the file"
@@ -85,7 +85,7 @@ def _load(path: Path, name: str, seed: int, *, is_server: bool = False) -> Calla
 
 @contextmanager
 def as_script(path: Path) -> Iterator[None]:
-    """It finds the arguments of `python server.py run`, and its `run_server` serves nothing."""
+    """Set `sys.argv` as for `python server.py run`, and make `run_server` do nothing."""
     arguments = sys.argv
     sys.argv = [str(path), "run"]
     try:
@@ -96,13 +96,15 @@ def as_script(path: Path) -> Iterator[None]:
 
 
 _loaded_beside: dict[str, ModuleType] = {}
-"""Modules that server files have imported from their own folders, by name: of several versions the last one."""
+"""The modules that the most recent server file imported from its own directory, by name."""
 
 
 @contextmanager
 def _beside(folder: Path, root: str, package: str) -> Iterator[None]:
-    """What a server file imports from its folder, and from its package in `root`, is found there, as when it is run; it
-    is loaded anew for each run, and another version of it, from another folder, is another module."""
+    """Let a server file import from its directory and from its package in `root`, as it can when it is run.
+
+    These modules are imported again for each run, and a module of the same name in another directory stays separate.
+    """
     for name, module in _loaded_beside.items():
         if sys.modules.get(name) is module:
             del sys.modules[name]
@@ -119,7 +121,7 @@ def _beside(folder: Path, root: str, package: str) -> Iterator[None]:
         del sys.modules[name]
     there_before = set(sys.modules)
     sys.path.insert(0, here[0])
-    sys.path += here[1:]  # a package may have a module `types`
+    sys.path += here[1:]  # last, because a package may contain a module such as `types`
     try:
         yield
     finally:
@@ -132,13 +134,13 @@ def _beside(folder: Path, root: str, package: str) -> Iterator[None]:
                 sandbox.adopt(module)
         sys.modules.update(aside)
         if late := [place for place in here if place not in sys.path]:
-            # Functions may import from there as well. At the end, as nobody else is to find anything there.
+            # Functions may import from there later. It goes last, so that it does not shadow other modules.
             sys.path += late
             sandbox.at_end(partial(_forget, late, folder, set(sys.modules)))
 
 
 def _forget(late: list[str], folder: Path, there_before: set[str]) -> None:
-    """The run is over: what functions have imported from there is loaded anew for the next one."""
+    """Forget the modules that functions imported from that directory, so that the next run imports them again."""
     for place in late:
         sys.path.remove(place)
     for name in [name for name, module in sys.modules.items() if name not in there_before and _is_in(folder, module)]:
@@ -146,6 +148,6 @@ def _forget(late: list[str], folder: Path, there_before: set[str]) -> None:
 
 
 def _is_in(folder: Path, module: ModuleType) -> bool:
-    """It is the user's own and stands there; the folder may also hold an environment, with all its libraries."""
+    """Whether a module is the user's own and is in that directory, which may also contain a virtual environment."""
     file = getattr(module, "__file__", None) or ""
     return Path(file).parent.is_relative_to(folder) and is_users(file)

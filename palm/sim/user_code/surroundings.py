@@ -1,4 +1,4 @@
-"""What running user code has around it: the simulated process that it belongs to, or the real world."""
+"""The surroundings of the running code: a simulated process, or the real world."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import NoReturn, Protocol
 
 
 class Surroundings(Protocol):
-    """The world as one piece of running user code sees it."""
+    """The simulation as one piece of running user code sees it."""
 
     @property
     def random(self) -> Random: ...
@@ -20,12 +20,12 @@ class Surroundings(Protocol):
 
     @property
     def process(self) -> object:
-        """What stands for it; None where there is none yet."""
+        """The simulated process, or None if there is none yet."""
         ...
 
     @property
     def world(self) -> object:
-        """What stands for the world that it lives in; None where there is none yet."""
+        """An object that identifies the simulation, or None if there is none yet."""
         ...
 
     @property
@@ -35,7 +35,7 @@ class Surroundings(Protocol):
 
     @property
     def refuses(self) -> bool:
-        """What leaves the world is refused; while a module is loaded it is not, as libraries look around then."""
+        """Whether access to the real world is refused. It is allowed while a server file is imported."""
         ...
 
     @property
@@ -58,32 +58,32 @@ class Surroundings(Protocol):
     def monotonic(self) -> int: ...
 
     def entropy(self, count: int) -> bytes:
-        """What the operating system would give as random bytes."""
+        """Return seeded random bytes in place of the operating system's."""
         ...
 
     def pause(self, duration: int) -> None:
-        """Let `duration` ns of simulated time pass before going on."""
+        """Sleep for `duration` ns of simulated time."""
         ...
 
     def wait(self, waiting: list[Callable[[], None]], limit: int | None) -> None:
-        """Go on once what is put into `waiting` is called, or after `limit` ns."""
+        """Add a wake-up function to `waiting`, and block until it is called or `limit` ns have passed."""
         ...
 
     def exit(self) -> NoReturn:
-        """The process ends here and now."""
+        """Kill the process at once."""
         ...
 
 
 class _Thread(threading.local):
     current: Surroundings | None = None
-    """Of the user code that runs now, None where none does: `palm.sim.user_code.sandbox.enter` says which."""
+    """The surroundings of the running user code, or None. Set by `palm.sim.user_code.sandbox.enter`."""
 
 
 thread = _Thread()
 
 
 def around() -> Surroundings | None:
-    """None in the real world, where another thread of this process (a progress display, a real run) may live."""
+    """Return the current surroundings. Returns None outside user code, and in other real threads."""
     return thread.current
 
 

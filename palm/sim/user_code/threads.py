@@ -32,7 +32,7 @@ _SERIAL = "_palm_serial"
 def install(patches: Patches) -> None:
     """Replace threads, locks and queues."""
     pools = import_module("concurrent.futures.thread").ThreadPoolExecutor
-    patches.wrap(threading.Thread, "start", _start)
+    patches.wrap(threading.Thread, "start", partial(_start, patches))
     patches.wrap(threading.Thread, "join", partial(_if_simulated, _SimThread.join))
     patches.wrap(threading.Thread, "is_alive", partial(_if_simulated, _SimThread.is_alive))
     patches.wrap(threading, "current_thread", _current_thread)
@@ -83,7 +83,7 @@ class _SimThread:
             self._running.release()
 
 
-def _start(real: Callable[[threading.Thread], None]) -> Callable[[threading.Thread], None]:
+def _start(patches: Patches, real: Callable[[threading.Thread], None]) -> Callable[[threading.Thread], None]:
     def start(self: threading.Thread) -> None:
         here, process = around(), current_process()
         if here is None or not here.refuses or is_importing():
@@ -102,7 +102,7 @@ def _start(real: Callable[[threading.Thread], None]) -> Callable[[threading.Thre
 
         here.start_thread(run, self)
         # A pool joins its threads when the interpreter exits, by which time `Thread.join` is the real one again.
-        process.at_end(partial(vars(self).update, join=simulated.join))
+        patches.undo.append(partial(vars(self).update, join=simulated.join))
         return None
 
     return start
