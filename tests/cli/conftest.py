@@ -1,4 +1,4 @@
-"""One cluster with one `letters` server for all tests of a module that only ask."""
+"""A cluster with one `letters` server, shared by the read-only tests of a module."""
 
 from __future__ import annotations
 

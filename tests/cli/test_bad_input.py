@@ -1,4 +1,6 @@
-"""What a tired user types: each mistake is one line that says where, what was expected, and what may be meant."""
+"""Each mistake in a scenario file or command line gives one line with the location, the expected input and a
+suggestion.
+"""
 
 # ruff: noqa: E501  (a mistake and its answer stand in one line)
 from __future__ import annotations
@@ -49,7 +51,7 @@ def changed(old: str, new: str) -> bytes:
 
 
 BOTH: dict[str, tuple[bytes, str]] = {
-    # what issue 4 names
+    # the most common mistakes
     "an unknown server": (changed("[clean.line]", "[claen.line]"), ":13: load[0].route[0]: expected a server of this scenario, found 'claen.line' (did you mean 'clean'?)"),
     "a trigger after the end": (changed("at: 1s", "at: 40s"), ":15: script[0].at: step die can never happen: the run ends at 30s (clock.limit)"),
     "a trigger among the calm": (changed("at: 1s", "at: 21s"), ":15: script[0].at: step die can never happen: from 20s on"),
@@ -64,7 +66,7 @@ BOTH: dict[str, tuple[bytes, str]] = {
     "a found file of an older version": (GOOD.encode() + b"found: {format: 0, check: conserved, trace: abc}\n", ":19: found.format: expected format 1, found the number 0 (found by another version of PALM: shrink its scenario again)"),
     "a found file of no version": (GOOD.encode() + b"found: {check: conserved, trace: abc}\n", ":19: found: found needs the key 'format': format 1"),
     "a scenario of another version": (changed("scenario/1", "scenario/2"), ":1: palm: expected scenario/1, found 'scenario/2' (this release of PALM reads no other version"),
-    # and others
+    # other mistakes
     "a tab": (changed("  hosts:", "\thosts:"), ":7: this is not YAML: while scanning for the next token, found character '\\t' that cannot start any token (a tab: YAML is indented by spaces)"),
     "copied with its code fence": (f"```yaml\n{GOOD}```\n".encode(), ":1: this is not YAML: while scanning for the next token, found character '`' that cannot start any token (Markdown code fences"),
     "a space of a web page": (changed("name: small", "name:\xa0small"), "could not find expected ':' (line 2 has a no-break space: replace it with a plain space)"),
@@ -97,7 +99,7 @@ BOTH: dict[str, tuple[bytes, str]] = {
     "a code page": (changed("A short job", "Für Größe").decode().encode("cp1252"), ":3: expected UTF-8 text, found the byte 0xfc (save the file as UTF-8)"),
     "half of a character": (GOOD.encode("utf-16")[:-1], ":18: expected UTF-16-LE text, found the byte 0x0a"),
 }  # fmt: skip
-"""What is seen without running it."""
+"""Mistakes that are detected without running the scenario."""
 
 RUNNING: dict[str, tuple[bytes, str]] = {
     "a class that wants arguments": (changed("clean.py:", "asks.py:"), ":9: world.servers.clean: Clean() raised TypeError: "),
@@ -109,7 +111,7 @@ RUNNING: dict[str, tuple[bytes, str]] = {
     "payloads that fall over": (changed("payload: words", 'payload: "sends.py:falls"'), "payloads of main: falls raised ZeroDivisionError: division by zero ("),
     "a check that falls over": (changed("check: exactly-once, job: main", 'check: custom, run: "checks.py:falls"'), "check falls raised ZeroDivisionError: division by zero ("),
 }  # fmt: skip
-"""What only running it can tell."""
+"""Mistakes that are detected only by running the scenario."""
 
 
 @pytest.fixture
@@ -120,7 +122,7 @@ def folder(tmp_path: Path) -> Path:
 
 
 def refused(arguments: list[str], capsys: pytest.CaptureFixture[str]) -> str:
-    """The one line on stderr; nothing is on stdout, and the exit code is 3."""
+    """Return the single line on stderr, after checking that stdout is empty and the exit code is 3."""
     try:
         code = main(arguments)
     except SystemExit as ends:
@@ -131,8 +133,8 @@ def refused(arguments: list[str], capsys: pytest.CaptureFixture[str]) -> str:
     return shown.err
 
 
-def test_the_good_file_is_good(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """So whatever is wrong with another one is its own mistake; how an editor saves it is none."""
+def test_baseline_file_is_valid_in_every_encoding(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    """The other tests therefore fail only because of the mistake that they introduce."""
     file = folder / "good.yaml"
     on_windows = GOOD.replace("\n", "\r\n")
     for data in (GOOD.encode(), on_windows.encode("utf-8-sig"), on_windows.encode("utf-16")):
@@ -141,8 +143,8 @@ def test_the_good_file_is_good(folder: Path, capsys: pytest.CaptureFixture[str])
 
 
 @pytest.mark.parametrize("mistake", BOTH)
-def test_a_mistake_in_a_file_is_one_line(mistake: str, folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """The same for whoever checks it and for whoever runs it: file, line, key, what was expected."""
+def test_mistake_in_a_file_is_one_line(mistake: str, folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    """Checking and running the file both report the file, line, key and expected value."""
     data, said = BOTH[mistake]
     file = folder / "x.yaml"
     file.write_bytes(data)
@@ -152,10 +154,8 @@ def test_a_mistake_in_a_file_is_one_line(mistake: str, folder: Path, capsys: pyt
 
 
 @pytest.mark.parametrize("mistake", RUNNING)
-def test_what_only_running_shows_is_one_line_too(
-    mistake: str, folder: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
-    """With the line of the user's own file, where there is one."""
+def test_runtime_mistake_is_one_line(mistake: str, folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    """The error gives the line in the user's file, if there is one."""
     data, said = RUNNING[mistake]
     file = folder / "x.yaml"
     file.write_bytes(data)
@@ -164,8 +164,9 @@ def test_what_only_running_shows_is_one_line_too(
 
 
 @pytest.mark.parametrize("kind", ["a directory", "nothing", "a loop", "a name that is too long"])
-def test_a_file_that_cannot_be_read_is_named(kind: str, folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """And why."""
+def test_unreadable_file_is_reported_with_the_cause(
+    kind: str, folder: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     file = folder / ("x" * 300 if kind == "a name that is too long" else "x.yaml")
     if kind == "a directory":
         file.mkdir()
@@ -175,8 +176,9 @@ def test_a_file_that_cannot_be_read_is_named(kind: str, folder: Path, capsys: py
         assert f"{file}: cannot be read: " in refused([*arguments, str(file)], capsys)
 
 
-def test_a_slip_in_a_file_s_name_is_answered_with_the_nearest(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """Of the same folder."""
+def test_misspelled_file_name_suggests_the_closest_in_its_folder(
+    folder: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     (folder / "good.yaml").write_text(GOOD)
     shown = refused(["simulate", str(folder / "good.yml")], capsys)
     assert "good.yml: cannot be read: No such file or directory (did you mean 'good.yaml'?)" in shown
@@ -202,7 +204,7 @@ def test_a_slip_in_a_file_s_name_is_answered_with_the_nearest(folder: Path, caps
     ],
     ids=lambda value: " ".join(value) if isinstance(value, list) else "",
 )
-def test_a_wrong_command_line_is_one_line(arguments: list[str], said: str, capsys: pytest.CaptureFixture[str]) -> None:
-    """Exit code 2 would be a verdict: inconclusive."""
+def test_invalid_command_line_is_one_line(arguments: list[str], said: str, capsys: pytest.CaptureFixture[str]) -> None:
+    """The exit code is 3, because 2 means an inconclusive verdict."""
     shown = refused(arguments, capsys)
     assert said in shown and "--help" in shown

@@ -14,14 +14,14 @@ from tests.support.etcd import free_ports
 
 
 def test_call_prints_the_result_and_nothing_else(letters: Cluster) -> None:
-    """The result's bytes go to stdout as they are."""
+    """The result's bytes go to stdout unchanged."""
     done = letters.palm("call", "letters.shout", "hello")
     assert (done.returncode, done.stdout, done.stderr) == (0, b"HELLO", b"")
 
 
 @pytest.mark.parametrize("text", ["-1,5", "-help me", "--json"])
-def test_a_text_may_begin_with_a_dash(letters: Cluster, text: str) -> None:
-    """A word that is no option is the message; behind `--` anything is."""
+def test_message_may_start_with_a_dash(letters: Cluster, text: str) -> None:
+    """An argument that is not an option is the message, and so is anything after `--`."""
     words = ("--", text) if text == "--json" else (text,)
     assert palm("call", "--etcd", letters.endpoint, "letters.echo", *words).stdout == text.encode()
 
@@ -32,19 +32,18 @@ def test_call_takes_several_stages(letters: Cluster) -> None:
 
 
 def test_call_reads_the_message_from_stdin(letters: Cluster) -> None:
-    """`-` stands for stdin, bytes that are no text included."""
+    """`-` means stdin, which may contain binary data."""
     assert letters.palm("call", "letters.echo", "-", stdin=b"\xff\x00\n").stdout == b"\xff\x00\n"
 
 
 def test_call_prints_one_object_with_json(letters: Cluster) -> None:
-    """--json: route, result as text, seconds."""
+    """The object has the route, the result as text, and the duration."""
     value = json.loads(letters.palm("call", "letters.shout", "hello", "--json").stdout)
     assert value.pop("seconds") > 0
     assert value == {"route": ["letters.shout"], "result": {"text": "HELLO"}}
 
 
-def test_call_with_json_says_bytes_that_are_no_text_in_base64(letters: Cluster) -> None:
-    """JSON knows no bytes."""
+def test_call_with_json_encodes_binary_results_in_base64(letters: Cluster) -> None:
     value = json.loads(letters.palm("call", "letters.echo", "-", "--json", stdin=b"\xff").stdout)
     assert value["result"] == {"base64": base64.b64encode(b"\xff").decode()}
 
@@ -59,16 +58,16 @@ def test_call_with_json_says_bytes_that_are_no_text_in_base64(letters: Cluster) 
         (("letters.doze", "30", "--timeout", "1.2"), ["no answer from letters.doze within 1.2 s", "busy in doze"]),
     ],
 )
-def test_an_error_of_a_call_is_one_line(letters: Cluster, arguments: tuple[str, ...], words: list[str]) -> None:
-    """What failed, and the way out, on one line of stderr; nothing on stdout; exit code 1."""
+def test_call_error_is_one_line(letters: Cluster, arguments: tuple[str, ...], words: list[str]) -> None:
+    """The cause and fix go to stderr, stdout stays empty, and the exit code is 1."""
     done = letters.palm("call", *arguments)
     said = done.stderr.decode()
     assert (done.returncode, done.stdout, said.count("\n")) == (1, b"", 1)
     assert said.startswith("palm call: ") and all(word in said for word in words), said
 
 
-def test_a_remote_traceback_is_shown_on_demand(letters: Cluster) -> None:
-    """--debug: the traceback of the handler, by the names of its own file."""
+def test_debug_shows_the_remote_traceback(letters: Cluster) -> None:
+    """The traceback names the handler's own file."""
     said = letters.palm("call", "letters.fail", "x", "--debug").stderr.decode()
     assert "grpc" not in said, "its own steps are nobody's"
     assert "letters.py" in said and "raise KeyError" in said
@@ -78,15 +77,15 @@ def test_a_remote_traceback_is_shown_on_demand(letters: Cluster) -> None:
     "arguments",
     [("letters", "x"), ("letters.echo",), ("letters.echo", "x", "--timeout", "soon"), ("a.b.c", "x"), ("l/r.f", "x")],
 )
-def test_a_wrong_command_line_ends_with_2(arguments: tuple[str, ...]) -> None:
-    """No registry is asked, and no traceback is shown."""
+def test_invalid_command_line_exits_with_2(arguments: tuple[str, ...]) -> None:
+    """The registry is not contacted, and no traceback is shown."""
     done = palm("call", *arguments)
     assert done.returncode == 2
     assert b"usage: palm call" in done.stderr and b"Traceback" not in done.stderr
 
 
-def test_no_registry_is_said_within_the_timeout() -> None:
-    """It names the endpoint that was tried, for how long, and the way out."""
+def test_missing_registry_is_reported_within_the_timeout() -> None:
+    """The error names the endpoint, the time spent and the fix."""
     endpoint = f"127.0.0.1:{free_ports(1)[0]}"
     done = palm("call", "letters.echo", "x", "--timeout", "1", "--etcd", endpoint)
     said = done.stderr.decode()
@@ -96,8 +95,7 @@ def test_no_registry_is_said_within_the_timeout() -> None:
     assert float(tried_s) < REGISTRY_S, "it was tried for as long as without --timeout"
 
 
-def test_a_call_may_come_before_its_server() -> None:
-    """The order of start does not matter: a call that waits is answered once the server is there."""
+def test_call_can_start_before_its_server() -> None:
     with cluster() as made:
         call = made.start("call", "letters.shout", "early", "--wait", "60")
         made.serve()

@@ -1,4 +1,4 @@
-"""The `palm` command itself: its version, slips in words, and what others' text may do to a terminal."""
+"""The `palm` command itself: its version, typos, and untrusted text on a terminal."""
 
 from __future__ import annotations
 
@@ -65,15 +65,14 @@ print(*sorted(heavy.intersection(sys.modules)), file=sys.stderr)
 
 
 @pytest.mark.parametrize("words", [["health"], ["--help"]])
-def test_what_is_asked_often_begins_soon(words: list[str], tmp_path: Path) -> None:
-    """A probe comes every few seconds. What others need, a second to import, is not imported for it, nor for help."""
+def test_probes_and_help_avoid_heavy_imports(words: list[str], tmp_path: Path) -> None:
+    """A probe runs every few seconds, and the imports of other subcommands take a second."""
     run = [sys.executable, "-c", HEAVY, *words]
     asked = subprocess.run(run, env={**environment(), "TMPDIR": str(tmp_path)}, capture_output=True, text=True)
     assert asked.stdout and asked.stderr == "\n"
 
 
-def test_palm_says_its_version(capsys: pytest.CaptureFixture[str]) -> None:
-    """That of the package, in the ways in which people ask for it."""
+def test_version_flag_and_subcommand_print_the_package_version(capsys: pytest.CaptureFixture[str]) -> None:
     for word in ("--version", "version"):
         with pytest.raises(SystemExit):
             main([word])
@@ -95,21 +94,20 @@ def test_palm_says_its_version(capsys: pytest.CaptureFixture[str]) -> None:
     ],
     ids=lambda value: " ".join(value) if isinstance(value, list) else "",
 )  # fmt: skip
-def test_a_slip_is_one_line_with_the_way_out(words: list[str], said: str, capsys: pytest.CaptureFixture[str]) -> None:
-    """Exit code 2."""
+def test_typo_is_one_line_with_a_fix(words: list[str], said: str, capsys: pytest.CaptureFixture[str]) -> None:
+    """The exit code is 2."""
     code, shown = refused(words, capsys)
     assert code == 2 and said in shown, shown
 
 
-def test_an_output_without_room_is_an_error() -> None:
-    """Whoever redirects to a full disk hears of it."""
+def test_output_to_a_full_disk_is_an_error() -> None:
     with open("/dev/full", "wb") as full:
         done = subprocess.run(command("scenario", "schema"), env=environment(), stdout=full, stderr=subprocess.PIPE)
     assert (done.returncode, done.stderr) == (1, b"palm: cannot write the output: No space left on device\n")
 
 
-def test_a_name_that_the_output_cannot_say_is_written_out(tmp_path: Path) -> None:
-    """In the encoding of another country."""
+def test_unencodable_file_name_is_escaped(tmp_path: Path) -> None:
+    """The output's encoding is ASCII."""
     (tmp_path / "größe.yaml").write_text(SCENARIO)
     (tmp_path / "rude.py").write_text(RUDE)
     ascii_only = {**environment(), "PYTHONIOENCODING": "ascii"}
@@ -120,7 +118,7 @@ def test_a_name_that_the_output_cannot_say_is_written_out(tmp_path: Path) -> Non
 
 
 def on_terminal(*words: str) -> bytes:
-    """What `palm` writes to one, on both streams."""
+    """Run `palm` on a terminal, and return what it writes to stdout and stderr."""
     ours, theirs = pty.openpty()
     wide = {**environment(), "COLUMNS": "200"}
     process = subprocess.Popen(command(*words), env=wide, stdin=theirs, stdout=theirs, stderr=theirs)
@@ -129,15 +127,15 @@ def on_terminal(*words: str) -> bytes:
     try:
         while more := os.read(ours, 65536):
             shown += more
-    except OSError:  # the last of the other end is gone
+    except OSError:  # all writers have closed the terminal
         pass
     os.close(ours)
     process.wait()
     return shown
 
 
-def test_others_text_commands_no_terminal(tmp_path: Path) -> None:
-    """Errors and payloads are shown with their control characters written out; a pipe gets every byte."""
+def test_control_characters_are_escaped_on_a_terminal(tmp_path: Path) -> None:
+    """This applies to errors and payloads. A pipe gets the bytes unchanged."""
     (tmp_path / "rude.py").write_text(RUDE)
     (tmp_path / "one").write_text("x\n")
     with cluster() as made:
@@ -155,8 +153,10 @@ def test_others_text_commands_no_terminal(tmp_path: Path) -> None:
         assert shown.startswith("\\x1b[2Jfünf\\x9b\r\npalm job: sent 1".encode()), shown
 
 
-def test_a_scenario_that_was_found_is_text_that_reads_again(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """What a function raised is shown, and noted in the file, without its control characters."""
+def test_found_scenario_is_valid_despite_control_characters_in_the_error(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """The function's error is printed, and recorded in the file, without its control characters."""
     (tmp_path / "rude.py").write_text(RUDE)
     source = tmp_path / "rude.yaml"
     source.write_text(SCENARIO)

@@ -1,4 +1,4 @@
-"""`palm demo`: the whole of it, and that nothing is left of it."""
+"""`palm demo` runs to completion and leaves no process behind."""
 
 from __future__ import annotations
 
@@ -32,8 +32,8 @@ raise SystemExit(main())
 """
 
 
-def test_the_demo_does_its_work_and_checks_it(tmp_path: Path) -> None:
-    """Every file of a small library goes through two servers; the totals are those of one process."""
+def test_demo_processes_a_library_and_verifies_the_totals(tmp_path: Path) -> None:
+    """Every file goes through two servers, and the totals match a single-process run."""
     library = shutil.copytree(Path(json.__file__).parent, tmp_path / "json")
     (library / "old.py").write_text("print 'old'")
     program = [sys.executable, "-c", IN_A_SMALL_LIBRARY.format(str(tmp_path)), "demo", "--json"]
@@ -47,8 +47,7 @@ def test_the_demo_does_its_work_and_checks_it(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-def test_the_demo_works_through_the_whole_standard_library() -> None:
-    """As `palm demo` does by itself."""
+def test_demo_processes_the_standard_library_by_default() -> None:
     done = palm("demo", "--json", within_s=170)
     assert done.returncode == 0, done.stderr
     value = json.loads(done.stdout)
@@ -56,19 +55,19 @@ def test_the_demo_works_through_the_whole_standard_library() -> None:
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
-def test_an_interrupted_demo_leaves_no_process_behind(number: signal.Signals) -> None:
-    """Ctrl-C and SIGTERM, in the middle: its three children are gone when it is."""
+def test_interrupted_demo_leaves_no_process_behind(number: signal.Signals) -> None:
+    """After SIGINT or SIGTERM, the demo's three children are gone by the time it exits."""
     with demo() as process:
         children = _children_of(process)
         process.send_signal(number)
-        # A shell says 130 for both: Python ends by the signal where that came while it made a class from a text.
+        # A shell shows both as 130. Python dies of the signal if it arrives while a class is being built with `exec`.
         assert process.wait(30) in (130, -signal.SIGINT)
         assert process.stderr is not None and process.stderr.read() == b""
     assert not [child for child in children if is_alive(child.pid)]
 
 
-def test_a_killed_demo_leaves_no_process_behind() -> None:
-    """SIGKILL runs no code of ours: the kernel tells the children."""
+def test_killed_demo_leaves_no_process_behind() -> None:
+    """SIGKILL runs none of our code, so the kernel must signal the children."""
     with demo() as process:
         children = _children_of(process)
         process.kill()
@@ -76,8 +75,8 @@ def test_a_killed_demo_leaves_no_process_behind() -> None:
     wait_gone(children)
 
 
-def test_a_demo_whose_server_dies_says_so_and_cleans_up() -> None:
-    """One line, exit code 1, nobody left."""
+def test_demo_reports_a_dead_server_and_cleans_up() -> None:
+    """The demo prints one line, exits with 1, and leaves no process."""
     with demo() as process:
         children = _children_of(process)
         server = next(child for child in children if any("score.py" in word for word in child.cmdline()))
@@ -88,8 +87,8 @@ def test_a_demo_whose_server_dies_says_so_and_cleans_up() -> None:
     wait_gone(children)
 
 
-def test_outline_and_score_know_python() -> None:
-    """Functions, branches and the longest function, methods and nested ones included."""
+def test_outline_and_score_count_functions_and_branches() -> None:
+    """Methods and nested functions count too, and the longest function is reported."""
     source = b"""
 class C:
     async def first(self):
@@ -112,14 +111,14 @@ def second():
     }  # fmt: skip
 
 
-def test_what_does_not_parse_is_an_outcome_too() -> None:
-    """The error's type stands for the file, as it does when a server raised it."""
+def test_unparsable_file_is_recorded_by_error_type() -> None:
+    """This matches what happens when a server raises the error."""
     totals = work.in_one_process({"good": b"x = 1", "bad": b"print 'old'"})
     assert list(totals.scores) == ["good"] and totals.unparsed == {"bad": "SyntaxError"}
 
 
 def _children_of(process: subprocess.Popen[bytes]) -> list[psutil.Process]:
-    """A registry and two servers, once all run what they are to run: a fork is no server before its exec."""
+    """Return the registry and the two servers, once each has exec'd its program."""
     parent = psutil.Process(process.pid)
     wait_until(
         lambda: _runs(parent) == WANTED, 30, lambda: f"the demo has {parent.children()}, which run {_runs(parent)}"

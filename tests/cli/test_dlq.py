@@ -1,4 +1,4 @@
-"""`palm dlq`: what killed three instances is found again, shown, replayed once they are mended, or purged."""
+"""`palm dlq` lists, shows, replays and purges dead letters."""
 
 from __future__ import annotations
 
@@ -52,8 +52,10 @@ def dlq(made: Cluster, *words: str) -> subprocess.CompletedProcess[bytes]:
     return made.palm("dlq", *words)
 
 
-def test_a_dead_letter_is_listed_shown_and_replayed(sick: Cluster, folder: str, tmp_path: Path) -> None:
-    """From another process, after its client has ended, though a later stage died of it; once delivered it is gone."""
+def test_dead_letter_is_listed_shown_and_replayed(sick: Cluster, folder: str, tmp_path: Path) -> None:
+    """This works from another process after the client has exited, even if a later stage crashed. A delivered letter is
+    removed.
+    """
     with Client(sick.endpoint, timeout=60, dead_letters=folder) as client:
         job = client.job([b"one", b"", b"three"], ["clean.line", "sick.measure"], errors="yield")
         results = list(client.submit(job))
@@ -72,8 +74,8 @@ def test_a_dead_letter_is_listed_shown_and_replayed(sick: Cluster, folder: str, 
     assert json.loads(palm("dlq", "ls", "--json", *offline).stdout) == []
 
 
-def test_a_file_is_no_folder_of_letters(tmp_path: Path) -> None:
-    """Whoever names the file itself hears what to name."""
+def test_dlq_option_rejects_a_file(tmp_path: Path) -> None:
+    """The error says that a directory is expected."""
     file = tmp_path / "dead-letters.sqlite3"
     file.write_bytes(b"")
     done = palm("dlq", "ls", "--dlq", str(file))
@@ -81,8 +83,8 @@ def test_a_file_is_no_folder_of_letters(tmp_path: Path) -> None:
     assert f"{file} is a file: --dlq expects the dead-letter directory" in done.stderr.decode()
 
 
-def test_replay_keeps_what_failed(sick: Cluster, folder: str) -> None:
-    """What was delivered goes; what user code refuses stays, and the exit code says so."""
+def test_replay_keeps_letters_that_fail_again(sick: Cluster, folder: str) -> None:
+    """Delivered letters are removed, and the exit code reports the failures."""
     letters = DeadLetterStore(folder, "palm")
     kept = [DeadLetter(n, payload, "sick.measure", "died") for n, payload in enumerate([b"good", b"bad"])]
     letters.keep("a-client", 1, kept)
@@ -95,8 +97,8 @@ def test_replay_keeps_what_failed(sick: Cluster, folder: str) -> None:
     assert [one.id for one in letters.all()] == [bad]
 
 
-def test_purge_removes_what_is_named(folder: str) -> None:
-    """By id, or all; neither is an error that says how."""
+def test_purge_removes_the_named_letters(folder: str) -> None:
+    """The command needs ids or `--all`, and says so if both are missing."""
     letters = DeadLetterStore(folder, "palm")
     letters.keep("a-client", 1, [DeadLetter(n, b"x", ["a.f", "b.g"], "died") for n in range(3)])
     assert palm("dlq", "purge", "--dlq", folder).returncode == 1

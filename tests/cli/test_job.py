@@ -17,14 +17,14 @@ NUMBERS = b"".join(b"%d\n" % number for number in range(10))
 
 
 def piped(letters: Cluster, route: str) -> subprocess.Popen[bytes]:
-    """`palm job ROUTE` with all three streams in our hands."""
+    """Start `palm job ROUTE` with pipes for stdin, stdout and stderr."""
     words = command("job", route, "--etcd", letters.endpoint)
     pipe = subprocess.PIPE
     return subprocess.Popen(words, env=environment(), stdin=pipe, stdout=pipe, stderr=pipe)
 
 
-def test_a_job_goes_from_file_to_file(letters: Cluster, tmp_path: Path) -> None:
-    """One line, one message, however its end was saved; one result, one line; the ledger at the end."""
+def test_job_reads_and_writes_files(letters: Cluster, tmp_path: Path) -> None:
+    """Each input line is a message, whatever its line ending. Each result is a line, and the ledger comes last."""
     (tmp_path / "in").write_bytes(b"alpha\n\nbeta\r\nlast line without an end")
     files = ("--in", str(tmp_path / "in"), "--out", str(tmp_path / "out"))
     done = letters.palm("job", "letters.shout", *files, "--ordered")
@@ -33,14 +33,13 @@ def test_a_job_goes_from_file_to_file(letters: Cluster, tmp_path: Path) -> None:
     assert b"sent 4  delivered 4  failed 0" in done.stderr
 
 
-def test_a_job_goes_from_stdin_to_stdout(letters: Cluster) -> None:
-    """Without files; through two stages; in order."""
+def test_job_reads_stdin_and_writes_stdout(letters: Cluster) -> None:
     done = letters.palm("job", "letters.odd,letters.echo", "--ordered", stdin=b"2\n4\n6")
     assert (done.returncode, done.stdout) == (0, b"2\n4\n6\n")
 
 
-def test_results_come_while_the_source_still_runs(letters: Cluster) -> None:
-    """A line that a person types is answered before the next one is typed."""
+def test_results_stream_while_stdin_is_open(letters: Cluster) -> None:
+    """Each typed line is answered before the next one is typed."""
     with piped(letters, "letters.shout") as job:
         assert job.stdin is not None and job.stdout is not None
         for word in (b"one", b"two"):
@@ -51,8 +50,8 @@ def test_results_come_while_the_source_still_runs(letters: Cluster) -> None:
         assert job.wait(30) == 0
 
 
-def test_a_message_that_fails_is_named_and_the_rest_goes_on(letters: Cluster) -> None:
-    """errors=yield, the default: a line on stderr for each, with the number of its line; exit code 1."""
+def test_failed_messages_are_reported_and_the_job_continues(letters: Cluster) -> None:
+    """With the default `--errors yield`, stderr names each failed line, and the exit code is 1."""
     done = letters.palm("job", "letters.odd", "--ordered", stdin=NUMBERS)
     said = done.stderr.decode()
     assert (done.returncode, done.stdout) == (1, b"0\n2\n4\n6\n8\n")
@@ -61,22 +60,21 @@ def test_a_message_that_fails_is_named_and_the_rest_goes_on(letters: Cluster) ->
     assert "sent 10  delivered 5  failed 5  expired 0  dead lettered 0  in flight 0" in said
 
 
-def test_failures_may_be_only_counted(letters: Cluster) -> None:
-    """errors=skip: the ledger alone tells of them."""
+def test_errors_skip_only_counts_failures(letters: Cluster) -> None:
     done = letters.palm("job", "letters.odd", "--errors", "skip", "--ordered", stdin=NUMBERS)
     assert (done.returncode, done.stdout, done.stderr.count(b"\n")) == (1, b"0\n2\n4\n6\n8\n", 1)
 
 
-def test_the_first_failure_may_end_the_job(letters: Cluster) -> None:
-    """errors=raise: one line says which, and the ledger what became of the rest."""
+def test_errors_raise_stops_at_the_first_failure(letters: Cluster) -> None:
+    """One line names the failure, and the ledger accounts for the rest."""
     done = letters.palm("job", "letters.odd", "--errors", "raise", "--ordered", stdin=NUMBERS)
     said = done.stderr.decode()
     assert (done.returncode, done.stdout, said.count("\n")) == (1, b"0\n", 2)
     assert "1 is odd" in said
 
 
-def test_a_job_with_json_is_one_object(letters: Cluster) -> None:
-    """--json without --out: ledger, failures and results in one object on stdout."""
+def test_json_prints_one_object(letters: Cluster) -> None:
+    """Without `--out`, the object holds the ledger, failures and results."""
     done = letters.palm("job", "letters.odd", "--ordered", "--json", stdin=b"2\n3\n")
     value = json.loads(done.stdout)
     assert value["ledger"] == {
@@ -87,22 +85,21 @@ def test_a_job_with_json_is_one_object(letters: Cluster) -> None:
     assert (value["route"], value["messages"]) == (["letters.odd"], 2)
 
 
-def test_json_leaves_results_to_the_file_that_is_named(letters: Cluster, tmp_path: Path) -> None:
-    """--json with --out: the object holds no results."""
+def test_json_omits_results_when_out_is_given(letters: Cluster, tmp_path: Path) -> None:
     done = letters.palm("job", "letters.echo", "--json", "--out", str(tmp_path / "out"), stdin=b"a\n")
     assert "results" not in json.loads(done.stdout)
     assert (tmp_path / "out").read_bytes() == b"a\n"
 
 
-def test_a_file_that_cannot_be_read_ends_with_2() -> None:
-    """One line, before any registry is asked."""
+def test_unreadable_input_file_exits_with_2() -> None:
+    """The one-line error comes before the registry is contacted."""
     done = palm("job", "letters.echo", "--in", "no-such-file")
     assert (done.returncode, done.stderr) == (2, b"palm job: no-such-file: No such file or directory\n")
 
 
 @pytest.mark.parametrize("name", ["in", "another name"])
-def test_results_do_not_go_over_the_messages(name: str, tmp_path: Path) -> None:
-    """The file that is read is as it was, by whatever name it is said again."""
+def test_output_file_cannot_be_the_input_file(name: str, tmp_path: Path) -> None:
+    """The input stays unchanged, even if it is named through a hard link."""
     source = tmp_path / "in"
     source.write_bytes(b"one\n")
     (tmp_path / "another name").hardlink_to(source)
@@ -111,8 +108,8 @@ def test_results_do_not_go_over_the_messages(name: str, tmp_path: Path) -> None:
     assert b"is also an input file and would be overwritten: choose another" in done.stderr
 
 
-def test_old_results_stay_until_there_are_new_ones(letters: Cluster, tmp_path: Path) -> None:
-    """A slip in a server's name costs nothing."""
+def test_old_output_is_kept_until_there_are_new_results(letters: Cluster, tmp_path: Path) -> None:
+    """A typo in a server's name must not destroy earlier results."""
     out = tmp_path / "out"
     out.write_bytes(b"of yesterday, and longer\n")
     assert letters.palm("job", "leters.echo", "--wait", "1", "--out", str(out), stdin=b"one\n").returncode == 1
@@ -121,8 +118,8 @@ def test_old_results_stay_until_there_are_new_ones(letters: Cluster, tmp_path: P
     assert out.read_bytes() == b"one\n"
 
 
-def test_a_line_that_is_too_long_fails_and_the_others_go_on(letters: Cluster) -> None:
-    """It has its place in the ledger, and the lines after it keep their numbers."""
+def test_overlong_line_fails_and_the_job_continues(letters: Cluster) -> None:
+    """The line counts in the ledger, and later lines keep their numbers."""
     long = b"2" * (MAX_PAYLOAD_BYTES + 1)
     done = letters.palm("job", "letters.odd", "--ordered", stdin=b"2\n" + long + b"\n4\n5\n")
     assert (done.returncode, done.stdout) == (1, b"2\n4\n")
@@ -131,15 +128,14 @@ def test_a_line_that_is_too_long_fails_and_the_others_go_on(letters: Cluster) ->
     assert b"sent 4  delivered 2  failed 2" in done.stderr
 
 
-def test_a_full_disk_ends_a_job_with_one_line(letters: Cluster) -> None:
-    """Whatever could not be written is no success."""
+def test_full_disk_fails_the_job_with_one_line(letters: Cluster) -> None:
     done = letters.palm("job", "letters.echo", "--out", "/dev/full", stdin=b"one\n")
     assert (done.returncode, done.stderr.count(b"\n")) == (1, 2)
     assert b"palm job: /dev/full: No space left on device" in done.stderr
 
 
-def test_a_reader_that_goes_away_ends_the_job_quietly(letters: Cluster) -> None:
-    """`palm job ... | head`: no traceback."""
+def test_closed_stdout_ends_the_job_quietly(letters: Cluster) -> None:
+    """`palm job ... | head` prints no traceback."""
     with piped(letters, "letters.echo") as job:
         assert job.stdin is not None and job.stdout is not None and job.stderr is not None
         job.stdin.write(b"one\n")
@@ -153,9 +149,10 @@ def test_a_reader_that_goes_away_ends_the_job_quietly(letters: Cluster) -> None:
     assert b"Traceback" not in said and b"Exception" not in said, said
 
 
-def test_ctrl_c_ends_a_job_and_says_how_far_it_came(letters: Cluster) -> None:
-    """The ledger is the last word; no traceback, though the source still waits for its terminal. What was cancelled
-    is told from what failed."""
+def test_ctrl_c_ends_the_job_and_prints_the_ledger(letters: Cluster) -> None:
+    """The ledger counts cancelled messages separately. There is no traceback, although the source is still reading
+    stdin.
+    """
     with piped(letters, "letters.doze") as job:
         assert job.stdin is not None and job.stdout is not None and job.stderr is not None
         job.stdin.write(b"0\n60\n")

@@ -1,4 +1,4 @@
-"""`--json-logs`: all that a process says is one JSON object a line, whatever users' text holds."""
+"""With `--json-logs`, every output line is one JSON object, whatever users' text contains."""
 
 from __future__ import annotations
 
@@ -41,8 +41,10 @@ def events(said: str) -> list[dict[str, Any]]:
     return [json.loads(line) for line in said.split("\n") if line]
 
 
-def test_each_line_of_a_server_is_an_event(tmp_path: Path) -> None:
-    """Start and end, what functions log and raise, here and in a child process: with the file and line to look at."""
+def test_every_server_log_line_is_a_json_event(tmp_path: Path) -> None:
+    """This covers startup, shutdown, and the logs and exceptions of functions (also in children), with their file and
+    line.
+    """
     file = tmp_path / "orders.py"
     file.write_text(SERVER)
     with cluster() as made:
@@ -79,8 +81,8 @@ def test_each_line_of_a_server_is_an_event(tmp_path: Path) -> None:
     assert raised["exception"]["text"] == HOSTILE
 
 
-def test_a_gateway_and_workers_speak_it_too() -> None:
-    """Who waits for the gateway's address finds it in the message."""
+def test_gateway_and_workers_log_json() -> None:
+    """The gateway's address still appears in the message, for scripts that wait for it."""
     with cluster() as made:
         workers = made.start("run", LETTERS, "--json-logs", "--workers", "2")
         gateway = made.start("gateway", "--port", "0", "--json-logs")
@@ -92,14 +94,14 @@ def test_a_gateway_and_workers_speak_it_too() -> None:
             assert events(one.said)
 
 
-def test_a_registry_speaks_it_too() -> None:
-    """Its address, and why it cannot have that."""
+def test_registry_logs_json() -> None:
+    """This covers its address, and the error when the port is taken."""
     with cluster() as made:
         port = made.endpoint.rpartition(":")[2]
         taken = palm("registry", "--port", port, "--json-logs")
         (refused,) = events(taken.stderr.decode())
         assert (taken.returncode, refused["level"]) == (1, "ERROR")
-        made.endpoint = ""  # it is asked for none
+        made.endpoint = ""  # `palm registry` takes no --etcd
         registry = made.start("registry", "--port", "0", "--json-logs")
         registry.wait_for("is ready on 127.0.0.1:")
         registry.process.send_signal(signal.SIGTERM)
@@ -107,8 +109,8 @@ def test_a_registry_speaks_it_too() -> None:
         assert events(registry.said)
 
 
-def test_why_nothing_starts_is_an_event(tmp_path: Path) -> None:
-    """A file that cannot be imported is an error in the log, not a line that its reader skips."""
+def test_startup_error_is_a_json_event(tmp_path: Path) -> None:
+    """A log collector would skip a plain-text line."""
     (tmp_path / "broken.py").write_text("import no_such_module\n")
     done = palm("run", str(tmp_path / "broken.py"), "--json-logs", "--etcd", "127.0.0.1:1")
     (said,) = events(done.stderr.decode())

@@ -1,4 +1,4 @@
-"""What people do with `run_server`: each is one line that says what to do, and exit code 2."""
+"""Each misuse of `run_server` gives one line with the fix, and exit code 2."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ class Abstract(Some, abc.ABC):
 
 @pytest.fixture(autouse=True)
 def script(monkeypatch: pytest.MonkeyPatch) -> None:
-    """`python server.py run`."""
+    """Pretend that the program was started as `python server.py run`."""
     monkeypatch.setattr(sys, "argv", ["server.py", "run"])
 
 
@@ -56,15 +56,17 @@ def said(capfd: pytest.CaptureFixture[str], *arguments: Any) -> str:
         ((Some, "some server"), "server 'some server' is not a name"),
     ],
 )
-def test_a_wrong_call_says_what_is_right(
+def test_wrong_arguments_show_the_correct_call(
     arguments: tuple[Any, ...], words: str, capfd: pytest.CaptureFixture[str]
 ) -> None:
-    """An object, another order, functions instead of names."""
+    """The mistakes are an instance for a class, swapped arguments, and functions for names."""
     assert words in said(capfd, *arguments)
 
 
-def test_a_script_without_a_word_says_which(monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]) -> None:
-    """`python server.py` is not yet `python server.py run`. What it says can be pasted."""
+def test_script_without_a_subcommand_suggests_run(
+    monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
+) -> None:
+    """The suggested command can be pasted into a shell."""
     main = ModuleType("__main__")
     monkeypatch.setitem(sys.modules, "__main__", main)
     monkeypatch.setattr(sys, "argv", ["my shop/server.py"])
@@ -73,15 +75,15 @@ def test_a_script_without_a_word_says_which(monkeypatch: pytest.MonkeyPatch, cap
     assert "python -m shop.server run" in said(capfd, Some, "some")
 
 
-def test_a_server_that_nobody_names_is_called_after_its_class(capfd: pytest.CaptureFixture[str]) -> None:
-    """In a script as by `palm run`. What is no class has no such name."""
+def test_unnamed_server_is_named_after_its_class(capfd: pytest.CaptureFixture[str]) -> None:
+    """Scripts and `palm run` use the same rule. A factory function needs an explicit name."""
     class_of_two_words = type("HarbourMap", (Some,), {})
     assert announced(class_of_two_words, None, None).name == "harbour_map"
     assert "the class, the server's name" in said(capfd, lambda: Some())
 
 
-def test_a_coroutine_and_a_thread_are_no_place_for_it(capfd: pytest.CaptureFixture[str]) -> None:
-    """Signals and the event loop are the server's."""
+def test_run_server_is_rejected_in_a_coroutine_or_thread(capfd: pytest.CaptureFixture[str]) -> None:
+    """The server needs to own the signals and the event loop."""
 
     async def main() -> str:
         return said(capfd, Some, "some")
@@ -90,22 +92,22 @@ def test_a_coroutine_and_a_thread_are_no_place_for_it(capfd: pytest.CaptureFixtu
     assert "in a thread" in asyncio.run(asyncio.to_thread(said, capfd, Some, "some"))  # type: ignore[arg-type]
 
 
-def test_a_notebook_is_told_to_write_a_file(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Its arguments are not the server's, and its process is not ended."""
+def test_run_server_in_a_notebook_suggests_writing_a_file(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The kernel's arguments are not parsed, and the kernel keeps running."""
     monkeypatch.setattr(sys, "ps1", "In : ", raising=False)
     monkeypatch.setattr(sys, "argv", ["ipykernel_launcher.py", "-f", "kernel.json"])
     with pytest.raises(BadRequest, match="%%writefile server.py.*`palm run server.py`"):
         run_server(Some, "some")
 
 
-def test_an_abstract_class_names_what_is_missing() -> None:
-    """And does not claim to want arguments."""
+def test_abstract_class_error_names_the_missing_methods() -> None:
+    """The error must not claim that the constructor needs arguments."""
     with pytest.raises(BadRequest, match="class Abstract is abstract: define down"):
         make_server(Abstract)
 
 
-def test_a_constructor_that_takes_long_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
-    """It may load a model for a minute, or wait for a database that is away."""
+def test_slow_constructor_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A constructor may load a model for a minute, or wait for an unavailable database."""
     lines: list[str] = []
     told = threading.Event()
 
@@ -119,8 +121,8 @@ def test_a_constructor_that_takes_long_is_named(monkeypatch: pytest.MonkeyPatch)
     assert len(lines) == 1 and "Model() still runs" in lines[0]
 
 
-def test_a_second_server_of_a_file_is_named(tmp_path: Path) -> None:
-    """The first `run_server` does not return; those of other branches are not meant."""
+def test_second_run_server_call_in_a_file_is_reported(tmp_path: Path) -> None:
+    """The first `run_server` never returns. Calls in other branches are not reported."""
     path = tmp_path / "server.py"
     path.write_text(
         "if both:\n    run_server(Some, 'some')\n    palm.run_server(Other, 'other')\n"

@@ -1,4 +1,4 @@
-"""What verbs write: never over what they read, and whole or not at all."""
+"""Subcommands write files atomically, and never overwrite their input."""
 
 from __future__ import annotations
 
@@ -43,22 +43,22 @@ class Echo(RegisteredServer):
     ],
     ids=" ".join,
 )
-def test_no_verb_writes_over_what_it_reads(
+def test_no_subcommand_overwrites_its_input(
     arguments: list[str], tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """One line names the file, and it is as it was."""
+    """One line names the file, which stays unchanged."""
     (tmp_path / "echo.py").write_text(ECHO)
     file = tmp_path / "a.yaml"
     file.write_text(SCENARIO)
     assert main([str(file) if word == "FILE" else word for word in arguments]) == 3
     assert file.read_text() == SCENARIO
     said = capsys.readouterr().err
-    if arguments[0] != "calibrate":  # which reads first, and finds no recording
+    if arguments[0] != "calibrate":  # calibrate reads first, and fails because the file is not a recording
         assert f"{file} is also an input file and would be overwritten" in said
 
 
-def test_a_file_is_replaced_whole_or_stays(tmp_path: Path) -> None:
-    """Behind a link, and with its permissions; nothing else is left in the folder."""
+def test_file_is_replaced_atomically(tmp_path: Path) -> None:
+    """Symlinks and permissions are preserved, and no temporary file remains."""
     file, link = tmp_path / "a", tmp_path / "link"
     file.write_text("old")
     file.chmod(0o640)
@@ -73,15 +73,13 @@ def test_a_file_is_replaced_whole_or_stays(tmp_path: Path) -> None:
     assert sorted(os.listdir(tmp_path)) == ["a", "link"]
 
 
-def test_a_file_that_never_came_is_not_there(tmp_path: Path) -> None:
-    """Not even an empty one."""
+def test_failed_write_creates_no_file(tmp_path: Path) -> None:
     with pytest.raises(KeyError), whole_file(str(tmp_path / "a")):
         raise KeyError
     assert os.listdir(tmp_path) == []
 
 
-def test_a_full_disk_is_named_with_its_file() -> None:
-    """As the system says it."""
+def test_full_disk_error_names_the_file() -> None:
     with pytest.raises(OSError) as full, whole_file("/dev/full") as text:
         text.write("x")
     assert (full.value.errno, full.value.filename) == (errno.ENOSPC, "/dev/full")

@@ -1,4 +1,4 @@
-"""`palm plan` and `palm calibrate` at the command line: tables, files, exit codes, and one line for what is wrong."""
+"""`palm plan` and `palm calibrate`: tables, files, exit codes and one-line errors."""
 
 from __future__ import annotations
 
@@ -40,8 +40,8 @@ def file(tmp_path: Path) -> Path:
     return path
 
 
-def test_a_plan_is_a_table_and_a_picture(file: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """A row for each value, the knee, and the file."""
+def test_plan_prints_a_table_and_writes_an_svg(file: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    """The table has a row per value, followed by the knee."""
     picture = file.with_suffix(".svg")
     assert main(["plan", str(file), "--vary", "workers=1..3", "--jobs", "1", "--svg", str(picture)]) == 0
     head, *rows, knee = capsys.readouterr().out.splitlines()
@@ -51,8 +51,7 @@ def test_a_plan_is_a_table_and_a_picture(file: Path, capsys: pytest.CaptureFixtu
     assert picture.read_text().startswith("<svg")
 
 
-def test_a_plan_is_an_object_for_programs(file: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """The same in JSON."""
+def test_plan_prints_json(file: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["plan", str(file), "--vary", "window=8,64", "--jobs", "1", "--json"]) == 0
     told = json.loads(capsys.readouterr().out)
     assert (told["vary"], told["of"], told["knee"]) == ("window", "main", None)
@@ -60,8 +59,8 @@ def test_a_plan_is_an_object_for_programs(file: Path, capsys: pytest.CaptureFixt
     assert all(point["delivered"] == 200 and point["verdict"] == "holds" for point in told["points"])
 
 
-def test_a_plan_whose_runs_are_cut_off_says_so(file: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """Figures of a part of the load are no answer: exit code 2."""
+def test_plan_reports_runs_that_hit_the_time_limit(file: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    """Figures for only part of the load are inconclusive, so the exit code is 2."""
     file.write_text(SCENARIO.replace("limit: 30s", "limit: 200ms"))
     assert main(["plan", str(file), "--vary", "workers=1", "--jobs", "1"]) == 2
     assert "of 200 messages delivered: see palm simulate, or raise clock.limit" in capsys.readouterr().out
@@ -76,25 +75,22 @@ def test_a_plan_whose_runs_are_cut_off_says_so(file: Path, capsys: pytest.Captur
         (["--vary", "workers=1", "--svg", "no/such/folder.svg"], "no/such/folder.svg: No such file or directory"),
     ],
 )
-def test_a_plan_that_is_none_is_one_line(
+def test_invalid_plan_is_one_line(
     file: Path, capsys: pytest.CaptureFixture[str], arguments: list[str], said: str
 ) -> None:
-    """Exit code 3, as of every scenario that cannot be run."""
+    """The exit code is 3, as for any scenario that cannot run."""
     assert main(["plan", str(file), "--jobs", "1", *arguments]) == 3
     told = capsys.readouterr().err
     assert told.startswith("palm plan: ") and said in told and told.count("\n") == 1
 
 
-def test_a_plan_of_no_file_is_one_line(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """It names the file."""
+def test_plan_for_a_missing_file_is_one_line(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["plan", str(tmp_path / "none.yaml"), "--vary", "workers=1"]) == 3
     assert "none.yaml: cannot be read" in capsys.readouterr().err
 
 
-def test_calibrate_writes_a_fragment_and_says_how_well_it_fits(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
-    """To stdout, or to a file; a row for each shape that was tried."""
+def test_calibrate_writes_a_fragment_and_reports_the_fit(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    """The fragment goes to stdout or a file, and the report has a row per distribution tried."""
     recording, out = tmp_path / "run.jsonl", tmp_path / "fit.yaml"
     first = RecordLine("1@m", palm=VERSION, server="work", host="m", machine="m", cores=2)
     handled = [Handled(10**7 * n, "work", 4_000_000 + 1_000 * n, 2_000_000, 0) for n in range(100)]
@@ -117,10 +113,10 @@ def test_calibrate_writes_a_fragment_and_says_how_well_it_fits(
         (b'{"process":"1@m","palm":"record/1"}\n', "only clients"),
     ],
 )
-def test_what_is_no_recording_is_one_line(
+def test_invalid_recording_is_one_line(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], content: bytes, said: str
 ) -> None:
-    """Exit code 3; and so for a file that is not there, and for a folder."""
+    """The exit code is 3, also for a missing file or a directory."""
     path = tmp_path / "run.jsonl"
     path.write_bytes(content)
     assert main(["calibrate", str(path)]) == 3

@@ -120,9 +120,7 @@ run_server(Stuck, "stuck")
 """
 
 
-def test_ps_tells_a_stuck_instance_from_one_that_cannot_be_reached(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_ps_distinguishes_stuck_from_unreachable(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """A stuck process answers ZeroMQ's own heartbeats, but nothing that needs Python."""
     script = tmp_path / "stuck.py"
     script.write_text(STUCK)
@@ -152,7 +150,7 @@ def test_ps_shows_the_leader() -> None:
         assert "leader (term " in made.palm("ps").stdout.decode()
 
 
-def test_ps_says_that_a_server_has_no_leader_and_why() -> None:
+def test_ps_explains_why_a_server_has_no_leader() -> None:
     """The latest term counts, so an earlier leader may be silent. A `RegisteredServer` needs a leader only for its
     store. If no instance answers, it is unknown whether there is a leader.
     """

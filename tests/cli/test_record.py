@@ -1,4 +1,4 @@
-"""`--record`: servers and clients of production write what they do into one file, which `palm calibrate` reads."""
+"""With `--record`, production servers and clients append their activity to one file, which `palm calibrate` reads."""
 
 from __future__ import annotations
 
@@ -12,8 +12,9 @@ COUNT = 120
 
 
 def test_servers_and_clients_append_to_one_recording(tmp_path: Path) -> None:
-    """Two processes of a server and a client: each introduces itself, every message was handled by one of them, and
-    the frames are found at both ends."""
+    """Each process writes a header, every message is recorded by the server that handled it, and frames appear at both
+    ends.
+    """
     recording = tmp_path / "run.jsonl"
     lines = b"".join(b"line %d\n" % number for number in range(COUNT))
     with cluster() as made:
@@ -33,11 +34,11 @@ def test_servers_and_clients_append_to_one_recording(tmp_path: Path) -> None:
     assert all(local and took > 0 for local, took in delays(processes)) and list(delays(processes))
     found = calibrate(processes)
     assert len(found.servers["letters"].service.samples) == COUNT
-    assert found.servers["letters"].service.measured(0.5) >= 2_000_000  # it sleeps that long
+    assert found.servers["letters"].service.measured(0.5) >= 2_000_000  # the function sleeps for 2 ms
 
 
-def test_a_recording_that_cannot_be_written_is_refused_at_the_start(tmp_path: Path) -> None:
-    """The error names the file, before anybody is served."""
+def test_unwritable_recording_fails_at_startup(tmp_path: Path) -> None:
+    """The error names the file."""
     nowhere = str(tmp_path / "none" / "run.jsonl")
     refused = palm("run", LETTERS, "--etcd", "127.0.0.1:1", "--record", nowhere)
     assert refused.returncode == 2
@@ -48,8 +49,8 @@ def test_a_recording_that_cannot_be_written_is_refused_at_the_start(tmp_path: Pa
     )
 
 
-def test_a_recording_is_added_to_nothing_else(tmp_path: Path) -> None:
-    """A slip of the name leaves that file as it is."""
+def test_recording_is_not_appended_to_other_files(tmp_path: Path) -> None:
+    """A mistyped name must leave the existing file unchanged."""
     notes = tmp_path / "notes.txt"
     notes.write_bytes(b"one\n")
     refused = palm("job", "letters.echo", "--in", str(notes), "--record", str(notes), "--etcd", "127.0.0.1:1")

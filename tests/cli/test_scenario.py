@@ -1,4 +1,4 @@
-"""`palm scenario`: files are checked without a run, and their schema is made from what reads them."""
+"""`palm scenario` checks files without running them, and generates their schema from the parser."""
 
 from __future__ import annotations
 
@@ -23,16 +23,16 @@ FILES = sorted(path for path in (ROOT / "scenarios").rglob("*.yaml") if "found" 
 VALIDATOR = Draft202012Validator(schema())
 
 
-def test_every_scenario_of_the_repository_can_be_run(capsys: pytest.CaptureFixture[str]) -> None:
-    """One line for each, with what is in it."""
+def test_every_scenario_in_the_repository_is_valid(capsys: pytest.CaptureFixture[str]) -> None:
+    """The command prints one summary line per file."""
     assert main(["scenario", "check", *map(str, FILES)]) == 0
     assert len(capsys.readouterr().out.splitlines()) == len(FILES)
 
 
-def test_each_bad_file_is_one_line_and_the_others_are_still_read(
+def test_bad_file_is_one_line_and_other_files_are_still_checked(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """File, line, and what is wrong; exit code 3."""
+    """The line gives the file, line number and problem, and the exit code is 3."""
     bad = tmp_path / "bad.yaml"
     bad.write_text("palm: scenario/2\n")
     assert main(["scenario", "check", str(bad), str(FILES[0])]) == 3
@@ -42,8 +42,8 @@ def test_each_bad_file_is_one_line_and_the_others_are_still_read(
 
 
 @pytest.mark.parametrize("file", FILES, ids=[path.stem for path in FILES])
-def test_the_schema_takes_what_the_reader_takes(file: Path) -> None:
-    """By a validator that is not ours."""
+def test_schema_accepts_the_repository_scenarios(file: Path) -> None:
+    """A third-party validator does the checking."""
     errors = list(Draft202012Validator(schema()).iter_errors(yaml.safe_load(file.read_text())))
     assert not errors, errors[0].message
 
@@ -63,9 +63,10 @@ def test_the_schema_takes_what_the_reader_takes(file: Path) -> None:
         ("do: crash, who", "do: crash, who: half(, whom"),
     ],
 )
-def test_the_schema_refuses_what_the_reader_refuses(old: str, new: str) -> None:
-    """A word that is not in the tables, a number without its unit, two triggers, an unknown key; also within hosts and
-    distributions, which an editor completes."""
+def test_schema_rejects_what_the_parser_rejects(old: str, new: str) -> None:
+    """This covers unknown words and keys, missing units and double triggers, also inside hosts and distributions, which
+    editors complete.
+    """
     text = (ROOT / "scenarios" / "network" / "old-pipe.yaml").read_text().replace("rate: 80/s", "rate: 60/s")
     assert old in text
     assert not Draft202012Validator(schema()).is_valid(yaml.safe_load(text.replace(old, new, 1)))
@@ -78,8 +79,8 @@ WORDS = (
 
 
 @given(st.sampled_from(FILES), st.sampled_from(WORDS), st.randoms(use_true_random=False))
-def test_the_schema_refuses_nothing_that_the_reader_takes(file: Path, word: str, random: Random) -> None:
-    """Whatever word stands in whatever place of a scenario: an editor marks no file that can be run."""
+def test_schema_accepts_everything_that_the_parser_accepts(file: Path, word: str, random: Random) -> None:
+    """An editor must never flag a file that can be run."""
     tree: Any = document.read(file.read_text(), str(file))
     spot = tree
     while True:
@@ -96,12 +97,10 @@ def test_the_schema_refuses_nothing_that_the_reader_takes(file: Path, word: str,
     assert VALIDATOR.is_valid(yaml.safe_load(text))
 
 
-def test_what_an_editor_shows_is_written_for_people() -> None:
-    """No class of PALM's, as Python shows it, in any description."""
+def test_schema_descriptions_contain_no_python_reprs() -> None:
     assert "Annotated" not in json.dumps(schema())
 
 
-def test_the_schema_is_printed_as_json(capsys: pytest.CaptureFixture[str]) -> None:
-    """And is a schema itself."""
+def test_schema_is_printed_as_valid_json_schema(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["scenario", "schema"]) == 0
     Draft202012Validator.check_schema(json.loads(capsys.readouterr().out))

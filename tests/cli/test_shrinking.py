@@ -1,4 +1,4 @@
-"""What `palm simulate` makes smaller: also where the harness fails; and which files it leaves behind."""
+"""How `palm simulate` shrinks failing runs, including harness errors, and which files it writes."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from palm.cli.main import main
 
 ROOT = Path(__file__).parents[2]
 PATIENTLY = ["--jobs", "1", "--shrink-for", "600"]
-"""On a busy machine the usual minute may end before all is as small as it goes."""
+"""On a busy machine, the default of one minute may end before shrinking is complete."""
 
 CHECKS = """
 def falls(history):
@@ -59,9 +59,10 @@ def found_beside(path: Path) -> list[Path]:
     return sorted((path.parent / "found").iterdir()) if (path.parent / "found").exists() else []
 
 
-def test_a_run_that_the_harness_fails_in_is_made_smaller_too(small: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """Verdict 3, the fault and the message that it takes, and a file that fails in the same way; by itself, after a
-    sweep."""
+def test_run_with_a_harness_error_is_shrunk(small: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    """After a sweep, shrinking is automatic. It keeps only the necessary fault and message, and writes a file that
+    fails the same way with exit code 3.
+    """
     assert main(["simulate", str(small), "--seeds", "5..6", *PATIENTLY]) == 3
     shown = capsys.readouterr()
     assert "check falls raised ZeroDivisionError: division by zero (" in shown.out + shown.err
@@ -74,16 +75,14 @@ def test_a_run_that_the_harness_fails_in_is_made_smaller_too(small: Path, capsys
     assert "ZeroDivisionError" in capsys.readouterr().err
 
 
-def test_without_being_asked_to_a_single_run_that_fails_is_only_said(
-    small: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
-    """One line, and nothing is written."""
+def test_single_failing_run_is_not_shrunk_by_default(small: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    """The command prints one line and writes nothing."""
     assert main(["simulate", str(small), "--seed", "5"]) == 3
     assert capsys.readouterr().err.count("\n") == 1 and not found_beside(small)
 
 
-def test_what_is_no_run_at_all_is_not_shrunk_and_says_so(small: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """A server file that does not load has nothing that could become smaller."""
+def test_run_that_cannot_start_is_not_shrunk(small: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    """If the server file does not load, there is nothing to shrink, and the output says so."""
     server = small.parent / "clean.py"
     server.write_text(server.read_text() + "\n1 / 0\n")
     assert main(["simulate", str(small), "--seeds", "5..6", *PATIENTLY]) == 3
@@ -91,8 +90,7 @@ def test_what_is_no_run_at_all_is_not_shrunk_and_says_so(small: Path, capsys: py
     assert "does not load: ZeroDivisionError" in shown.out and "not shrunk: there is no run" in shown.err
 
 
-def test_of_a_broken_chaos_run_only_the_smallest_file_stays(small: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """What was drawn is not kept beside it."""
+def test_shrunk_chaos_run_keeps_only_the_smallest_file(small: Path, capsys: pytest.CaptureFixture[str]) -> None:
     small.write_text(SMALL.replace("FAULTS", CHAOS).partition("expect:")[0] + CRASHED)
     assert main(["simulate", str(small), "--seed", "5", "--shrink", *PATIENTLY]) == 1
     assert "holds it as a plain scenario" not in capsys.readouterr().out
@@ -100,8 +98,8 @@ def test_of_a_broken_chaos_run_only_the_smallest_file_stays(small: Path, capsys:
     assert found.name.startswith("never-crashed-") and "chaos:" not in found.read_text()
 
 
-def test_a_broken_chaos_run_that_is_not_shrunk_is_kept_whole(small: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """As a plain scenario, which breaks in the same way."""
+def test_unshrunk_chaos_run_is_saved_as_a_plain_scenario(small: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    """The saved scenario fails in the same way."""
     small.write_text(SMALL.replace("FAULTS", CHAOS).partition("expect:")[0] + CRASHED)
     assert main(["simulate", str(small), "--seed", "5"]) == 1
     assert "holds it as a plain scenario" in capsys.readouterr().out
@@ -109,8 +107,7 @@ def test_a_broken_chaos_run_that_is_not_shrunk_is_kept_whole(small: Path, capsys
     assert found.name == "small-5.yaml" and main(["simulate", str(found), "--seed", "5"]) == 1
 
 
-def test_a_harness_that_fails_is_shrunk_to_a_line_of_json(small: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """Where it was asked for."""
+def test_shrunk_harness_error_is_reported_as_json(small: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["simulate", str(small), "--seed", "5", "--shrink", "--json", *PATIENTLY]) == 3
     told = json.loads(capsys.readouterr().out)
     assert told["check"] == "harness" and told["faults"] == 1 and Path(told["shrunk"]).exists()

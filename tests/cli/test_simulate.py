@@ -1,4 +1,4 @@
-"""`palm simulate`: what it prints is an interface, and its exit code is the verdict."""
+"""The output of `palm simulate` is a stable interface, and its exit code is the verdict."""
 
 from __future__ import annotations
 
@@ -42,8 +42,8 @@ def small(tmp_path: Path) -> Path:
     return path
 
 
-def test_json_is_one_object_a_seed(small: Path, capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
-    """The keys that the interface names, on a line of its own for each seed; and the trace where it was asked for."""
+def test_json_prints_one_object_per_seed(small: Path, capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
+    """Each line has the documented keys, and `--trace` writes the trace."""
     assert main(["simulate", str(small), "--seeds", "1..3", "--json", "--trace", str(tmp_path / "trace")]) == 0
     shown = [json.loads(line) for line in capsys.readouterr().out.splitlines()]
     assert [one["seed"] for one in shown] == [1, 2, 3]
@@ -57,23 +57,22 @@ def test_json_is_one_object_a_seed(small: Path, capsys: pytest.CaptureFixture[st
     assert all(json.loads(line)["hash"] for line in (tmp_path / "trace").read_text().splitlines())
 
 
-def test_the_report_begins_with_the_command_that_reproduces_it(small: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """For people: replay line, verdict, figures."""
+def test_report_starts_with_the_replay_command(small: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    """The verdict and the figures follow."""
     assert main(["simulate", str(small), "--seed", "7"]) == 0
     first, second, *rest = capsys.readouterr().out.splitlines()
     assert first == f"palm simulate {small} --seed 7" and second.startswith("HOLDS")
     assert "delivered 200" in rest[-2] and "trace" in rest[-1]
 
 
-def test_a_broken_expectation_is_exit_code_1(small: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """A latency that cannot be kept."""
+def test_broken_expectation_exits_with_1(small: Path, capsys: pytest.CaptureFixture[str]) -> None:
     small.write_text(SMALL.replace("p99: 5s", "p99: 1ns"))
     assert main(["simulate", str(small)]) == 1
     assert "BROKEN" in capsys.readouterr().out
 
 
-def test_a_job_that_is_not_over_says_what_it_waits_for(small: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """As `palm why` does on a live cluster."""
+def test_unfinished_job_reports_what_it_waits_for(small: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    """The text matches what `palm why` shows on a live cluster."""
     server = "import asyncio\nfrom palm import RegisteredServer\n\nclass Clean(RegisteredServer):\n"
     small.with_name("clean.py").write_text(f"{server}    async def line(self, message): await asyncio.sleep(9999)\n")
     assert main(["simulate", str(small)]) == 1
@@ -81,15 +80,15 @@ def test_a_job_that_is_not_over_says_what_it_waits_for(small: Path, capsys: pyte
     assert line.startswith("waits   job main: ") and " on clean[0] is busy in line for " in line
 
 
-def test_too_few_messages_to_tell_are_exit_code_2(small: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """A p99 of fifty messages is no p99: neither holds nor broken."""
+def test_too_few_messages_exit_with_2(small: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    """Fifty messages are too few for a p99, so the verdict is inconclusive."""
     small.write_text(SMALL.replace("count: 200", "count: 50"))
     assert main(["simulate", str(small)]) == 2
     assert "INCONCLUSIVE" in capsys.readouterr().out
 
 
-def test_a_mistake_in_the_file_is_one_line_and_exit_code_3(small: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """File, line, key, and what was meant."""
+def test_mistake_in_the_file_is_one_line_and_exits_with_3(small: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    """The line gives the file, line number, key and a suggestion."""
     small.write_text(SMALL.replace("count: 200", "cuont: 200"))
     assert main(["simulate", str(small)]) == 3
     said = capsys.readouterr().err
@@ -97,14 +96,13 @@ def test_a_mistake_in_the_file_is_one_line_and_exit_code_3(small: Path, capsys: 
     assert said.count("\n") == 1
 
 
-def test_a_file_that_is_not_there_is_one_line(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """No traceback."""
+def test_missing_file_is_one_line(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["simulate", str(tmp_path / "none.yaml")]) == 3
     assert capsys.readouterr().err.count("\n") == 1
 
 
-def test_a_sweep_ends_with_its_tally_speed_and_coverage(small: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """Runs that hold are not shown one by one."""
+def test_sweep_ends_with_tally_speed_and_coverage(small: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    """Passing runs are not listed individually."""
     assert main(["simulate", str(small), "--seeds", "1..4", "--jobs", "1"]) == 0
     tally, speed, coverage = capsys.readouterr().out.splitlines()
     assert tally == "sweep     4 runs of 1 scenarios: 4 hold"
@@ -112,8 +110,8 @@ def test_a_sweep_ends_with_its_tally_speed_and_coverage(small: Path, capsys: pyt
     assert coverage.startswith("coverage  ") and "(server, event, fault)" in coverage
 
 
-def test_a_sweep_stops_at_the_first_broken_run(small: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """It is shown whole, with the command that reproduces it; `--keep-going` runs all the others too."""
+def test_sweep_stops_at_the_first_broken_run(small: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    """That run is shown in full with its replay command. `--keep-going` runs the remaining seeds."""
     small.write_text(SMALL.replace("p99: 5s", "p99: 1ns"))
     assert main(["simulate", str(small), "--seeds", "1..3", "--jobs", "1"]) == 1
     shown = capsys.readouterr().out
@@ -123,8 +121,8 @@ def test_a_sweep_stops_at_the_first_broken_run(small: Path, capsys: pytest.Captu
 
 
 @pytest.mark.parametrize("width", [40, 80, 200])
-def test_the_progress_of_a_sweep_fits_the_terminal(width: int) -> None:
-    """The words are cut, and not how far it is."""
+def test_sweep_progress_fits_the_terminal(width: int) -> None:
+    """The description is truncated, and the counter is not."""
     bar = progress_bar()
     words = "339 hold, 1 broken, 1 inconclusive  scenarios/registry/outage-of-many.yaml"
     bar.update(bar.add_task("", total=1000), advance=341, description=words)
@@ -134,8 +132,8 @@ def test_the_progress_of_a_sweep_fits_the_terminal(width: int) -> None:
     assert "341/1000" in line and "339 hold" in line
 
 
-def test_who_has_read_enough_ends_a_sweep_without_a_word(small: Path) -> None:
-    """As `palm simulate ... | head -1` does."""
+def test_sweep_ends_quietly_when_stdout_is_closed(small: Path) -> None:
+    """This happens with `palm simulate ... | head -1`."""
     command = [sys.executable, "-m", "palm", "simulate", str(small), "--seeds", "1..3", "--jobs", "1", "--json"]
     with Popen(command, stdout=PIPE, stderr=PIPE) as process:
         assert process.stdout is not None and process.stderr is not None
@@ -143,10 +141,10 @@ def test_who_has_read_enough_ends_a_sweep_without_a_word(small: Path) -> None:
         assert process.stderr.read() == b""
 
 
-def test_where_nothing_can_be_written_a_broken_run_is_still_shrunk(
+def test_shrunk_file_goes_to_a_temporary_folder_if_found_is_unwritable(
     small: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """What was found is elsewhere then, replays there, and the verdict stays."""
+    """The file replays from there, and the verdict is unchanged."""
     monkeypatch.setattr(tempfile, "tempdir", str(small.parent))
     (small.parent / "found").touch()
     small.write_text(small.read_text().replace("p99: 5s", "p99: 1us"))
@@ -155,8 +153,7 @@ def test_where_nothing_can_be_written_a_broken_run_is_still_shrunk(
     assert "palm-found" in found and main(["simulate", found]) == 1
 
 
-def test_seeds_from_a_commit_are_other_seeds(small: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """As many as were asked for, the same each time."""
+def test_base_option_derives_reproducible_seeds(small: Path, capsys: pytest.CaptureFixture[str]) -> None:
     runs = []
     for _ in range(2):
         assert main(["simulate", str(small), "--seeds", "1..2", "--base", "c0c8a6e", "--json", "--jobs", "1"]) == 0
@@ -164,8 +161,8 @@ def test_seeds_from_a_commit_are_other_seeds(small: Path, capsys: pytest.Capture
     assert runs[0] == runs[1] and len(runs[0]) == 2 and min(runs[0]) > 1000
 
 
-def test_a_scenario_runs_on_real_processes(small: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """`--compare` shows the verdict of both worlds for each check, and by how much each figure differs."""
+def test_compare_runs_a_scenario_in_both_worlds(small: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    """The output shows both verdicts for each check, and the difference in each figure."""
     assert main(["simulate", str(small), "--compare", "--scale", "0.5"]) == 0
     said = capsys.readouterr().out
     assert "small, seed 1: simulated holds, real holds" in said
@@ -173,24 +170,23 @@ def test_a_scenario_runs_on_real_processes(small: Path, capsys: pytest.CaptureFi
     assert "main: in flight p99" in said and "simulator is off by" in said
 
 
-def test_what_only_the_simulator_sees_is_refused_for_real(small: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """A report of frames exists in the simulator alone; the error says what to do. A recording is of one run."""
+def test_simulator_only_options_are_rejected_for_real_runs(small: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    """Only the simulator can report frames, and a real recording covers only one run."""
     assert main(["simulate", str(small), "--world", "real", "--html", str(small) + ".html"]) == 3
     assert "--html shows what only the simulator sees" in capsys.readouterr().err
     assert main(["simulate", str(small), "--world", "real", "--trace", "t", "--seeds", "1..2"]) == 3
     assert "--trace records one real run" in capsys.readouterr().err
 
 
-def test_scale_is_for_the_real_world(small: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """A smaller run in the simulator would be another run than the seed's."""
+def test_scale_requires_the_real_world(small: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    """A scaled simulation would not be the run that the seed identifies."""
     assert main(["simulate", str(small), "--scale", "0.5"]) == 3
     assert "--world real" in capsys.readouterr().err
 
 
-def test_without_an_etcd_the_real_world_says_what_to_install(
+def test_real_world_without_etcd_says_what_to_install(
     small: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The way out is in the error."""
     monkeypatch.setenv("PATH", str(small.parent))
     assert main(["simulate", str(small), "--world", "real"]) == 3
     assert "no `etcd` on PATH" in capsys.readouterr().err
@@ -203,10 +199,8 @@ CRASH = """script:
 """
 
 
-def test_a_broken_sweep_ends_with_the_smallest_scenario_that_breaks(
-    small: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
-    """What is left, where to look, and a file that breaks in the same way; `--no-shrink` leaves all of it out."""
+def test_broken_sweep_ends_with_the_smallest_failing_scenario(small: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    """The output summarizes it and names a file that fails the same way. `--no-shrink` omits both."""
     small.write_text(
         SMALL.replace("payload: words}", "payload: words}, rate: 50/s")
         .replace("expect:", CRASH + "expect:")
@@ -224,8 +218,7 @@ def test_a_broken_sweep_ends_with_the_smallest_scenario_that_breaks(
     assert "never crashed" in capsys.readouterr().out
 
 
-def test_what_was_shrunk_is_one_more_line_of_json(small: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """Where it was asked for."""
+def test_shrink_result_is_an_extra_json_line(small: Path, capsys: pytest.CaptureFixture[str]) -> None:
     small.write_text(SMALL.replace("p99: 5s", "p99: 1ns"))
     assert main(["simulate", str(small), "--seed", "7", *SHRINKING]) == 1
     broken, shrunk = map(json.loads, capsys.readouterr().out.splitlines())
@@ -234,8 +227,8 @@ def test_what_was_shrunk_is_one_more_line_of_json(small: Path, capsys: pytest.Ca
     assert f"trace {shrunk['trace_hash']}" in capsys.readouterr().out
 
 
-def test_a_found_file_of_an_older_format_is_refused(small: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """With 3, as nothing was judged, and with what to do."""
+def test_found_file_in_an_older_format_is_rejected(small: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    """The exit code is 3 because nothing was checked, and the error gives the fix."""
     small.write_text(SMALL + "found: {format: 0, check: conserved, trace: abc}\n")
     assert main(["simulate", str(small)]) == 3
     assert "expected format 1" in capsys.readouterr().err

@@ -18,8 +18,8 @@ def served() -> Iterator[Cluster]:
         yield made
 
 
-def test_the_verbs_of_the_store(served: Cluster) -> None:
-    """Values on stdout and nothing else; a missing key is exit code 1 and one line."""
+def test_store_operations(served: Cluster) -> None:
+    """Only values go to stdout. A missing key gives one line on stderr and exit code 1."""
 
     def store(*words: str, stdin: bytes = b"") -> tuple[int, bytes]:
         ran = served.palm("store", "kv", *words, stdin=stdin)
@@ -42,7 +42,7 @@ def test_the_verbs_of_the_store(served: Cluster) -> None:
 
 
 def test_watch_prints_changes_as_they_happen(served: Cluster) -> None:
-    """One line for each, until it has shown as many as were asked for."""
+    """The command prints one line per change, and exits after `--count` changes."""
     watch = served.start("store", "kv", "watch", "w", "--count", "2", "--json")
     for number in range(100):
         if watch.process.poll() is not None:
@@ -53,8 +53,8 @@ def test_watch_prints_changes_as_they_happen(served: Cluster) -> None:
     assert (first["kind"], first["key"], int(second["text"])) == ("set", "w", int(first["text"]) + 1)
 
 
-def test_mistakes_are_one_line_with_a_way_out(served: Cluster) -> None:
-    """A key that is too long, a server that is not there, an operation that is none."""
+def test_mistakes_are_one_line_with_a_fix(served: Cluster) -> None:
+    """The mistakes are an overlong key, an unknown server and an invalid operation."""
     long = served.palm("store", "kv", "get", "k" * 600)
     assert long.returncode == 1 and b"exceeds 512" in long.stderr and long.stderr.count(b"\n") == 1
     nobody = served.palm("store", "kw", "list", "--wait", "1", "--timeout", "3")
@@ -62,8 +62,8 @@ def test_mistakes_are_one_line_with_a_way_out(served: Cluster) -> None:
     assert served.palm("store", "kv", "drop").returncode == 2
 
 
-def test_the_last_instance_says_that_the_keys_end_with_it(served: Cluster) -> None:
-    """An empty store is no news."""
+def test_last_instance_warns_that_its_keys_will_be_lost(served: Cluster) -> None:
+    """There is no warning for an empty store."""
 
     def stopped(*, keys: int) -> str:
         one = served.serve("--name", "short", script=f"{keeping.__file__}:Plain")

@@ -1,4 +1,4 @@
-"""Servers whose standard streams are closed, or read by somebody who is gone or stands still: they go on, and drain."""
+"""Servers keep working and can drain when their standard streams are closed, broken or blocked."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ from palm.process.palm_command import command, environment
 from tests.support import ordinary
 from tests.support.cluster import START_S, Cluster, wait_until
 
-LOUD = 300  # lines of `logs`, each of 1,000 characters: more than a pipe holds
+LOUD = 300  # lines of 1,000 characters for `logs`, which overflow a pipe
 
 
 @contextmanager
 def heard_by_nobody(how: str, *words: str) -> Iterator[subprocess.Popen[bytes]]:
-    """`palm WORDS`, whose output goes to a pipe that is full, to one without a reader, or nowhere."""
+    """Run `palm WORDS` with its output closed, or sent to a pipe that is full or has no reader."""
     reads, writes = os.pipe()
     if how == "full":
         os.set_blocking(writes, False)
@@ -53,8 +53,8 @@ def heard_by_nobody(how: str, *words: str) -> Iterator[subprocess.Popen[bytes]]:
 
 
 @pytest.mark.parametrize("how", ["closed", "gone", "full"])
-def test_a_server_that_nobody_hears_goes_on_and_drains(letters: Cluster, how: str) -> None:
-    """Its supervisor replaces a worker that dies, and its functions may log as much as they like."""
+def test_server_with_unread_output_keeps_working_and_drains(letters: Cluster, how: str) -> None:
+    """The supervisor still replaces a dead worker, and functions can log any amount."""
     server = ["run", ordinary.__file__, "--name", how, "--workers", "2", "--info", "--etcd", letters.endpoint]
     with heard_by_nobody(how, *server) as process, Client(letters.endpoint, timeout=60) as client:
         first = int(client.call(f"{how}.pid", b""))
@@ -67,8 +67,7 @@ def test_a_server_that_nobody_hears_goes_on_and_drains(letters: Cluster, how: st
 
 
 @pytest.mark.parametrize("how", ["closed", "gone", "full"])
-def test_a_registry_that_nobody_hears_serves(how: str) -> None:
-    """It ends when it is told to, and not before."""
+def test_registry_with_unread_output_keeps_serving(how: str) -> None:
     with heard_by_nobody(how, "registry", "--port", "0") as process:
         listens = psutil.Process(process.pid).net_connections
         wait_until(lambda: bool(listens("tcp")), START_S, lambda: f"it ended with {process.poll()}")

@@ -17,7 +17,7 @@ from palm.wire.client_record import JobRecord
 from tests.support.cluster import Cluster
 
 
-def test_top_stays_on_a_terminal_and_shows_what_runs(letters: Cluster) -> None:
+def test_top_refreshes_on_a_terminal_and_shows_running_functions(letters: Cluster) -> None:
     """Ctrl-C ends it with exit code 0."""
     busy = letters.start("call", "letters.nap", "60")
     ours, theirs = pty.openpty()
@@ -32,7 +32,7 @@ def test_top_stays_on_a_terminal_and_shows_what_runs(letters: Cluster) -> None:
     try:
         while os.read(ours, 65536):
             pass
-    except OSError:  # it has closed its end
+    except OSError:  # the process has closed the terminal
         pass
     os.close(ours)
     assert top.wait(30) == 0
@@ -42,7 +42,7 @@ def test_top_stays_on_a_terminal_and_shows_what_runs(letters: Cluster) -> None:
 
 def test_top_prints_once_to_a_pipe(letters: Cluster) -> None:
     """The output includes the last errors."""
-    letters.palm("call", "letters.doze", "x")  # others may wait behind a nap
+    letters.palm("call", "letters.doze", "x")  # other functions may be queued behind a nap
     said = letters.palm("top").stdout.decode()
     assert said.startswith("palm: 1 instance, 1 ") and "letters.shout" in said
     [heading, error] = said.splitlines()[-2:]

@@ -14,7 +14,7 @@ from palm.errors import JobCancelled
 from tests.support.cluster import Cluster, wait_until
 
 
-def test_why_names_what_jobs_of_all_clients_wait_for(letters: Cluster) -> None:
+def test_why_explains_the_waiting_jobs_of_all_clients(letters: Cluster) -> None:
     """Covers a missing server, a slow function, a caller that takes no results, and a job that is making progress."""
     found: dict[str, dict[str, Any]] = {}
 

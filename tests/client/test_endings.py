@@ -90,7 +90,7 @@ def numbers() -> Iterator[bytes]:
 
 
 @pytest.mark.parametrize("text", [SYNC, ASYNC], ids=["plain", "async"])
-def test_a_program_that_submits_a_job_and_ends_has_sent_every_message(
+def test_program_that_exits_after_submit_sends_every_message(
     letters: Cluster, client: Client, tmp_path: Path, text: str
 ) -> None:
     """The program neither iterates nor closes its client. The job spans three windows, and its failures are logged."""
@@ -162,7 +162,7 @@ async def test_abandoned_async_jobs_leak_nothing(letters: Cluster) -> None:
 
 
 @in_loop
-async def test_a_coroutine_waits_for_a_job_without_its_results(letters: Cluster) -> None:
+async def test_coroutine_can_wait_for_a_job_without_reading_results(letters: Cluster) -> None:
     """Covers `await job.wait()`, and `aclose` for jobs that nobody awaits."""
     async with AsyncClient(letters.endpoint) as client:
         job = client.job((b"%d" % number for number in range(3000)), "letters.echo")

@@ -53,20 +53,19 @@ def ledger_of(job: Any) -> tuple[int, int, int, int, int, int]:
     return tuple(job.ledger)
 
 
-def test_job_and_submit_as_a_newcomer_writes_them(client: Client) -> None:
-    """`client.job(generator, route)`, then iterate over `client.submit()`."""
+def test_job_and_submit_deliver_all_results(client: Client) -> None:
+    """This is the basic usage: `client.job(generator, route)`, then iterate over `client.submit()`."""
     job = client.job(iter(NUMBERS), ["letters.echo"])
     assert sorted(client.submit()) == sorted(NUMBERS)
     assert ledger_of(job) == (1000, 1000, 0, 0, 0, 0)
 
 
-def test_results_come_in_order_where_that_is_asked_for(client: Client) -> None:
+def test_ordered_job_returns_results_in_order(client: Client) -> None:
     """The route has two stages on two servers, and there are two instances."""
     assert list(client.map(NUMBERS, ["letters.echo", "other.shout"], ordered=True)) == NUMBERS
 
 
 def test_a_route_may_visit_a_server_twice(client: Client) -> None:
-    """`a.f b.g a.h`."""
     route = ["letters.echo", "other.echo", "letters.shout"]
     assert sorted(client.map([b"a", b"b"], route)) == [b"A", b"B"]
 
@@ -97,7 +96,7 @@ def test_nothing_is_sent_before_submit(client: Client) -> None:
     assert not touched and ledger_of(job) == (0, 0, 0, 0, 0, 0)
 
 
-def test_an_empty_source_is_a_job_too(client: Client) -> None:
+def test_empty_source_is_a_valid_job(client: Client) -> None:
     """The job ends immediately, with no results."""
     assert list(client.map([], "letters.echo")) == []
 
@@ -112,8 +111,7 @@ def test_a_job_is_submitted_once(client: Client) -> None:
         client.submit("letters.echo")  # type: ignore[call-overload]  # a mistake that users of other tools make
 
 
-def test_calls_of_many_threads_do_not_mix(client: Client) -> None:
-    """Each thread gets its own answer."""
+def test_concurrent_calls_get_their_own_results(client: Client) -> None:
     wrong: list[bytes] = []
 
     def ask(number: int) -> None:
@@ -133,7 +131,7 @@ def test_calls_of_many_threads_do_not_mix(client: Client) -> None:
 # -- errors of user code ----------------------------------------------------------------------------------------------
 
 
-def test_an_exception_of_a_handler_reaches_the_caller(client: Client) -> None:
+def test_handler_exception_reaches_the_caller(client: Client) -> None:
     """The error has the type, text, remote traceback, server, function, instance and attempt."""
     with pytest.raises(HandlerFailed) as caught:
         client.call("letters.fail", b"key")
@@ -298,7 +296,7 @@ def test_unusable_size_limits_are_refused(client: Client, wrong: dict[str, Any])
             client.job([b"x"], ["letters.echo"], **wrong)
 
 
-def test_jobs_whose_payloads_are_in_lists_need_no_threads(client: Client) -> None:
+def test_jobs_with_list_sources_need_no_threads(client: Client) -> None:
     """Threads are limited, and a client can have thousands of jobs. Invalid payloads are still reported."""
     jobs = [client.job([b"%d" % number] * 3, "letters.echo") for number in range(40)]
     jobs += [client.job([number], "letters.echo") for number in range(40, 50)]
@@ -409,7 +407,7 @@ def test_a_cancelled_job_ends(client: Client) -> None:
     assert ledger_of(job) == (3, 1, 2, 0, 0, 0)
 
 
-def test_a_function_ends_when_nobody_waits_for_it(client: Client) -> None:
+def test_function_can_detect_cancellation(client: Client) -> None:
     """The function polls `self.message.cancelled`."""
     job = client.job([b""], "letters.attend")
     client.submit(job)

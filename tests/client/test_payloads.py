@@ -54,7 +54,7 @@ def client(sim: Simulation) -> Client:
     return sim.client()
 
 
-def test_a_call_takes_and_gives_values(client: Client) -> None:
+def test_call_sends_and_returns_typed_values(client: Client) -> None:
     """Covers JSON, text, a dataclass, an optional type, and bytes in both directions."""
     assert client.call("shop.total", [1, 2], returns=float) == 1.5
     assert client.call("shop.more", Order("tea"), returns=Order) == Order("tea", 2)
@@ -64,7 +64,7 @@ def test_a_call_takes_and_gives_values(client: Client) -> None:
     assert client.call("desk.ask", "tea", returns=int) == 5 and client.call("desk.aask", "tea", returns=int) == 7
 
 
-def test_jobs_take_and_give_values(client: Client) -> None:
+def test_job_sends_and_returns_typed_values(client: Client) -> None:
     """This includes ordered jobs, and the ledger is unaffected."""
     assert sorted(client.map([[1], [2, 3]], "shop.total", returns=float)) == [0.5, 2.5]
     job = client.job(iter(["a", "b"]), ["shop.shout", "shop.shout"], returns=str, ordered=True)
@@ -77,7 +77,7 @@ def test_without_a_type_results_are_bytes(client: Client) -> None:
     assert list(client.map(["x", b"y"], "shop.shout", ordered=True)) == [b"X", b"Y"]
 
 
-def test_a_result_of_another_type_is_an_error_of_its_message(client: Client) -> None:
+def test_undecodable_result_fails_only_its_message(client: Client) -> None:
     """It is reported according to `errors`, and the other messages continue."""
     with pytest.raises(MessageFailed, match=r"message 0 from shop.shout is not the int .*\(it is b'X'\)"):
         client.call("shop.shout", "x", returns=int)
@@ -99,7 +99,7 @@ def test_unencodable_types_are_refused_before_sending(client: Client) -> None:
         list(client.map([1, object()], "shop.raw", returns=int))
 
 
-def test_async_client_takes_and_gives_values(sim: Simulation) -> None:
+def test_async_client_sends_and_returns_typed_values(sim: Simulation) -> None:
     """Covers calls, and a job with an async source."""
     found: list[Any] = []
 

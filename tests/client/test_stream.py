@@ -35,7 +35,6 @@ def test_results_arrive_while_the_function_is_running(chat: Cluster, function: s
 
 @in_loop
 async def test_async_client_streams_results(chat: Cluster) -> None:
-    """The same with `async for`."""
     async with AsyncClient(chat.endpoint) as client:
         came = []
         async for said in client.stream("chat.answer", "hello", returns=str, timeout=30):

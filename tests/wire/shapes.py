@@ -1,4 +1,4 @@
-"""Strategies for what travels: headers, batches of every kind, and control words."""
+"""Hypothesis strategies for headers, batches of every kind, and control messages."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Batches to frames and back: every kind, every cap, and what failures become."""
+"""Encoding batches as frames and decoding them: every kind, every limit, and failures."""
 
 from __future__ import annotations
 
@@ -51,12 +51,12 @@ Row = tuple[Header, int, int | None, tuple[Death, ...], int, Payload, int, int, 
 
 
 def encoded(given_batches: list[Batch], codec: Codec | None = None) -> list[Frame]:
-    """As frames. The batches are the codec's from then on."""
+    """Encode the batches as frames. The codec takes ownership of the batches."""
     return list((codec or Codec()).encode(given_batches))
 
 
 def rows(given_batches: list[Batch]) -> list[Row]:
-    """Each item with all that it has, its failure as a value, so that batches that were cut compare."""
+    """Flatten batches into one row per item, with failures decoded, so that split batches can be compared."""
     found: list[Row] = []
     for batch in given_batches:
         for item in items(batch):
@@ -71,16 +71,16 @@ def rows(given_batches: list[Batch]) -> list[Row]:
 
 @settings(max_examples=drawn(300))
 @given(st.lists(batches(), min_size=1, max_size=5))
-def test_what_is_encoded_is_decoded(given_batches: list[Batch]) -> None:
-    """Every column of every kind of batch, alone and merged with others, in order."""
+def test_batches_round_trip(given_batches: list[Batch]) -> None:
+    """Every column of every kind of batch survives in order, alone or merged with other batches."""
     frames = encoded(deepcopy(given_batches))
     assert rows(decoded(frames)) == rows(given_batches)
 
 
 @settings(max_examples=60)
 @given(headers(), st.data())
-def test_batches_of_one_header_share_it(header: Header, data: st.DataObject) -> None:
-    """It is sent once for a frame, however many runs it has, and comes out as one object."""
+def test_batches_share_an_identical_header(header: Header, data: st.DataObject) -> None:
+    """The header is sent once per frame, and decodes to a single object."""
     runs = [data.draw(batches(header, suspects=False)) for _ in range(3)]
     [frame] = encoded(deepcopy(runs))
     found = decoded([frame])
@@ -95,9 +95,10 @@ def test_batches_of_one_header_share_it(header: Header, data: st.DataObject) -> 
         st.sampled_from([0, 1, 1_000, 50_000, MAX_TABLE_BYTES, MAX_TABLE_BYTES + 1, 200_000]), min_size=1, max_size=40
     )
 )
-def test_frames_keep_their_caps(sizes: list[int]) -> None:
-    """At most 2,048 items and 112 KiB of payloads in a table; a larger payload is a frame of its own, uncopied, in
-    order."""
+def test_frames_respect_their_size_limits(sizes: list[int]) -> None:
+    """A table holds at most 2,048 items and 112 KiB of payloads. A larger payload gets its own frame, uncopied and in
+    order.
+    """
     payloads = [bytes(size) for size in sizes]
     batch = plain(*payloads)
     frames = encoded([batch])
@@ -111,8 +112,8 @@ def test_frames_keep_their_caps(sizes: list[int]) -> None:
     assert rows(decoded(frames)) == rows([plain(*payloads)])
 
 
-def test_many_small_messages_go_in_frames_of_2048() -> None:
-    """5,000 items: 2,048, 2,048 and 904, whichever batches they came in. None is too large for a slow link."""
+def test_small_messages_are_packed_2048_to_a_frame() -> None:
+    """Batch boundaries do not matter, and no frame is too large for a slow link."""
     first, second = plain(*[b"x"] * 3_000, first=2**62), plain(*[b"y"] * 2_000, first=2**62 + 3_000)
     frames = encoded([first, second])
     assert [sum(map(len, decoded([frame]))) for frame in frames] == [2_048, 2_048, 904]
@@ -120,9 +121,8 @@ def test_many_small_messages_go_in_frames_of_2048() -> None:
     assert MAX_TABLE_BYTES < len(full[0]) < PART_BYTES
 
 
-def test_payloads_of_a_frame_each_are_looked_at_once() -> None:
-    """Also where messages have a status: with a look at the whole batch for each frame, 2,000 results of 100 KB kept a
-    server busy for more than a second."""
+def test_encoding_large_payloads_scans_the_batch_a_bounded_number_of_times() -> None:
+    """With one scan per frame, 2,000 results of 100 KB with statuses would block a server for over a second."""
 
     class Looked(list[Payload]):
         looks = 0
@@ -137,36 +137,35 @@ def test_payloads_of_a_frame_each_are_looked_at_once() -> None:
     assert payloads.looks < 10
 
 
-def test_a_frame_has_no_more_folded_messages_than_the_last_release_takes() -> None:
-    """300 of them, behind 100 others: 128 items a frame, where one without them has 2,048."""
+def test_folded_messages_per_frame_stay_within_the_last_release_limit() -> None:
+    """A frame with folded messages holds 128 items instead of 2,048."""
     folded = Batch(HEADER, 0, [Span(place, 1) for place in range(100, 400)], [encode_table([])] * 300)
     folded.statuses = [Status.FOLDED] * 300
     frames = encoded([plain(*[b"x"] * 100), folded])
     assert [sum(map(len, decoded([frame]))) for frame in frames] == [128, 128, 128, 16]
 
 
-def test_one_message_goes_as_a_single_and_two_as_a_table() -> None:
-    """The scalar form for what goes at once."""
+def test_one_message_is_encoded_as_a_single_and_two_as_a_table() -> None:
+    """The scalar form serves messages that are sent immediately."""
     [single] = encoded([plain(b"x")])
     [table] = encoded([plain(b"x", b"y")])
     assert unpack(single[0])[0] == Body.SINGLE and unpack(table[0])[0] == Body.TABLE
 
 
-def test_nothing_to_send_is_no_frame() -> None:
-    """No batches, or batches that hold nothing."""
+def test_empty_batches_produce_no_frame() -> None:
     assert encoded([]) == [] and encoded([plain()]) == []
     assert rows(decoded(encoded([plain(), plain(b"x"), plain()]))) == rows([plain(b"x")])
 
 
-def test_a_deadline_is_rounded_down_and_never_lost() -> None:
-    """Microseconds on the wire; zero left is not the same as none."""
+def test_deadline_is_rounded_down_and_never_dropped() -> None:
+    """The wire uses microseconds, and zero time left differs from no deadline."""
     for remaining, seen in ((None, None), (0, 0), (999, 0), (1_000, 1_000), (-5, 0), (10**40, LONGEST_TIME_US * 1_000)):
         batch = plain(b"x", b"y")
         batch.remaining = remaining
         assert decoded(encoded([batch]))[0].remaining == seen
 
 
-def test_merging_fills_in_columns_that_only_some_have() -> None:
+def test_merging_fills_in_missing_columns() -> None:
     """Attempts and statuses of one batch do not leak into its neighbours."""
     retried = plain(b"b", first=1)
     retried.attempts = [3]
@@ -181,13 +180,12 @@ def test_merging_fills_in_columns_that_only_some_have() -> None:
 
 
 @given(FAILURES)
-def test_failures_read_back(failure: Failure) -> None:
-    """Reason, kind, text, traceback and place."""
+def test_failures_round_trip(failure: Failure) -> None:
     assert decode_failure(encode_failure(failure)) == failure
 
 
-def test_long_texts_are_cut_in_the_middle() -> None:
-    """Bounded in bytes, with the end kept: it says most."""
+def test_long_failure_texts_are_truncated_in_the_middle() -> None:
+    """The limit is in bytes. The end is kept because it is the most informative part."""
     failure = Failure("HANDLER_RAISED", "E" * 500, "t" * 20_000 + "end", "\u00e9" * 40_000 + "last line")
     back = decode_failure(encode_failure(failure))
     assert len(back.text.encode()) <= TEXT_BYTES and back.text.endswith("end") and back.text.startswith("t")
@@ -195,26 +193,24 @@ def test_long_texts_are_cut_in_the_middle() -> None:
     assert len(back.kind) == 200
 
 
-def test_texts_that_are_no_unicode_still_travel() -> None:
-    """A lone surrogate in an error's text is replaced, not raised."""
+def test_lone_surrogate_in_a_failure_is_replaced() -> None:
     assert decode_failure(encode_failure(Failure("HANDLER_RAISED", "E", "a\ud800b"))).text == "a?b"
 
 
 @given(st.binary(max_size=60))
-def test_any_bytes_read_as_some_failure(payload: bytes) -> None:
-    """A failure of another release, or garbage, is a failure that says so."""
+def test_any_bytes_decode_to_a_failure(payload: bytes) -> None:
+    """Garbage, or a failure from another release, decodes to a failure that says so."""
     assert isinstance(decode_failure(payload), Failure)
 
 
 @settings(max_examples=drawn(300))
 @given(CONTROLS)
-def test_control_words_read_back(word: Control) -> None:
-    """Every kind, every field."""
+def test_control_messages_round_trip(word: Control) -> None:
     assert Codec().decode((encode_control(word),)) == word
 
 
-def test_a_word_to_cancel_is_a_heartbeat_to_older_releases() -> None:
-    """They answer it, and pass over what they do not know: a word of its own would be a bad frame."""
+def test_cancel_looks_like_a_heartbeat_to_older_releases() -> None:
+    """Older releases answer it and skip the unknown field, whereas a new message type would be a bad frame."""
     _, body = unpack(encode_control(Cancel(HEADER.job, (3,))))
     control = palm_pb2.Control.FromString(body)
     assert control.WhichOneof("body") == "ping"
@@ -230,8 +226,8 @@ def test_headers_are_interned_by_their_bytes() -> None:
     assert first[0].header is second[0].header
 
 
-def test_interning_is_bounded() -> None:
-    """However many jobs there are, and what is dropped is read anew."""
+def test_header_interning_is_bounded() -> None:
+    """Evicted headers are parsed again."""
     sender, receiver = Codec(), Codec()
     for number in range(HEADERS_KEPT + 50):
         header = Header(JobId(HEADER.job.client, 7, number), HEADER.route, 0)
@@ -241,8 +237,8 @@ def test_interning_is_bounded() -> None:
 
 
 @pytest.mark.parametrize("stages", [1, MAX_STAGES])
-def test_the_longest_route_travels(stages: int) -> None:
-    """256 stages of the longest names, in a table as in a single."""
+def test_longest_route_round_trips(stages: int) -> None:
+    """The route has 256 stages with maximum-length names, in both a table and a single."""
     route = (Stage("s" * 128, "f" * 128),) * stages
     header = Header(JobId(Peer("p" * 64), 2**64 - 1, 2**64 - 1), route, stages - 1, True, bytes(16))
     assert rows(decoded(encoded([plain(b"x", header=header)]))) == rows([plain(b"x", header=header)])

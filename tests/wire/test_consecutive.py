@@ -1,4 +1,4 @@
-"""The field of consecutive sequences, written at once."""
+"""The fast path that encodes a range of sequence numbers."""
 
 from __future__ import annotations
 
@@ -13,6 +13,6 @@ from palm.wire.palm_pb2 import Table
 @example(0, 129)
 @example(2**14 - 1, 2)
 @example(2**64 - 600, 600)
-def test_the_field_is_what_protobuf_writes(first: int, count: int) -> None:
+def test_packed_field_matches_protobuf(first: int, count: int) -> None:
     values = range(first, first + count)
     assert packed_field(6, values) == Table(sequence=values).SerializeToString()

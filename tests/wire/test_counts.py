@@ -1,4 +1,4 @@
-"""What an instance says of its functions, on the wire and beside instances that say nothing."""
+"""The per-function counters that an instance reports on the wire."""
 
 from __future__ import annotations
 
@@ -12,8 +12,7 @@ def sent(word: Ping | Pong) -> object:
     return decode_control(unpack(encode_control(word))[1])
 
 
-def test_counts_cross_the_wire() -> None:
-    """The question and its answer."""
+def test_counts_round_trip() -> None:
     assert sent(Ping(0, counts=True)) == Ping(0, counts=True)
     pong = Pong(
         0,
@@ -23,8 +22,7 @@ def test_counts_cross_the_wire() -> None:
     assert sent(pong) == pong
 
 
-def test_what_a_hostile_instance_says_is_cut() -> None:
-    """Names and times have as many entries as there can be."""
+def test_oversized_counts_are_truncated() -> None:
     many = pb.FunctionCounts(name="f" * 1000, by_length=[1] * 1000, error="e" * 1000)
     pong = decode_control(pb.Control(pong=pb.Pong(functions=[many] * 5000)).SerializeToString())
     assert isinstance(pong, Pong) and len(pong.functions) == 4096

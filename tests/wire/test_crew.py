@@ -1,4 +1,4 @@
-"""Many results and many parts between a worker and its leader."""
+"""Multiple results and message parts on the wire between a worker and its leader."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ forks = st.integers(0, 2**64 - 1)
 payloads = st.binary(max_size=20)
 splits = st.builds(Split, forks, st.lists(st.tuples(st.integers(2, 4), payloads), min_size=1, max_size=9).map(tuple))
 reasons = st.sampled_from(["HANDLER_RAISED", "TIMED_OUT"])
-words = st.text(max_size=200)  # longer ones are cut
+words = st.text(max_size=200)  # longer texts are truncated
 failed = st.builds(PartFailed, st.integers(0, 65_535), reasons, words, words)
 joined = st.lists(payloads | st.none() | failed, min_size=1, max_size=9).map(tuple)
 
@@ -54,31 +54,31 @@ def there_and_back(header: Header, payloads: list[Payload], statuses: list[int] 
 
 
 @given(st.lists(splits, min_size=1, max_size=200))
-def test_many_results_keep_their_stages_and_their_execution(results: list[Split]) -> None:
-    """In tables and alone."""
+def test_multiple_results_keep_their_stages_and_execution(results: list[Split]) -> None:
+    """This holds for both tables and singles."""
     assert there_and_back(ANSWER, list(results), [Status.MANY] * len(results)) == results
 
 
 @given(st.lists(joined, min_size=1, max_size=20))
-def test_parts_keep_their_places_on_the_way_to_gather(messages: list[Joined]) -> None:
-    """Results, parts without one, and parts that failed."""
+def test_parts_keep_their_indexes_on_the_way_to_gather(messages: list[Joined]) -> None:
+    """This covers parts with results, parts without, and failed parts."""
     assert there_and_back(GATHER, list(messages), None) == messages
 
 
-def test_a_large_message_of_many_parts_travels_too() -> None:
-    """As a frame of its own."""
+def test_large_multipart_message_round_trips() -> None:
+    """The message gets its own frame."""
     large = Split(1, ((2, bytes(100_000)), (2, b"")))
     assert there_and_back(ANSWER, [large], [Status.MANY]) == [large]
 
 
-def test_the_text_of_a_failed_part_is_cut() -> None:
-    """There may be as many as there are parts."""
+def test_failed_part_text_is_truncated() -> None:
+    """Every part of a message may fail, so each text must be short."""
     (back,) = there_and_back(GATHER, [(PartFailed(0, "HANDLER_RAISED", "E", "x" * 9_999),)], None)
     assert back == (PartFailed(0, "HANDLER_RAISED", "E", "x" * 1_024),)
 
 
-def test_a_leader_can_read_why_a_part_failed() -> None:
-    """What fails a whole message stays bytes: only the client reads it."""
+def test_leader_decodes_part_failures() -> None:
+    """The failure of a whole message stays encoded, because only the client reads it."""
     failure = Failure("HANDLER_RAISED", "ValueError", "no", "", "a", "f", "i", 1)
     part = Header(JOB, ROUTE, 1, parts=True).on(Leg.FROM_WORKER, 5).doing(TaskKind.PART, PART)
     (frame,) = Codec().encode([Batch(part, 0, [PART], [failure], None, None, [Status.FAILED])])
@@ -118,17 +118,17 @@ def raw(split: bytes | pb.Split, header: Header = ANSWER, status: int = Status.M
         raw(pb.Joined(result=[b""]).SerializeToString(), GATHER, Status.EMPTY),
     ],
 )
-def test_what_no_worker_or_leader_would_say_is_a_bad_frame(frame: Frame) -> None:
-    """Counts, stages and places that there are none of, forms that stand where they must not."""
+def test_invalid_worker_or_leader_message_is_a_bad_frame(frame: Frame) -> None:
+    """The cases are impossible counts, stages and indexes, and forms used in the wrong position."""
     with pytest.raises(BadFrame):
         Codec().decode(frame)
 
 
 @pytest.mark.parametrize("fields", [{"task": 4, "leg": 1}, {"task": 1}])
-def test_a_task_that_is_none_or_not_for_a_worker_is_a_bad_frame(fields: dict[str, int]) -> None:
-    """Clients' messages know no tasks."""
+def test_invalid_or_misdirected_task_is_a_bad_frame(fields: dict[str, int]) -> None:
+    """Messages from clients never carry a task."""
     good = {"pipeline": "1", "client": JOB.client, "incarnation": 7, "route": ["a.f"], "function": "a.f"}
-    header = pb.Message(**(good | fields)).SerializeToString()  # type: ignore[arg-type]  # by name
+    header = pb.Message(**(good | fields)).SerializeToString()  # type: ignore[arg-type] fields are passed by name
     single = pb.Single(header=header, sequence=1, attempt=1)
     with pytest.raises(BadFrame):
         Codec().decode((pack(Body.SINGLE, single.SerializeToString()),))

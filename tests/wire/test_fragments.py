@@ -1,4 +1,4 @@
-"""Parts of large payloads: small until the link has shown that it is fast."""
+"""Large payloads are split into small parts until the link has proved to be fast."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ PAYLOAD = bytes(2 * LARGE_PART_BYTES)
 
 
 class Link:
-    """Carries `rate` bytes a second, behind a buffer that takes 4 MiB at once."""
+    """A link that carries `rate` bytes per second, behind a 4 MiB buffer."""
 
     def __init__(self, rate: int) -> None:
         self.rate = rate
@@ -17,7 +17,7 @@ class Link:
         self._fragmenter = Fragmenter()
 
     def send(self, every_ns: int = 0) -> int:
-        """Send one payload, and the next one not before `every_ns`; how large its parts were."""
+        """Send one payload, wait `every_ns`, and return the size of its parts."""
         parts = self._fragmenter.cut(PAYLOAD, self.now)
         assert b"".join(parts) == PAYLOAD
         buffer_ns = (4 << 20) * FAST_NS // self.rate
@@ -40,14 +40,14 @@ def test_parts_grow_on_a_fast_link() -> None:
     assert link.send_all_the_time(1000) == {LARGE_PART_BYTES}
 
 
-def test_they_stay_small_on_a_slow_link() -> None:
-    """Whether its sender waits for it or gives it all at once."""
+def test_parts_stay_small_on_a_slow_link() -> None:
+    """This holds whether the sender waits for the link or sends everything at once."""
     assert Link(rate=1 << 20).send_all_the_time(1000) == {PART_BYTES}
     link = Link(rate=1 << 20)
     assert {link.send() for _ in range(1000)} == {PART_BYTES}
 
 
-def test_they_are_small_within_a_second_when_it_slows_down() -> None:
+def test_parts_shrink_within_a_second_when_the_link_slows_down() -> None:
     link = Link(rate=1 << 30)
     link.send_all_the_time(100)
     link.rate = 1 << 20
@@ -57,8 +57,8 @@ def test_they_are_small_within_a_second_when_it_slows_down() -> None:
     assert link.send_all_the_time(1000) == {PART_BYTES}
 
 
-def test_and_after_a_pause() -> None:
-    """The link may be another one by then."""
+def test_parts_shrink_after_a_pause() -> None:
+    """The link may have changed during the pause."""
     link = Link(rate=1 << 30)
     link.send_all_the_time(100)
     link.now += 2 * FAST_NS

@@ -1,4 +1,4 @@
-"""Whatever arrives: a BadFrame, or a batch that keeps its word."""
+"""Any input decodes to either a `BadFrame` error or a batch that satisfies its invariants."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ HEADER = GOOD.SerializeToString()
 
 
 def read(frame: Frame) -> list[Batch] | Control | None:
-    """What a frame says; None for a BadFrame. Anything else that is raised fails the test."""
+    """Decode a frame, or return None for a `BadFrame`. Any other exception fails the test."""
     try:
         return Codec().decode(frame)
     except BadFrame:
@@ -40,7 +40,7 @@ def read(frame: Frame) -> list[Batch] | Control | None:
 
 
 def check(said: list[Batch] | Control | None) -> None:
-    """What a batch promises, and that it can go on to the next stage as it is."""
+    """Check the invariants of decoded batches, and that they can be forwarded unchanged."""
     if not isinstance(said, list):
         assert said is None or isinstance(said, Control)
         if said is not None:
@@ -94,7 +94,7 @@ def header(**fields: Any) -> bytes:
 @settings(max_examples=drawn(2_000), deadline=None)
 @given(st.sampled_from([1, 2, 3, 4, 0, 255]), st.binary(max_size=200), st.none() | st.binary(max_size=20))
 def test_random_bodies_are_bad_frames_or_good_batches(kind: int, body: bytes, second: bytes | None) -> None:
-    """Random bytes behind a valid prefix: protobuf takes many of them, the checks after it do not."""
+    """Protobuf accepts many random bodies after a valid prefix, so the later checks must catch them."""
     envelope = pack(kind, body)  # type: ignore[arg-type]
     check(read((envelope,) if second is None else (envelope, second)))
 
@@ -105,19 +105,18 @@ def test_random_bodies_are_bad_frames_or_good_batches(kind: int, body: bytes, se
 @example(b"PM")
 @example(b"GET / HTTP/1.1\r\n\r\n")
 def test_random_envelopes_are_bad_frames(envelope: bytes) -> None:
-    """Nothing passes a magic, a version, a length and a checksum by chance."""
+    """Random bytes do not match the magic, version, length and checksum."""
     with pytest.raises(BadFrame):
         Codec().decode((envelope,))
 
 
 @settings(max_examples=drawn(400), deadline=None)
 @given(st.lists(batches(), min_size=1, max_size=3), st.data())
-def test_a_flipped_bit_is_a_bad_frame(given_batches: list[Batch], data: st.DataObject) -> None:
-    """The checksum sees it, wherever it is."""
+def test_flipped_bit_is_a_bad_frame(given_batches: list[Batch], data: st.DataObject) -> None:
     envelope = bytearray(data.draw(st.sampled_from(list(Codec().encode(given_batches))))[0])
     bit = data.draw(st.integers(0, 8 * len(envelope) - 1))
     envelope[bit // 8] ^= 1 << bit % 8
-    # The kind is outside the checksum: a flip there may make another kind of body of it.
+    # The checksum does not cover the kind byte, so a flip there may give another valid kind of body.
     said = read((bytes(envelope),))
     assert said is None or bit // 8 == 3
     check(said)
@@ -125,8 +124,7 @@ def test_a_flipped_bit_is_a_bad_frame(given_batches: list[Batch], data: st.DataO
 
 @settings(max_examples=drawn(400), deadline=None)
 @given(st.lists(batches(), min_size=1, max_size=3) | CONTROLS, st.data())
-def test_a_cut_frame_is_a_bad_frame(said: list[Batch] | Control, data: st.DataObject) -> None:
-    """Cut at any place, or with more behind it."""
+def test_truncated_or_extended_frame_is_a_bad_frame(said: list[Batch] | Control, data: st.DataObject) -> None:
     envelope = next(iter(Codec().encode(said)))[0] if isinstance(said, list) else encode_control(said)
     cut = data.draw(st.integers(0, len(envelope) - 1))
     assert read((envelope[:cut],)) is None and read((envelope + b"x",)) is None
@@ -134,10 +132,8 @@ def test_a_cut_frame_is_a_bad_frame(said: list[Batch] | Control, data: st.DataOb
 
 @settings(max_examples=drawn(1_000), deadline=None)
 @given(st.lists(batches(), min_size=1, max_size=3) | CONTROLS, st.data())
-def test_a_changed_body_under_a_good_checksum_is_checked_field_by_field(
-    said: list[Batch] | Control, data: st.DataObject
-) -> None:
-    """Who can compute a checksum can still not make a batch that breaks its promises."""
+def test_modified_body_with_a_valid_checksum_is_validated(said: list[Batch] | Control, data: st.DataObject) -> None:
+    """An attacker who can compute checksums still cannot produce a batch that violates its invariants."""
     envelope = next(iter(Codec().encode(said)))[0] if isinstance(said, list) else encode_control(said)
     kind, body = unpack(envelope)
     changed = bytearray(body)
@@ -213,15 +209,15 @@ def test_a_changed_body_under_a_good_checksum_is_checked_field_by_field(
         pb.Control(refused=pb.Refused(why=99)),  # type: ignore[arg-type]  # an open enum takes any number
     ],
 )
-def test_a_body_that_breaks_the_contract_is_a_bad_frame(body: pb.Table | pb.Single | pb.Control) -> None:
-    """Columns that do not fit, figures out of range, headers that are none: each is refused before it is a batch."""
+def test_invalid_body_is_a_bad_frame(body: pb.Table | pb.Single | pb.Control) -> None:
+    """Mismatched columns, out-of-range values and invalid headers are rejected before a batch is built."""
     kind = {pb.Table: Body.TABLE, pb.Single: Body.SINGLE, pb.Control: Body.CONTROL}[type(body)]
     with pytest.raises(BadFrame):
         Codec().decode((pack(kind, body.SerializeToString()),))
 
 
-def test_the_good_bodies_of_these_tests_are_good() -> None:
-    """So that what was refused was refused for the one field that was changed."""
+def test_baseline_bodies_are_valid() -> None:
+    """The other tests therefore fail only because of the field that they change."""
     assert read((pack(Body.TABLE, table().SerializeToString()),)) is not None
     assert read((pack(Body.SINGLE, single().SerializeToString()),)) is not None
     whole = single(status=Status.UNKNOWN_FATE, attempt=1_000_000)
@@ -229,22 +225,21 @@ def test_the_good_bodies_of_these_tests_are_good() -> None:
     assert read((pack(Body.TABLE, table(status=[0, 6], attempt=[1, 1_000_000]).SerializeToString()),)) is not None
 
 
-def test_second_frames_belong_to_large_singles_only() -> None:
-    """A control word, a table or a small single with a second frame is not ours."""
+def test_only_large_singles_have_a_second_part() -> None:
+    """A control message, table or small single with a second part is rejected."""
     assert read((encode_control(Ping(1)), b"more")) is None
     assert read((pack(Body.TABLE, table().SerializeToString()), b"more")) is None
     assert read((pack(Body.SINGLE, single().SerializeToString()), b"more")) is None
 
 
-def test_a_large_payload_must_be_as_long_as_announced() -> None:
-    """Missing, shorter, longer: none is taken."""
+def test_large_payload_must_have_the_announced_length() -> None:
     envelope = pack(Body.SINGLE, single(payload=b"", frame_bytes=4).SerializeToString())
     assert read((envelope, b"abc")) is not None
     assert read((envelope,)) is None and read((envelope, b"ab")) is None and read((envelope, b"abcd")) is None
 
 
-def test_long_headers_are_not_kept() -> None:
-    """A hostile peer with headers as long as a frame may be does not fill the memory with them."""
+def test_long_headers_are_not_cached() -> None:
+    """A hostile peer could otherwise fill the memory with them."""
     codec = Codec()
     for number in range(50):
         long = header(pipeline=str(number), route=["s" * 100 + ".f"] * 200)
@@ -252,15 +247,15 @@ def test_long_headers_are_not_kept() -> None:
     assert sum(map(len, codec._header_of)) < 64 * 1024
 
 
-def test_unknown_fields_are_passed_over() -> None:
-    """A later release may say more; what is known of it is read."""
+def test_unknown_fields_are_ignored() -> None:
+    """A later release may add fields."""
     more = single().SerializeToString() + b"\xfa\x7f\x03new"
     [batch] = Codec().decode((pack(Body.SINGLE, more),))  # type: ignore[misc]
     assert isinstance(batch, Batch) and batch.sequences == [1]
 
 
-def test_prefixes_are_checked_before_the_body() -> None:
-    """Magic, version, length and checksum, each with its own word; none quotes the bytes."""
+def test_prefix_is_checked_before_the_body() -> None:
+    """The magic, version, length and checksum each have their own error, and none quotes the bytes."""
     good = pack(Body.SINGLE, b"secret-bytes")
     for envelope, why in (
         (good[:5], "too short"),
@@ -275,7 +270,7 @@ def test_prefixes_are_checked_before_the_body() -> None:
     assert unpack(good) == (Body.SINGLE, b"secret-bytes")
 
 
-def test_a_body_over_the_limit_is_refused() -> None:
-    """Far above what coalescing makes."""
+def test_body_over_the_limit_is_rejected() -> None:
+    """The limit is far above the size that coalescing produces."""
     with pytest.raises(BadFrame, match="announces"):
         unpack(pack(Body.TABLE, bytes(MAX_BODY_BYTES + 1)))

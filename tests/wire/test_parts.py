@@ -1,4 +1,4 @@
-"""Parts, shapes and empty answers on the wire."""
+"""Parts, route shapes and empty answers on the wire."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ items = st.builds(Part, st.integers(0, 2**63), paths)
 
 @given(st.lists(items, min_size=1, max_size=300), st.booleans(), st.integers(0, 40))
 def test_parts_keep_their_paths(parts: list[int], branching: bool, plain: int) -> None:
-    """In tables and alone, beside whole messages, also where a table is cut."""
+    """This holds in tables and singles, next to whole messages, and when a table is split."""
     header = Header(JOB, BRANCHING if branching else LINEAR, 1, parts=True)
     whole = Header(JOB, header.route, 1)
     batches = [Batch(whole, 0, list(range(plain)), [b"x"] * plain)] if plain else []
@@ -45,8 +45,7 @@ def test_parts_keep_their_paths(parts: list[int], branching: bool, plain: int) -
     assert sum(len(batch) for batch in found if batch.header == whole) == plain
 
 
-def test_a_route_keeps_its_branches() -> None:
-    """The shape, and all that follows from it."""
+def test_route_keeps_its_branches() -> None:
     (frame,) = Codec().encode([Batch(Header(JOB, BRANCHING, 0), 0, [1], [b"x"])])
     (batch,) = Codec().decode(frame)  # type: ignore[misc]  # a frame of one batch
     route = batch.header.route
@@ -55,7 +54,7 @@ def test_a_route_keeps_its_branches() -> None:
 
 
 def test_messages_without_parts_have_no_column_for_them() -> None:
-    """The common case is as small as it was."""
+    """The common case pays nothing for the feature."""
     (frame,) = Codec().encode([Batch(Header(JOB, LINEAR, 0), 0, [1, 2], [b"x", b"y"])])
     table = pb.Table.FromString(frame[0][12:])
     assert not table.part and not pb.Message.FromString(table.header[0]).shape
@@ -63,7 +62,7 @@ def test_messages_without_parts_have_no_column_for_them() -> None:
 
 def header(**fields: object) -> bytes:
     good = {"pipeline": "1", "client": JOB.client, "incarnation": 7, "route": ["a.f", "b.g"], "function": "a.f"}
-    return pb.Message(**(good | fields)).SerializeToString()  # type: ignore[arg-type]  # by name
+    return pb.Message(**(good | fields)).SerializeToString()  # type: ignore[arg-type] fields are passed by name
 
 
 GOOD = {"stage": [0], "fork": [1], "place": [0], "parts": [2]}
@@ -81,8 +80,8 @@ GOOD = {"stage": [0], "fork": [1], "place": [0], "parts": [2]}
         {"fork": [1] * 257, "stage": [0] * 257, "place": [0] * 257, "parts": [2] * 257},
     ],
 )
-def test_a_path_out_of_its_ranges_is_a_bad_frame(wrong: dict[str, list[int]]) -> None:
-    """Columns of unequal length, a place that there is none of, too deep."""
+def test_invalid_path_is_a_bad_frame(wrong: dict[str, list[int]]) -> None:
+    """The cases are columns of unequal length, an index out of range, and excessive depth."""
     single = pb.Single(header=header(parts=True), sequence=1, attempt=1, part=pb.Path(**(GOOD | wrong)))
     with pytest.raises(BadFrame):
         Codec().decode((pack(Body.SINGLE, single.SerializeToString()),))
@@ -99,7 +98,6 @@ def test_a_path_out_of_its_ranges_is_a_bad_frame(wrong: dict[str, list[int]]) ->
         pb.Single(header=header(shape=".[" * 5000), sequence=1, attempt=1),
     ],
 )
-def test_parts_without_paths_and_shapes_of_other_routes_are_bad_frames(single: pb.Single) -> None:
-    """What does not fit is dropped before a node sees it."""
+def test_missing_path_or_mismatched_shape_is_a_bad_frame(single: pb.Single) -> None:
     with pytest.raises(BadFrame):
         Codec().decode((pack(Body.SINGLE, single.SerializeToString()),))

@@ -1,4 +1,4 @@
-"""Payloads as values: what is encoded is decoded, and what is not such a value says where."""
+"""Typed payloads round-trip, and decoding errors give the position of the problem."""
 
 from __future__ import annotations
 
@@ -46,8 +46,7 @@ VALUES = [
 
 
 @pytest.mark.parametrize(("hint", "values"), VALUES, ids=[str(hint) for hint, _ in VALUES])
-def test_what_is_encoded_is_decoded(hint: Any, values: st.SearchStrategy[Any]) -> None:
-    """For every kind of hint."""
+def test_values_round_trip_for_every_hint(hint: Any, values: st.SearchStrategy[Any]) -> None:
     codec = codec_of(hint)
     assert codec is not None
 
@@ -60,20 +59,19 @@ def test_what_is_encoded_is_decoded(hint: Any, values: st.SearchStrategy[Any]) -
 
 @pytest.mark.parametrize("hint", [None, bytes, Any, object, bytes | None, tuple[str, bytes], type(None)])
 def test_bytes_are_the_default(hint: Any) -> None:
-    """No hint, and every hint that mentions bytes, leaves the payload as it is."""
+    """With no hint, or a hint that mentions bytes, the payload is unchanged."""
     assert codec_of(hint) is None
 
 
-def test_null_is_none_where_the_hint_allows_it() -> None:
-    """`int | None` takes a payload of null; and bytes within a dict are JSON's, as text."""
+def test_null_decodes_to_none_if_the_hint_allows_it() -> None:
+    """Also, bytes inside a dict are encoded as JSON text."""
     codec, nested = codec_of(int | None), codec_of(dict[str, bytes])
     assert codec is not None and codec.decode(b"null") is None and codec.decode(b"1") == 1
     assert nested is not None and nested.decode(nested.encode({"a": b"\xff"})) == {"a": b"\xff"}
 
 
 @given(st.binary(), st.sampled_from([str, int, list[int], Point, Tag, palm_pb2.Failure]))
-def test_any_bytes_are_a_value_or_a_bad_payload(payload: bytes, hint: Any) -> None:
-    """Nothing else is raised."""
+def test_any_bytes_decode_or_raise_bad_payload(payload: bytes, hint: Any) -> None:
     codec = codec_of(hint)
     assert codec is not None
     try:
@@ -83,22 +81,22 @@ def test_any_bytes_are_a_value_or_a_bad_payload(payload: bytes, hint: Any) -> No
 
 
 def test_deep_json_is_a_bad_payload() -> None:
-    """Not the end of the stack."""
+    """It must not overflow the stack."""
     codec = codec_of(dict)
     assert codec is not None
     with pytest.raises(BadPayload):
         codec.decode(b'{"a":' * 100_000)
 
 
-def test_hints_of_many_say_what_one_is() -> None:
-    """Generators for results, lists for batches."""
+def test_collection_hints_give_the_item_type() -> None:
+    """Results use generator hints, and batches use list hints."""
     assert result_hint(Iterator[str]) is str and result_hint(list[str]) == list[str]
     assert items_hint(list[str]) == [str] and items_hint(tuple[int, ...]) == [int] and items_hint(str) is None
     assert items_hint(tuple[int, str]) == [int, str]
 
 
-def test_pickle_is_for_those_who_ask() -> None:
-    """No hint leads there."""
+def test_pickle_is_used_only_on_request() -> None:
+    """No type hint selects it."""
     codec = codec_of(None, "pickle")
     assert codec is not None and codec.decode(codec.encode({1})) == {1}
     for hint in (set, Point, object, str, dict):
@@ -123,8 +121,8 @@ NO_JSON = [
 
 
 @pytest.mark.parametrize(("hint", "value", "said"), NO_JSON, ids=[f"{hint} {value!r}" for hint, value, _ in NO_JSON])
-def test_what_does_not_fit_its_hint_is_not_written(hint: Any, value: Any, said: str) -> None:
-    """Where it was null, or text, before anybody noticed. The same bounds hold for what is read."""
+def test_value_that_violates_its_hint_is_not_encoded(hint: Any, value: Any, said: str) -> None:
+    """It would otherwise be silently written as null or text. Decoding enforces the same bounds."""
     codec = codec_of(hint)
     assert codec is not None
     with pytest.raises((TypeError, ValueError), match=said):
@@ -135,14 +133,13 @@ def test_what_does_not_fit_its_hint_is_not_written(hint: Any, value: Any, said: 
     ("hint", "value", "written"),
     [(int, 3.0, b"3"), (int, True, b"1"), (bool, 1, b"true"), (bool, 0.0, b"false"), (float, 1, b"1")],
 )
-def test_a_number_is_written_as_its_hint_says(hint: Any, value: Any, written: bytes) -> None:
-    """Python takes these for equal, so whoever returns one means the other."""
+def test_number_is_encoded_as_its_hinted_type(hint: Any, value: Any, written: bytes) -> None:
+    """Python treats these values as equal, so returning one means the other."""
     codec = codec_of(hint)
     assert codec is not None and codec.encode(value) == written
 
 
-def test_bounds_hold_for_what_is_read() -> None:
-    """Of numbers, text and bytes."""
+def test_bounds_are_enforced_when_decoding() -> None:
     for hint, payload in (
         (Annotated[int, msgspec.Meta(ge=1)], b"0"),
         (Annotated[str, msgspec.Meta(min_length=2)], b"a"),
@@ -154,15 +151,14 @@ def test_bounds_hold_for_what_is_read() -> None:
             codec.decode(payload)
 
 
-def test_a_remark_in_a_hint_is_no_bound() -> None:
-    """Text stays text, and bytes have nothing in between."""
+def test_annotated_comment_is_not_a_constraint() -> None:
+    """Text stays text, and bytes still need no codec."""
     assert codec_of(Annotated[bytes, "a picture"]) is None
     codec = codec_of(Annotated[str, "a name"])
     assert codec is not None and codec.decode(b"ann") == "ann"
 
 
-def test_a_value_has_the_codec_of_its_type() -> None:
-    """As a hint of that type would say."""
+def test_value_without_a_hint_uses_the_codec_of_its_type() -> None:
     for hint, value in (
         (str, "grün"),
         (list[int], [1, 2]),
@@ -178,8 +174,8 @@ def test_a_value_has_the_codec_of_its_type() -> None:
             encode_value(nothing)
 
 
-def test_neither_pydantic_nor_numpy_is_loaded_by_those_who_have_no_use_for_it() -> None:
-    """They cost half a second."""
+def test_pydantic_and_numpy_are_not_imported_unless_used() -> None:
+    """Importing them takes half a second."""
     code = (
         "import sys, palm.server.servers; from palm.wire.payloads import codec_of, encode_value\n"
         "codec_of(list[int]).encode([1]); encode_value({'a': 1})\n"

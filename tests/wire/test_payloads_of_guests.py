@@ -1,4 +1,4 @@
-"""Models of pydantic and arrays of numpy as payloads, for those who have them."""
+"""Pydantic models and numpy arrays as payloads."""
 
 from __future__ import annotations
 
@@ -23,8 +23,8 @@ from palm.testing import simulate
 from palm.wire.payloads import BadPayload, codec_of, encode_value
 
 
-def test_what_python_takes_for_a_number_is_one() -> None:
-    """A bool for an int, and numpy's own numbers, which are what its functions return."""
+def test_bools_and_numpy_scalars_encode_as_numbers() -> None:
+    """numpy's functions return its own scalar types."""
     for hint, value, payload in (
         (int, True, b"1"),
         (float, 2, b"2"),
@@ -38,8 +38,8 @@ def test_what_python_takes_for_a_number_is_one() -> None:
         assert codec is not None and codec.encode(value) == payload
 
 
-def test_bounds_in_words_of_pydantic_hold() -> None:
-    """Those of text, too; all else would pass them over."""
+def test_pydantic_constraints_are_enforced() -> None:
+    """This includes constraints on text, which other codecs would ignore."""
     for hint, payload, value in (
         (Annotated[int, annotated_types.Ge(1)], b"0", 0),
         (Annotated[str, pydantic.Field(min_length=2)], b"a", "a"),
@@ -64,8 +64,8 @@ class Parcel(pydantic.BaseModel):
     kilos: float = pydantic.Field(gt=0)
 
 
-def test_models_of_pydantic_are_payloads() -> None:
-    """By themselves and in others, read and written under their aliases; what they refuse says why."""
+def test_pydantic_models_are_payloads() -> None:
+    """Models work alone or nested, use their aliases, and report validation errors."""
     codec, several = codec_of(Parcel), codec_of(list[Parcel])
     assert codec is not None and several is not None
     parcel = codec.decode(b'{"for": "ann", "kilos": 2}')
@@ -79,8 +79,8 @@ def test_models_of_pydantic_are_payloads() -> None:
         codec.encode("ann")
 
 
-def test_arrays_of_numpy_are_payloads() -> None:
-    """With their shape and type; NaN is a number there. Other numbers than the hint names are refused, both ways."""
+def test_numpy_arrays_are_payloads() -> None:
+    """Shape, dtype and NaN survive. A dtype that differs from the hint is rejected in both directions."""
     codec, floats = codec_of(numpy.ndarray), codec_of(NDArray[numpy.float64])
     assert codec is not None and floats is not None
     array = numpy.array([[1.0, math.nan], [3.0, 4.0]])
@@ -94,7 +94,7 @@ def test_arrays_of_numpy_are_payloads() -> None:
 
 
 class Tensor:
-    """What torch's tensors, JAX's arrays and others have in common."""
+    """The interface common to torch tensors, JAX arrays and similar types."""
 
     def __init__(self, numbers: Any) -> None:
         self.numbers = numpy.array(numbers, "float32")
@@ -112,8 +112,8 @@ class Tensor:
         return self.numbers.tolist()
 
 
-def test_tensors_travel_as_arrays_and_as_lists() -> None:
-    """By the hint, and as an array where there is none."""
+def test_tensors_encode_as_arrays_or_lists() -> None:
+    """The hint decides, and the default is an array."""
     array, numbers, number = codec_of(numpy.ndarray), codec_of(list[float]), codec_of(float)
     assert array is not None and numbers is not None and number is not None
     assert numpy.array_equal(array.decode(array.encode(Tensor([1, 2]))), [1, 2])
@@ -128,18 +128,18 @@ class Model(RegisteredServer):
 
     @palm.function(batch=8)
     def torch_embed(self, texts: list[str]) -> list[numpy.ndarray]:
-        return Tensor([[len(text), 0] for text in texts])  # type: ignore[return-value]  # no list, yet one in effect
+        return Tensor([[len(text), 0] for text in texts])  # type: ignore[return-value] not a list, but it acts like one
 
     @palm.function(batch=8)
     def score(self, texts: list[str]) -> list[float]:
         return Tensor([len(text) for text in texts])  # type: ignore[return-value]  # as above
 
-    def untyped(self, text: bytes):  # type: ignore[no-untyped-def]  # what is to be found out
+    def untyped(self, text: bytes):  # type: ignore[no-untyped-def] the case under test
         return numpy.zeros(1)
 
 
-def test_a_batch_gives_the_rows_of_an_array() -> None:
-    """What a model returns for several texts is one array: a row is the result of one message."""
+def test_batch_can_return_an_array_with_a_row_per_message() -> None:
+    """A model returns one array for several texts."""
     with simulate(Model, name="model", functions=["embed", "torch_embed", "score", "untyped"]) as sim:
         client = sim.client()
         for function in ("model.embed", "model.torch_embed"):
@@ -151,8 +151,8 @@ def test_a_batch_gives_the_rows_of_an_array() -> None:
 
 
 @given(st.binary())
-def test_no_bytes_are_more_than_a_bad_array(payload: bytes) -> None:
-    """Neither noise, nor a header that promises more than there is, nor objects."""
+def test_invalid_array_bytes_raise_bad_payload(payload: bytes) -> None:
+    """The cases are noise, a header that announces too much data, and object arrays."""
     codec = codec_of(numpy.ndarray)
     assert codec is not None
     huge = b"\x93NUMPY\x01\x00\x46\x00{'descr': '<f8', 'fortran_order': False, 'shape': (1000000000000,), }\n"
@@ -161,8 +161,8 @@ def test_no_bytes_are_more_than_a_bad_array(payload: bytes) -> None:
             codec.decode(one)
 
 
-def test_their_values_are_payloads_by_themselves() -> None:
-    """Without a hint, as a caller has none."""
+def test_models_and_arrays_encode_without_a_hint() -> None:
+    """Callers have no hints."""
     parcel = Parcel(**{"for": "ann", "kilos": 2})
     model, array = codec_of(Parcel), codec_of(numpy.ndarray)
     assert model is not None and model.decode(encode_value(parcel)) == parcel
@@ -170,8 +170,8 @@ def test_their_values_are_payloads_by_themselves() -> None:
 
 
 @pytest.mark.parametrize("first", ["simulated", "real"])
-def test_models_may_hold_dates_in_either_world(first: str) -> None:
-    """The simulator has types of its own for them; pydantic has a table by type, made where it was first used."""
+def test_models_can_hold_dates_in_both_worlds(first: str) -> None:
+    """The simulator substitutes its own date types, and pydantic builds a table by type on first use."""
     code = (
         "import datetime, pydantic\n"
         "from palm.sim.user_code import sandbox\n"

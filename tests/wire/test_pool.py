@@ -1,4 +1,4 @@
-"""PALM's schemas beside those of the user."""
+"""PALM's protobuf schemas do not conflict with the user's."""
 
 from __future__ import annotations
 
@@ -12,9 +12,8 @@ from palm.wire import codec, etcd, store
 @pytest.mark.parametrize(
     ("name", "package"), [("palm.proto", "palm.v1"), ("store.proto", "shop"), ("etcd.proto", "palm.etcd")]
 )
-def test_a_schema_of_the_users_may_have_any_name(name: str, package: str) -> None:
-    """Also that of one of PALM's own, with messages that are called like PALM's."""
-    assert codec and etcd and store  # they have brought PALM's schemas
+def test_user_schema_can_reuse_palm_file_and_message_names(name: str, package: str) -> None:
+    assert codec and etcd and store  # importing these registers PALM's schemas
     theirs = FileDescriptorProto(name=name, package=package)
     theirs.message_type.add(name="Message")
     made = descriptor_pool.Default().AddSerializedFile(theirs.SerializeToString())

@@ -57,14 +57,13 @@ def changed(**fields: Any) -> bytes:
         ),
     )
 )
-def test_records_read_back(instance: Instance) -> None:
-    """Every field, under its own key."""
+def test_records_round_trip(instance: Instance) -> None:
     key = instance_key("palm", instance.server, instance.peer)
     assert decode_instance(key, encode_instance(instance)) == instance
 
 
-def test_a_record_is_json_that_a_person_can_read() -> None:
-    """`etcdctl get` shows it as it is; nothing is escaped away."""
+def test_record_is_readable_json() -> None:
+    """`etcdctl get` shows it without escapes."""
     assert json.loads(encode_instance(GOOD))["address"] == "tcp://10.0.0.1:4711"
     assert json.loads(encode_client(ClientRecord("me", "here"))) == {"name": "me", "host": "here"}
 
@@ -155,14 +154,14 @@ def test_a_record_under_a_foreign_key_is_none(key: str) -> None:
 
 
 def test_a_record_of_the_maximum_size_is_read() -> None:
-    """4 KiB, and not a byte more."""
+    """The limit is exactly 4 KiB."""
     room = MAX_RECORD_BYTES - len(encode_instance(replace(GOOD, host="")))
     assert decode_instance(KEY, encode_instance(replace(GOOD, host="x" * room))) is not None
     assert decode_instance(KEY, encode_instance(replace(GOOD, host="x" * (room + 1)))) is None
 
 
 def test_a_record_with_an_invalid_peer_id_is_none() -> None:
-    """Names of servers and ids of peers are checked when they are read."""
+    """Server names and peer ids are validated when they are read."""
     for peer in ("short", "x" * 65, "peer.00000000000", "peer-0000000000\n"):
         instance = replace(GOOD, peer=Peer(peer))
         assert decode_instance(instance_key("palm", "one", instance.peer), encode_instance(instance)) is None
@@ -181,7 +180,7 @@ FIELDS = ["server", "peer", "address", "functions", "kind", "host", "pid", "star
 @settings(max_examples=drawn(500))
 @given(st.sampled_from(FIELDS), JSON)
 def test_any_json_in_any_field_is_read_or_refused(field: str, value: object) -> None:
-    """An instance with fields of the right types, or None."""
+    """The result is None or an instance whose fields have the right types."""
     found = decode_instance(KEY, changed(**{field: value}))
     if found is not None:
         assert (found.server, found.peer) == ("one", PEER)

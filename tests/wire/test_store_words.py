@@ -1,4 +1,4 @@
-"""The words of a store: what is written is read, on the wire as on disk, and what nobody wrote is refused."""
+"""Store messages round-trip on the wire and on disk, and invalid ones are rejected."""
 
 from __future__ import annotations
 
@@ -65,26 +65,24 @@ states = st.builds(State, numbers, names, st.booleans(), positions, numbers, tex
 
 
 @given(requests, replies)
-def test_what_clients_and_store_say_is_read_as_it_was_written(request: Request, reply: Reply) -> None:
-    """Every field."""
+def test_requests_and_replies_round_trip(request: Request, reply: Reply) -> None:
     assert words.read_request(words.write_request(request)) == request
     assert words.read_reply(words.write_reply(reply)) == reply
 
 
 @given(st.builds(TermRequest, numbers) | appends | images | fetches, images | states)
-def test_what_copies_say_is_read_as_it_was_written(
+def test_replication_messages_round_trip(
     word: TermRequest | Append | SnapshotChunk | Fetch, answer: SnapshotChunk | State
 ) -> None:
-    """Every field."""
     assert words.read_word(words.write_word(word)) == word
     assert words.read_answer(words.write_answer(answer)) == answer
 
 
 @given(st.lists(rows, max_size=6))
-def test_rows_on_disk_are_the_rows_that_were_written(
+def test_disk_rows_round_trip(
     changed: list[KeyRow | ReplyRow | CallerRow | PositionRow],
 ) -> None:
-    """The last one for each key, unless it is gone; keys are short enough for LMDB."""
+    """The last row for each key survives unless it was deleted, and keys are short enough for LMDB."""
     disk: dict[bytes, bytes] = {}
     for key, value in words.disk_changes(changed):
         assert 1 <= len(key) <= 511
@@ -95,8 +93,8 @@ def test_rows_on_disk_are_the_rows_that_were_written(
     assert all(row in changed for row in words.DiskReader().rows(sorted(disk.items())))
 
 
-def test_long_keys_of_the_store_have_keys_of_their_own_on_disk() -> None:
-    """512 bytes that differ in the last one."""
+def test_long_store_keys_get_distinct_disk_keys() -> None:
+    """The keys have 512 bytes and differ only in the last."""
     held = [KeyRow("k" * 511 + end, StoreItem(b"", 1)) for end in "ab"]
     assert len({key for key, _ in words.disk_changes(held)}) == 2
 
@@ -118,15 +116,14 @@ print(peak_kib() - before)
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux tells a process's own peak")
-def test_what_was_written_to_a_disk_is_not_held_any_more() -> None:
-    """256 values of 1 MiB, one after the other, take the memory of a few."""
+def test_values_written_to_disk_are_released() -> None:
+    """Writing 256 values of 1 MiB in sequence takes the memory of only a few."""
     ran = subprocess.run([sys.executable, "-c", WRITE_MUCH], env=environment(), capture_output=True, check=True)
     assert int(ran.stdout) < 32 * 1024
 
 
 @given(st.binary(max_size=40))
-def test_random_bytes_are_words_or_bad_frames(payload: bytes) -> None:
-    """Nothing else comes out."""
+def test_random_bytes_decode_or_raise_bad_frame(payload: bytes) -> None:
     for read in (words.read_request, words.read_reply, words.read_word, words.read_answer):
         try:
             read(payload)
@@ -134,8 +131,8 @@ def test_random_bytes_are_words_or_bad_frames(payload: bytes) -> None:
             pass
 
 
-def test_words_without_what_they_need_are_bad_frames() -> None:
-    """No operation, no word, a copy without a name."""
+def test_messages_without_required_fields_are_bad_frames() -> None:
+    """The missing fields are the operation, the body and the replica's name."""
     for read in (words.read_request, words.read_word, words.read_answer):
         with pytest.raises(BadFrame):
             read(b"")
@@ -143,8 +140,8 @@ def test_words_without_what_they_need_are_bad_frames() -> None:
         words.read_answer(words.write_answer(State(1, "short", False, Position(), 0)))
 
 
-def test_a_record_that_is_not_to_be_believed_is_none() -> None:
-    """Garbage, other types, names that are none."""
+def test_invalid_store_record_decodes_to_none() -> None:
+    """The cases are garbage, wrong types and invalid names."""
     record = StoreRecord(3, (StoreMember("copy-of-a-test-00", True, "p", "h"),))
     assert words.decode_store(words.encode_store(record)) == record
     for value in (

@@ -1,4 +1,4 @@
-"""What processes and clients in other languages are told, as protobuf reads it."""
+"""Messages for workers and clients in other languages, as protobuf parses them."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ HEADER = Header(JobId(Peer("client"), 1, 7), (Stage("odd", "echo"),), 0)
 @pytest.mark.parametrize(
     "groups", [[range(200, 500)], [[3, 1]], [range(4), range(4, 9)]], ids=["a run", "no run", "two invocations"]
 )
-def test_work_has_the_sequence_of_each_payload_in_one_field(groups: list[Sequence[int]]) -> None:
-    """The library for Java takes the last of several for all."""
+def test_work_packs_all_sequences_into_one_field(groups: list[Sequence[int]]) -> None:
+    """If the field were repeated, the Java library would keep only the last occurrence."""
     messages = [ChildMessages(1, HEADER, some, [b"%d" % one for one in some], None, 1, None) for some in groups]
     word = worker.work("echo", messages, None)
     assert int.from_bytes(word[: worker.PREFIX], "big") == len(word) - worker.PREFIX
@@ -32,7 +32,7 @@ def test_work_has_the_sequence_of_each_payload_in_one_field(groups: list[Sequenc
 
 
 @pytest.mark.parametrize("places", [range(300, 900), [5], [9, 7, 8]])
-def test_outcomes_have_the_place_of_each_message(places: Sequence[int]) -> None:
+def test_outcomes_carry_the_index_of_each_message(places: Sequence[int]) -> None:
     results = [b"%d" % place for place in places]
     down = gateway_pb2.Down.FromString(gateway.encode_outcomes(4, places, results))
     assert (down.job, down.sequence, down.payload, down.outcome) == (4, list(places), results, [])
