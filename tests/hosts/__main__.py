@@ -1,4 +1,4 @@
-"""A job under each fault, on hosts of its own: prints the table of docs/guarantees.md. Needs root."""
+"""Runs a job under each fault on separate hosts, and prints the table for docs/guarantees.md. Needs root."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A cluster as an operator has it: three members of etcd, three hosts with either stage, a caller."""
+"""A production-like cluster: three etcd members, three hosts that run both stages, and a caller."""
 
 from __future__ import annotations
 
@@ -20,13 +20,13 @@ REGISTRY = ("e1", "e2", "e3")
 SERVING = ("s1", "s2", "s3")
 PORTS = {"first": 7001, "second": 7002}
 HERE = Path(__file__).parent
-JOB_S = 120.0  # a job that takes longer hangs
+JOB_S = 120.0  # a job that takes longer is considered hung
 START_S = 40.0
 
 
 @dataclass(frozen=True, slots=True)
 class Outcome:
-    """What a caller had of a job, and what was still there when leases had had the time to end."""
+    """The outcome of a job, as its caller saw it."""
 
     ledger: str
     adds_up: bool
@@ -41,7 +41,7 @@ class Outcome:
 
 
 class Job:
-    """A process that runs `times` jobs of `count` messages; each `next` is one, when it is over."""
+    """A process that runs `times` jobs of `count` messages. Each `next` waits for one job to end."""
 
     def __init__(self, cluster: Cluster, count: int, times: int) -> None:
         command = (sys.executable, "-m", "tests.hosts.job", cluster.endpoints, str(count), str(times))
@@ -72,11 +72,11 @@ class Cluster:
         self.folder = folder
         self.endpoints = ",".join(f"{hosts[name].ip}:2379" for name in REGISTRY)
         self.running: dict[tuple[str, str], Process] = {}
-        self.leader = ""  # the host whose instance of `second` leads, when all was last complete
+        self.leader = ""  # the host of the leader of `second`, as of the last `complete`
         self.leading_member = ""
 
     def complete(self) -> None:
-        """Start what does not run, and return when all of it is registered and has its leader."""
+        """Start any missing processes, and wait until all are registered and have a leader."""
         for name in REGISTRY:
             self.start_member(name)
         self._until(lambda: self._etcdctl("endpoint", "health").returncode == 0, "etcd is not healthy")
@@ -95,14 +95,14 @@ class Cluster:
             self._keep(name, stage, lambda log, words=words: self.hosts[name].start_palm(*words, log=log))
 
     def survey(self) -> list[dict[str, Any]]:
-        """What `palm ps` says."""
+        """Return the output of `palm ps`."""
         said = self.hosts["caller"].palm("ps", "--json", "--etcd", self.endpoints).stdout
         entries: list[dict[str, Any]] = json.loads(said or "[]")
         return entries
 
     def _all_serve(self) -> bool:
         if len(self._keys("instances")) < len(SERVING) * len(PORTS) or not self._keys("leaders"):
-            return False  # a look at the registry costs much less than `palm ps`
+            return False  # reading the registry is much cheaper than `palm ps`
         entries = self.survey()
         self.leader = next((str(one["host"]) for one in entries if one["role"] == "leader"), "")
         return bool(self.leader) and len(entries) == len(SERVING) * len(PORTS)
@@ -113,12 +113,12 @@ class Cluster:
         return next(name for name in REGISTRY if self.hosts[name].ip in leads["Endpoint"])
 
     def copies(self, server: str) -> int:
-        """Those of its store that count."""
+        """Return the size of the replica set of the server's store."""
         said = self._etcdctl("get", "--print-value-only", f"/palm/palm/stores/{server}").stdout
         return len(json.loads(said)["members"]) if said else 0
 
     def left(self) -> list[str]:
-        """What a cluster without callers should not have: dead ones in the registry, work, open clients."""
+        """Return the leftovers that an idle cluster should not have: stale records, work in flight and open clients."""
         alive = {process.pid: what for (_, what), process in self.running.items() if process.poll() is None}
         clients, instances = self._keys("clients"), self._keys("instances")
         if clients or len(instances) > sum(what in PORTS for what in alive.values()):

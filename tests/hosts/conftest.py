@@ -1,4 +1,4 @@
-"""Where no hosts can be made, the tests of this folder skip and say why; in CI, as root, they fail."""
+"""If hosts cannot be created, these tests are skipped with a reason. In CI, which runs as root, they fail instead."""
 
 from __future__ import annotations
 

@@ -1,6 +1,7 @@
-"""What befalls hosts, processes and links while a job is under way, and what its caller had of it.
+"""Faults injected into hosts, processes and links during a job.
 
-Each fault ends itself but for processes that are dead: the next round starts those again.
+Each fault undoes itself, except that killed processes are restarted by the next round. The docstrings of the faults are
+the row labels of the table that `python -m tests.hosts` prints.
 """
 
 from __future__ import annotations
@@ -14,17 +15,17 @@ from tests.hosts.cluster import REGISTRY, Cluster, Job, Outcome
 
 CUT_S = 8.0
 AWAY_S = 10.0
-LEFT_S = 20.0  # a lease is 5 s; what is there for longer stays
+LEFT_S = 20.0  # a lease lasts 5 s, so anything left after this long is a leak
 
 
 @dataclass(frozen=True, slots=True)
 class Round:
     outcome: Outcome
-    left: list[str]  # what was still there when leases had had the time to end
+    left: list[str]  # the leftovers after leases have had time to expire
 
 
 def under(fault: Callable[[Cluster], None], cluster: Cluster, count: int) -> Round:
-    """A job of `count` messages that `fault` befalls when a tenth of it is back."""
+    """Run a job of `count` messages, and inject `fault` once a tenth of the results have arrived."""
     cluster.complete()
     job = Job(cluster, count, 1)
     job.wait_until_under_way()
@@ -65,12 +66,12 @@ def host_cut_off(cluster: Cluster) -> None:
 
 
 def caller_unheard(cluster: Cluster) -> None:
-    """what the caller sends to the leader's host is lost for 8 s; what comes back is not"""
+    """packets from the caller to the leader's host are dropped for 8 s, in that direction only"""
     _cut(cluster, cluster.leader, f"in ip saddr {cluster.hosts['caller'].ip}")
 
 
 def leader_unheard(cluster: Cluster) -> None:
-    """what the leader's host sends to anybody but etcd is lost for 8 s"""
+    """packets from the leader's host to anything but etcd are dropped for 8 s"""
     registry = ", ".join(cluster.hosts[name].ip for name in REGISTRY)
     _cut(cluster, cluster.leader, f"out ip daddr != {{ {registry} }}")
 
@@ -98,10 +99,10 @@ def registry_away(cluster: Cluster) -> None:
 
 
 def host_lost_and_back(cluster: Cluster) -> None:
-    """the leader's host loses its power, and is back after 8 s with new processes under its old addresses"""
+    """the leader's host loses power, and is back after 8 s with new processes at its old addresses"""
     name = cluster.leader
     host = cluster.hosts[name]
-    host.lose("in", "out")  # who has no power says no goodbye
+    host.lose("in", "out")  # a host without power does not close its connections
     host.end()
     time.sleep(CUT_S)
     host.heal()

@@ -1,6 +1,6 @@
-"""Run as `python -m tests.hosts.job ETCD COUNT TIMES`: jobs through both stages, one after the other, for a caller.
+"""A caller that runs consecutive jobs through both stages: `python -m tests.hosts.job ETCD COUNT TIMES`.
 
-Says `under way` when a tenth of a job is back, and at its end one line of JSON.
+It prints `under way` once a tenth of a job's results have arrived, and one line of JSON when the job ends.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ def run(client: Client, count: int) -> dict[str, object]:
     for result in client.submit():
         got[result if isinstance(result, bytes) else repr(result).encode()] += 1
         now = time.monotonic()
-        if len(got) > 1:  # the first one waits for the connections, too
+        if len(got) > 1:  # the first result includes the time to connect
             silence_s = max(silence_s, now - last)
         last = now
         if len(got) == count // 10:

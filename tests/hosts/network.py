@@ -1,7 +1,7 @@
-"""Hosts made of network namespaces: an address and a name each, one bridge, and nftables to cut what joins them.
+"""Hosts made of network namespaces, each with an address and a name, joined by a bridge and partitioned with nftables.
 
-Nothing of it is in the machine's own namespace, so no packet leaves, and nothing of the machine can be met. The names
-hold the process that made them: what a killed one left is taken away by the next. One network at a time in a process.
+The machine's own namespace is not used, so no packet leaves and the machine's services are unreachable. Namespace names
+contain the creator's pid, so the next run can remove those of a killed one. A process can have one network at a time.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from palm.net.children.fork_server import Forked
 from tests.support.cluster import Place, palm, start_palm
 
 PREFIX = "palm-hosts"
-TOOLS = {"ip": "iproute2", "nft": "nftables", "setpriv": "util-linux"}  # the command, and Debian's package of it
+TOOLS = {"ip": "iproute2", "nft": "nftables", "setpriv": "util-linux"}  # each command, and its Debian package
 SUBNET = "10.88.0"
 TABLE = """\
 add table inet cut
@@ -32,7 +32,7 @@ Process = subprocess.Popen[bytes] | Forked
 
 
 def missing() -> str:
-    """Why no hosts can be made here; nothing where they can."""
+    """Return the reason why hosts cannot be created here, or an empty string if they can."""
     lacking = [package for command, package in TOOLS.items() if shutil.which(command) is None]
     if lacking:
         return f"hosts need {', '.join(lacking)} (apt-get install {' '.join(lacking)})"
@@ -41,7 +41,7 @@ def missing() -> str:
 
 
 class Host:
-    """One address, one host name, and the processes that were started there."""
+    """A host with an address, a name, and the processes started on it."""
 
     def __init__(self, name: str, number: int) -> None:
         self.name = name
@@ -50,26 +50,28 @@ class Host:
         self._started: list[Process] = []
 
     def start(self, *command: str, log: IO[bytes], out: int | None = None) -> subprocess.Popen[bytes]:
-        """A process that the kernel kills when the one that started it dies; its pid is the command's own."""
+        """Start a process that the kernel kills when its parent dies. The returned pid is that of the command
+        itself.
+        """
         named = ["unshare", "--uts", "sh", "-c", 'hostname "$0" && exec "$@"', self.name]
         process = subprocess.Popen(
             ["setpriv", "--pdeathsig", "KILL", "ip", "netns", "exec", self.namespace, *named, *command],
             stdin=subprocess.DEVNULL,
             stdout=log if out is None else out,
             stderr=log,
-            start_new_session=True,  # Ctrl-C is for who began the test
+            start_new_session=True,  # Ctrl-C must reach only the test runner
         )
         self._started.append(process)
         return process
 
     def start_palm(self, *arguments: str, log: IO[bytes]) -> Forked:
-        """`palm ARGUMENTS`, as `tests.support.cluster` starts it: in a fifth of the time that Python takes for it."""
+        """Start `palm ARGUMENTS` through the fork server, which is five times faster than a new interpreter."""
         process = start_palm(arguments, None, log, log, self.place)
         self._started.append(process)
         return process
 
     def palm(self, *arguments: str) -> subprocess.CompletedProcess[str]:
-        """The `palm` command to its end."""
+        """Run the `palm` command to completion."""
         done = palm(*arguments, host=self.place)
         return subprocess.CompletedProcess(done.args, done.returncode, done.stdout.decode(), done.stderr.decode())
 
@@ -78,18 +80,20 @@ class Host:
         return self.namespace, self.name
 
     def lose(self, *rules: str) -> None:
-        """Drop what matches any of `rules`: `in ip saddr 10.88.0.3`, `out tcp dport 2379`, or `in` for all."""
+        """Drop packets that match any of `rules`, such as `in ip saddr 10.88.0.3`, `out tcp dport 2379`, or just
+        `in`.
+        """
         self._filter("drop", rules)
 
     def reset(self) -> None:
-        """Answer all that comes and goes with a reset, as a firewall does that has lost its table."""
+        """Answer all traffic with a reset, like a firewall that has lost its connection table."""
         self._filter("reject with tcp reset", ("in meta l4proto tcp", "out tcp flags & rst == 0"))
 
     def heal(self) -> None:
         _run("ip", "netns", "exec", self.namespace, "nft", "flush", "ruleset")
 
     def end(self) -> None:
-        """kill -9 all that runs here."""
+        """Send SIGKILL to every process on this host."""
         for process in self._started:
             process.kill()
         for process in self._started:
@@ -97,7 +101,7 @@ class Host:
         self._started.clear()
 
     def _filter(self, verdict: str, rules: Sequence[str]) -> None:
-        # What a host says to itself goes on.
+        # Loopback traffic is not filtered.
         chains = (rule.partition(" ") for rule in rules)
         lines = [
             f"add rule inet cut {chain} {'iif' if chain == 'in' else 'oif'}name eth0 {match} {verdict}"
@@ -108,7 +112,7 @@ class Host:
 
 @contextmanager
 def network(*names: str) -> Iterator[dict[str, Host]]:
-    """A host for each name, joined by one bridge; all is gone at the end, whatever happened."""
+    """Create a host for each name, joined by one bridge, and remove everything on exit."""
     sweep()
     bridge = _namespace("bridge")
     hosts = {name: Host(name, number) for number, name in enumerate(names, start=1)}
@@ -133,16 +137,16 @@ def network(*names: str) -> Iterator[dict[str, Host]]:
 
 
 def sweep() -> None:
-    """Take away the hosts of this process, and those of processes that are gone."""
+    """Remove the hosts of this process and of dead processes."""
     for namespace in namespaces():
         owner = int(namespace.removeprefix(f"{PREFIX}-").partition("-")[0])
         if owner == os.getpid() or not Path(f"/proc/{owner}").exists():
-            # Unchecked: another process may sweep at the same moment.
+            # Ignore errors, because another process may be sweeping too.
             subprocess.run(["ip", "netns", "del", namespace], capture_output=True, check=False)
 
 
 def namespaces() -> list[str]:
-    """Those of all networks that were made here, by whomever."""
+    """Return the namespaces of all test networks on this machine."""
     return re.findall(rf"^{PREFIX}-\d+-\S+", _run("ip", "netns", "list"), re.MULTILINE)
 
 

@@ -1,7 +1,7 @@
-"""Run as `python -m tests.hosts.soak [MINUTES]`, as root: job after job, a fault every few seconds, nothing may grow.
+"""A soak test that runs jobs with a fault every few seconds: `python -m tests.hosts.soak [MINUTES]`, as root.
 
-Every ledger must add up and every result come once. The hosts `s1` and `s2`, and the caller, keep their processes all
-the time, so that what they leak would show; `s3` and the members of etcd are where processes are killed.
+Every ledger must add up, every result must arrive once, and no process may grow. Processes on `s1`, `s2` and the caller
+are never restarted, so that leaks show. Only those on `s3` and the etcd members are killed.
 """
 
 from __future__ import annotations
@@ -24,17 +24,17 @@ MINUTES = 30.0
 COUNT = 5_000
 KEPT = ("s1", "s2")
 PAUSE_S = (1.0, 4.0)
-# Between the second quarter of the run and its last: the first one is for caches, pools and tables to fill.
+# The allowed growth between the second and last quarters of the run. Caches, pools and tables fill during the first.
 MORE_MEMORY = 1.1
-# Of the most in a quarter. A peer takes four, and none while it is down, so a median moves with the faults that were
-# drawn. When a sample is taken, two peers may have new links beside the old ones.
+# The allowed growth of the maximum per quarter. A peer uses four descriptors, and none while it is down, so the median
+# depends on the faults chosen. During a sample, two peers may have both old and new links.
 MORE_DESCRIPTORS = 8
 
-Samples = dict[str, list[tuple[float, int]]]  # MiB and descriptors of each process, in order
+Samples = dict[str, list[tuple[float, int]]]  # MiB and descriptor count of each process, over time
 
 
 def strike(made: Cluster, draw: random.Random) -> str:
-    """One fault, ended and mended; what it was."""
+    """Inject one random fault, undo it, and return its name."""
     name = draw.choice(KEPT)
     host = made.hosts[name]
     kind = draw.choice(("kill", "kill etcd", "freeze", "cut", "cut one way", "reset"))
@@ -76,7 +76,7 @@ def outcomes(said: Path) -> list[Outcome]:
 
 
 def flat(samples: Samples) -> bool:
-    """Print what each process held in the second and in the last quarter; False where one grew."""
+    """Print each process's usage in the second and last quarters, and return False if any grew."""
     grew = False
     print("| process | memory | descriptors |\n|---|---|---|")
     for name, taken in samples.items():

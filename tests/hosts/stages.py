@@ -1,4 +1,4 @@
-"""Two stages of 2 ms each: `first` has equal instances, `second` a leader and workers."""
+"""Two stages of 2 ms each. `first` has equal instances, and `second` has a leader and workers."""
 
 import time
 

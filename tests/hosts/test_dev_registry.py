@@ -1,4 +1,4 @@
-"""`palm run` three times on one machine without an etcd: a host of its own, where the usual port is free."""
+"""Three `palm run` processes without an etcd, on a separate host so that the default port is free."""
 
 from __future__ import annotations
 
@@ -59,9 +59,10 @@ def wait_for(log: Path, text: str) -> None:
     wait_until(lambda: text in log.read_text(), START_S, lambda: f"no {text!r}: {log.read_text()}")
 
 
-def test_a_job_goes_on_when_the_registry_passes_on(tmp_path: Path) -> None:
-    """The first one serves the registry while its program still loads. When it stops, the others say so, one of them
-    serves the next registry, all register there, and the store's next leader has a higher term."""
+def test_job_continues_when_another_process_takes_over_the_registry(tmp_path: Path) -> None:
+    """The first process serves the registry even while its program is loading. When it stops, the others report that,
+    one starts a new registry, all register there, and the store's next leader has a higher term.
+    """
     with network("alone") as hosts:
         host = hosts["alone"]
         logs = [tmp_path / f"{number}.log" for number in range(3)]
@@ -100,9 +101,10 @@ def test_a_job_goes_on_when_the_registry_passes_on(tmp_path: Path) -> None:
         assert all(int(each) > int(before) for each in later)
 
 
-def test_a_store_outlives_the_registry_and_whoever_comes_first_to_the_next_one(tmp_path: Path) -> None:
-    """The process that serves the registry is killed and started again at once. It may lead in the next registry before
-    the other instance is back there, whose copy has what was answered."""
+def test_store_survives_a_registry_restart_whichever_instance_registers_first(tmp_path: Path) -> None:
+    """The process that serves the registry is killed and restarted at once. It may become leader before the other
+    instance, whose replica has the acknowledged writes, registers again.
+    """
     with network("alone") as hosts:
         host = hosts["alone"]
         logs = [tmp_path / f"{number}.log" for number in range(3)]

@@ -1,4 +1,4 @@
-"""Some of the faults that `python -m tests.hosts` tries, on hosts that the test makes itself."""
+"""A sample of the faults in `python -m tests.hosts`, on hosts that the tests create."""
 
 from __future__ import annotations
 
@@ -28,8 +28,8 @@ def made(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         yield running
 
 
-def test_a_job_under_a_fault_is_exact_and_leaves_nothing(made: Cluster) -> None:
-    """Its ledger adds up, each result came once, and nothing is registered or under way when leases have ended."""
+def test_job_under_a_fault_is_exact_and_leaves_nothing(made: Cluster) -> None:
+    """The ledger adds up, each result arrives once, and no stale record or work remains after leases expire."""
     round = faults.under(faults.leader_killed, made, COUNT)
     assert round.outcome.exact, round.outcome
     assert round.left == []
@@ -40,18 +40,16 @@ def test_a_job_under_a_fault_is_exact_and_leaves_nothing(made: Cluster) -> None:
     [faults.leader_unheard, pytest.param(faults.caller_unheard, marks=pytest.mark.long)],
     ids=lambda fault: fault.__name__,
 )
-def test_a_leader_that_does_not_reach_all_is_followed_by_another(
-    fault: Callable[[Cluster], None], made: Cluster
-) -> None:
-    """It keeps its lease, so without its workers' word in etcd its callers would wait for the end of the cut."""
+def test_partly_unreachable_leader_is_replaced(fault: Callable[[Cluster], None], made: Cluster) -> None:
+    """The leader keeps its lease, so callers would wait out the partition if workers did not report it in etcd."""
     round = faults.under(fault, made, COUNT)
     assert round.outcome.exact, round.outcome
     assert round.outcome.silence_s < faults.CUT_S - 2
     assert round.left == []
 
 
-def test_a_store_whose_primary_only_etcd_hears_is_served_by_another(made: Cluster, tmp_path: Path) -> None:
-    """The cut lasts for as long as nobody serves; what was written before is there."""
+def test_store_fails_over_if_its_primary_can_reach_only_etcd(made: Cluster, tmp_path: Path) -> None:
+    """The partition lasts until another instance serves, and earlier writes survive."""
     made.complete()
     log = tmp_path / "log"
 

@@ -1,5 +1,7 @@
-"""An endpoint's name that leads elsewhere after a while, as that of a container which is started again: looked up in a
-file of hosts that only this test's process sees."""
+"""An endpoint whose name resolves to a new address, like that of a restarted container.
+
+The name is resolved through a hosts file that only this test's process sees.
+"""
 
 from __future__ import annotations
 
@@ -69,8 +71,8 @@ asyncio.run(main())
 """
 
 
-def test_an_endpoint_is_found_again_soon_after_its_name_resolves(tmp_path: Path) -> None:
-    """grpc alone goes on with the old address for 20 s and longer."""
+def test_endpoint_is_found_soon_after_its_address_changes(tmp_path: Path) -> None:
+    """By itself, grpc keeps the old address for 20 s or more."""
     hosts, servers, log = tmp_path / "hosts", tmp_path / "resolv.conf", tmp_path / "log"
     hosts.write_text("")
     servers.write_text("")

@@ -1,4 +1,4 @@
-"""What the hosts promise: links are cut one way or reset, and a killed test leaves nothing for long."""
+"""The test hosts themselves: one-way cuts, resets, and cleanup after a killed test."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ def hosts() -> Iterator[dict[str, Host]]:
 
 
 def begin(host: Host, code: str, log: Path, *arguments: str) -> subprocess.Popen[bytes]:
-    """A Python process that has said `ready`."""
+    """Start a Python process, and wait until it prints `ready`."""
     with open(log, "ab") as file:
         process = host.start(sys.executable, "-c", code, *arguments, log=file)
     while "ready" not in log.read_text():
@@ -82,8 +82,8 @@ def ask(hosts: dict[str, Host], word: str, log: Path, within_s: float) -> str:
     return log.read_text()
 
 
-def test_a_link_is_cut_in_one_direction(hosts: dict[str, Host], tmp_path: Path) -> None:
-    """What a host loses on its way in never arrives; what it loses on its way out arrived, and nobody hears of it."""
+def test_link_can_be_cut_in_one_direction(hosts: dict[str, Host], tmp_path: Path) -> None:
+    """With inbound loss the request never arrives. With outbound loss it arrives, but the reply does not."""
     far = hosts["far"]
     begin(far, ECHO, tmp_path / "far")
     far.lose(f"in ip saddr {hosts['near'].ip}")
@@ -96,8 +96,8 @@ def test_a_link_is_cut_in_one_direction(hosts: dict[str, Host], tmp_path: Path) 
     assert (tmp_path / "far").read_text().split() == ["ready", "unheard", "ready", "both", "ready"]
 
 
-def test_a_connection_is_reset(hosts: dict[str, Host], tmp_path: Path) -> None:
-    """Who talks is told at once, by the kernel."""
+def test_connection_can_be_reset(hosts: dict[str, Host], tmp_path: Path) -> None:
+    """The kernel reports the reset to the sender at once."""
     begin(hosts["far"], LISTEN, tmp_path / "far")
     talks = begin(hosts["near"], TALK, tmp_path / "near", hosts["far"].ip)
     hosts["far"].reset()
@@ -106,8 +106,8 @@ def test_a_connection_is_reset(hosts: dict[str, Host], tmp_path: Path) -> None:
     assert "ConnectionResetError" in (tmp_path / "near").read_text()
 
 
-def test_what_a_killed_test_left_is_taken_away() -> None:
-    """Its processes die with it, and its namespaces go when the next network is made."""
+def test_leftovers_of_a_killed_test_are_removed() -> None:
+    """Its processes die with it, and its namespaces are removed when the next network is created."""
     command = [sys.executable, "-c", KILLED]
     with subprocess.Popen(command, cwd=ROOT, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as killed:
         assert killed.stdout is not None

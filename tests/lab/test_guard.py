@@ -1,4 +1,6 @@
-"""The determinism guard: two processes with as little in common as possible, and the first event that differs."""
+"""The determinism guard runs a seed in two differently configured processes, and reports the first event that
+differs.
+"""
 
 from __future__ import annotations
 
@@ -71,7 +73,7 @@ def folder(tmp_path: Path) -> Path:
 
 @pytest.fixture(scope="module")
 def kept() -> Iterator[Guard]:
-    """The two processes that most of these runs share."""
+    """The pair of processes that most of these tests share."""
     with Guard() as one:
         yield one
 
@@ -91,10 +93,8 @@ def scenario(folder: Path, function: str) -> Path:
         ("generated", "for word in set(line.split()):", "word is b'"),
     ],
 )
-def test_what_is_not_deterministic_is_found_to_its_line(
-    folder: Path, kept: Guard, function: str, line: str, said: str
-) -> None:
-    """The first event that differs is the function's first result, and the step that made it differ is named."""
+def test_nondeterminism_is_traced_to_its_line(folder: Path, kept: Guard, function: str, line: str, said: str) -> None:
+    """The first differing event is the function's first result, and the report names the step that caused it."""
     difference = kept.compare(scenario(folder, function), 7).difference
     assert difference is not None
     assert difference.one != difference.other and f"words[0]: Words.{function}" in difference.one
@@ -102,21 +102,21 @@ def test_what_is_not_deterministic_is_found_to_its_line(
     assert said in difference.step
 
 
-def test_what_is_sorted_is_the_same(folder: Path, kept: Guard) -> None:
-    """The remedy that the guard names is one."""
+def test_sorting_a_set_restores_determinism(folder: Path, kept: Guard) -> None:
+    """This is the fix that the guard suggests."""
     assert kept.compare(scenario(folder, "sorted_set"), 7).difference is None
 
 
-def test_an_async_function_is_found_by_its_place(folder: Path, kept: Guard) -> None:
-    """Its steps are not followed; where it stands and both its results are said."""
+def test_nondeterministic_coroutine_is_traced_to_its_definition(folder: Path, kept: Guard) -> None:
+    """Its steps are not traced, so the report gives its location and both results."""
     difference = kept.compare(scenario(folder, "awaited"), 7).difference
     assert difference is not None and difference.one != difference.other
     line = SERVERS.splitlines().index("    async def awaited(self, line):") + 1
     assert difference.where == f"{folder / 'words.py'}:{line}"
 
 
-def test_the_command_exits_with_3_and_says_where(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """`palm simulate --guard`: the replay line first, then both events, the place, and what to do."""
+def test_guard_command_exits_with_3_and_gives_the_location(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    """The output has the replay command, both events, the source location and a fix."""
     path = scenario(folder, "address")
     assert main(["simulate", str(path), "--guard"]) == 3
     first, second, *rest = capsys.readouterr().out.splitlines()
@@ -125,7 +125,7 @@ def test_the_command_exits_with_3_and_says_where(folder: Path, capsys: pytest.Ca
     assert any("where is " in line for line in rest) and rest[-1].startswith("  why ")
 
 
-def test_a_file_that_cannot_run_is_an_error_and_no_agreement(folder: Path) -> None:
+def test_file_that_cannot_run_is_an_error(folder: Path) -> None:
     """Two runs that fail in the same way prove nothing."""
     path = scenario(folder, "address")
     (folder / "words.py").write_text(f"{SERVERS}\nraise RuntimeError('broken')")
@@ -133,15 +133,15 @@ def test_a_file_that_cannot_run_is_an_error_and_no_agreement(folder: Path) -> No
         guard(path, 7)
 
 
-def test_a_reducers_function_is_looked_at_with_both_payloads() -> None:
-    """It failed under the guard, each time in the same way."""
+def test_guard_traces_both_arguments_of_a_reducer() -> None:
+    """A reducer takes two payloads, unlike other functions."""
     lines: list[str] = []
     fold: Callable[..., bytes] = Witness(lines.append, Inspection()).wrap("sums[0]", lambda one, other: one + other)
     assert fold(b"1", b"2") == b"12" and "(b'1', b'2')" in lines[0] and "b'12'" in lines[1]
 
 
-def test_values_are_shown_alike_whatever_process_shows_them() -> None:
-    """Sets in order, objects without their address, long ones cut."""
+def test_values_are_formatted_identically_in_every_process() -> None:
+    """Sets are sorted, addresses are omitted, and long values are truncated."""
     assert plain({b"b", b"a"}) == "{b'a', b'b'}"
     assert plain([object(), {"k": (1, 2.5)}]) == "[<object>, {'k': (1, 2.5)}]"
     assert "0x" not in plain(lambda: None) and len(plain("x" * 1000)) < 300

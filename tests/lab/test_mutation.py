@@ -1,4 +1,4 @@
-"""Mutations of a function: what they change, and that none applies to nothing."""
+"""Mutations change the intended code, and fail if they match nothing."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ LEAST = 3
 
 
 class Till:
-    """What is mutated here."""
+    """The class that these tests mutate."""
 
     def __init__(self) -> None:
         self.coins: list[int] = []
@@ -64,13 +64,12 @@ def put(mutation: Mutation, *coins: int) -> list[int]:
     ],
     ids=["sound", "without", "never", "never both", "filled in", "called", "a method", "result", "first", "caught"],
 )
-def test_a_mutation_changes_what_it_names(mutation: Mutation, said: list[int]) -> None:
-    """For coins of 1, 5, 5, 7 and 8: too small, taken, there already, an error, taken."""
+def test_mutation_changes_the_named_code(mutation: Mutation, said: list[int]) -> None:
+    """The coins 1, 5, 5, 7 and 8 are normally too small, accepted, a duplicate, an error and accepted."""
     assert put(mutation, 1, 5, 5, 7, 8) == said
 
 
-def test_properties_and_what_is_wrapped_can_be_mutated() -> None:
-    """They are looked through."""
+def test_properties_and_wrapped_functions_can_be_mutated() -> None:
     assert mutant(f"{__name__}:Till.is_empty", first("return False"))[0].__name__ == "is_empty"
     assert mutant(f"{__name__}:least", instead("LEAST", "0"))[0] is least.__wrapped__
 
@@ -90,7 +89,7 @@ def test_properties_and_what_is_wrapped_can_be_mutated() -> None:
     ],
     ids=["no function", "no such name", "a local variable", "no such handler", "what it does not know"],
 )
-def test_a_bug_with_nothing_left_to_change_is_an_error(where: str, mutation: Mutation, why: str) -> None:
-    """It names itself, the place and the reason: the table cannot rot."""
+def test_planted_bug_that_matches_nothing_is_an_error(where: str, mutation: Mutation, why: str) -> None:
+    """The error names the bug, location and reason, so stale entries cannot go unnoticed."""
     with pytest.raises(ValueError, match=f"planted bug gone: .*{why}"), Planted("gone", where, mutation, "").in_place():
         pass

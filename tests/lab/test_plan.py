@@ -1,4 +1,4 @@
-"""Plans: a number of a scenario gets several values, and what each comes to is measured alike."""
+"""A plan runs a scenario with several values of one parameter, and measures each run in the same way."""
 
 from __future__ import annotations
 
@@ -69,8 +69,8 @@ def scenario(path: str) -> Scenario:
         ("other.rate=100/s..300/s:100", "other", (100, 200, 300)),
     ],
 )
-def test_what_is_varied_is_read(scenario: Scenario, text: str, of: str, values: tuple[int, ...]) -> None:
-    """A server or a job, its number, and the values: a range, one with a step, or a list."""
+def test_vary_option_is_parsed(scenario: Scenario, text: str, of: str, values: tuple[int, ...]) -> None:
+    """It names a server or job, a parameter, and a range (with an optional step) or a list."""
     assert parse_vary(text, scenario, "f.yaml") == Vary(key=text.split("=")[0].split(".")[1], of=of, values=values)
 
 
@@ -94,15 +94,15 @@ def test_what_is_varied_is_read(scenario: Scenario, text: str, of: str, values: 
         ("work.workers=20000", "expected at most 1024, found 20000"),
     ],
 )
-def test_what_cannot_be_varied_is_refused(scenario: Scenario, text: str, said: str) -> None:
-    """File, option, what was expected, and what was found."""
+def test_invalid_vary_option_is_rejected(scenario: Scenario, text: str, said: str) -> None:
+    """The error gives the file, the option, and the expected and actual values."""
     with pytest.raises(ScenarioError) as refused:
         parse_vary(text, scenario, "f.yaml")
     assert str(refused.value).startswith("f.yaml: --vary: ") and said in str(refused.value)
 
 
-def test_a_value_is_put_where_it_belongs(scenario: Scenario) -> None:
-    """Workers have a leader beside them; an open load becomes a closed one, and the other way round."""
+def test_varied_value_is_applied_to_the_scenario(scenario: Scenario) -> None:
+    """Workers get an extra leader. Setting a window makes a load closed, and setting a rate makes it open."""
     assert len(varied(scenario, "workers", "work", 3).world.servers["work"].places) == 4
     assert len(varied(scenario, "workers", "plain", 3).world.servers["plain"].places) == 3
     assert len(varied(scenario, "instances", "plain", 3).world.servers["plain"].places) == 3
@@ -112,9 +112,10 @@ def test_a_value_is_put_where_it_belongs(scenario: Scenario) -> None:
     assert main.window is None and main.rate is not None and main.rate.due_ns(50) == 1000 * MS
 
 
-def test_more_workers_do_more_until_the_cores_are_used_up(path: str) -> None:
-    """Three cores: one worker of 2 ms does 500 a second, three do three times that, and five no more; that is the
-    knee. Medians over seeds, in several processes or one."""
+def test_throughput_grows_with_workers_until_cores_run_out(path: str) -> None:
+    """With three cores and 2 ms calls, one worker does 500/s, three triple that, and five add nothing. The medians over
+    seeds do not depend on the number of processes.
+    """
     vary = Vary(key="workers", of="work", values=(1, 2, 3, 4, 5))
     points = tuple(plan(path, vary, [1], job="main"))
     rates = [point.throughput for point in points]
@@ -126,8 +127,8 @@ def test_more_workers_do_more_until_the_cores_are_used_up(path: str) -> None:
     assert list(plan(path, two, [1], job="main", jobs=2)) == list(points[:2])
 
 
-def test_throughput_is_from_the_first_sent_to_the_last_delivered() -> None:
-    """And times under way from one to the other; what was lost counts for neither."""
+def test_throughput_spans_first_send_to_last_delivery() -> None:
+    """Latency runs from send to delivery, and lost messages count for neither."""
     entries = [Entry(100 * MS, EntryKind.SENT, "main", 0), Entry(200 * MS, EntryKind.SENT, "main", 1)]
     entries += [Entry(250 * MS, EntryKind.SENT, "other", 0), Entry(300 * MS, EntryKind.DELIVERED, "main", 1)]
     entries += [Entry(600 * MS, EntryKind.DELIVERED, "main", 0), Entry(900 * MS, EntryKind.SENT, "main", 2)]
@@ -139,8 +140,8 @@ def test_throughput_is_from_the_first_sent_to_the_last_delivered() -> None:
         measured(History(entries=entries, end_ns=10**9), 4, "other", Verdict.HOLDS, 1)
 
 
-def test_messages_of_a_reduction_count_when_a_partial_result_has_them() -> None:
-    """They are delivered only all together, at the end."""
+def test_reduced_messages_count_when_absorbed_into_a_partial_result() -> None:
+    """They are delivered only together, at the end."""
     entries = [Entry(n * MS, EntryKind.SENT, "main", n) for n in range(4)]
     entries += [Entry((10 + n) * MS, EntryKind.ABSORBED, "main", n) for n in range(4)]
     point = measured(History(entries=entries, end_ns=10**9), 1, "", Verdict.HOLDS, 4)
@@ -156,8 +157,8 @@ def points_of(rates: list[float], verdict: Verdict = Verdict.HOLDS) -> Plan:
 
 
 @pytest.mark.parametrize("rates", [[5.0], [5.0, 9.0], [100.0, 200.0, 300.0, 310.0, 312.0], [0.001] * 40])
-def test_a_picture_is_well_formed_and_holds_every_point(rates: list[float]) -> None:
-    """One circle for each point of each line, within the picture, whatever the values are."""
+def test_svg_is_well_formed_and_shows_every_point(rates: list[float]) -> None:
+    """Each point has a circle inside the image, whatever the values."""
     drawn = ElementTree.fromstring(as_svg(points_of(rates), "a < b & c"))
     circles = [one for one in drawn.iter() if one.tag.endswith("circle")]
     assert len(circles) == 3 * len(rates)
@@ -167,6 +168,6 @@ def test_a_picture_is_well_formed_and_holds_every_point(rates: list[float]) -> N
     assert ("knee: 3" in text) == (len(rates) == 5)
 
 
-def test_a_picture_says_which_runs_did_not_hold() -> None:
-    """A figure from a broken run is no promise."""
+def test_svg_marks_broken_runs() -> None:
+    """A figure from a broken run cannot be relied on."""
     assert as_svg(points_of([1.0, 2.0], Verdict.BROKEN), "t").count(">broken<") == 2

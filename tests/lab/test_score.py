@@ -22,27 +22,27 @@ ROOT = Path(__file__).parents[2] / "scenarios"
 
 NOWHERE = Planted("x", "", first("pass"), "", {"flow/zip": ""})
 
-pytestmark = pytest.mark.timeout(600)  # whole runs, on a machine that others may use
+pytestmark = pytest.mark.timeout(600)  # these are whole runs, possibly on a busy machine
 
 
-def test_what_a_scenario_finds_it_does_not_find_without_the_bug() -> None:
-    """The control comes last: the same runs, and they hold."""
+def test_control_runs_pass_without_the_planted_bug() -> None:
+    """The control row comes last and repeats the same runs."""
     [bug] = [bug for bug in PLANTED if bug.name == "lost-wake-up"]
     row, control = score(ROOT, seeds=1, jobs=cores(), bugs=[bug])
     assert row.found == row.cases == control.cases and control.name == CONTROL
     assert [answer.how for answer in control.answers.values()] == ["holds"]
 
 
-def test_a_run_that_does_not_end_is_stopped_and_counts_as_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Whatever a bug does, the score goes on."""
+def test_hanging_run_is_stopped_and_counts_as_found(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Scoring continues whatever a bug does."""
     monkeypatch.setattr(score_module, "WAIT_LIMIT_S", 0.5)
     monkeypatch.setattr(score_module, "_run_case", _linger)
     [row, _] = score(ROOT, seeds=1, jobs=1, bugs=[NOWHERE])
     assert [answer.what for answer in row.answers.values()] == ["did not end within 0 s"]
 
 
-def test_a_run_is_judged_by_what_it_computes_and_not_by_how_long_that_takes(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Beside other work a sound one may need any time; one that spins is stopped all the same."""
+def test_run_limit_is_in_cpu_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    """On a busy machine a healthy run may take any wall time, but a spinning run is still stopped."""
     monkeypatch.setattr(score_module, "_run_case", _spin)
     [row, _] = score(ROOT, seeds=1, jobs=1, bugs=[NOWHERE])
     assert [answer.what for answer in row.answers.values()] == ["did not end within 60 s of CPU time"]
@@ -58,8 +58,8 @@ def _linger(*given: object) -> None:
     signal.pause()
 
 
-def test_a_process_that_dies_counts_as_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    """And says how it ended."""
+def test_crashed_process_counts_as_found(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The result gives its exit code."""
     monkeypatch.setattr(score_module, "_run_case", _die)
     [row, _] = score(ROOT, seeds=1, jobs=1, bugs=[NOWHERE])
     assert [answer.what for answer in row.answers.values()] == ["the process exited with code 7"]
@@ -69,8 +69,8 @@ def _die(*given: object) -> None:
     os._exit(7)
 
 
-def test_a_bug_that_cannot_be_planted_stops_the_score(monkeypatch: pytest.MonkeyPatch) -> None:
-    """It is the harness's failure, not a find."""
+def test_bug_that_cannot_be_planted_stops_scoring(monkeypatch: pytest.MonkeyPatch) -> None:
+    """This is a harness error, and must not count as found."""
     monkeypatch.setattr(score_module, "_run_case", _refuse)
     with pytest.raises(HarnessError, match="no line"):
         list(score(ROOT, seeds=1, jobs=1, bugs=[NOWHERE]))
@@ -81,7 +81,7 @@ def _refuse(end: score_module.Connection, *given: object) -> None:
 
 
 def test_score_needs_the_scenarios_directory(tmp_path: Path) -> None:
-    """Else one line, and exit code 3."""
+    """Without it, the command prints one line and exits with 3."""
     words = [sys.executable, "-m", "palm", "simulate", "--score", str(tmp_path / "none")]
     done = subprocess.run(words, capture_output=True, text=True, timeout=60)
     assert done.returncode == 3 and "--score needs the directory of PALM's own scenarios" in done.stderr

@@ -1,4 +1,4 @@
-"""Shrinking: a failing run becomes the fewest faults, messages and nodes that break the same check, in a file."""
+"""Shrinking reduces a failing run to a file with the fewest faults, messages and nodes that break the same check."""
 
 from __future__ import annotations
 
@@ -77,8 +77,9 @@ expect:
 
 @pytest.mark.long
 def test_twelve_faults_shrink_to_the_two_that_matter_in_less_than_a_minute(tmp_path: Path) -> None:
-    """A message is lost for good when both instances die with it; the file that is left breaks by itself with the
-    broken client, with the same trace, and holds with the one that PALM has."""
+    """With the planted bug, a message is lost when both instances die holding it. The shrunk file reproduces the same
+    trace with the bug, and passes without it.
+    """
     file = tmp_path / "scenarios" / "twelve.yaml"
     file.parent.mkdir()
     file.write_text(TWELVE.replace("examples/", "../examples/"))
@@ -86,7 +87,7 @@ def test_twelve_faults_shrink_to_the_two_that_matter_in_less_than_a_minute(tmp_p
     scenario = load(file)
     assert run(scenario, 5).verdict is Verdict.HOLDS and len(faults(read(TWELVE, "twelve"))) == 11
     with planted("only-twice"):
-        broken, begin = run(scenario, 5), time.process_time()  # others may have the processor too
+        broken, begin = run(scenario, 5), time.process_time()  # CPU time, because the machine may be busy
         found = find(file, broken, jobs=1, seconds=600)
         assert time.process_time() - begin < 60 and not found.shrunk.spent
         again = load(found.file)
@@ -100,12 +101,12 @@ def test_twelve_faults_shrink_to_the_two_that_matter_in_less_than_a_minute(tmp_p
     assert run(again, 5).verdict is Verdict.HOLDS
 
 
-# -- the parts --------------------------------------------------------------------------------------------------------
+# -- building blocks --------------------------------------------------------------------------------------------------
 
 
 @given(st.lists(st.integers(0, 40), unique=True, max_size=24), st.randoms(use_true_random=False))
-def test_what_ddmin_leaves_fails_and_nothing_of_it_can_be_left_out(items: list[int], random: Random) -> None:
-    """Where the failure needs all of some of them: exactly those; in as many tries as the paper promises."""
+def test_ddmin_returns_a_minimal_failing_subset(items: list[int], random: Random) -> None:
+    """It finds exactly the required items, within the number of attempts that the paper proves."""
     needed = set(random.sample(items, random.randint(0, min(3, len(items)))))
     tries = 0
 
@@ -122,8 +123,8 @@ def test_what_ddmin_leaves_fails_and_nothing_of_it_can_be_left_out(items: list[i
 
 
 @pytest.mark.parametrize("path", FILES, ids=[str(path.relative_to(ROOT / "scenarios")) for path in FILES])
-def test_a_file_written_again_says_the_same(path: Path) -> None:
-    """Tree for tree, and it can be read as a scenario."""
+def test_rewritten_file_has_the_same_tree(path: Path) -> None:
+    """The result also parses as a scenario."""
     tree = read(path.read_text(), str(path))
     again = write(tree)
     assert read(again, str(path)) == tree
@@ -131,15 +132,15 @@ def test_a_file_written_again_says_the_same(path: Path) -> None:
 
 
 @given(st.text().filter(lambda text: not any("\ud800" <= one <= "\udfff" for one in text)))
-def test_any_text_can_be_a_word_of_a_file(text: str) -> None:
-    """Whatever YAML would take it for."""
+def test_any_text_survives_quoting(text: str) -> None:
+    """This holds however YAML would interpret the unquoted text."""
     word = quoted(text)
     assert said(word) == text
     assert read(f"key: [{word}, x]", "file") == {"key": [word, "x"]}
 
 
-def test_a_restart_goes_with_its_crash_and_never_alone() -> None:
-    """What mends is no fault: it stays with the damage, and goes with it; so does what waits for what is gone."""
+def test_restart_is_removed_only_with_its_crash() -> None:
+    """A repair is not a fault, so it is kept or removed with its fault. So is a step that waits for a removed one."""
     tree = read(TWELVE, "twelve")
     ids = faults(tree)
     assert "kill-over" not in ids and "lag" not in ids  # a check refers to the end of lag
@@ -149,8 +150,8 @@ def test_a_restart_goes_with_its_crash_and_never_alone() -> None:
     parse(write(left), str(ROOT / "twelve.yaml"))
 
 
-def test_a_fault_is_set_free_of_another_and_tied_to_it_at_the_same_moment() -> None:
-    """What waits for a step waits for the time at which it came, and the other way round; what mends stays."""
+def test_relative_and_absolute_triggers_convert_without_changing_times() -> None:
+    """A trigger on a step becomes the time at which it fired, and vice versa. Repairs keep their triggers."""
     tree = read(TWELVE, "twelve")
     started = {"slow-there": 412_000_000, "drift": 4_105_000_000, "twice": 4_718_000_000, "kill": 2_217_000_000}
     steps = {said(step["id"]): step for step in untied(tree, started)["script"]}
@@ -161,8 +162,8 @@ def test_a_fault_is_set_free_of_another_and_tied_to_it_at_the_same_moment() -> N
 
 @settings(max_examples=drawn(20))
 @given(st.sampled_from(FILES), st.randoms(use_true_random=False))
-def test_every_way_to_become_smaller_comes_to_an_end(path: Path, random: Random) -> None:
-    """Wherever a search goes on from, what is left is never what it was, and in the end nothing is."""
+def test_every_reduction_strategy_terminates(path: Path, random: Random) -> None:
+    """No sequence of reductions repeats a scenario, and each eventually runs out."""
     ways = [smaller.fewer_messages, smaller.fewer_nodes, smaller.plainer]
     ways += [smaller.earlier_events, smaller.rounder, smaller.shorter]
     tree = read(path.read_text(), str(path))
@@ -190,8 +191,8 @@ def test_every_way_to_become_smaller_comes_to_an_end(path: Path, random: Random)
         ),
     ],
 )
-def test_an_event_is_said_in_words(entry: Entry, words: str) -> None:
-    """When, what, and of whom."""
+def test_event_is_described_in_words(entry: Entry, words: str) -> None:
+    """The description gives the time, the event and its subject."""
     assert in_words(entry) == words
 
 
@@ -199,7 +200,7 @@ def test_an_event_is_said_in_words(entry: Entry, words: str) -> None:
 
 
 def _fated(candidate: Candidate, file: str, seed: int, target: Target) -> Sight:
-    """Breaks or not, by the text alone: no rhyme or reason but that the whole breaks."""
+    """Decide from a hash of the text whether a candidate breaks. The original scenario always does."""
     digest = blake2b(f"{seed}/{candidate.text}".encode(), digest_size=2).digest()
     return Sight(breaks=digest[0] < 100 or candidate.text == WHOLE, trace_hash=digest.hex())
 
@@ -209,8 +210,8 @@ WHOLE = write(read(TWELVE, "twelve"))
 
 @settings(max_examples=drawn(8))
 @given(st.integers(0, 2**32))
-def test_shrinking_never_ends_with_a_scenario_that_passes(seed: int) -> None:
-    """However the failure comes and goes on the way: what comes back was seen to break, and is no larger."""
+def test_shrinking_never_returns_a_passing_scenario(seed: int) -> None:
+    """However erratic the failure, the result was seen to break and is no larger than the original."""
     target, file = Target("exactly-once", "main"), str(ROOT / "twelve.yaml")
     with Trials(file, seed, target, look=_fated, most=100) as runs:
         shrunk = shrink(TWELVE, file, runs)
@@ -220,8 +221,8 @@ def test_shrinking_never_ends_with_a_scenario_that_passes(seed: int) -> None:
     assert shrunk.after.faults <= 12 and shrunk.after.messages <= 300 and shrunk.after.processes <= 3
 
 
-def test_a_search_does_not_slip_to_a_check_that_breaks_more_easily() -> None:
-    """A p99 of 1 ns is broken in any world; the check in question needs its crash, and keeps it."""
+def test_shrinking_does_not_switch_to_an_easier_check() -> None:
+    """A p99 of 1 ns always breaks, but the target check needs its crash, so the crash stays."""
     path = ROOT / "scenarios" / "registered" / "worker-crash.yaml"
     text = path.read_text().replace("    - {check: drained, job: main}", "    - {check: latency, job: main, p99: 1ns}")
     text = text.replace("  sometimes:", "  never:").replace("count: 600", "count: 260")
@@ -253,9 +254,10 @@ expect:
 """
 
 
-def test_a_world_too_small_for_its_load_is_no_smaller_failure() -> None:
-    """One instance is too slow without any fault: the second one stays, and so does the crash that is to blame. Two
-    processes find what one finds: which candidate is first does not depend on which is done first."""
+def test_overloaded_world_is_not_a_smaller_failure() -> None:
+    """One instance would be too slow even without faults, so the second instance and the crash both stay. The result
+    does not depend on the number of search processes.
+    """
     file = str(ROOT / "few.yaml")
     found = []
     for jobs in (1, 2):
@@ -269,8 +271,8 @@ def test_a_world_too_small_for_its_load_is_no_smaller_failure() -> None:
     assert run(parse(write(with_only(tree, [])), file), 1).verdict is Verdict.HOLDS
 
 
-def test_the_last_survivor_stays() -> None:
-    """Two instances, one of which dies with messages: with one alone its death would break anything."""
+def test_shrinking_keeps_a_surviving_instance() -> None:
+    """If only one instance remained, its crash would break any check."""
     file = str(ROOT / "few.yaml")
     text = FEW.replace("check: goodput, job: main, least: 45/s", "check: exactly-once, job: main")
     with planted("acknowledge-before-work"):
@@ -280,8 +282,8 @@ def test_the_last_survivor_stays() -> None:
     assert run(parse(shrunk.text, file), 1).verdict is Verdict.HOLDS
 
 
-def test_what_does_not_break_again_is_no_finding(tmp_path: Path) -> None:
-    """It says so, and how to find out why, and writes nothing."""
+def test_failure_that_does_not_reproduce_is_an_error(tmp_path: Path) -> None:
+    """The error suggests `--guard`, and no file is written."""
     (tmp_path / "twelve.yaml").write_text(TWELVE)
     (tmp_path / "examples").symlink_to(ROOT / "examples")
     with planted("only-twice"):
@@ -291,8 +293,8 @@ def test_what_does_not_break_again_is_no_finding(tmp_path: Path) -> None:
     assert not (tmp_path / "found").exists()
 
 
-def test_a_check_of_the_users_own_that_falls_over_fails_its_run_and_not_the_search(tmp_path: Path) -> None:
-    """One that looks for a step keeps that step: without it, it cannot judge."""
+def test_exception_in_a_custom_check_fails_only_that_candidate(tmp_path: Path) -> None:
+    """The check raises without a certain step, so that step is kept."""
     (tmp_path / "checks.py").write_text("def jumped(history):\n    return 'it did' if history.active['jump'] else ''\n")
     (tmp_path / "examples").symlink_to(ROOT / "examples")
     text = FEW.replace("{check: goodput, job: main, least: 45/s}", "{check: custom, run: 'checks.py:jumped'}")
@@ -304,8 +306,8 @@ def test_a_check_of_the_users_own_that_falls_over_fails_its_run_and_not_the_sear
         run(parse(write(with_only(read(shrunk.text, file), [])), file), 1)
 
 
-def test_a_found_file_names_the_same_files_from_where_it_is(tmp_path: Path) -> None:
-    """Servers, their next versions, payloads of a function of the user's own, and results that are expected."""
+def test_found_file_adjusts_relative_paths(tmp_path: Path) -> None:
+    """This covers servers, their upgrades, payload functions and expected results."""
     (tmp_path / "examples").symlink_to(ROOT / "examples")
     copytree(ROOT / "scenarios" / "restart", tmp_path / "scenarios" / "restart")
     source = tmp_path / "scenarios" / "restart" / "schemas.yaml"
@@ -316,7 +318,7 @@ def test_a_found_file_names_the_same_files_from_where_it_is(tmp_path: Path) -> N
     assert [getattr(check, "expected", None) for check in load(found).expect.finally_][0]
 
 
-def test_a_found_file_keeps_numbers_where_other_actions_name_files(tmp_path: Path) -> None:
+def test_found_file_does_not_rewrite_numbers_as_paths(tmp_path: Path) -> None:
     source = ROOT / "scenarios" / "flow" / "ordered-sink-moves.yaml"
     text = source.read_text()
     scales = re.findall(r"do: scale, .*to: \d+}", text)
@@ -330,8 +332,8 @@ def files_of(scenario: Scenario) -> Iterator[Path]:
     yield from (job.messages.payload.file for job in scenario.load if isinstance(job.messages.payload, Run))
 
 
-def test_a_found_file_of_another_format_is_refused_with_the_way_out() -> None:
-    """Before anything else in it is looked at, as that may be otherwise, too."""
+def test_found_file_in_another_format_is_rejected_with_a_fix() -> None:
+    """The format is checked first, because the rest of the file may differ too."""
     text = "palm: scenario/1\nfound: {format: 0, whatever: else}\nscrpt: []\n"
     with pytest.raises(ScenarioError, match="expected format 1, found the number 0 .*shrink its scenario again"):
         parse(text, "found.yaml")
@@ -346,8 +348,8 @@ MENDED = [
 
 @pytest.mark.long
 @pytest.mark.parametrize(("name", "bug", "target"), MENDED)
-def test_what_is_found_with_a_planted_bug_holds_once_that_is_mended(name: str, bug: str, target: Target) -> None:
-    """The search ends with the bug, and not with a scenario that asks for what nobody can do; it is small, too."""
+def test_shrunk_scenario_passes_once_the_planted_bug_is_removed(name: str, bug: str, target: Target) -> None:
+    """Shrinking must end with a small scenario that exposes the bug, and not one with impossible expectations."""
     file = ROOT / "scenarios" / f"{name}.yaml"
     seed = load(file).runs.seeds.pinned[0]
     with planted(bug), Trials(str(file), seed, target, seconds=600) as runs:

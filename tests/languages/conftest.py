@@ -1,4 +1,4 @@
-"""The library for Java with its examples, and the programs of these tests. CI has a JDK; elsewhere they are skipped."""
+"""Compiles the Java library, its examples and the test programs. Without a JDK, the tests are skipped except in CI."""
 
 from __future__ import annotations
 
@@ -20,12 +20,12 @@ JUNIT = [
         "picocli",
     )
 ]  # fmt: skip
-"""As Debian has it."""
+"""The JUnit jars, at Debian's paths."""
 
 
 @pytest.fixture(scope="session")
 def classes(tmp_path_factory: pytest.TempPathFactory) -> str:
-    """A class path. All of it is compiled without a warning, by the first process of a test run that needs it."""
+    """Return the class path. The first process of a test run compiles everything, with warnings as errors."""
     if shutil.which("javac") is None and not os.environ.get("CI"):
         pytest.skip("no JDK on this machine (`javac`)")
     own = tmp_path_factory.getbasetemp()
@@ -43,7 +43,7 @@ def _compile(folder: Path) -> Path:
     if os.environ.get("CI") or all(jar.exists() for jar in JUNIT):
         path = ":".join(map(str, JUNIT))
         sources += [*(JAVA / "junit/src").rglob("*.java"), *(HERE / "junit").glob("*.java")]
-    lint = "-Xlint:all,-path"  # one of Debian's jars names another that is not there
+    lint = "-Xlint:all,-path"  # one of Debian's jars refers to a missing jar
     quick_to_start = ["-J-XX:TieredStopAtLevel=1", "-J-XX:+UseSerialGC"]
     subprocess.run(
         ["javac", *quick_to_start, "-cp", path, "--release", "17", lint, "-Werror", "-d", folder, *sources], check=True

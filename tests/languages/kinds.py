@@ -1,4 +1,4 @@
-"""What Kinds.java beside it is in Java."""
+"""The Python counterpart of Kinds.java."""
 
 import time
 

@@ -1,4 +1,4 @@
-"""What Odd.java beside it is in Java."""
+"""The Python counterpart of Odd.java."""
 
 import os
 import sys
@@ -26,14 +26,14 @@ class Odd(RegisteredServer):
 
     @palm.function(process=True)
     def knows(self, message):
-        """Of its message, and of its process."""
+        """Return what the function can see of its message and process."""
         at = self.message
         known = at.stage, list(at.part), at.tries, at.session, os.path.basename(self.db), self.started
         return repr(known).encode()
 
     @palm.function(process=True, batch=8)
     def many(self, messages):
-        """Each by its own way: several results, an error, none."""
+        """Give each message of the batch its own outcome: several results, an error or none."""
         ways = {b"twice": [b"1", b"2"], b"fails": ValueError("not many"), b"none": None}
         return [ways.get(one, b"%d" % len({at.sequence for at in self.messages})) for one in messages]
 
@@ -78,7 +78,7 @@ class Odd(RegisteredServer):
 
     @palm.function(process=True)
     def asks(self, message):
-        """Another function, and the store; what it says is all that came of that."""
+        """Call another function and the store, and return all the results."""
         try:
             self.call("odd.throws", message)
         except palm.HandlerFailed as error:
@@ -93,7 +93,7 @@ class Odd(RegisteredServer):
 
     @palm.function(process=True)
     def watches(self, message):
-        """What it has changed itself, and that nothing more comes."""
+        """Change the store, and return what a watch saw before it went quiet."""
         own = self.store.session("watched")
         before = own.now()
         own.set(message, "a")

@@ -1,4 +1,4 @@
-"""A worker process by protos/worker.proto alone, which takes its time before it looks whether it may begin."""
+"""A worker process that uses only protos/worker.proto, and is slow to check whether it may start a call."""
 
 import os
 import socket

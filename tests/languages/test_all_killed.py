@@ -1,4 +1,4 @@
-"""Each process between a caller in Java and a function in Java is killed under one job."""
+"""Kills each process between a Java caller and a Java function during one job."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ MESSAGES = 200_000
 
 
 @pytest.mark.long
-def test_each_result_comes_once_whatever_is_killed(classes: str) -> None:
-    """The JVM of a server, its instance, a gateway, and another client."""
+def test_each_result_arrives_once_whichever_process_is_killed(classes: str) -> None:
+    """The victims are a server's JVM, its instance, a gateway and another client."""
     with cluster() as made:
         instances = [made.start("run", f"exec: java -cp {classes} Odd") for _ in range(2)]
         for instance in instances:

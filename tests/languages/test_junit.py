@@ -1,4 +1,4 @@
-"""Tests in Java that run their servers in the simulator, as `java/junit` has it."""
+"""Java tests that run their servers in the simulator, through `java/junit`."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ import pytest
 from tests.languages.conftest import JUNIT
 
 
-def test_a_failed_test_tells_its_seed_its_history_and_how_to_run_it_again(classes: str, tmp_path: Path) -> None:
-    """Beside two that hold: a seed gives the same history twice, and servers run in the process of their test."""
+def test_failed_test_reports_its_seed_history_and_replay_command(classes: str, tmp_path: Path) -> None:
+    """Two other Java tests pass: a seed gives the same history twice, and servers run in their test's process."""
     if not os.environ.get("CI") and not all(jar.exists() for jar in JUNIT):
         pytest.skip("no JUnit on this machine (Debian's `junit5`)")
     palm = tmp_path / "palm"

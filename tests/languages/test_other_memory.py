@@ -1,4 +1,4 @@
-"""A JVM that finds another file where the memory of its calls should be."""
+"""A JVM that finds an unrelated file at the path of its shared call memory."""
 
 from __future__ import annotations
 
@@ -11,10 +11,8 @@ import pytest
 from tests.net.test_children import GIVEN, start
 
 
-def test_a_file_that_is_not_its_own_is_left_alone(
-    classes: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """As in a container of its own, where the same path may lead elsewhere. It answers all the same."""
+def test_unrelated_file_is_not_modified(classes: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """In a separate container, the same path may lead to another file. The worker still answers."""
     other = tmp_path / "other"
     other.write_bytes(bytes(1 << 20))
     link = os.symlink

@@ -1,4 +1,4 @@
-"""Programs in other languages in the simulator: a real process runs the functions of each simulated one."""
+"""Servers in other languages in the simulator, where a real process runs the functions of each simulated one."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ TOLD = "told"
 
 @pytest.fixture(params=["java", "node"])
 def programs(request: pytest.FixtureRequest) -> dict[str, list[str]]:
-    """The commands of `odd`, and of a server of each kind that is more than functions."""
+    """The commands for `odd`, and for one server of each kind that is more than plain functions."""
     if request.param == "java":
         java = ["java", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-cp", request.getfixturevalue("classes")]
         return {"odd": [*java, "Odd"], **{name: [*java, "Kinds", name] for name in (*KINDS, TOLD)}}
@@ -42,10 +42,10 @@ def programs(request: pytest.FixtureRequest) -> dict[str, list[str]]:
     }
 
 
-def test_functions_do_there_what_they_do_on_real_processes(
+def test_functions_behave_as_on_real_processes(
     programs: dict[str, list[str]], capfd: pytest.CaptureFixture[str]
 ) -> None:
-    """Results, errors, retries, batches, what they ask of others, and processes that die of a message."""
+    """This covers results, errors, retries, batches, nested calls, and messages that kill their process."""
     odd = simulated(programs["odd"])
     with simulate(odd, name="odd", seed=7) as sim:
         sim.serve(odd, name="other")
@@ -65,8 +65,8 @@ def test_functions_do_there_what_they_do_on_real_processes(
         assert "odd is closed" in capfd.readouterr().err
 
 
-def test_servers_of_all_kinds_do_there_what_they_do_on_real_processes(programs: dict[str, list[str]]) -> None:
-    """Parts that fail, branches that meet, and a reduction with a message that cannot be added."""
+def test_all_server_kinds_behave_as_on_real_processes(programs: dict[str, list[str]]) -> None:
+    """This covers failing parts, joined branches, and a reduction with a message that cannot be added."""
     with simulate(simulated(programs["odd"]), name="odd", seed=7) as sim:
         for name in KINDS:
             sim.serve(simulated(programs[name]), name=name)
@@ -80,8 +80,8 @@ def test_servers_of_all_kinds_do_there_what_they_do_on_real_processes(programs: 
         assert isinstance(error, HandlerFailed) and error.text == "it cannot be added"
 
 
-def test_a_program_says_all_that_a_class_in_python_can_say(programs: dict[str, list[str]]) -> None:
-    """Whether that goes together is judged as it is there."""
+def test_program_can_declare_every_option_of_a_python_class(programs: dict[str, list[str]]) -> None:
+    """The options are validated by the same rules as in Python."""
     process = BlockingWorker(programs[TOLD], environment())
     process.kill()
     assert process.offers == Offers(
@@ -116,8 +116,8 @@ def test_a_program_says_all_that_a_class_in_python_can_say(programs: dict[str, l
     assert (traits.join, traits.consume, traits.max_payload_bytes) == ("order", True, 1000)
 
 
-def test_one_seed_gives_one_course_of_events() -> None:
-    """Also where an instance dies; no process is left."""
+def test_same_seed_gives_the_same_trace() -> None:
+    """This holds even if an instance dies, and no process is left behind."""
     if shutil.which("node") is None and not os.environ.get("CI"):
         pytest.skip("no Node on this machine (`node`)")
     scenario = load(HERE.parents[1] / "javascript/examples/words.yaml")
@@ -127,8 +127,8 @@ def test_one_seed_gives_one_course_of_events() -> None:
     assert not [one for one in psutil.Process().children(recursive=True) if one.name().startswith("node")]
 
 
-def test_a_scenario_runs_them_on_real_processes_too() -> None:
-    """With its faults: an instance dies as its program begins with the twentieth message."""
+def test_scenario_also_runs_on_real_processes() -> None:
+    """The scenario's fault kills an instance as its program starts the twentieth message."""
     if shutil.which("node") is None and not os.environ.get("CI"):
         pytest.skip("no Node on this machine (`node`)")
     file = HERE.parents[1] / "javascript/examples/words.yaml"

@@ -1,4 +1,4 @@
-"""The types of the library for JavaScript, by the compiler of TypeScript."""
+"""Checks the JavaScript library's type declarations with the TypeScript compiler."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ HERE = Path(__file__).parent
 
 
 @pytest.mark.skipif(shutil.which("tsc") is None, reason="no TypeScript on this machine (`tsc`)")
-def test_the_types_say_what_the_library_takes() -> None:
-    """`types.mts` has what they must allow, and beside `@ts-expect-error` what they must not."""
+def test_type_declarations_match_the_library() -> None:
+    """`types.mts` contains valid uses, and invalid ones marked with `@ts-expect-error`."""
     tsc = Path(shutil.which("tsc") or "").resolve()
     types = ["--types", "node", "--typeRoots", str(tsc.parents[2] / "@types")]
     options = ["--noEmit", "--strict", "--module", "nodenext", "--target", "es2022", "--skipLibCheck"]
