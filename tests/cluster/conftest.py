@@ -1,4 +1,4 @@
-"""An engine for the tests of this folder, for as long as they run, and PALM's image."""
+"""Fixtures that provide a Docker engine and PALM's image."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def engine() -> Iterator[None]:
 
 @pytest.fixture(scope="session")
 def image(engine: None) -> Iterator[str]:
-    """By the Dockerfile, from a base that is like python:slim."""
+    """Build PALM's image from the Dockerfile, on a base that resembles python:slim."""
     tag = "palm-test/deployed"
     base = f"BASE={containers.base_image()}"
     build = ["docker", "build", "--network", "host", "--build-arg", base, "--tag", tag, str(ROOT)]

@@ -1,4 +1,4 @@
-"""What `deploy/` and the Dockerfile hold runs: built, started, found well, called and stopped as they say."""
+"""The Dockerfile and the files in `deploy/` build, start, pass their health checks, serve calls and stop cleanly."""
 
 from __future__ import annotations
 
@@ -27,11 +27,11 @@ pytestmark = pytest.mark.containers
 ROOT = Path(__file__).resolve().parents[2]
 DEPLOY = ROOT / "deploy"
 START_S = 120.0
-"""For containers that start in any order, and once more while their registry is not there."""
+"""Containers start in any order, and restart if their registry is not up yet."""
 
 
 def shout(url: str, token: str) -> bytes:
-    """What the server answers by the gateway; empty while it cannot be reached."""
+    """Call the server through the gateway. Return empty bytes if it is unreachable."""
     request = urllib.request.Request(f"{url}/call/shout.loud", b"hello", {"Authorization": f"Bearer {token}"})
     try:
         with urllib.request.urlopen(request, timeout=10) as answer:
@@ -40,8 +40,8 @@ def shout(url: str, token: str) -> bytes:
         return b""
 
 
-def test_the_compose_file_makes_a_cluster(image: str, tmp_path: Path) -> None:
-    """Its server is called through its gateway, its health checks pass, and all of it drains when it is stopped."""
+def test_compose_file_starts_a_working_cluster(image: str, tmp_path: Path) -> None:
+    """The server answers through the gateway, health checks pass, and everything drains when stopped."""
     program = shutil.which("docker-compose")
     if program is None and os.environ.get("CI") != "true":
         pytest.skip("docker-compose is not installed here")
@@ -82,7 +82,7 @@ def test_the_compose_file_makes_a_cluster(image: str, tmp_path: Path) -> None:
 
 
 class Pod:
-    """The only container of a pod template, as a kubelet would run it: with its words, files, user and probes."""
+    """Runs a pod template's only container as a kubelet would, with its arguments, files, user and probes."""
 
     def __init__(self, name: str, spec: dict[str, Any], container: DockerContainer) -> None:
         self.name = name
@@ -91,7 +91,7 @@ class Pod:
         self._container = container
 
     def waits_for_nothing(self) -> bool:
-        """What runs before the container is through."""
+        """Return whether all init containers succeed."""
         wrapped = self._container.get_wrapped_container()
         return all(wrapped.exec_run(one["command"]).exit_code == 0 for one in self._spec["initContainers"])
 
@@ -104,7 +104,7 @@ class Pod:
             except APIError as error:
                 if error.status_code != HTTPStatus.CONFLICT:
                     raise
-                return False  # the container has ended, and its next start is yet to come
+                return False  # the container has exited and not restarted yet
         try:
             with urllib.request.urlopen(self.url(asked["httpGet"]["port"]) + asked["httpGet"]["path"], timeout=1):
                 return True
@@ -118,7 +118,7 @@ class Pod:
         return f"http://{network['IPAddress']}:{port}"
 
     def stop(self) -> int:
-        """The exit code."""
+        """Stop the container and return its exit code."""
         wrapped = self._container.get_wrapped_container()
         wrapped.stop(timeout=self._spec.get("terminationGracePeriodSeconds", 30))
         return int(wrapped.wait()["StatusCode"])
@@ -129,7 +129,7 @@ class Pod:
 
 @contextmanager
 def pod(network: Network, manifest: dict[str, Any], image: str, files: dict[str, Path]) -> Iterator[Pod]:
-    """`files` are the folders of the volumes by name."""
+    """Run a pod. `files` maps volume names to folders."""
     name, spec = manifest["metadata"]["name"], manifest["spec"]["template"]["spec"]
     (made,) = spec["containers"]
     container = DockerContainer(image).with_network(network).with_network_aliases(name)
@@ -150,15 +150,15 @@ def pod(network: Network, manifest: dict[str, Any], image: str, files: dict[str,
         yield Pod(name, spec, container)
 
 
-def test_the_kubernetes_manifests_make_a_cluster(image: str, tmp_path: Path) -> None:
-    """Pods are ready once they have found each other, and not before, whichever is the first; they drain on SIGTERM."""
+def test_kubernetes_manifests_start_a_working_cluster(image: str, tmp_path: Path) -> None:
+    """In any start order, pods become ready only once they have found each other. They drain on SIGTERM."""
     manifests = list(yaml.safe_load_all((DEPLOY / "kubernetes.yaml").read_text()))
     workloads = {one["metadata"]["name"]: one for one in manifests if "template" in one["spec"]}
     for service in (one for one in manifests if one["kind"] == "Service"):
         labels = workloads[service["metadata"]["name"]]["spec"]["template"]["metadata"]["labels"]
         assert service["spec"]["selector"] == labels
     secret = tmp_path / "palm"
-    secret.mkdir(mode=0o755)  # as kubelets make it: the container's user is not root
+    secret.mkdir(mode=0o755)  # the kubelet's mode, since the container does not run as root
     (secret / "token").write_text("secret")
     files = {"server": ROOT / "examples/single", "token": secret}
     with Network() as network, ExitStack() as stack:

@@ -1,4 +1,4 @@
-"""The registry's adapter on real etcds in containers that are killed, frozen and restarted under it."""
+"""The registry adapter against real etcd containers that are killed, frozen and restarted."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ CHAOS_S = float(os.environ.get("PALM_CHAOS_S", "20"))
 CHAOS_SEEDS = (11,)
 CATCH_UP_S = 60.0
 FROM_THE_FIRST = Revision(0)
-# Over twice `probe_s`: a freeze this long is taken for a dead connection.
+# This is over twice `probe_s`, so a freeze this long counts as a dead connection.
 FAULT_S = 6.0
 LEASE_TTL_S = 20
 
@@ -60,15 +60,14 @@ class ContainedWorld:
 
 @pytest.fixture(scope="module")
 def lasting_member() -> Iterator[Member]:
-    """One etcd for all checks; each has a prefix of its own."""
+    """One etcd for all checks, each of which has its own prefix."""
     with etcd_members("solo") as (member,):
         yield member
 
 
 @pytest.mark.conformance
 @pytest.mark.parametrize("check", CHECKS, ids=lambda check: check.__name__.removeprefix("check_"))
-def test_etcd_in_a_container_keeps_the_port(lasting_member: Member, check: Check) -> None:
-    """An etcd behind a container's mapped port does what the registry port promises."""
+def test_etcd_in_a_container_conforms_to_the_port(lasting_member: Member, check: Check) -> None:
 
     async def checked() -> None:
         registry = registry_at([lasting_member])
@@ -97,8 +96,8 @@ def strike(action: Action, member: Member) -> None:
 
 
 @pytest.mark.parametrize("action", ACTIONS)
-def test_watch_and_lease_survive_what_happens_to_etcd(action: Action) -> None:
-    """An etcd that is killed, frozen or restarted under a watch and a lease: each event once, in order; lease kept."""
+def test_watch_and_lease_survive_etcd_faults(action: Action) -> None:
+    """When etcd is killed, frozen or restarted, each event arrives once and in order, and the lease is kept."""
 
     async def under_load(member: Member) -> tuple[list[Event], Writer]:
         registry, prefix, seen = registry_at([member]), "load/", list[Event]()
@@ -131,12 +130,12 @@ def test_watch_and_lease_survive_what_happens_to_etcd(action: Action) -> None:
 @pytest.mark.timeout(CHAOS_S + 240)
 @pytest.mark.parametrize("seed", CHAOS_SEEDS)
 def test_no_watch_event_is_lost_doubled_or_out_of_order_under_chaos(seed: int) -> None:
-    """Three members, killed, frozen and restarted in turn: every watcher sees etcd's own history, write for write."""
+    """Three members are killed, frozen and restarted in turn, and every watcher sees exactly etcd's history."""
     prefix = "load/"
 
     async def under_chaos(members: Sequence[Member]) -> tuple[dict[str, list[Event]], Writer, LeaseKeeper]:
         writing, keeping = registry_at(members), registry_at(members)
-        # Each watcher begins at another member, so that every member's end is somebody's end.
+        # Each watcher starts at a different member, so that every member's failure affects one.
         rotations = [registry_at([*members[turn:], *members[:turn]]) for turn in range(len(members))]
         late = registry_at(members)
         seen: dict[str, list[Event]] = {name: [] for name in [*(member.name for member in members), "late"]}

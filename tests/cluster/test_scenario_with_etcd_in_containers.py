@@ -1,4 +1,4 @@
-"""A scenario on real processes whose registry is three containers, killed and paused by the engine."""
+"""A scenario on real processes whose registry is three containers that Docker kills and pauses."""
 
 from __future__ import annotations
 
@@ -17,10 +17,10 @@ pytestmark = pytest.mark.containers
 SCENARIO = Path(__file__).with_name("registry_in_containers.yaml")
 
 
-def test_a_scenario_holds_while_its_registry_of_containers_is_killed_and_paused(
+def test_scenario_passes_while_etcd_containers_are_killed_and_paused(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """A leader's death and a lost quorum; all checks hold, every fault bit, and no container is left."""
+    """The faults are a dead leader and a lost quorum. Every fault has an effect, and no container is left."""
     monkeypatch.setenv(IMAGE, etcd_image())
     scenario = parse(SCENARIO.read_text(), str(SCENARIO))
     result = run_real(scenario, str(SCENARIO), 7, make_etcd=lambda folder, count: contained_etcd(count))

@@ -1,4 +1,4 @@
-"""A server in one container, a client in another, etcd in a third: they find each other by the registry alone."""
+"""A server, a client and etcd in separate containers find each other through the registry alone."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def server_file(tmp_path: Path) -> Path:
 
 @contextmanager
 def palm(image: str, network: Network, *arguments: str, file: Path | None = None) -> Iterator[DockerContainer]:
-    """`palm ARGUMENTS` in a container of its own, with `file` beside it; removed after."""
+    """Run `palm ARGUMENTS` in a temporary container, with `file` mounted."""
     container = DockerContainer(image).with_network(network).with_command([*arguments])
     if file is not None:
         container.with_volume_mapping(file, f"/app/{file.name}")
@@ -52,14 +52,14 @@ def logs(container: DockerContainer) -> str:
 
 
 def ended(container: DockerContainer) -> tuple[int, str]:
-    """The exit code and the standard output of a container that ends by itself."""
+    """Wait for the container to exit, and return its exit code and stdout."""
     wrapped = container.get_wrapped_container()
     code = int(wrapped.wait(timeout=CLIENT_S)["StatusCode"])
     return code, wrapped.logs(stdout=True, stderr=False).decode()
 
 
 def test_client_in_one_container_is_answered_by_a_server_in_another(image: str, server_file: Path) -> None:
-    """`palm call` prints what the server's function returned, and nobody was told an address but etcd's."""
+    """The only configured address is etcd's."""
     with Network() as network, etcd_members_on(network, "etcd"):
         with palm(image, network, "run", "/app/server.py", "--etcd", ETCD, file=server_file) as server:
             with palm(image, network, "call", "my_server.shout", "hello", "--etcd", ETCD, "--timeout", "30") as client:
@@ -76,8 +76,8 @@ def test_client_that_starts_before_its_server_is_answered(image: str, server_fil
                 assert (code, printed.strip()) == (0, "EARLY!"), f"client: {logs(client)}\nserver: {logs(server)}"
 
 
-def test_server_in_a_container_drains_when_it_is_told_to_stop(image: str, server_file: Path) -> None:
-    """SIGTERM, as `docker stop` sends it, ends the server with exit code 0 and its record gone from etcd."""
+def test_server_in_a_container_drains_on_sigterm(image: str, server_file: Path) -> None:
+    """After `docker stop`, the exit code is 0 and the server's record is gone from etcd."""
     with Network() as network, etcd_members_on(network, "etcd") as (etcd,):
         with palm(image, network, "run", "/app/server.py", "--etcd", ETCD, file=server_file) as server:
             with palm(image, network, "call", "my_server.shout", "hello", "--etcd", ETCD, "--timeout", "30") as client:

@@ -1,4 +1,4 @@
-"""The embedded registry, seen from outside: by etcd's own `etcdctl`, by the package `etcd3`, and by the system."""
+"""Black-box tests of the embedded registry, using `etcdctl`, the `etcd3` package and the operating system."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ TIMEOUT_S = 20
 
 @contextmanager
 def palm_registry(*arguments: str) -> Iterator[tuple[subprocess.Popen[str], str]]:
-    """The process of `palm registry` and its endpoint, once it says that it is ready."""
+    """Start `palm registry`, and yield its process and endpoint once it is ready."""
     process = subprocess.Popen(
         [*PALM, "registry", *arguments],
         stdout=subprocess.PIPE,
@@ -57,7 +57,7 @@ def endpoint() -> Iterator[str]:
 
 @pytest.fixture(params=("debian", "wheel"))
 def etcdctl(request: pytest.FixtureRequest, endpoint: str) -> list[str]:
-    """The command line of each version's `etcdctl`, on an empty registry."""
+    """The `etcdctl` command line of each etcd version, pointing at an empty registry."""
     flavour: Flavour = request.param
     program = wheel_program("etcdctl") if flavour == "wheel" else str(Path(binary("debian")).with_name("etcdctl"))
     call(endpoint, wire.DELETE_RANGE, wire.DeleteRangeRequest(key=b"\0", range_end=b"\0"))
@@ -65,7 +65,7 @@ def etcdctl(request: pytest.FixtureRequest, endpoint: str) -> list[str]:
 
 
 def run(etcdctl: list[str], *arguments: str, stdin: str = "", code: int = 0) -> str:
-    """What it prints; on failure, what it complains of."""
+    """Run `etcdctl` and return its stdout, or its stderr if it is expected to fail."""
     done = subprocess.run(
         [*etcdctl, *arguments],
         input=stdin,
@@ -80,7 +80,7 @@ def run(etcdctl: list[str], *arguments: str, stdin: str = "", code: int = 0) -> 
 
 @contextmanager
 def watching(etcdctl: list[str], *arguments: str) -> Iterator[Iterator[str]]:
-    """The lines that `etcdctl watch` prints, as they come."""
+    """Yield the output lines of `etcdctl watch` as they arrive."""
     process = subprocess.Popen(
         [*etcdctl, "watch", *arguments], env={**os.environ, "ETCDCTL_API": "3"}, stdout=subprocess.PIPE, text=True
     )
@@ -96,7 +96,7 @@ def watching(etcdctl: list[str], *arguments: str) -> Iterator[Iterator[str]]:
 
 
 def test_etcdctl_puts_gets_and_deletes(etcdctl: list[str]) -> None:
-    """Keys, prefixes, versions, and a read of the past."""
+    """This covers single keys, prefixes, versions and a historical read."""
     run(etcdctl, "put", "dir/a", "1")
     run(etcdctl, "put", "dir/a", "2")
     run(etcdctl, "put", "dir/b", "3")
@@ -109,15 +109,13 @@ def test_etcdctl_puts_gets_and_deletes(etcdctl: list[str]) -> None:
     assert run(etcdctl, "get", "--prefix", "dir/") == ""
 
 
-def test_etcdctl_runs_the_branch_that_its_guard_chooses(etcdctl: list[str]) -> None:
-    """A transaction by way of etcd's own encoding."""
+def test_etcdctl_transaction_runs_the_branch_chosen_by_its_guard(etcdctl: list[str]) -> None:
     guarded = 'version("k") = "0"\n\nput k created\n\nget k\n\n'
     assert run(etcdctl, "txn", stdin=guarded) == "SUCCESS\n\nOK\n"
     assert run(etcdctl, "txn", stdin=guarded) == "FAILURE\n\nk\ncreated\n"
 
 
-def test_etcdctl_watches_what_was_and_what_comes(etcdctl: list[str]) -> None:
-    """History from a revision on, then puts and deletes as they happen."""
+def test_etcdctl_watches_past_and_future_changes(etcdctl: list[str]) -> None:
     first = json.loads(run(etcdctl, "put", "w/a", "1", "--write-out=json"))["header"]["revision"]
     with watching(etcdctl, "--prefix", "w/", f"--rev={first}") as lines:
         assert [next(lines) for _ in range(3)] == ["PUT", "w/a", "1"]
@@ -126,8 +124,8 @@ def test_etcdctl_watches_what_was_and_what_comes(etcdctl: list[str]) -> None:
         assert [next(lines) for _ in range(6)] == ["PUT", "w/b", "2", "DELETE", "w/a", ""]
 
 
-def test_etcdctl_sees_a_key_go_when_its_lease_has_run_out(etcdctl: list[str]) -> None:
-    """Not before its ttl, and without anybody asking."""
+def test_etcdctl_sees_a_key_deleted_when_its_lease_expires(etcdctl: list[str]) -> None:
+    """The key is deleted no earlier than the ttl, without any request to trigger it."""
     begun = time.monotonic()
     lease = run(etcdctl, "lease", "grant", "3").split()[1]
     first = json.loads(run(etcdctl, "put", "held", "x", f"--lease={lease}", "--write-out=json"))["header"]["revision"]
@@ -138,7 +136,7 @@ def test_etcdctl_sees_a_key_go_when_its_lease_has_run_out(etcdctl: list[str]) ->
 
 
 def test_etcdctl_keeps_a_lease_alive_and_revokes_it(etcdctl: list[str]) -> None:
-    """The revoked lease takes its key along."""
+    """Revoking the lease deletes its key."""
     lease = run(etcdctl, "lease", "grant", "60").split()[1]
     run(etcdctl, "put", "held", "x", f"--lease={lease}")
     assert "attached keys([held])" in run(etcdctl, "lease", "timetolive", lease, "--keys")
@@ -148,13 +146,13 @@ def test_etcdctl_keeps_a_lease_alive_and_revokes_it(etcdctl: list[str]) -> None:
     assert run(etcdctl, "get", "held") == ""
 
 
-def test_etcdctl_locks_with_it(etcdctl: list[str]) -> None:
-    """etcd's own recipe of leases, transactions and watches works on it."""
+def test_etcdctl_lock_works(etcdctl: list[str]) -> None:
+    """etcd's lock recipe uses leases, transactions and watches."""
     assert run(etcdctl, "lock", "mutex", "echo", "held") == "held\n"
 
 
 def test_etcdctl_finds_a_healthy_member(etcdctl: list[str], endpoint: str) -> None:
-    """Status, health and member list, and credentials that nobody asked for."""
+    """Status, health and member list all work, and unneeded credentials are accepted."""
     (status,) = json.loads(run(etcdctl, "endpoint", "status", "--cluster", "--write-out=json"))
     assert status["Endpoint"] == f"http://{endpoint}"
     assert status["Status"]["leader"] == status["Status"]["header"]["member_id"]
@@ -163,8 +161,8 @@ def test_etcdctl_finds_a_healthy_member(etcdctl: list[str], endpoint: str) -> No
     run(etcdctl, "--user=somebody:secret", "put", "k", "v")
 
 
-def test_etcdctl_is_refused_in_etcd_s_words(etcdctl: list[str]) -> None:
-    """Its clients match on these texts."""
+def test_errors_use_etcd_wording(etcdctl: list[str]) -> None:
+    """etcd's clients match on these texts."""
     assert "etcdserver: requested lease not found" in run(etcdctl, "put", "k", "v", "--lease=1234", code=1)
     revision = json.loads(run(etcdctl, "put", "k", "v", "--write-out=json"))["header"]["revision"]
     run(etcdctl, "compact", str(revision))
@@ -203,7 +201,7 @@ print(seen)
 
 
 def test_etcd3_puts_watches_and_leases(endpoint: str) -> None:
-    """The client that PALM's users know, in a process of its own: it wants protobuf's Python implementation."""
+    """The `etcd3` package runs in a subprocess, because it needs protobuf's pure-Python implementation."""
     done = subprocess.run(
         [sys.executable, "-c", ETCD3_SCRIPT, endpoint],
         env={**os.environ, "PROTOCOL_BUFFERS_PYTHON_IMPLEMENTATION": "python"},
@@ -226,23 +224,22 @@ def test_etcd3_puts_watches_and_leases(endpoint: str) -> None:
 # -- limits ------------------------------------------------------------------------------------------------------------
 
 
-def test_value_over_etcd_s_limit_is_refused(endpoint: str) -> None:
-    """1.5 MiB for a request; what is larger than any request may be is not even read."""
+def test_value_over_the_etcd_limit_is_rejected(endpoint: str) -> None:
+    """A request may have 1.5 MiB, and one far above that is not even read."""
     for size, code in ((1_572_864, grpc.StatusCode.INVALID_ARGUMENT), (2_200_000, grpc.StatusCode.RESOURCE_EXHAUSTED)):
         with pytest.raises(grpc.RpcError) as caught:
             call(endpoint, wire.PUT, wire.PutRequest(key=b"big", value=b"x" * size))
         assert caught.value.code() is code
 
 
-def test_operation_that_says_nothing_is_refused(endpoint: str) -> None:
-    """With etcd's answer to it."""
+def test_empty_operation_is_rejected_as_in_etcd(endpoint: str) -> None:
     with pytest.raises(grpc.RpcError) as caught:
         call(endpoint, wire.TXN, wire.TxnRequest(success=[wire.RequestOp()]))
     assert caught.value.details() == "etcdserver: key not found"
 
 
-def test_method_that_is_not_there_is_unimplemented(endpoint: str) -> None:
-    """Nobody waits for an answer that does not come."""
+def test_unknown_method_is_unimplemented(endpoint: str) -> None:
+    """The client gets an error instead of waiting."""
     with grpc.insecure_channel(endpoint) as channel, pytest.raises(grpc.RpcError) as caught:
         channel.unary_unary("/etcdserverpb.Maintenance/Defragment", bytes, bytes)(b"", timeout=TIMEOUT_S)
     assert caught.value.code() is grpc.StatusCode.UNIMPLEMENTED
@@ -252,8 +249,8 @@ def test_method_that_is_not_there_is_unimplemented(endpoint: str) -> None:
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
-def test_signal_ends_it_cleanly_under_an_open_watch(number: signal.Signals) -> None:
-    """Exit code 0 at once, nothing on stderr, and the port is free again."""
+def test_signal_stops_the_registry_cleanly_with_an_open_watch(number: signal.Signals) -> None:
+    """It exits promptly with 0, prints nothing on stderr, and frees its port."""
     with palm_registry("--port", "0") as (process, endpoint):
         with grpc.insecure_channel(endpoint) as channel:
             stub = channel.stream_stream(
@@ -269,8 +266,8 @@ def test_signal_ends_it_cleanly_under_an_open_watch(number: signal.Signals) -> N
         socket.create_server(("127.0.0.1", int(endpoint.rpartition(":")[2]))).close()
 
 
-def test_taken_port_is_one_clear_line_and_exit_code_1() -> None:
-    """Two registries never share a port, as gRPC would let them by default."""
+def test_port_in_use_is_one_line_and_exits_with_1() -> None:
+    """By default, gRPC would let two registries share a port."""
     with palm_registry("--port", "0") as (_, endpoint):
         port = endpoint.rpartition(":")[2]
         done = subprocess.run([*PALM, "registry", "--port", port], capture_output=True, text=True, timeout=TIMEOUT_S)
@@ -279,9 +276,8 @@ def test_taken_port_is_one_clear_line_and_exit_code_1() -> None:
     assert done.stderr == said
 
 
-def test_it_is_ready_soon() -> None:
-    """From nothing to the first answer it computes for 0.3 s, or some more where processors are slow: a demo need not
-    wait."""
+def test_registry_starts_quickly() -> None:
+    """It needs about 0.3 s of CPU time before its first response, so a demo does not wait."""
     with palm_registry("--port", "0") as (process, endpoint):
         call(endpoint, wire.PUT, wire.PutRequest(key=b"k"))
         spent = psutil.Process(process.pid).cpu_times()
@@ -289,8 +285,8 @@ def test_it_is_ready_soon() -> None:
 
 
 @in_loop
-async def test_registry_in_this_process_frees_its_port_when_it_is_closed() -> None:
-    """Closing twice is harmless; a second one on the port fails while the first lives, and starts after."""
+async def test_in_process_registry_frees_its_port_on_close() -> None:
+    """Closing twice is harmless. A second registry can use the port only after the first has closed."""
     (port,) = free_ports(1)
     first, second, third = EmbeddedRegistry(), EmbeddedRegistry(), EmbeddedRegistry()
     assert await first.start("127.0.0.1", port) == port
@@ -304,9 +300,10 @@ async def test_registry_in_this_process_frees_its_port_when_it_is_closed() -> No
 
 
 @in_loop
-async def test_registry_that_begins_anew_is_known_by_its_numbers() -> None:
-    """No lease and no revision comes twice: who held one in the last registry must not take another's for it. Revisions
-    are below those of the last one, as in an etcd that has lost its data."""
+async def test_restarted_registry_reuses_no_lease_id_or_revision() -> None:
+    """A client must not mistake a new lease or revision for its old one. Revisions are lower than before, as in an etcd
+    that lost its data.
+    """
     leases: list[int] = []
     revisions: list[int] = []
     for _ in range(2):
@@ -323,8 +320,8 @@ async def test_registry_that_begins_anew_is_known_by_its_numbers() -> None:
 
 
 @in_loop
-async def test_nothing_is_left_of_calls_that_were_open_when_it_is_closed() -> None:
-    """Else the end of the loop finds them, and grpc prints a traceback for each."""
+async def test_close_leaves_no_tasks_from_open_calls() -> None:
+    """Otherwise grpc prints a traceback for each one when the loop ends."""
     registry, before = EmbeddedRegistry(), asyncio.all_tasks()
     port = await registry.start(port=0)
     with grpc.insecure_channel(f"127.0.0.1:{port}") as channel:
@@ -343,8 +340,7 @@ async def test_nothing_is_left_of_calls_that_were_open_when_it_is_closed() -> No
 
 
 @in_loop
-async def test_address_that_is_not_ours_is_said_to_be_so() -> None:
-    """The system's own reason reaches the user."""
+async def test_bind_to_a_foreign_address_reports_the_os_error() -> None:
     with pytest.raises(OSError, match=r"cannot listen on 192\.0\.2\.1:0"):
         await EmbeddedRegistry().start("192.0.2.1", 0)
 

@@ -1,4 +1,4 @@
-"""etcd's authentication, pure: who may do what, and how long a token lives. Adapters are compared by conformance."""
+"""The fake etcd's permissions and token lifetimes. The conformance suite compares them with a real etcd."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def refusal(auth: Auth, token: str, method: str, *arguments: object, now: int = 
 
 @pytest.mark.parametrize(("user", "password"), [("palm", "wrong"), ("palm", ""), ("nobody", "secret"), ("", "")])
 def test_only_the_right_password_gives_a_token(user: str, password: str) -> None:
-    """Anything else is refused, in one and the same way."""
+    """All other credentials get the same error."""
     auth = known()
     with pytest.raises(v.EtcdRefused) as refused:
         auth.authenticate(user, password, 0)
@@ -46,8 +46,8 @@ def test_only_the_right_password_gives_a_token(user: str, password: str) -> None
         (b"/palm/", v.FROM_KEY, False),
     ],
 )
-def test_a_user_has_what_begins_with_its_prefix(key: bytes, end: bytes, allowed: bool) -> None:
-    """Not a key more, in whatever kind of request; root has all."""
+def test_user_can_access_only_its_prefix(key: bytes, end: bytes, allowed: bool) -> None:
+    """This holds for every kind of request. Root can access everything."""
     auth = known()
     palm, root = auth.authenticate("palm", "secret", 0), auth.authenticate("root", "admin", 0)
     read = v.RangeRequest(key=key, range_end=end)
@@ -64,8 +64,8 @@ def test_a_user_has_what_begins_with_its_prefix(key: bytes, end: bytes, allowed:
         assert refusal(auth, root, method, request) is None, method
 
 
-def test_a_token_lives_as_long_as_it_is_used() -> None:
-    """Each use gives it its whole life again; once over it is not known, and a watch is denied."""
+def test_token_expires_only_when_unused() -> None:
+    """Each use resets its lifetime. An expired token is invalid for calls, and gets "permission denied" for watches."""
     auth = known()
     token, put = auth.authenticate("palm", "secret", 0), v.PutRequest(key=b"/palm/k")
     for now in (2 * S, 4 * S, 6 * S):
@@ -76,8 +76,8 @@ def test_a_token_lives_as_long_as_it_is_used() -> None:
     assert refusal(auth, token, "lease_keep_alive", 7, now=9 * S) is None
 
 
-def test_a_new_password_ends_the_tokens_of_its_user() -> None:
-    """And of nobody else; a restart ends all."""
+def test_password_change_invalidates_only_that_users_tokens() -> None:
+    """A restart invalidates all tokens."""
     auth = known()
     palm, root = auth.authenticate("palm", "secret", 0), auth.authenticate("root", "admin", 0)
     put = v.PutRequest(key=b"/palm/k")
@@ -88,8 +88,8 @@ def test_a_new_password_ends_the_tokens_of_its_user() -> None:
     assert refusal(auth, root, "put", put) is v.Refusal.INVALID_TOKEN
 
 
-def test_who_shows_nothing_is_nobody() -> None:
-    """Requests about keys want a name; a lease does not belong to a key."""
+def test_key_requests_without_a_token_are_rejected() -> None:
+    """Lease requests name no key, so they need no user."""
     auth = known()
     assert refusal(auth, "", "put", v.PutRequest(key=b"/palm/k")) is v.Refusal.NO_USER
     assert refusal(auth, "", "watch", v.WatchRequest(key=b"/palm/k")) is v.Refusal.NO_USER

@@ -1,4 +1,4 @@
-"""The fake etcd's leases: ttl, renewal, expiry, and what hangs on them."""
+"""The fake etcd's leases: ttl, renewal, expiry and attached keys."""
 
 from __future__ import annotations
 
@@ -28,8 +28,8 @@ def test_lease_ends_at_its_ttl_and_not_before() -> None:
     assert etcd.lease_ttl(lease, 5 * SECOND).ttl_s == -1
 
 
-def test_the_keys_of_a_lease_that_is_over_go_when_etcd_looks_next() -> None:
-    """Twice a second. Until then they are there, and the lease cannot be renewed any more."""
+def test_keys_of_an_expired_lease_are_deleted_at_the_next_check() -> None:
+    """etcd checks twice a second. Until then the keys exist, but the lease cannot be renewed."""
     etcd = Etcd()
     begin = SECOND // 10
     lease = etcd.lease_grant(5, begin).id
@@ -42,7 +42,7 @@ def test_the_keys_of_a_lease_that_is_over_go_when_etcd_looks_next() -> None:
 
 
 def test_expiry_deletes_all_keys_of_a_lease_in_one_revision() -> None:
-    """A watcher never sees half of an instance's records go."""
+    """A watcher never sees only some of an instance's records disappear."""
     etcd = Etcd()
     lease = etcd.lease_grant(5, 0).id
     for key in (b"c", b"a", b"b"):
@@ -59,8 +59,7 @@ def test_expiry_deletes_all_keys_of_a_lease_in_one_revision() -> None:
     ]
 
 
-def test_renewal_starts_the_ttl_anew() -> None:
-    """The old end passes without effect, and the new one counts from the renewal."""
+def test_renewal_restarts_the_ttl() -> None:
     etcd = Etcd()
     lease = etcd.lease_grant(5, 0).id
     assert etcd.lease_keep_alive(lease, 3 * SECOND).ttl_s == 5
@@ -70,8 +69,8 @@ def test_renewal_starts_the_ttl_anew() -> None:
     assert etcd.lease_keep_alive(lease, 8 * SECOND).ttl_s == 0
 
 
-def test_key_follows_its_last_put_from_lease_to_lease() -> None:
-    """A put without a lease, or under another, takes the key away from the old one."""
+def test_key_belongs_to_the_lease_of_its_last_put() -> None:
+    """A put with no lease or another lease detaches the key from the old one."""
     etcd = Etcd()
     first, second = etcd.lease_grant(5, 0).id, etcd.lease_grant(60, 0).id
     for key in (b"moved", b"freed", b"kept"):
@@ -83,8 +82,8 @@ def test_key_follows_its_last_put_from_lease_to_lease() -> None:
     assert keys(etcd, 5 * SECOND) == [b"freed", b"moved"]
 
 
-def test_revoking_deletes_the_keys_at_once_and_only_once() -> None:
-    """The second time there is no such lease; without keys there is no revision."""
+def test_revoke_deletes_keys_immediately_and_only_once() -> None:
+    """A second revoke finds no lease. Revoking a lease without keys creates no revision."""
     etcd = Etcd()
     lease, bare = etcd.lease_grant(5, 0).id, etcd.lease_grant(5, 0).id
     etcd.put(PutRequest(key=b"k", lease=lease), 0)
@@ -96,13 +95,13 @@ def test_revoking_deletes_the_keys_at_once_and_only_once() -> None:
 
 
 @pytest.mark.parametrize(("asked_s", "granted_s"), [(-1, 2), (0, 2), (1, 2), (2, 2), (3, 3)])
-def test_least_ttl_is_two_seconds(asked_s: int, granted_s: int) -> None:
-    """etcd grants one and a half election timeouts at least, in whole seconds; seen with 3.4.23 and 3.5.1."""
+def test_minimum_ttl_is_two_seconds(asked_s: int, granted_s: int) -> None:
+    """etcd grants at least 1.5 election timeouts, in whole seconds (observed with 3.4.23 and 3.5.1)."""
     assert Etcd().lease_grant(asked_s, 0).ttl_s == granted_s
 
 
-def test_lease_of_a_taken_id_or_a_huge_ttl_is_refused() -> None:
-    """Definite answers, under etcd's own names."""
+def test_duplicate_lease_id_or_huge_ttl_is_rejected() -> None:
+    """The errors are definite and use etcd's wording."""
     etcd = Etcd()
     etcd.lease_grant(5, 0, id=7)
     with pytest.raises(EtcdRefused, match="lease already exists"):
@@ -111,8 +110,8 @@ def test_lease_of_a_taken_id_or_a_huge_ttl_is_refused() -> None:
         etcd.lease_grant(9_000_000_001, 0)
 
 
-def test_leases_do_not_end_while_nobody_leads_and_start_over_with_a_new_leader() -> None:
-    """So a lease of 6 s can outlive its time by as much again when etcd restarts."""
+def test_leases_pause_without_a_leader_and_restart_under_a_new_one() -> None:
+    """A 6 s lease can therefore last twice as long if etcd restarts."""
     etcd = Etcd()
     lease = etcd.lease_grant(6, 0).id
     etcd.put(PutRequest(key=b"k", lease=lease), 0)
@@ -126,7 +125,7 @@ def test_leases_do_not_end_while_nobody_leads_and_start_over_with_a_new_leader()
 
 @given(st.lists(st.tuples(st.integers(0, 4), st.integers(0, 3)), max_size=300))
 def test_next_expiry_is_always_the_earliest_end(steps: list[tuple[int, int]]) -> None:
-    """However often leases are renewed or revoked; nothing is due before it, and something is at it."""
+    """After any renewals and revocations, no lease expires before that time, and one expires at it."""
     lessor = Lessor(first=1)
     ends: dict[int, int] = {}
     now = 0

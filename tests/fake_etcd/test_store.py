@@ -1,4 +1,6 @@
-"""The fake etcd's keys: revisions, ranges, transactions, compaction, limits. That etcd agrees: test_etcd_machine."""
+"""The fake etcd's keys: revisions, ranges, transactions, compaction and limits. test_etcd_machine compares them with
+etcd.
+"""
 
 from __future__ import annotations
 
@@ -52,8 +54,8 @@ def test_put_makes_a_revision_and_counts_versions() -> None:
     )
 
 
-def test_key_that_returns_after_a_delete_begins_anew() -> None:
-    """Version and create revision start over, and the delete itself is a revision."""
+def test_recreated_key_gets_a_new_version_and_create_revision() -> None:
+    """The delete itself is also a revision."""
     etcd = Etcd()
     put(etcd, b"k")
     assert etcd.delete_range(DeleteRequest(key=b"k"), 0).revision == 3
@@ -69,7 +71,7 @@ def test_delete_of_nothing_makes_no_revision() -> None:
     assert (answer.deleted, answer.revision) == (0, 1)
 
 
-def test_prefix_is_a_range_of_bytes_and_not_of_path_segments() -> None:
+def test_prefix_is_a_byte_range_and_ignores_path_segments() -> None:
     """`/palm/a` up to `/palm/b` holds `/palm/a1`, too."""
     etcd = Etcd()
     for key in (b"/palm/a", b"/palm/a1", b"/palm/a/x", b"/palm/b"):
@@ -78,8 +80,7 @@ def test_prefix_is_a_range_of_bytes_and_not_of_path_segments() -> None:
     assert list(read(etcd, b"/palm/a/", b"/palm/a0")) == [b"/palm/a/x"]
 
 
-def test_limit_says_that_there_is_more_and_still_counts_all() -> None:
-    """A page of a prefix tells whether another follows."""
+def test_limited_range_reports_more_and_the_full_count() -> None:
     etcd = Etcd()
     for key in (b"a", b"b", b"c"):
         put(etcd, key)
@@ -89,8 +90,8 @@ def test_limit_says_that_there_is_more_and_still_counts_all() -> None:
     assert (last.more, last.count) == (False, 1)
 
 
-def test_bounds_on_revisions_are_applied_before_the_limit() -> None:
-    """A page of what is new is full of what is new; the count is still of the whole range."""
+def test_revision_bounds_are_applied_before_the_limit() -> None:
+    """The count still covers the whole range."""
     etcd = Etcd()
     for key in (b"a", b"b", b"c", b"d"):
         put(etcd, key)
@@ -98,8 +99,8 @@ def test_bounds_on_revisions_are_applied_before_the_limit() -> None:
     assert ([kv.key for kv in answer.kvs], answer.more, answer.count) == ([b"c"], True, 4)
 
 
-def test_sorting_comes_before_the_limit() -> None:
-    """The newest one of a range is found by one request; keys alone come without their values."""
+def test_sorting_is_applied_before_the_limit() -> None:
+    """One request can therefore find the newest key of a range. `keys_only` omits the values."""
     etcd = Etcd()
     for key in (b"b", b"c", b"a"):
         put(etcd, key, b"v")
@@ -132,7 +133,7 @@ def test_guard_of_a_nested_transaction_sees_the_state_before_the_outer_one() -> 
 
 
 def test_guard_on_the_value_of_an_absent_key_never_holds() -> None:
-    """Not even "is not x": there is no value to compare with."""
+    """Even "not equal" fails, because there is no value to compare."""
     etcd = Etcd()
     guard = Compare(key=b"a", target="value", operator="!=", value=b"x")
     assert not etcd.txn(TxnRequest(compare=[guard]), 0).succeeded
@@ -153,30 +154,29 @@ def test_guard_on_the_value_of_an_absent_key_never_holds() -> None:
     ],
 )
 def test_refused_transaction_changes_nothing(operations: list[Operation], why: Refusal) -> None:
-    """Whatever is wrong with one operation is found before the first one runs."""
+    """All operations are validated before the first one runs."""
     etcd = Etcd()
     assert refusal(etcd, TxnRequest(success=operations)) is why
     assert read(etcd) == {}
 
 
-def test_two_branches_that_exclude_each_other_may_put_the_same_key() -> None:
-    """Only one of them runs."""
+def test_exclusive_branches_may_put_the_same_key() -> None:
     etcd = Etcd()
     etcd.txn(TxnRequest(success=[PutRequest(key=b"a")], failure=[PutRequest(key=b"a")]), 0)
     etcd.txn(TxnRequest(success=[TxnRequest(success=[PutRequest(key=b"a")], failure=[PutRequest(key=b"a")])]), 0)
     assert etcd.revision == 3
 
 
-def test_delete_to_the_end_and_a_put_may_share_a_transaction() -> None:
-    """An oversight of etcd's, kept: it takes that range for empty when it looks for keys that are given twice."""
+def test_open_ended_delete_and_put_may_share_a_transaction() -> None:
+    """This imitates an etcd bug, which treats an open-ended range as empty when it looks for duplicate keys."""
     etcd = Etcd()
     put(etcd, b"b")
     etcd.txn(TxnRequest(success=[DeleteRequest(key=b"a", range_end=FROM_KEY), PutRequest(key=b"b", value=b"new")]), 0)
     assert read(etcd) == {b"b": b"new"}
 
 
-def test_what_was_deleted_to_the_end_has_no_lease_to_keep() -> None:
-    """Refused as a whole, and the store serves on; both real versions panic there, and never start again."""
+def test_put_with_ignore_lease_after_an_open_ended_delete_is_rejected() -> None:
+    """The fake rejects the whole transaction and keeps serving. Both real versions panic and cannot restart."""
     etcd = Etcd()
     put(etcd, b"a")
     operations = [DeleteRequest(key=b"a", range_end=FROM_KEY), PutRequest(key=b"a", ignore_lease=True)]
@@ -184,14 +184,14 @@ def test_what_was_deleted_to_the_end_has_no_lease_to_keep() -> None:
     assert list(read(etcd)) == [b"a"]
 
 
-def test_value_just_under_the_limit_is_taken() -> None:
-    """1.5 MiB, less what the request itself takes."""
+def test_value_just_under_the_limit_is_accepted() -> None:
+    """The limit is 1.5 MiB minus the request's overhead."""
     etcd = Etcd()
     assert put(etcd, b"a", b"x" * (1_572_864 - 32)) == 2
 
 
-def test_compaction_keeps_the_present_and_refuses_the_past() -> None:
-    """Reads at the compacted revision and after it work; before it, and compacting there again, are refused."""
+def test_compaction_rejects_older_revisions() -> None:
+    """Reads at or after the compaction revision work. Earlier reads, and compacting there again, are rejected."""
     etcd = Etcd()
     put(etcd, b"a", b"1")
     put(etcd, b"a", b"2")
@@ -206,8 +206,8 @@ def test_compaction_keeps_the_present_and_refuses_the_past() -> None:
         etcd.compact(5, 0)
 
 
-def test_compaction_gives_the_space_of_deleted_keys_back() -> None:
-    """A registry that lives long and is compacted does not grow."""
+def test_compaction_frees_the_space_of_deleted_keys() -> None:
+    """A long-lived registry that is compacted does not grow."""
     etcd = Etcd()
     for _ in range(50):
         put(etcd, b"a", b"x" * 100)
@@ -224,10 +224,8 @@ COMMANDS = st.lists(
 
 
 @given(commands=COMMANDS, compact_at=st.integers(0, 40))
-def test_every_revision_reads_as_it_did_when_it_was_the_newest(
-    commands: list[tuple[str, bytes, int]], compact_at: int
-) -> None:
-    """The past never changes, and compaction takes away just what is before it."""
+def test_historical_reads_are_stable(commands: list[tuple[str, bytes, int]], compact_at: int) -> None:
+    """Compaction removes only the revisions before it."""
     store = KeySpace()
     seen: dict[int, list[KeyValue]] = {1: []}
     for verb, key, number in commands:
@@ -246,8 +244,8 @@ def test_every_revision_reads_as_it_did_when_it_was_the_newest(
 
 
 @given(commands=COMMANDS)
-def test_replaying_the_changes_gives_the_present(commands: list[tuple[str, bytes, int]]) -> None:
-    """What watchers are told adds up to what a reader sees, and revisions come without a gap."""
+def test_replaying_the_changes_gives_the_current_state(commands: list[tuple[str, bytes, int]]) -> None:
+    """Watch events add up to what a read returns, and revisions have no gaps."""
     store = KeySpace()
     for verb, key, number in commands:
         store.begin()

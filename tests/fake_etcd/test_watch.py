@@ -1,4 +1,4 @@
-"""The fake etcd's watches: nothing missed, nothing twice, whole revisions, and an honest end when history is gone."""
+"""The fake etcd's watches deliver whole revisions exactly once, and report when their history was compacted."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ ALL = WatchRequest(key=b"\0", range_end=FROM_KEY)
 
 
 def put(etcd: Etcd, *keys: bytes) -> int:
-    """One revision."""
+    """Put the keys in one revision."""
     return etcd.txn(TxnRequest(success=[PutRequest(key=key) for key in keys]), 0).revision
 
 
@@ -23,15 +23,15 @@ def told(answers: list[WatchAnswer]) -> list[tuple[int, bytes]]:
 
 
 def started(etcd: Etcd, request: WatchRequest = ALL, *, now: int = 0) -> int:
-    """A stream with one watch, its `created` taken."""
+    """Open a stream with one watch, and consume its `created` response."""
     stream = etcd.watch_open(now)
     etcd.watch_create(stream, request, now)
     assert etcd.watch_take(stream)[0].created
     return stream
 
 
-def test_watch_is_told_each_revision_as_it_comes() -> None:
-    """Taken from after each change, a stream says one whole revision at a time."""
+def test_watch_delivers_each_revision_as_it_happens() -> None:
+    """A stream that is read after every change gives one whole revision at a time."""
     etcd = Etcd()
     stream = started(etcd)
     put(etcd, b"a", b"b")
@@ -42,8 +42,8 @@ def test_watch_is_told_each_revision_as_it_comes() -> None:
     assert etcd.watch_take(stream) == []
 
 
-def test_watch_from_a_past_revision_is_told_what_happened_since() -> None:
-    """`created` comes first, then history from just that revision on."""
+def test_watch_from_a_past_revision_replays_history() -> None:
+    """`created` comes first, followed by the history from exactly that revision."""
     etcd = Etcd()
     for key in (b"a", b"b", b"c"):
         put(etcd, key)
@@ -55,7 +55,7 @@ def test_watch_from_a_past_revision_is_told_what_happened_since() -> None:
 
 
 def test_watch_from_a_future_revision_waits_for_it() -> None:
-    """What comes before it is not told."""
+    """Earlier revisions are not delivered."""
     etcd = Etcd()
     stream = started(etcd, WatchRequest(key=b"\0", range_end=FROM_KEY, start_revision=4))
     for key in (b"a", b"b", b"c"):
@@ -63,8 +63,8 @@ def test_watch_from_a_future_revision_waits_for_it() -> None:
     assert told(etcd.watch_take(stream)) == [(4, b"c")]
 
 
-def test_watch_is_told_of_its_own_range_and_kinds_only() -> None:
-    """Single keys, ranges and both filters."""
+def test_watch_delivers_only_its_range_and_event_types() -> None:
+    """This covers single keys, ranges and both filters."""
     etcd = Etcd()
     one = started(etcd, WatchRequest(key=b"b"))
     deletes = started(etcd, WatchRequest(key=b"a", range_end=b"c", no_put=True))
@@ -76,8 +76,8 @@ def test_watch_is_told_of_its_own_range_and_kinds_only() -> None:
     assert told(etcd.watch_take(puts)) == [(2, b"b"), (2, b"c")]
 
 
-def test_previous_value_comes_with_the_event_when_asked_for() -> None:
-    """None at the creation of a key."""
+def test_event_includes_the_previous_value_on_request() -> None:
+    """The previous value is None when a key is created."""
     etcd = Etcd()
     stream = started(etcd, WatchRequest(key=b"k", prev_kv=True))
     for value in (b"1", b"2"):
@@ -87,8 +87,8 @@ def test_previous_value_comes_with_the_event_when_asked_for() -> None:
     assert [event.prev_kv and event.prev_kv.value for event in answer.events] == [None, b"1", b"2"]
 
 
-def test_late_reader_gets_whole_revisions_in_bounded_answers() -> None:
-    """Many revisions in one answer, at most a thousand, none of them cut."""
+def test_late_reader_gets_whole_revisions_in_bounded_responses() -> None:
+    """A response holds at most a thousand revisions, and never splits one."""
     etcd = Etcd()
     stream = started(etcd)
     for _ in range(MAX_REVISIONS + 1):
@@ -97,8 +97,8 @@ def test_late_reader_gets_whole_revisions_in_bounded_answers() -> None:
     assert (len(first.events), len(second.events)) == (2 * MAX_REVISIONS, 2)
 
 
-def test_watch_whose_history_is_compacted_ends_and_says_where_history_begins() -> None:
-    """Whether it starts there, or was too slow; one that was told everything lives on."""
+def test_compacted_watch_is_cancelled_with_the_compaction_revision() -> None:
+    """This applies to a watch that starts too early or falls behind. An up-to-date watch continues."""
     etcd = Etcd()
     slow, even = started(etcd), started(etcd)
     for key in (b"a", b"b", b"c"):
@@ -116,7 +116,7 @@ def test_watch_whose_history_is_compacted_ends_and_says_where_history_begins() -
 
 
 def test_watch_from_the_compacted_revision_itself_is_served() -> None:
-    """That revision is still there, deletes included."""
+    """That revision is still available, including its deletes."""
     etcd = Etcd()
     put(etcd, b"a")
     etcd.delete_range(DeleteRequest(key=b"a"), 0)
@@ -126,8 +126,8 @@ def test_watch_from_the_compacted_revision_itself_is_served() -> None:
     assert told(etcd.watch_take(stream)) == [(3, b"a")]
 
 
-def test_cancelled_watch_is_told_nothing_more() -> None:
-    """Not even what it was behind with."""
+def test_cancelled_watch_delivers_nothing_more() -> None:
+    """Its backlog is dropped too."""
     etcd = Etcd()
     stream = started(etcd)
     put(etcd, b"a")
@@ -137,7 +137,9 @@ def test_cancelled_watch_is_told_nothing_more() -> None:
 
 
 def test_requested_progress_comes_after_all_events() -> None:
-    """Who hears it has heard everything up to its revision: the rule that etcd before 3.4.25 broke."""
+    """A progress response guarantees that all events up to its revision were delivered. etcd before 3.4.25 broke this
+    rule.
+    """
     etcd = Etcd()
     stream = started(etcd)
     put(etcd, b"a")
@@ -147,8 +149,10 @@ def test_requested_progress_comes_after_all_events() -> None:
     assert progress == WatchAnswer(revision=2, watch_id=-1)
 
 
-def test_quiet_watch_hears_of_progress_once_an_interval() -> None:
-    """Only when it asked for it and was told nothing since; the deadline says when."""
+def test_idle_watch_gets_one_progress_notification_per_interval() -> None:
+    """This holds if the watch requested them and got no event in the interval. `deadline` gives the time of the next
+    one.
+    """
     etcd = Etcd(progress_interval=10 * SECOND)
     stream = started(etcd, WatchRequest(key=b"a", progress_notify=True))
     silent = started(etcd, WatchRequest(key=b"a"))
@@ -166,8 +170,8 @@ def test_quiet_watch_hears_of_progress_once_an_interval() -> None:
     assert not any(answer.watch_id == 0 and not answer.events for answer in etcd.watch_take(silent))
 
 
-def test_large_answer_is_cut_in_fragments_when_the_reader_can_join_them() -> None:
-    """All but the last say that more follows; without the flag it is one answer."""
+def test_large_response_is_fragmented_on_request() -> None:
+    """All but the last are marked as fragments. Without the flag, there is a single response."""
     etcd = Etcd(max_request_bytes=4096)
     joining = started(etcd, WatchRequest(key=b"\0", range_end=FROM_KEY, fragment=True))
     plain = started(etcd)
@@ -181,8 +185,8 @@ def test_large_answer_is_cut_in_fragments_when_the_reader_can_join_them() -> Non
     assert told(parts) == told([whole])
 
 
-def test_bad_watch_is_created_and_cancelled_in_one_answer() -> None:
-    """An empty range, and an id that the stream has already."""
+def test_invalid_watch_is_created_and_cancelled_in_one_response() -> None:
+    """The cases are an empty range and a duplicate watch id."""
     etcd = Etcd()
     stream = etcd.watch_open(0)
     assert etcd.watch_create(stream, WatchRequest(key=b"b", range_end=b"a"), 0) == -1
@@ -195,7 +199,6 @@ def test_bad_watch_is_created_and_cancelled_in_one_answer() -> None:
 
 
 def test_closed_stream_is_forgotten() -> None:
-    """Nothing is ready for it any more."""
     etcd = Etcd(progress_interval=SECOND)
     stream = started(etcd, WatchRequest(key=b"a", progress_notify=True))
     etcd.watch_close(stream)
@@ -215,10 +218,10 @@ STEPS = st.lists(
 
 
 @given(steps=STEPS, start=st.integers(0, 20), at=st.integers(0, 40))
-def test_watch_misses_nothing_and_tells_nothing_twice(
+def test_watch_delivers_every_change_once_and_in_order(
     steps: list[tuple[str, list[bytes]]], start: int, at: int
 ) -> None:
-    """Created at any step, from any revision, taken from at any steps: all changes since, once, in order."""
+    """This holds for any creation time, start revision and reading schedule."""
     etcd = Etcd()
     stream = etcd.watch_open(0)
     answers: list[WatchAnswer] = []

@@ -1,7 +1,7 @@
-"""Looks for bytes that a reader of PALM's breaks on, guided by the code that they reach.
+"""Coverage-guided fuzzing of PALM's parsers.
 
-Each reader runs in a process of its own. What it breaks on is printed, and fails the run; inputs that reached something
-new are kept in `tests/fuzz/corpus`, for the quick tests.
+Each reader runs in its own process. An input that crashes it is printed and fails the run. Inputs that reach new code
+are saved in `tests/fuzz/corpus` for the quick tests.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ def main() -> int:
 
 
 def fuzz(name: str, seconds: int) -> bool:
-    """Whether the reader bears all that was tried."""
+    """Fuzz one reader, and return whether it survived every input."""
     with TemporaryDirectory() as folder:
         new, known = Path(folder, "new"), Path(folder, "known")
         new.mkdir()

@@ -1,6 +1,6 @@
-"""Inputs that each took a way of its own through a reader, in `corpus/NAME.txt`: a line each, in hexadecimal digits.
+"""The saved inputs that each cover a distinct path through a reader, one hex line each in `corpus/NAME.txt`.
 
-`first` is where there are none yet.
+`first` provides seed inputs for a reader that has none yet.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from tests.fuzz.readers import SCENARIOS
 
 FOLDER = Path(__file__).parent / "corpus"
 MOST_BYTES = 20_000
-"""Of all that is kept for one reader: the quick tests take a moment for all."""
+"""The size limit of one reader's corpus, which keeps the quick tests fast."""
 
 
 def saved(name: str) -> list[bytes]:
@@ -37,7 +37,7 @@ def saved(name: str) -> list[bytes]:
 
 
 def save(name: str, inputs: Iterable[bytes]) -> None:
-    """The shortest of them, up to `MOST_BYTES`."""
+    """Save the shortest inputs, up to `MOST_BYTES` in total."""
     FOLDER.mkdir(exist_ok=True)
     lines, size = [], 0
     for one in sorted(set(inputs), key=lambda one: (len(one), one)):
@@ -49,7 +49,7 @@ def save(name: str, inputs: Iterable[bytes]) -> None:
 
 
 def filled(kind: type[Message], depth: int = 4) -> Iterator[Message]:
-    """Messages that have each field of `kind` alone, and one with all of them."""
+    """Yield one message for each field of `kind`, and one with all fields set."""
     whole = kind()
     for field in kind.DESCRIPTOR.fields:
         values: list[Any] = [_PLAIN.get(field.cpp_type, 1)]
@@ -79,7 +79,7 @@ def _said(*kinds: type[Message]) -> list[bytes]:
 
 
 def first(name: str) -> list[bytes]:
-    """A few good ones."""
+    """Return a few valid seed inputs."""
     hello = unpack(encode_control(Hello(1, peer_of("one"), "palm", "x")))[1]
     match name:
         case "wire":

@@ -1,4 +1,4 @@
-"""`python -m tests.fuzz.one READER [options of libFuzzer]`: tries inputs on one reader until the time is over."""
+"""Fuzzes one reader until its time is up: `python -m tests.fuzz.one READER [libFuzzer options]`."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ WATCHED = {
     "recordings": ("palm.observe",),
     "registry": ("palm.dev_registry", "palm.fake_etcd"),
 }
-"""Whose code guides the search, where it is not that of `palm.wire`. To prepare all of PALM would take minutes."""
+"""The modules to instrument, if not `palm.wire`. Instrumenting all of PALM would take minutes."""
 
 
 def watch(folders: tuple[str, ...]) -> None:

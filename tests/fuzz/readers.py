@@ -1,4 +1,4 @@
-"""What PALM reads of others, each reader as a function of bytes: it may refuse them in its own words, and no other."""
+"""PALM's parsers of untrusted input, each as a function of bytes. A reader may raise only its documented errors."""
 
 from __future__ import annotations
 
@@ -29,8 +29,10 @@ SCENARIOS = Path(__file__).parents[2] / "scenarios"
 
 
 def wire_message(data: bytes) -> None:
-    """A body behind a right prefix, as a checksum keeps out what chance makes; and, where a byte says so, a payload.
-    A server that knows its sender hears it, and what it says can be handed on."""
+    """Decode a body and an optional payload, pass them to a server that knows the sender, and encode them again.
+
+    The body gets a valid prefix, because the checksum would reject nearly all random input.
+    """
     kind, body, payload = data[:1], data[1:], b"a payload in a part of its own"
     frame = pack(Body(1 + kind[0] % 3) if kind else Body.SINGLE, body)
     codec, me = Codec(), peer_of("one")
@@ -51,16 +53,16 @@ def envelope(data: bytes) -> None:
 
 
 def handshake(data: bytes) -> None:
-    """A stranger's first words to a server, each after its length."""
+    """Feed a server the first control messages of an unknown peer, each prefixed by its length."""
     node, codec = ServerNode(peer=peer_of("one"), server="one", functions=("f",)), Codec()
     while data:
         length, data = data[0], data[1:]
         word, data = codec.decode((pack(Body.CONTROL, data[:length]),)), data[length:]
-        node.handle(ControlReceived(CLIENT, word), 1)  # type: ignore[arg-type]  # of such a body it is a word
+        node.handle(ControlReceived(CLIENT, word), 1)  # type: ignore[arg-type] this body decodes to a control message
 
 
 def registry_record(data: bytes) -> None:
-    """A key up to the first line's end, and its value."""
+    """Decode the first line as a registry key, and the rest as its value."""
     raw_key, _, value = data.partition(b"\n")
     key = raw_key.decode("utf-8", "replace")
     instance = record.decode_instance(key, value)
@@ -83,7 +85,7 @@ def recorded(data: bytes) -> None:
 
 
 def development_registry(data: bytes) -> None:
-    """Calls one after another, each with its number and length; every other one is a watch."""
+    """Run a series of calls, each prefixed by its method number and length. Every other one is a watch."""
     registry, now = Etcd(), 0
     stream = registry.watch_open(now)
     while len(data) > 1:
@@ -101,7 +103,7 @@ def development_registry(data: bytes) -> None:
             registry.tick(now)
             for answer in registry.watch_take(stream):
                 convert.watch_response(answer).SerializeToString()
-        except (EtcdRefused, DecodeError):  # which its caller hears
+        except (EtcdRefused, DecodeError):  # the client would get these as errors
             pass
 
 
@@ -139,7 +141,7 @@ READERS: dict[str, tuple[Callable[[bytes], None], type[PalmError]]] = {
     "gateway": (gateway_frames, BadFrame),
     "store": (store_words, BadFrame),
 }
-"""Each with what it raises for what it cannot read."""
+"""Each reader, with the errors that it may raise for invalid input."""
 
 
 def read(name: str, data: bytes) -> None:

@@ -1,4 +1,4 @@
-"""What coverage-guided fuzzing has found to take ways of its own through PALM's readers, once more."""
+"""Replays the fuzzing corpus through PALM's readers."""
 
 from __future__ import annotations
 
@@ -9,8 +9,7 @@ from tests.fuzz.readers import READERS, read
 
 
 @pytest.mark.parametrize("name", READERS)
-def test_a_reader_refuses_in_its_own_words_or_reads(name: str) -> None:
-    """Whatever the bytes: no other exception, and no end to the process."""
+def test_reader_accepts_input_or_raises_its_own_error(name: str) -> None:
     inputs = saved(name)
     assert inputs, "python -m tests.fuzz finds some"
     for data in [*inputs, *first(name)[:1]]:

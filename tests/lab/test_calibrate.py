@@ -1,4 +1,4 @@
-"""Calibration: what a recording shows becomes times and costs, and a scenario takes them as they are written."""
+"""Calibration turns a recording into times and costs that a scenario can load."""
 
 from __future__ import annotations
 
@@ -48,8 +48,10 @@ load:
 def recording(
     *, computed: Distribution = Fixed(2 * MS), pause: Distribution = Fixed(0), delay: Distribution = Fixed(90 * US)
 ) -> list[ProcessRecord]:
-    """A client, a leader and a worker: 20 us of PALM's a frame, and 80 us for each handling; runs wait for a processor,
-    too, which is no time of the handling."""
+    """Build a recording of a client, a leader and a worker, with a PALM overhead of 20 us per frame and 80 us per call.
+
+    Calls also wait for a CPU, which must not count as their own time.
+    """
     key = DrawKey(7, "recording")
     leader = ProcessRecord(name="l", server="work", host="m", machine="m", cores=2)
     worker = ProcessRecord(name="w", server="work", host="m", machine="m", cores=2)
@@ -77,14 +79,14 @@ def taken(folder: Path, fragment: str, text: str = SCENARIO) -> Scenario:
     return parse(text, str(folder / "taken.yaml"))
 
 
-def test_times_and_costs_of_a_recording_are_found() -> None:
-    """Computing, waiting, waiting for a processor, and PALM's own cost are told apart."""
+def test_calibration_recovers_times_and_costs() -> None:
+    """It separates CPU time, waiting, run-queue delay and PALM's own overhead."""
     found = calibrate(recording(pause=Uniform(1 * MS, 5 * MS), delay=LogNormal(90 * US, 400 * US)))
     work = found.servers["work"]
     assert work.handling is not None and work.handling.best.distribution == Fixed(2 * MS)
     assert isinstance(work.service.best.distribution, Uniform)
     assert work.service.best.distribution.low == pytest.approx(1 * MS, rel=0.02)
-    # One message in each frame: what both cost together is known.
+    # With one message per frame, only the sum of the two costs is known.
     assert work.cost.frame + work.cost.message == pytest.approx(20 * US, rel=0.01)
     assert work.cost.handover == pytest.approx(80 * US, rel=0.01)
     assert found.clients is not None
@@ -93,14 +95,14 @@ def test_times_and_costs_of_a_recording_are_found() -> None:
     assert (found.links, found.cores) == (None, 2)
 
 
-def test_costs_say_how_well_they_fit_each_process() -> None:
-    """What was used beside what the fit says, as parts of a core."""
+def test_cost_fit_is_reported_for_each_process() -> None:
+    """The measured and fitted usage are given as fractions of a core."""
     for used, fitted in calibrate(recording()).servers["work"].cost.used:
         assert 0 < used < 0.1 and fitted == pytest.approx(used, rel=0.01)
 
 
-def test_a_long_recording_is_looked_at_a_few_times_and_no_more() -> None:
-    """However often its processes said what they had used."""
+def test_long_recording_is_scanned_a_bounded_number_of_times() -> None:
+    """The number of scans does not depend on how many usage samples there are."""
     looks = 0
 
     class Counted(list[Handled]):
@@ -116,8 +118,8 @@ def test_a_long_recording_is_looked_at_a_few_times_and_no_more() -> None:
     assert len(worker.used) > 20 and looks <= 8 * len(worker.handled)
 
 
-def test_coroutines_have_times_but_no_processor_time_of_their_own() -> None:
-    """It is not known: all of it is service time."""
+def test_coroutine_time_counts_as_service_time() -> None:
+    """A coroutine's CPU time is not known."""
     processes = recording()
     for process in processes:
         process.handled = [one._replace(computed=-1, waited=-1) for one in process.handled]
@@ -125,8 +127,8 @@ def test_coroutines_have_times_but_no_processor_time_of_their_own() -> None:
     assert work.handling is None and work.service.measured(0.01) == 2 * MS
 
 
-def test_a_scenario_takes_the_fragment_as_it_is(tmp_path: Path) -> None:
-    """Where it says nothing itself: links, cores, service and cpu; what it says is kept."""
+def test_scenario_loads_the_fragment_as_defaults(tmp_path: Path) -> None:
+    """The fragment supplies links, cores, service and cpu, unless the scenario sets them."""
     found = calibrate(recording(pause=Uniform(1 * MS, 5 * MS)))
     scenario = taken(tmp_path, as_yaml(found))
     work, own = (scenario.world.servers[name] for name in ("work", "own"))
@@ -146,8 +148,8 @@ def test_a_scenario_takes_the_fragment_as_it_is(tmp_path: Path) -> None:
     [Fixed(2 * MS), Uniform(MS, 9 * MS), LogNormal(MS, 9 * MS)],
     ids=["fixed", "uniform", "lognormal"],
 )
-def test_what_is_written_is_what_was_fitted(tmp_path: Path, shape: Distribution) -> None:
-    """To the digits that a measurement has; an empirical one, too."""
+def test_written_distribution_matches_the_fit(tmp_path: Path, shape: Distribution) -> None:
+    """They agree to the precision of a measurement, also for an empirical distribution."""
     for one in calibrate(recording(computed=shape)).servers["work"].handling.fits:  # type: ignore[union-attr]  # it is known
         found = calibrate(recording(computed=shape))
         handling = found.servers["work"].handling
@@ -159,8 +161,8 @@ def test_what_is_written_is_what_was_fitted(tmp_path: Path, shape: Distribution)
             assert read.sample(share) == pytest.approx(one.distribution.sample(share), rel=2e-3, abs=1)
 
 
-def test_too_little_is_refused_with_what_is_missing() -> None:
-    """Servers, or messages."""
+def test_insufficient_recording_is_rejected() -> None:
+    """The error says whether servers or messages are missing."""
     processes = recording()
     with pytest.raises(BadRecord, match="only clients: record the servers too"):
         calibrate(processes[2:])
@@ -188,14 +190,13 @@ def test_too_little_is_refused_with_what_is_missing() -> None:
         ),
     ],
 )
-def test_a_fragment_that_is_none_is_refused_by_its_own_line(tmp_path: Path, fragment: str, said: str) -> None:
-    """File, line, key, what was expected."""
+def test_invalid_fragment_error_points_into_the_fragment(tmp_path: Path, fragment: str, said: str) -> None:
+    """The error gives the file, line, key and expected value."""
     with pytest.raises(ScenarioError) as refused:
         taken(tmp_path, fragment)
     assert said in str(refused.value)
 
 
-def test_a_calibration_that_is_not_there_is_refused(tmp_path: Path) -> None:
-    """By the scenario's line."""
+def test_missing_calibration_error_points_into_the_scenario(tmp_path: Path) -> None:
     with pytest.raises(ScenarioError, match="taken.yaml:5: calibration: expected a file"):
         taken(tmp_path, "", SCENARIO.replace("calibration: fit.yaml", "calibration: fat.yaml"))

@@ -1,4 +1,4 @@
-"""Sweeps: what they have covered, and that more processes change nothing but the time."""
+"""Sweeps: coverage estimates, and results that do not depend on the number of processes."""
 
 from __future__ import annotations
 
@@ -20,8 +20,8 @@ FAIR = str(ROOT / "scenarios" / "butterfly" / "poison.yaml")
 SHORT = str(ROOT / "scenarios" / "network" / "lost-once.yaml")
 
 
-def test_a_pair_is_an_event_and_each_fault_that_was_active():
-    """A fault is active up to and including its end; an event in calm weather has a pair too."""
+def test_coverage_pairs_each_event_with_each_active_fault():
+    """A fault is active up to and including its end. An event without faults also gets a pair."""
     entries = [Entry(at, EntryKind.HANDLING, server="count") for at in (1, 5, 9)]
     history = History(entries=entries, end_ns=10, active={"one": (Interval(2, 5),), "two": (Interval(4, 6),)})
     assert pairs_of(history, {"one": "cut", "two": "freeze"}) == {
@@ -31,17 +31,17 @@ def test_a_pair_is_an_event_and_each_fault_that_was_active():
     }
 
 
-def test_what_every_run_shows_is_all_there_is():
-    """With no pair that only one run has shown, the estimate of unseen ones is none."""
+def test_unseen_estimate_is_zero_without_singletons():
     coverage = Coverage()
     for _ in range(3):
         coverage.add("a", [("s", "sent", "-"), ("s", "answered", "cut")])
     assert (coverage.seen, coverage.unseen, coverage.chance_of_new) == (2, 0.0, 0.0)
 
 
-def test_pairs_seen_once_tell_of_unseen_ones():
-    """Chao's estimate by hand: three runs, four pairs seen once, one seen twice: 2/3 * 4 * 3 / (2 * 2) more; and four
-    of six sightings were of something new."""
+def test_singletons_raise_the_unseen_estimate():
+    """For three runs with four pairs seen once and one seen twice, Chao's estimate is 2/3 * 4 * 3 / (2 * 2). Four of
+    the six sightings were new.
+    """
     coverage = Coverage()
     for run in (("a", "b", "e"), ("c", "e"), ("d",)):
         coverage.add("one", [(name, "sent", "-") for name in run])
@@ -49,8 +49,8 @@ def test_pairs_seen_once_tell_of_unseen_ones():
     assert coverage.chance_of_new == pytest.approx(4 / 6)
 
 
-def test_scenarios_are_counted_by_themselves():
-    """A pair of one world says nothing of another world."""
+def test_coverage_is_counted_per_scenario():
+    """A pair in one scenario says nothing about another."""
     coverage = Coverage()
     coverage.add("one", [("s", "sent", "-")])
     coverage.add("two", [("s", "sent", "-")])
@@ -58,8 +58,8 @@ def test_scenarios_are_counted_by_themselves():
     assert str(coverage).startswith("2 pairs (server, event, fault); run more seeds to estimate how many remain")
 
 
-def test_two_processes_run_what_one_runs_in_the_same_order():
-    """The same traces: a run is a function of its seed, wherever it runs."""
+def test_parallel_sweep_gives_the_same_traces_in_the_same_order():
+    """A run depends only on its seed."""
     tasks = [SweepTask(SHORT, seed) for seed in (3, 4, 5)]
     alone, together = list(sweep(tasks, 1)), list(sweep(tasks, 2))
     hashes = [[one.result.trace_hash for one in run if one.result is not None] for run in (alone, together)]
@@ -68,23 +68,22 @@ def test_two_processes_run_what_one_runs_in_the_same_order():
     assert [one.pairs for one in alone] == [one.pairs for one in together]
 
 
-def test_a_harness_that_fails_is_an_outcome_that_says_why(tmp_path: Path):
-    """A file that is not there fails its own run, and no other."""
+def test_harness_error_is_an_outcome_with_a_reason(tmp_path: Path):
+    """A missing file fails only its own run."""
     missing = SweepTask(str(tmp_path / "none.yaml"), 1)
     [outcome] = sweep([missing], 1)
     assert outcome.exit_code == 3 and "none.yaml" in outcome.error
 
 
-def test_seeds_of_a_commit_are_its_own():
-    """The same commit gives the same seeds; another commit or another scenario gives others."""
+def test_derived_seeds_depend_on_commit_and_scenario():
     seeds = derived_seeds("c0c8a6e", "partition", range(50))
     assert seeds == derived_seeds("c0c8a6e", "partition", range(50))
     others = derived_seeds("f4d6be6", "partition", range(50)) + derived_seeds("c0c8a6e", "zip", range(50))
     assert len({*seeds, *others}) == 150 and all(0 <= seed < 2**63 for seed in seeds)
 
 
-def test_no_process_outlives_a_sweep_that_was_killed() -> None:
-    """SIGKILL, so that nothing can be tidied up: the others find out by themselves."""
+def test_no_process_outlives_a_killed_sweep() -> None:
+    """SIGKILL allows no cleanup, so the workers must notice by themselves."""
     command = [sys.executable, "-m", "palm", "simulate", FAIR, "--seeds", "1..500", "--jobs", "2"]
     with subprocess.Popen(command, cwd=ROOT, stdout=subprocess.DEVNULL) as sweeping:
         deadline = time.monotonic() + 30

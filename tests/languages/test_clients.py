@@ -1,4 +1,4 @@
-"""The clients for Java and for JavaScript, by gateways that live and die: all of this holds for each of them."""
+"""One suite for the Java and JavaScript clients, including gateway failures."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ FERRY = str(ROOT / "tests/gateway/ferry.py")
 
 @pytest.fixture(scope="module", params=["java", "node"])
 def command(request: pytest.FixtureRequest) -> list[str]:
-    """Runs the program of that language, which is given lines and says lines."""
+    """The command for the language's test caller, which reads and writes lines."""
     if request.param == "java":
         quick_to_start = ["-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC"]
         return ["java", *quick_to_start, "-cp", request.getfixturevalue("classes"), "Caller"]
@@ -74,7 +74,7 @@ class Caller:
 
 
 def until_under_way(at: Served, count: int) -> None:
-    """So many messages, in the cluster."""
+    """Wait until the cluster has `count` messages in flight."""
 
     async def look() -> None:
         async def is_so() -> bool:
@@ -103,8 +103,8 @@ def ask(command: list[str], urls: str, *words: str, lines: list[str], token: str
         return made.rest()
 
 
-def test_a_job_gives_all_that_becomes_of_its_messages(command: list[str], one: Served) -> None:
-    """In order where that is wanted; several results, none, and errors with their names."""
+def test_job_reports_every_outcome(command: list[str], one: Served) -> None:
+    """This covers ordered results, several results, no result, and named errors."""
     assert ask(command, one.url, "job", "letters.echo, letters.shout", "ordered", lines=["two", "boats"]) == [
         "0 TWO",
         "1 BOATS",
@@ -122,7 +122,7 @@ def test_a_job_gives_all_that_becomes_of_its_messages(command: list[str], one: S
 def ask_of(
     stream: Callable[[int, web.WebSocketResponse], Awaitable[None]], command: list[str], lines: list[str]
 ) -> list[str]:
-    """What a job says whose gateway does just that, for the job of this number."""
+    """Run a job against a fake gateway that calls `stream` with the job's number, and return the caller's output."""
 
     async def handle(request: web.Request) -> web.WebSocketResponse:
         socket = web.WebSocketResponse()
@@ -147,8 +147,8 @@ def ask_of(
     return asyncio.run(asyncio.wait_for(serve(), 60))
 
 
-def test_a_source_is_read_until_its_payloads_have_enough_bytes(command: list[str]) -> None:
-    """Three of 400 for a gateway that has room for 1,000; and the others once that says so."""
+def test_source_is_read_only_up_to_the_byte_demand(command: list[str]) -> None:
+    """With room for 1,000 bytes, the client sends three payloads of 400, and the rest when the gateway asks."""
     heard: list[tuple[int, int, bool]] = []
 
     async def stream(job: int, socket: web.WebSocketResponse) -> None:
@@ -165,7 +165,7 @@ def test_a_source_is_read_until_its_payloads_have_enough_bytes(command: list[str
     assert heard == [(3, 13, False), (7, 0, True)]
 
 
-def test_thousands_may_be_under_way_and_end_in_any_order(command: list[str]) -> None:
+def test_thousands_of_messages_can_be_in_flight_and_end_in_any_order(command: list[str]) -> None:
     async def stream(job: int, socket: web.WebSocketResponse) -> None:
         await socket.send_bytes(pb.Down(job=job, demand=4_000).SerializeToString())
         payloads: list[bytes] = []
@@ -180,8 +180,8 @@ def test_thousands_may_be_under_way_and_end_in_any_order(command: list[str]) -> 
     assert "sent=3000, delivered=3000" in ledger
 
 
-def test_a_source_that_pauses_after_much_waits_for_nothing(command: list[str], one: Served) -> None:
-    """What it gave last goes, although more was demanded."""
+def test_last_payloads_are_sent_when_the_source_pauses(command: list[str], one: Served) -> None:
+    """The client does not hold them back, although the gateway has demanded more."""
     with caller(command, one.url, "job", "letters.echo", "ordered") as made:
         made.give([str(number) for number in range(3_000)])
         for number in range(3_003):
@@ -190,8 +190,8 @@ def test_a_source_that_pauses_after_much_waits_for_nothing(command: list[str], o
             assert made.stdout.readline() == f"{number} {number}\n"
 
 
-def test_a_reduction_gives_one_result_of_all(command: list[str], one: Served) -> None:
-    """And the ledger has all its messages; one that failed before has its own place."""
+def test_reduction_gives_one_result(command: list[str], one: Served) -> None:
+    """The ledger counts all messages, and one that failed earlier is reported with its own index."""
     numbers = [str(number) for number in range(1_000)]
     assert ask(command, one.url, "job", "sum.add", lines=numbers) == [
         f"0 {sum(range(1_000))}",
@@ -202,26 +202,26 @@ def test_a_reduction_gives_one_result_of_all(command: list[str], one: Served) ->
     assert total == "0 6" and failed.startswith("1 HandlerFailed") and "delivered=2, failed=1" in ledger
 
 
-def test_calls_run_beside_each_other(command: list[str], one: Served) -> None:
-    """A thousand at a time; a time-out is that of one."""
+def test_calls_run_concurrently(command: list[str], one: Served) -> None:
+    """A thousand calls run at once, and a timeout affects only its own call."""
     numbers = [str(number) for number in range(1000)]
     assert ask(command, one.url, "calls", "letters.echo", lines=numbers) == [f"{n} {n}" for n in numbers]
     slow, quick = ask(command, one.url, "calls", "letters.doze", "6000", lines=["30", "0"])
     assert slow.startswith("0 WaitTimeout") and quick == "1 0"
 
 
-def test_its_example_calls_a_server_in_python(command: list[str], one: Served) -> None:
-    """As docs/languages.md has it."""
+def test_example_calls_a_python_server(command: list[str], one: Served) -> None:
+    """The example is the one in docs/languages.md."""
     example = [*command[:-1], "ShoutClient" if command[0] == "java" else str(ROOT / "javascript/examples/shout.js")]
     ended = subprocess.run([*example, one.url], capture_output=True, text=True, timeout=60)
     assert (sorted(ended.stdout.splitlines()), ended.stderr) == (["0 TWO!", "1 BOATS!", "HARBOUR!"], "")
 
 
 @pytest.mark.parametrize("heir", ["another", "the same again"])
-def test_a_gateway_that_is_killed_costs_no_result_and_doubles_none(
+def test_killed_gateway_loses_and_duplicates_no_result(
     command: list[str], served: Cluster, one: Served, heir: str
 ) -> None:
-    """`kill -9` in the middle of two thousand messages."""
+    """The gateway gets SIGKILL in the middle of 2,000 messages."""
     first = gateway(served)
     urls = f"{first.url},{one.url}" if heir == "another" else first.url
     messages = [f"{number} {'x' * 500}" for number in range(2_000)]
@@ -247,10 +247,10 @@ def test_a_gateway_that_is_killed_costs_no_result_and_doubles_none(
     assert ledger == "Ledger[sent=2000, delivered=2000, failed=0, expired=0, deadLettered=0, inFlight=0]"
 
 
-def test_what_a_killed_gateway_had_runs_again_or_has_an_unknown_fate(
+def test_work_on_a_killed_gateway_is_retried_or_has_unknown_fate(
     command: list[str], served: Cluster, one: Served
 ) -> None:
-    """Calls run again. What must not run twice, and a reduction, whose partial results are gone, fail."""
+    """Calls are retried. At-most-once messages fail, and so does a reduction, whose partial results are lost."""
     first = gateway(served)
     urls = f"{first.url},{one.url}"
     until_under_way(one, 0)
@@ -273,14 +273,13 @@ def test_what_a_killed_gateway_had_runs_again_or_has_an_unknown_fate(
 
 @pytest.fixture(scope="module")
 def closed(served: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Served:
-    """One that asks for a token."""
+    """A gateway that requires a token."""
     file = tmp_path_factory.mktemp("token") / "token"
     file.write_text("right")
     return gateway(served, "--token-file", str(file))
 
 
-def test_without_a_gateway_or_a_token_it_says_so(command: list[str], closed: Served) -> None:
-    """In good time."""
+def test_missing_gateway_or_wrong_token_is_reported_promptly(command: list[str], closed: Served) -> None:
     [late] = ask(command, "http://127.0.0.1:1", "calls", "letters.echo", "1000", lines=["x"])
     assert late.startswith("0 WaitTimeout: no gateway answers: http://127.0.0.1:1: ")
     [refused] = ask(command, closed.url, "calls", "letters.echo", lines=["x"], token="wrong")
@@ -288,10 +287,9 @@ def test_without_a_gateway_or_a_token_it_says_so(command: list[str], closed: Ser
     assert ask(command, closed.url, "calls", "letters.echo", lines=["x"], token="right") == ["0 x"]
 
 
-def test_a_gateway_with_a_certificate(
+def test_tls_gateway_works_only_with_a_trusted_certificate(
     command: list[str], served: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Is spoken with by whoever trusts it, and by nobody else."""
     made = make_certificates(tmp_path)
     url = gateway(served, "--tls-cert", made.cert, "--tls-key", made.key).url
     assert url.startswith("https:")
@@ -310,8 +308,7 @@ def test_a_gateway_with_a_certificate(
     assert ask(command, url, "calls", "letters.echo", lines=["x"]) == ["0 x"]
 
 
-def test_each_error_that_a_gateway_tells_has_its_class_in_java(classes: str) -> None:
-    """Under its own name."""
+def test_every_gateway_error_has_a_java_class_of_the_same_name(classes: str) -> None:
     told = {
         error_name(error)
         for name, error in inspect.getmembers(errors, inspect.isclass)

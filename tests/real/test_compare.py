@@ -1,4 +1,4 @@
-"""The table of both worlds: its cells are made of what `palm simulate --compare --json` says."""
+"""The table that compares both worlds, built from the output of `palm simulate --compare --json`."""
 
 from __future__ import annotations
 
@@ -25,19 +25,19 @@ def found(real: str = "holds") -> dict[str, Any]:
     }
 
 
-def test_checks_that_agree_are_counted_and_others_are_named() -> None:
-    """Two of one name are two."""
+def test_agreeing_checks_are_counted_and_others_are_named() -> None:
+    """Two checks with the same name count separately."""
     assert checks(found()) == "2 of 2"
     assert checks(found("broken")) == "1 of 2: drained: simulated holds, real broken"
 
 
-def test_quantiles_are_of_all_messages_where_none_was_outside_the_faults() -> None:
-    """Simulated, real, and how far the simulator is off."""
+def test_quantiles_use_all_messages_if_none_was_outside_the_faults() -> None:
+    """Each cell gives the simulated value, the real value and the difference."""
     assert quantiles(found()) == ["30.0 ms / 20.0 ms (+50%)"] * 3 and jobs(found()) == "9.0 s / 10.0 s (-10%)"
     assert row(found()).count("|") == 7
 
 
-def test_what_did_not_run_says_why() -> None:
-    """By itself, or as it was refused."""
+def test_scenario_that_did_not_run_shows_the_reason() -> None:
+    """It may have failed to start, or been rejected."""
     assert row({"name": "x", "error": "no etcd"}) == "| x | did not run: no etcd | | | | |"
     assert "step a" in row({"name": "x", "impossible": ["step a: y: z"]})

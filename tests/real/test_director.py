@@ -1,4 +1,4 @@
-"""What the director of a real run is made of, with no run around it: what processes tell, what befalls the registry."""
+"""Unit tests of the director of a real run: collecting reports from processes, and registry faults."""
 
 from __future__ import annotations
 
@@ -20,8 +20,8 @@ from tests.support.aio import in_loop
 ONE, TWO = Peer("one"), Peer("two")
 
 
-def test_what_processes_tell_is_one_ledger_and_one_count() -> None:
-    """Each says how often a fault has bitten it so far; a job has the scenario's name once its client has told it."""
+def test_process_reports_merge_into_one_ledger_and_fault_count() -> None:
+    """Each process reports cumulative fault counts. A job gets its scenario name once its client has reported it."""
     recorder = Recorder(RealClock(7))
     collector = Collector(recorder)
     cut = collector.rules["cut"] = Rule(name="cut", ends=Ends("*", "*"), action=Cut())
@@ -36,7 +36,7 @@ def test_what_processes_tell_is_one_ledger_and_one_count() -> None:
 
 @dataclass
 class Told:
-    """`palm.real.etcd.EtcdMember` that keeps what was done to it."""
+    """A `palm.real.etcd.EtcdMember` that records the operations on it."""
 
     endpoint: str = "127.0.0.1:1"
     is_up: bool = True
@@ -61,8 +61,8 @@ class Told:
 
 
 @in_loop
-async def test_what_is_done_to_one_member_is_undone_at_that_one() -> None:
-    """`step:die` is the member that died; a quorum that is lost are two of three."""
+async def test_fault_is_undone_on_the_member_that_it_affected() -> None:
+    """`step:die` refers to the member that died, and losing the quorum affects two of three members."""
     members = [Told(), Told(), Told()]
     failed: list[str] = []
     troubles = EtcdFaults(RealEtcd(members), failures=lambda: 0, fail=failed.append)
@@ -79,7 +79,7 @@ async def test_what_is_done_to_one_member_is_undone_at_that_one() -> None:
 
 
 class Slow(Told):
-    """Somebody else is asked to kill it, who takes a moment."""
+    """A member that another process kills, which takes some time."""
 
     def kill(self) -> None:
         time.sleep(0.05)
@@ -87,8 +87,8 @@ class Slow(Told):
 
 
 @in_loop
-async def test_what_others_do_to_the_registry_happens_in_order_and_beside_the_run() -> None:
-    """An outage that is over before it has begun is one all the same."""
+async def test_slow_registry_faults_run_in_order_in_the_background() -> None:
+    """An outage still happens even if it is undone before it has begun."""
     member = Slow()
     troubles = EtcdFaults(RealEtcd([member], quick=False), failures=lambda: 0, fail=lambda why: None)
     troubles.stop().undo[0]()

@@ -1,4 +1,4 @@
-"""The parts of a real process that a script acts on: its clocks, its pace, its marks; how often something may be."""
+"""The parts of a real process that a script controls: clocks, slowdowns, marks and fault tokens."""
 
 from __future__ import annotations
 
@@ -30,8 +30,8 @@ from tests.support.aio import in_loop
 MS = 1_000_000
 
 
-def test_a_drifting_clock_runs_on_from_where_it_is_and_its_wall_clock_jumps() -> None:
-    """Half as fast again, and back: no step in it; a moment of it is found on the machine's clock."""
+def test_host_clock_drifts_continuously_and_its_wall_clock_jumps() -> None:
+    """Changing the drift causes no step, and a time on this clock converts to the machine's clock."""
     clock = HostClock()
     begin, machine = clock.now(), time.monotonic_ns()
     clock.drift(500_000)
@@ -48,8 +48,8 @@ def test_a_drifting_clock_runs_on_from_where_it_is_and_its_wall_clock_jumps() ->
 
 
 @in_loop
-async def test_what_a_server_tells_of_a_message_names_its_job() -> None:
-    """By its id, as the server does not know what the scenario calls it: the director does."""
+async def test_server_reports_name_the_job_by_id() -> None:
+    """Only the director knows the job's name in the scenario."""
     ours, theirs = socket.socketpair()
     with theirs:
         channel = await Channel.on(ours)
@@ -62,8 +62,8 @@ async def test_what_a_server_tells_of_a_message_names_its_job() -> None:
 
 
 @in_loop
-async def test_a_timer_waits_for_a_clock_that_is_slowed_down_meanwhile() -> None:
-    """At half its pace it shows the moment twice as late; a cancelled one never comes."""
+async def test_timer_follows_a_clock_that_slows_down() -> None:
+    """At half speed the timer fires twice as late, and a cancelled timer never fires."""
     clock, loop, fired = HostClock(), asyncio.get_running_loop(), asyncio.Event()
     when = clock.now() + 100 * MS
     HostTimer(clock, loop, when, fired.set)
@@ -76,8 +76,8 @@ async def test_a_timer_waits_for_a_clock_that_is_slowed_down_meanwhile() -> None
 
 
 @in_loop
-async def test_a_busy_process_takes_longer_over_each_item_until_it_is_over() -> None:
-    """By what is drawn for it, counted by step."""
+async def test_slowdown_delays_each_item_until_it_is_undone() -> None:
+    """The delay is sampled per item, and affected items are counted per step."""
     pace = Slowdowns()
     executor = ServedExecutor(asyncio.get_running_loop(), "x", Service(Fixed(0), ZERO, DrawKey(7, "x"), pace))
     load = pace.slow(Fixed(300 * MS))
@@ -89,8 +89,8 @@ async def test_a_busy_process_takes_longer_over_each_item_until_it_is_over() -> 
 
 
 @in_loop
-async def test_what_a_function_takes_by_itself_is_a_part_of_its_service_time() -> None:
-    """As in the simulator: a second of sleep in a service of one second."""
+async def test_function_time_counts_toward_the_service_time() -> None:
+    """As in the simulator, a one-second sleep with a one-second service time takes one second."""
     executor = ServedExecutor(asyncio.get_running_loop(), "x", Service(Fixed(1000 * MS), ZERO, DrawKey(7, "x")))
     assert 1.0 <= await spent(executor, 1, lambda item: time.sleep(1)) < 2.0
     await executor.aclose(1.0)
@@ -105,8 +105,8 @@ async def spent(executor: ServedExecutor, items: int, function: Callable[[int], 
     return time.monotonic() - begin
 
 
-def test_a_held_port_is_for_who_was_told_of_it() -> None:
-    """Who listens there may come and go, and until then dialers are refused; nobody else can have it."""
+def test_reserved_port_can_be_used_only_by_its_assignee() -> None:
+    """The listener can come and go, and dialers are refused in between. Other sockets cannot bind the port."""
     ports = Ports(2)
     address = ("127.0.0.1", ports.numbers[0])
     try:
@@ -121,8 +121,8 @@ def test_a_held_port_is_for_who_was_told_of_it() -> None:
         ports.close()
 
 
-def test_an_outage_that_ends_does_not_bring_back_a_registry_that_has_crashed(tmp_path: Path) -> None:
-    """That takes a restart."""
+def test_end_of_an_outage_does_not_revive_a_crashed_registry(tmp_path: Path) -> None:
+    """Only a restart does."""
     etcd = local_etcd(tmp_path, 1)
     seen = []
     try:
@@ -134,8 +134,8 @@ def test_an_outage_that_ends_does_not_bring_back_a_registry_that_has_crashed(tmp
     assert seen == [True, False, False, True, False, True]
 
 
-def test_tokens_are_taken_once_each_whoever_asks() -> None:
-    """By many threads at once; what nobody took can be taken back, and is not counted."""
+def test_each_token_is_taken_once_under_concurrency() -> None:
+    """Unused tokens can be taken back, and are not counted."""
     tokens, got = Tokens(), list[bool]()
     try:
         assert not take_token(tokens.fd)
@@ -154,8 +154,8 @@ def test_tokens_are_taken_once_each_whoever_asks() -> None:
         tokens.close()
 
 
-def test_a_mark_fails_waits_and_kills_as_often_as_there_are_tokens() -> None:
-    """Only where name and server are meant; the process ends on its event loop's thread, the code goes no further."""
+def test_mark_fails_waits_or_kills_once_per_token() -> None:
+    """The name and server must match. A kill runs on the event loop's thread, and the marked code does not continue."""
     given = [Tokens() for _ in range(3)]
     points = [
         (given[0].fd, Point(name="f", effect="fail", server="a")),

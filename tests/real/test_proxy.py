@@ -1,4 +1,4 @@
-"""The TCP proxy of real runs: what each of its faults does to the bytes of a connection, and to its two ends."""
+"""The TCP proxy for real runs: the effect of each fault on a connection's bytes and its two ends."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ WITHIN_S = 10.0
 
 
 class Server:
-    """Answers each line with itself; what it heard is kept."""
+    """An echo server that records the lines that it receives."""
 
     def __init__(self) -> None:
         self.heard: list[bytes] = []
@@ -66,8 +66,8 @@ async def echoed(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, lin
 
 
 @in_loop
-async def test_bytes_pass_unchanged_both_ways_and_the_end_follows_them() -> None:
-    """More than any buffer holds, from a client that reads late; and what was said before the end arrives before it."""
+async def test_bytes_pass_unchanged_in_both_directions_before_eof() -> None:
+    """The data exceeds all buffers, and the client reads late."""
     async with through_a_proxy() as (server, proxy):
         reader, writer = await dial(proxy)
         line = b"x" * 60_000 + b"\n"
@@ -89,8 +89,8 @@ async def test_bytes_pass_unchanged_both_ways_and_the_end_follows_them() -> None
 
 
 @in_loop
-async def test_who_comes_before_the_start_waits() -> None:
-    """An endpoint can be given away before anything runs there."""
+async def test_connection_before_start_waits() -> None:
+    """The endpoint can be handed out before the proxy runs."""
     server = Server()
     listening = await asyncio.start_server(server.serve, "127.0.0.1", 0)
     proxy = Proxy(f"127.0.0.1:{listening.sockets[0].getsockname()[1]}")
@@ -106,8 +106,8 @@ async def test_who_comes_before_the_start_waits() -> None:
 
 
 @in_loop
-async def test_a_cut_is_a_reset_at_both_ends_and_the_next_connection_is_whole() -> None:
-    """No end in good order, as from a machine that was restarted."""
+async def test_cut_resets_both_ends_and_new_connections_work() -> None:
+    """The close is abrupt, as if a machine had restarted."""
     async with through_a_proxy() as (server, proxy):
         reader, writer = await dial(proxy)
         assert await echoed(reader, writer, b"one\n") == b"one\n"
@@ -119,8 +119,8 @@ async def test_a_cut_is_a_reset_at_both_ends_and_the_next_connection_is_whole() 
 
 
 @in_loop
-async def test_a_refusal_lasts_until_it_is_ended() -> None:
-    """Each new connection is reset as it comes."""
+async def test_refusal_lasts_until_resume() -> None:
+    """Each new connection is reset immediately."""
     async with through_a_proxy() as (server, proxy):
         proxy.cut(refuse=True)
         reader, writer = await dial(proxy)
@@ -133,8 +133,8 @@ async def test_a_refusal_lasts_until_it_is_ended() -> None:
 
 
 @in_loop
-async def test_what_a_stall_holds_is_carried_when_it_ends() -> None:
-    """Nothing is lost, as on a line that was dead for a while; also for who connects meanwhile."""
+async def test_stalled_data_is_delivered_after_resume() -> None:
+    """Nothing is lost, even for clients that connect during the stall."""
     async with through_a_proxy() as (server, proxy):
         first = await dial(proxy)
         assert await echoed(*first, b"one\n") == b"one\n"
@@ -149,8 +149,10 @@ async def test_what_a_stall_holds_is_carried_when_it_ends() -> None:
 
 
 @in_loop
-async def test_a_half_open_connection_says_nothing_ever_again_and_another_does() -> None:
-    """As one whose other machine has gone: neither data nor an end comes, though the server has closed it."""
+async def test_half_open_connection_stays_silent_and_new_ones_work() -> None:
+    """As if the other machine had vanished, neither data nor EOF arrives, although the server has closed the
+    connection.
+    """
     async with through_a_proxy() as (server, proxy):
         reader, writer = await dial(proxy)
         assert await echoed(reader, writer, b"one\n") == b"one\n"
@@ -165,8 +167,8 @@ async def test_a_half_open_connection_says_nothing_ever_again_and_another_does()
 
 
 @in_loop
-async def test_held_answers_are_to_requests_that_arrived() -> None:
-    """The server hears and answers; the client never learns of it on that connection."""
+async def test_held_answers_do_not_block_requests() -> None:
+    """The server receives the request and answers, but the answer never arrives on that connection."""
     async with through_a_proxy() as (server, proxy):
         reader, writer = await dial(proxy)
         assert await echoed(reader, writer, b"one\n") == b"one\n"
@@ -178,8 +180,8 @@ async def test_held_answers_are_to_requests_that_arrived() -> None:
 
 
 @in_loop
-async def test_a_connection_that_has_lost_an_answer_may_break_some_time_later() -> None:
-    """Not before the answer was there to be lost."""
+async def test_connection_can_break_after_losing_an_answer() -> None:
+    """It does not break before there is an answer to lose."""
     async with through_a_proxy() as (server, proxy):
         reader, writer = await dial(proxy)
         assert await echoed(reader, writer, b"one\n") == b"one\n"
@@ -192,7 +194,7 @@ async def test_a_connection_that_has_lost_an_answer_may_break_some_time_later() 
 
 @in_loop
 async def test_held_requests_never_arrive_and_their_connection_breaks() -> None:
-    """The next connection is whole."""
+    """New connections work."""
     async with through_a_proxy() as (server, proxy):
         reader, writer = await dial(proxy)
         assert await echoed(reader, writer, b"one\n") == b"one\n"
@@ -205,8 +207,8 @@ async def test_held_requests_never_arrive_and_their_connection_breaks() -> None:
 
 
 @in_loop
-async def test_a_lag_makes_answers_late_by_so_much_and_in_order() -> None:
-    """Each by the lag, not one lag after another; its end brings at once what is late."""
+async def test_lag_delays_answers_and_keeps_their_order() -> None:
+    """The delays do not accumulate, and ending the lag releases the delayed data at once."""
     async with through_a_proxy() as (server, proxy):
         reader, writer = await dial(proxy)
         assert await echoed(reader, writer, b"zero\n") == b"zero\n"
@@ -225,8 +227,8 @@ async def test_a_lag_makes_answers_late_by_so_much_and_in_order() -> None:
 
 
 @in_loop
-async def test_the_end_of_a_lag_lets_late_ends_through_as_well() -> None:
-    """Several connections that are over but for what is late end in that moment, each behind its last word."""
+async def test_ending_a_lag_also_releases_delayed_closes() -> None:
+    """Each finished connection closes right after its last data."""
     async with through_a_proxy() as (server, proxy):
         clients = [await dial(proxy) for _ in range(3)]
         for reader, writer in clients:
@@ -242,8 +244,8 @@ async def test_the_end_of_a_lag_lets_late_ends_through_as_well() -> None:
 
 
 @in_loop
-async def test_a_limit_resets_each_connection_after_so_many_bytes() -> None:
-    """A stream that breaks in its middle, each time it is taken up again."""
+async def test_limit_resets_each_connection_after_a_byte_count() -> None:
+    """This imitates a stream that breaks midway on every attempt."""
     async with through_a_proxy() as (_, proxy):
         proxy.limit(8)
         for _ in range(2):
@@ -255,8 +257,7 @@ async def test_a_limit_resets_each_connection_after_so_many_bytes() -> None:
 
 
 @in_loop
-async def test_nobody_behind_it_is_an_end_for_the_client() -> None:
-    """As at a port where nobody listens."""
+async def test_unreachable_upstream_resets_the_client() -> None:
     gone = Proxy("127.0.0.1:9")
     gone.start()
     try:

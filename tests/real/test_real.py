@@ -1,4 +1,4 @@
-"""What runs on real processes is decided before they start: what is left out, and how a scenario is made smaller."""
+"""Planning a real run before any process starts: unsupported steps, and scaling a scenario down."""
 
 from __future__ import annotations
 
@@ -46,15 +46,15 @@ def parsed(members: int = 1) -> Scenario:
     return parse(SCRIPT.format(members=members), str(ROOT / "small.yaml"))
 
 
-def test_a_script_needs_no_more_than_what_is_done_in_it() -> None:
-    """Clocks of their own for a jump; three members where a quorum is to be lost; no proxies for a cut."""
+def test_script_requires_only_the_facilities_that_it_uses() -> None:
+    """A clock jump needs host clocks, losing the quorum needs three members, and a cut needs no proxies."""
     assert needs(parsed()) == Needs(proxies_to_peers=False, proxies_to_registry=False, skewed=True, members=3)
     assert notes(parsed()) == ["world.registry.members: 3, not 1: the script needs a leader change"]
     assert notes(parsed(members=5)) == [] and impossible(parsed()) == []
 
 
-def test_what_real_processes_cannot_do_ends_a_run_before_it_begins() -> None:
-    """With the step, the reason and the way out; the verdict is inconclusive, as nothing was shown."""
+def test_unsupported_step_ends_the_run_before_it_starts() -> None:
+    """The result names the step, reason and fix. The verdict is inconclusive, because nothing was tested."""
     scenario = parsed()
     kept = Step(id="kept", trigger=At(at_ns=1), action=Refuse(for_ns=1), do="registry.refuse", line=1)
     result = run_real(replace(scenario, script=(*scenario.script, kept)), "small.yaml", 7)
@@ -63,8 +63,10 @@ def test_what_real_processes_cannot_do_ends_a_run_before_it_begins() -> None:
     assert result.impossible == (f"step kept: registry.refuse: {why}",)
 
 
-def test_a_process_does_to_itself_what_a_step_says() -> None:
-    """By the step's name; it counts what that touched, and has no clock of its own where no step needs one."""
+def test_process_executes_steps_on_itself() -> None:
+    """Steps are addressed by name and their effects are counted. A process has its own clock only if a step needs
+    one.
+    """
     orders = Orders(peers=["p"], secrets=[], place="one", etcd=[], folder="", tokens={}, server="clean", upgraded=[])
     faults = Faults(orders, parsed(), RealClock(7))
     assert faults.process is not None and faults.to_registry is None
@@ -76,8 +78,8 @@ def test_a_process_does_to_itself_what_a_step_says() -> None:
     assert not faults.rules["apart"].active
 
 
-def test_a_fault_ends_only_in_a_process_that_had_it() -> None:
-    """A life that begins while the clocks of others run fast has a right one, and keeps it."""
+def test_fault_is_undone_only_in_processes_that_had_it() -> None:
+    """A process that starts while other clocks run fast has a correct clock, and keeps it."""
     orders = Orders(peers=["p"], secrets=[], place="one", etcd=[], folder="", tokens={}, server="clean", upgraded=[])
     faults = Faults(orders, parsed(), RealClock(7))
     assert faults.process is not None
@@ -89,8 +91,8 @@ def test_a_fault_ends_only_in_a_process_that_had_it() -> None:
     assert faults.touched == {"fast": 1}
 
 
-def test_a_step_that_waits_for_what_real_processes_never_show_is_refused() -> None:
-    """Else it would never be done, and the run would end at its limit."""
+def test_step_waiting_for_a_simulator_only_event_is_rejected() -> None:
+    """Otherwise the step would never run, and the run would hit its time limit."""
     scenario = parsed()
     waits = replace(scenario.script[0], id="waits", trigger=When(event="cut-short", server="clean"))
     [said] = impossible(replace(scenario, script=(waits,)))
@@ -107,16 +109,16 @@ def test_a_step_that_waits_for_what_real_processes_never_show_is_refused() -> No
         ("butterfly/workers", [], ""),
     ],
 )
-def test_each_scenario_of_the_simulator_alone_says_why(file: str, steps: list[str], said: str) -> None:
-    """And those that name both worlds can be had in both."""
+def test_simulator_only_scenarios_give_a_reason(file: str, steps: list[str], said: str) -> None:
+    """Scenarios that list both worlds can run in both."""
     scenario = load(ROOT / "scenarios" / f"{file}.yaml")
     assert [line.split(":")[0] for line in impossible(scenario)] == [f"step {step}" for step in steps]
     assert all(said in line and "--world sim" in line for line in impossible(scenario))
     assert ("real" in scenario.runs.worlds) == (not steps)
 
 
-def test_faults_at_marks_in_other_languages_are_refused_with_the_way_out() -> None:
-    """Before anything is started; marks of servers in Python can have them beside."""
+def test_faults_at_marks_in_other_languages_are_rejected_with_a_fix() -> None:
+    """This is detected before startup. Marks in Python servers of the same scenario are still allowed."""
     scenario = load(ROOT / "javascript/examples/words.yaml")
     assert impossible(scenario) == []
     for server, count in ((None, 1), ("words", 1), ("other", 0)):
@@ -127,8 +129,8 @@ def test_faults_at_marks_in_other_languages_are_refused_with_the_way_out() -> No
         assert len(said) == count and all("--world sim" in line for line in said)
 
 
-def test_a_smaller_scenario_has_fewer_messages_and_a_shorter_script() -> None:
-    """Counts, moments and durations shrink alike; rates and leases stay."""
+def test_scaled_scenario_has_fewer_messages_and_a_shorter_script() -> None:
+    """Counts, times and durations scale, but rates and leases do not."""
     whole = load(ROOT / "scenarios" / "partition.yaml")
     small = scaled(whole, 0.1)
     assert small.load[0].messages.count == 500 and small.load[0].rate == whole.load[0].rate
@@ -138,8 +140,8 @@ def test_a_smaller_scenario_has_fewer_messages_and_a_shorter_script() -> None:
     assert getattr(first.action, "for_ns", None) == 1_200_000_000
 
 
-def test_a_scenario_that_knows_all_its_results_is_not_made_smaller() -> None:
-    """Half of the messages have other results."""
+def test_scenario_with_expected_results_cannot_be_scaled() -> None:
+    """Fewer messages would give different results."""
     with pytest.raises(ScenarioError, match="without --scale"):
         scaled(load(ROOT / "scenarios" / "reduce" / "ran-twice.yaml"), 0.5)
 
@@ -173,8 +175,8 @@ expect:
 """
 
 
-def test_a_point_in_a_child_process_is_the_childs(tmp_path: Path) -> None:
-    """It alone dies there, and its instance has the message run by another: the simulator's test says the same."""
+def test_fault_at_a_mark_in_a_child_kills_only_the_child(tmp_path: Path) -> None:
+    """The instance runs the message in another child, as it does in the simulator."""
     (tmp_path / "marked.py").write_text(MARKED)
     file = tmp_path / "point.yaml"
     file.write_text(POINT)
@@ -183,8 +185,8 @@ def test_a_point_in_a_child_process_is_the_childs(tmp_path: Path) -> None:
     assert result.history.touched["dies"] == 1 and result.ledger.delivered == 20
 
 
-def test_many_jobs_at_once_send_what_their_server_has_room_for() -> None:
-    """The simulator's scenario, on 22 clients."""
+def test_concurrent_jobs_send_only_what_the_server_can_hold() -> None:
+    """This runs the simulator's scenario with 22 real clients."""
     file = ROOT / "scenarios/pressure/many-jobs.yaml"
     result = run_real(load(file), str(file), 3)
     assert result.verdict is Verdict.HOLDS, result.checks
@@ -192,7 +194,9 @@ def test_many_jobs_at_once_send_what_their_server_has_room_for() -> None:
 
 @pytest.mark.long
 def test_forty_thousand_results_of_one_message_go_through_a_second_stage() -> None:
-    """The simulator's scenario, as quick as real functions are: the next stage gets what it has room for."""
+    """This runs the simulator's scenario at the speed of real functions. The next stage gets only what it has room
+    for.
+    """
     file = ROOT / "scenarios/flow/many-results.yaml"
     result = run_real(parse(file.read_text().replace(", service: 20us", ""), str(file)), str(file), 1)
     assert result.verdict is Verdict.HOLDS, result.checks

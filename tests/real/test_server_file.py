@@ -1,4 +1,4 @@
-"""A server file in a process of a real run."""
+"""Loading a server file in a process of a real run."""
 
 from __future__ import annotations
 
@@ -45,8 +45,7 @@ expect:
 """
 
 
-def test_what_init_makes_may_be_used_in_functions(tmp_path: Path) -> None:
-    """In both worlds."""
+def test_object_from_init_is_usable_in_functions_in_both_worlds(tmp_path: Path) -> None:
     (tmp_path / "stock.py").write_text(STOCK)
     file = tmp_path / "stock.yaml"
     file.write_text(SCENARIO)
@@ -57,10 +56,10 @@ def test_what_init_makes_may_be_used_in_functions(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("name", "two"), [("my-server.v2.py", "two = 2"), ("shop/server.py", "from .numbers import two")]
 )
-def test_processes_that_its_code_spawns_find_its_functions(
+def test_spawned_processes_can_import_the_server_file(
     name: str, two: str, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    """As they do where the file is run, whatever it is called, and in a package."""
+    """This works as if the file were run directly, whatever its name, and inside a package."""
     for main in ("__main__", "__mp_main__"):
         monkeypatch.setitem(sys.modules, main, sys.modules["__main__"])
     monkeypatch.setattr(sys, "path", list(sys.path))

@@ -1,4 +1,4 @@
-"""Faults that a seed draws: within their budget, the same each time, and written out as a plain script."""
+"""Randomly generated faults stay within their budget, are reproducible, and can be written as a plain script."""
 
 from __future__ import annotations
 
@@ -25,8 +25,8 @@ SEEDS = st.integers(0, 2**63 - 1)
 
 
 @given(SEEDS, st.integers(1, 4), st.integers(1, 12), st.integers(0, 3))
-def test_what_is_drawn_keeps_to_its_budget(seed: int, at_once: int, total: int, gap_s: int) -> None:
-    """Never more of them, more at one time, or nearer to each other; none too late; and all of it can be read."""
+def test_generated_faults_respect_the_budget(seed: int, at_once: int, total: int, gap_s: int) -> None:
+    """The limits on total, overlap, spacing and end time all hold, and the result parses."""
     budget = Budget(at_once=at_once, total=total, gap_ns=gap_s * 10**9)
     chaos = Chaos(mix=dict.fromkeys(MENU, 1), budget=budget, until_ns=18 * 10**9)
     scenario, lines = with_chaos(replace(SCENARIO, chaos=chaos), seed)
@@ -41,21 +41,20 @@ def test_what_is_drawn_keeps_to_its_budget(seed: int, at_once: int, total: int, 
 
 
 @given(SEEDS)
-def test_the_spared_are_spared_and_each_seed_draws_the_same_again(seed: int) -> None:
-    """Neither as an instance, nor as the end of a link."""
+def test_spared_targets_get_no_faults_and_seeds_are_reproducible(seed: int) -> None:
+    """A spared name appears neither as an instance nor as the end of a link."""
     chaos = Chaos(mix={"crash": 1, "cut": 1, "freeze": 1}, until_ns=18 * 10**9, spare=("edge", "clean", "registry"))
     lines = draw(chaos, SCENARIO.world, seed)
     assert lines == draw(chaos, SCENARIO.world, seed)
     assert not any(word in line for line in lines for word in ("edge", "clean", "registry"))
 
 
-def test_everything_on_the_menu_is_an_action_of_scripts() -> None:
-    """Under its own name."""
+def test_every_chaos_fault_is_a_script_action() -> None:
     assert set(MENU) <= set(ACTIONS)
 
 
-def test_a_swarm_leaves_some_of_the_mix_out() -> None:
-    """Most seeds see a part of it only."""
+def test_swarm_omits_part_of_the_mix() -> None:
+    """Most seeds use only some of the fault kinds."""
     kinds = [len({step.do for step in with_chaos(SCENARIO, seed)[0].script}) for seed in range(50)]
     assert min(kinds) < max(kinds) <= len(MENU)
 
@@ -69,8 +68,8 @@ def test_a_swarm_leaves_some_of_the_mix_out() -> None:
         "script: [{id: own, at: 1s, do: registry.compact}]\n",
     ],
 )
-def test_the_plain_file_of_what_was_drawn_has_the_same_course_of_events(script: str) -> None:
-    """Same seed, same trace: whoever debugs it can take lines out."""
+def test_plain_script_has_the_same_trace_as_the_chaos_run(script: str) -> None:
+    """A user can then debug by removing lines."""
     text = FILE.read_text().replace("count: 500", "count: 100").replace("until: 18s", "until: 5s")
     text = text.replace("expect:\n", f"{script}expect:\n")
     wild = run(parse(text, str(FILE)), 7)
@@ -80,8 +79,8 @@ def test_the_plain_file_of_what_was_drawn_has_the_same_course_of_events(script: 
     assert run(plain, 7).trace_hash == wild.trace_hash
 
 
-def test_the_plain_file_replays_without_being_told_its_seed(tmp_path: Path) -> None:
-    """It pins the seed that drew it, and keeps what the first lines of the scenario say."""
+def test_plain_script_pins_its_seed(tmp_path: Path) -> None:
+    """The file also keeps the scenario's opening comment."""
     text = FILE.read_text().replace("../../examples", str(FILE.parents[2] / "examples")[1:])
     source = tmp_path / "wild.yaml"
     source.write_text(text)
@@ -114,8 +113,8 @@ def test_the_plain_file_replays_without_being_told_its_seed(tmp_path: Path) -> N
         ),
     ],
 )
-def test_a_mistake_in_a_chaos_block_is_refused_where_it_stands(old: str, new: str, said: str) -> None:
-    """With what was meant."""
+def test_mistake_in_a_chaos_block_is_reported_with_its_location(old: str, new: str, said: str) -> None:
+    """The error includes a suggestion."""
     with pytest.raises(ScenarioError) as refused:
         parse(FILE.read_text().replace(old, new), str(FILE))
     assert said in str(refused.value)

@@ -1,4 +1,4 @@
-"""The checks in the box, on histories made by hand and on drawn ones."""
+"""The built-in checks, on handwritten and generated histories."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ PARTITION = Path(__file__).parents[2] / "scenarios" / "partition.yaml"
 
 
 def nothing_is_wrong(run: History) -> str:
-    """A check of a scenario's own."""
+    """A custom check that always passes."""
     return ""
 
 
@@ -58,7 +58,9 @@ def history(entries: Sequence[Entry], **more: object) -> History:
 
 @st.composite
 def sound_runs(draw: st.DrawFn) -> History:
-    """Runs as PALM promises them: each message sent once and ended at most once, counted by the client as it was."""
+    """Generate valid runs, in which each message is sent once, ends at most once, and is counted correctly by the
+    client.
+    """
     count = draw(st.integers(1, 30))
     fates = draw(st.lists(st.sampled_from([*ENDS, None]), min_size=count, max_size=count))
     events: list[Entry] = []
@@ -76,14 +78,13 @@ def sound_runs(draw: st.DrawFn) -> History:
 
 
 @given(sound_runs())
-def test_a_sound_run_is_conserved(run):
-    """Whatever the ends, the ledger adds up."""
+def test_valid_run_is_conserved(run):
     assert conserved(run, jobs=["main"]).verdict is HOLDS
 
 
 @given(sound_runs(), st.data())
-def test_a_run_with_an_event_doubled_or_lost_is_not_conserved(run, data):
-    """Take any message event out, or put any in twice: the check sees it, by the events or by the client's count."""
+def test_run_with_a_duplicated_or_missing_event_is_not_conserved(run, data):
+    """The check detects it from the events or from the client's counts."""
     place = data.draw(st.integers(0, len(run.entries) - 1))
     cut = history([*run.entries[:place], *run.entries[place + 1 :]], counts=run.counts)
     doubled = history([*run.entries[: place + 1], *run.entries[place:]], counts=run.counts)
@@ -91,15 +92,15 @@ def test_a_run_with_an_event_doubled_or_lost_is_not_conserved(run, data):
     assert conserved(cut, jobs=["main"]).verdict is not HOLDS
 
 
-def test_a_client_that_counts_otherwise_than_the_events_is_found():
-    """A ledger that adds up is not enough: it must say what happened."""
+def test_ledger_that_contradicts_the_events_is_detected():
+    """A ledger must match what happened, and not merely add up."""
     run = history([message(1, SENT, 0), message(2, DELIVERED, 0)], counts={"main": Ledger(sent=1, expired=1)})
     result = conserved(run, jobs=["main"])
     assert result.verdict is BROKEN and "the client counted" in result.why
 
 
-def test_a_run_that_sent_nothing_proves_nothing():
-    """Every check of messages is inconclusive about no messages, except where messages were expected."""
+def test_run_without_messages_is_inconclusive():
+    """The exception is a check that expects messages, which is broken."""
     run = history([], end_ns=S)
     assert conserved(run, jobs=["main"]).verdict is INCONCLUSIVE
     assert in_order(run, job="main").verdict is INCONCLUSIVE
@@ -109,8 +110,8 @@ def test_a_run_that_sent_nothing_proves_nothing():
 
 
 @given(sound_runs())
-def test_exactly_once_holds_only_where_every_message_was_delivered(run):
-    """Expired, failed and dead-lettered messages were not."""
+def test_exactly_once_holds_only_if_every_message_was_delivered(run):
+    """Expired, failed and dead-lettered messages do not count as delivered."""
     tally = run.counts["main"]
     result = exactly_once(run, job="main", count=tally.sent)
     assert result.verdict is (HOLDS if tally.delivered == tally.sent else BROKEN)
@@ -130,23 +131,22 @@ def test_exactly_once_holds_only_where_every_message_was_delivered(run):
         ([message(1, SENT, 0), message(2, DELIVERED, 0)], "1 of its 2 messages were sent when the run ended"),
     ],
 )
-def test_exactly_once_names_what_it_missed(entries, said):
-    """Doubled, invented, lost, and never sent are four findings."""
+def test_exactly_once_explains_each_violation(entries, said):
+    """It distinguishes duplicated, invented, lost and unsent messages."""
     result = exactly_once(history(entries), job="main", count=2)
     assert result.verdict is BROKEN and said in result.why
 
 
 @given(st.lists(st.integers(0, 20), min_size=2, max_size=10))
-def test_in_order_is_strictly_rising(sequences):
-    """Gaps are no disorder; repeats are."""
+def test_in_order_requires_strictly_increasing_sequences(sequences):
+    """Gaps are allowed, but repeats are not."""
     run = history([message(at, DELIVERED, sequence) for at, sequence in enumerate(sequences)])
     rises = all(a < b for a, b in pairwise(sequences))
     assert in_order(run, job="main").verdict is (HOLDS if rises else BROKEN)
 
 
 @given(sound_runs(), st.integers(1, 31))
-def test_bounded_is_the_highest_level_of_messages_in_flight(run, limit):
-    """The same as counting at every moment."""
+def test_bounded_checks_the_peak_of_messages_in_flight(run, limit):
     level, most = 0, 0
     for entry in run.entries:
         level += 1 if entry.kind is SENT else -1
@@ -154,21 +154,20 @@ def test_bounded_is_the_highest_level_of_messages_in_flight(run, limit):
     assert bounded(run, job="main", limit=limit).verdict is (HOLDS if most <= limit else BROKEN)
 
 
-def test_bounded_names_the_highest_level_and_its_moment():
-    """Where to look in the trace."""
+def test_bounded_reports_the_peak_and_its_time():
     run = history([message(1 * S, SENT, 0), message(2 * S, SENT, 1), message(3 * S, DELIVERED, 0)])
     assert bounded(run, job="main", limit=1).why == "main: at most 2 in flight, at 2.000 s; the limit is 1"
 
 
 @given(sound_runs())
 def test_drained_at_the_end_means_nothing_in_flight(run):
-    """The end of the run is what counts, not a quiet moment before."""
+    """An idle moment before the end does not count."""
     result = drained(run, job="main", within_ns=None, after=None)
     assert result.verdict is (HOLDS if run.counts["main"].in_flight == 0 else BROKEN)
 
 
-def test_drained_within_a_time_needs_one_quiet_moment_in_it():
-    """Not before the step is over, and not after the time."""
+def test_drained_within_needs_an_idle_moment_in_the_window():
+    """The window starts when the step ends."""
     entries = [message(1, SENT, 0), message(5, DELIVERED, 0), message(6, SENT, 1), message(20, DELIVERED, 1)]
     active = {"cut": (Interval(2, 7),)}
     run = history(entries, active=active, end_ns=30)
@@ -177,24 +176,23 @@ def test_drained_within_a_time_needs_one_quiet_moment_in_it():
     assert drained(run, job="main", within_ns=13, after="other").verdict is INCONCLUSIVE
 
 
-def test_what_was_not_sent_yet_is_not_drained():
-    """A job that never comes to rest does not hold by the time before its first message."""
+def test_time_before_the_first_message_does_not_count_as_drained():
     run = history([message(5, SENT, 0), message(50, DELIVERED, 0)], end_ns=60)
     assert drained(run, job="main", within_ns=20, after=None).verdict is BROKEN
     assert drained(run, job="main", within_ns=50, after=None).verdict is HOLDS
 
 
 @given(st.lists(st.integers(1, 10**9), min_size=100, max_size=150), st.integers(1, 10**9))
-def test_the_p99_is_at_least_as_large_as_99_of_100(times, limit):
-    """The nearest rank: the least value with at least 99 % of all at or below it."""
+def test_p99_is_the_nearest_rank(times, limit):
+    """This is the smallest value with at least 99% of the samples at or below it."""
     events = [message(0, SENT, n) for n in range(len(times))]
     events += [message(at, DELIVERED, n) for at, n in sorted((at, n) for n, at in enumerate(times))]
     within = sum(at <= limit for at in times) * 100 >= 99 * len(times)
     assert latency(history(events), job="main", p50_ns=None, p99_ns=limit).verdict is (HOLDS if within else BROKEN)
 
 
-def test_latency_leaves_out_what_was_in_flight_during_a_fault():
-    """A message counts only if no moment of its flight was in the fault."""
+def test_latency_excludes_messages_in_flight_during_a_fault():
+    """Any overlap with the fault excludes a message."""
     events = [message(n, SENT, n) for n in range(200)] + [message(1000 + n, DELIVERED, n) for n in range(200)]
     slow = [message(5000, SENT, 200), message(9000, DELIVERED, 200)]
     run = history(events + slow, active={"cut": (Interval(6000, 7000),)})
@@ -210,8 +208,8 @@ def instance(at: int, kind: EntryKind, index: int, life: str) -> Entry:
     return Entry(at, kind, server="count", instance=f"count[{index}]", detail=life)
 
 
-def test_registered_counts_living_instances_and_not_their_remains():
-    """A record that outlives its process does not stand for the next one."""
+def test_registered_counts_only_live_instances():
+    """A record that outlives its process does not count for the next incarnation."""
     entries = [
         instance(1, REGISTERED, 0, "a"),
         instance(1, REGISTERED, 1, "b"),
@@ -225,21 +223,19 @@ def test_registered_counts_living_instances_and_not_their_remains():
     assert registered(run, sizes={"count": 2}, within_ns=5, after=None).verdict is HOLDS
 
 
-def test_registered_says_who_is_missing():
-    """And by when it should have been there."""
+def test_registered_reports_missing_instances_and_the_time_window():
     run = history([instance(1, REGISTERED, 0, "a")], end_ns=100 * S)
     result = registered(run, sizes={"count": 2}, within_ns=5 * S, after=None)
     assert (result.verdict, result.why) == (BROKEN, "not registered: 1 of 2 of count, from 0.000 s to 5.000 s")
 
 
-def test_registered_is_inconclusive_where_the_run_ends_too_early():
-    """What would have come later, nobody knows."""
+def test_registered_is_inconclusive_if_the_run_ends_too_early():
     run = history([instance(1, REGISTERED, 0, "a")], end_ns=4)
     assert registered(run, sizes={"count": 2}, within_ns=5, after=None).verdict is INCONCLUSIVE
 
 
-def test_a_fenced_role_has_no_worker_who_goes_back_to_an_earlier_leader():
-    """Each worker by itself: one may hear of the new leader later than another."""
+def test_fenced_role_is_broken_if_a_worker_returns_to_an_earlier_leader():
+    """Workers are checked separately, because they may learn of a new leader at different times."""
 
     def obeyed(*orders: tuple[int, str, str]) -> History:
         led = Entry(at=0, kind=EntryKind.LED, server="s", instance="s[0]", detail="4")
@@ -255,8 +251,7 @@ def test_a_fenced_role_has_no_worker_who_goes_back_to_an_earlier_leader():
     assert found.verdict is Verdict.BROKEN and "s[1] obeyed a leader of term 4" in found.why
 
 
-def test_orphans_need_somebody_who_looked():
-    """Nothing found and nobody looked are not the same."""
+def test_no_orphans_is_inconclusive_if_leaks_were_not_inspected():
     verdicts = [no_orphans(history([], left_open=left)).verdict for left in ([], ["a lease"], None)]
     assert verdicts == [HOLDS, BROKEN, INCONCLUSIVE]
 
@@ -264,8 +259,7 @@ def test_orphans_need_somebody_who_looked():
 # -- sightings and faults ---------------------------------------------------------------------------------------------
 
 
-def test_sometimes_and_never_look_for_one_event_in_one_place():
-    """Kind, server, job and the activity of a step all narrow it down."""
+def test_sometimes_and_never_filter_by_kind_server_job_and_step():
     run = history([instance(5, LEASE_EXPIRED, 0, "a")], active={"cut": (Interval(3, 6),), "late": (Interval(7, 9),)})
     seen = [{}, {"server": "count"}, {"during": "cut"}]
     unseen = [{"server": "clean"}, {"job": "main"}, {"during": "late"}, {"during": "none"}]
@@ -277,8 +271,8 @@ def test_sometimes_and_never_look_for_one_event_in_one_place():
         assert never(Sighting(seen="lease-expired", **narrowed), run).verdict is HOLDS
 
 
-def test_a_fault_that_was_not_done_or_bit_nothing_makes_the_run_inconclusive():
-    """Each by its name."""
+def test_skipped_or_ineffective_fault_makes_the_run_inconclusive():
+    """The reason names each such fault."""
     run = history([], active={"cut": (Interval(1, 2),), "die": (Interval(1, 1),)}, touched={"cut": 3})
     assert must_bite(["cut"], run).verdict is HOLDS
     result = must_bite(["cut", "die", "back"], run)
@@ -289,7 +283,7 @@ def test_a_fault_that_was_not_done_or_bit_nothing_makes_the_run_inconclusive():
 
 
 def reduced(absorbed: int, *settled: str) -> list[Entry]:
-    """Ten messages are sent, the first of them absorbed, and some settled."""
+    """Return the entries for ten sent messages, of which the first `absorbed` are absorbed and some are settled."""
     sent = [Entry(1, SENT, "main", sequence) for sequence in range(10)]
     return [
         *sent,
@@ -299,7 +293,7 @@ def reduced(absorbed: int, *settled: str) -> list[Entry]:
 
 
 def test_absorbed_messages_are_in_flight_until_they_are_settled():
-    """And are delivered with the result that they are in; never more of them than were absorbed."""
+    """They are delivered with the result that contains them, and no more can settle than were absorbed."""
     for entries, ledger in (
         (reduced(10), Ledger(sent=10, in_flight=10)),
         (reduced(10, "6 delivered"), Ledger(sent=10, delivered=6, in_flight=4)),
@@ -313,8 +307,8 @@ def test_absorbed_messages_are_in_flight_until_they_are_settled():
     assert exactly_once(history(reduced(9, "9 delivered")), job="main", count=10).verdict is BROKEN
 
 
-def test_results_are_those_expected_however_they_are_ordered():
-    """None missing, none beyond, none twice; where nobody kept them, nobody can tell."""
+def test_results_check_ignores_order():
+    """Missing, extra and duplicate results break it. It is inconclusive if results were not recorded."""
     run = History(entries=[], end_ns=S, results={"main": [b"2", b"1"]})
     assert results_check(run, job="main", expected=[b"1", b"2"]).verdict is HOLDS
     for expected, said in (([b"1"], "unexpected"), ([b"1", b"2", b"2"], "missing"), ([b"1", b"3"], "missing b'3'")):
@@ -328,8 +322,8 @@ def test_results_are_those_expected_however_they_are_ordered():
 PARTITION = Path(__file__).parents[2] / "scenarios" / "partition.yaml"
 
 
-def test_judging_an_empty_run_of_the_first_scenario_is_no_pass():
-    """Every expectation has its result, the ledger first, and nothing that did not happen holds."""
+def test_empty_run_of_the_partition_scenario_does_not_pass():
+    """Every expectation gets a result, starting with the ledger, and none of them holds."""
     scenario = load(PARTITION)
     results = judge(scenario, History(entries=[], end_ns=scenario.clock.limit_ns))
     expect = scenario.expect
@@ -340,8 +334,7 @@ def test_judging_an_empty_run_of_the_first_scenario_is_no_pass():
     assert overall(results) is BROKEN
 
 
-def test_every_check_of_the_table_is_judged():
-    """A check that a file may ask for is one that `run_check` knows, under the same name."""
+def test_every_declared_check_is_implemented():
     run = history([], end_ns=S)
     own = Run(Path(__file__), "nothing_is_wrong", None)
     values: dict[str, object] = {"least": Rate(1, S), "run": own}
@@ -355,8 +348,8 @@ def test_every_check_of_the_table_is_judged():
 
 
 @given(st.lists(st.sampled_from(Verdict)))
-def test_the_overall_verdict_is_the_worst_and_a_finding_beats_a_doubt(verdicts):
-    """Its exit code is 0, 1 or 2."""
+def test_overall_verdict_is_the_worst(verdicts):
+    """Broken outranks inconclusive, and the exit codes are 0, 1 and 2."""
     results = [CheckResult(check="x", verdict=verdict, why="") for verdict in verdicts]
     worst = BROKEN if BROKEN in verdicts else INCONCLUSIVE if INCONCLUSIVE in verdicts else HOLDS
     assert overall(results) is worst

@@ -1,4 +1,4 @@
-"""A check of the scenario's own sees what callers were given, in both worlds."""
+"""Custom checks see the outcomes that callers received, in both worlds."""
 
 from __future__ import annotations
 
@@ -66,10 +66,10 @@ def on_real_processes(scenario: Scenario, file: Path) -> tuple[CheckResult, ...]
 
 
 @pytest.mark.parametrize("checked", [simulated, on_real_processes])
-def test_a_check_of_ones_own_sees_results_and_errors_in_order(
+def test_custom_check_sees_results_and_errors_in_order(
     checked: Callable[[Scenario, Path], tuple[CheckResult, ...]], tmp_path: Path
 ) -> None:
-    """All results of a message, and why there is none, in the order in which an ordered job hands them over."""
+    """The order is the one in which an ordered job delivers them."""
     file = tmp_path / "prices.yaml"
     for name, text in {"prices.py": SERVERS, "checks.py": CHECK, "prices.yaml": SCENARIO}.items():
         (tmp_path / name).write_text(text)
@@ -77,8 +77,8 @@ def test_a_check_of_ones_own_sees_results_and_errors_in_order(
     assert custom.verdict is Verdict.HOLDS, custom.why
 
 
-def test_an_assertion_says_what_is_wrong(tmp_path: Path) -> None:
-    """As in a test: the run is broken, and no fault of the simulator."""
+def test_failed_assertion_in_a_custom_check_breaks_the_run(tmp_path: Path) -> None:
+    """It is reported as in a test, and not as a simulator error."""
     file = tmp_path / "prices.yaml"
     check = "def all_came(history):\n    assert len(history.results['main']) == 7, 'one is missing'\n"
     for name, text in {"prices.py": SERVERS, "checks.py": check, "prices.yaml": SCENARIO}.items():

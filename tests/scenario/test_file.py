@@ -1,4 +1,4 @@
-"""Scenario files: what is read, and what each mistake in one is answered."""
+"""Parsing scenario files, and the error for each kind of mistake."""
 
 # ruff: noqa: E501  (a mistake and its answer stand in one line)
 from __future__ import annotations
@@ -85,7 +85,7 @@ expect:
 
 @pytest.fixture
 def here(tmp_path: Path) -> str:
-    """The name of a scenario file that need not exist, beside files that do."""
+    """Return the path of a scenario file, which need not exist, in a folder with the files that it refers to."""
     (tmp_path / "server.py").write_text(SERVER)
     (tmp_path / "lines.txt").write_text("one\ntwo\n")
     (tmp_path / "empty.txt").write_text("")
@@ -100,17 +100,16 @@ def changed(old: str, new: str) -> str:
 
 
 def refused(text: str, file: str) -> str:
-    """The error, without the directory."""
+    """Return the parse error without its directory prefix."""
     with pytest.raises(ScenarioError) as caught:
         parse(text, file)
     return str(caught.value).removeprefix(str(Path(file).parent) + "/")
 
 
-# -- what is read -----------------------------------------------------------------------------------------------------
+# -- valid files ------------------------------------------------------------------------------------------------------
 
 
-def test_the_first_scenario_is_read():
-    """scenarios/partition.yaml is a good file, and its parts are where a reader expects them."""
+def test_partition_scenario_is_parsed():
     scenario = load(PARTITION)
     assert scenario.name == "partition"
     assert [step.do for step in scenario.script] == ["cut", "cut", "crash", "restart", "freeze", "registry.down"]
@@ -119,23 +118,21 @@ def test_the_first_scenario_is_read():
     assert scenario.world.servers["count"].served == ("words",)
 
 
-def test_a_scenario_means_the_same_from_every_directory(monkeypatch: pytest.MonkeyPatch, tmp_path: Path):
-    """Files that it names are looked for from where it is, not from where it is run."""
+def test_scenario_does_not_depend_on_the_working_directory(monkeypatch: pytest.MonkeyPatch, tmp_path: Path):
+    """Paths are relative to the scenario file."""
     before = load(PARTITION)
     monkeypatch.chdir(tmp_path)
     assert load(PARTITION) == before
 
 
-def test_values_are_read_only(here: str):
-    """A scenario is a value: neither its fields nor its mappings can be changed."""
+def test_scenario_is_immutable(here: str):
     scenario = parse(GOOD, here)
     with pytest.raises(FrozenInstanceError):
         scenario.name = "other"  # type: ignore[misc]
     assert isinstance(scenario.world.hosts, MappingProxyType)
 
 
-def test_what_is_left_out_has_its_default(here: str):
-    """A file says only what it is about."""
+def test_omitted_keys_have_defaults(here: str):
     scenario = parse(GOOD, here)
     assert scenario.runs.seeds.pinned == (1,)
     assert scenario.world.registry.lease.ttl_ns == 5 * 10**9
@@ -157,14 +154,13 @@ def test_what_is_left_out_has_its_default(here: str):
         ("{empirical: delays.txt}", Empirical((1_000_000, 3_000_000))),
     ],
 )
-def test_distributions_are_the_values_of_draws(here: str, text: str, value: object):
-    """Each kind is read to its class, a time alone to a fixed one."""
+def test_distributions_are_parsed_to_their_classes(here: str, text: str, value: object):
+    """A bare duration is a fixed distribution."""
     scenario = parse(changed('between: "* <-> *"', f'{{between: "* <-> *", delay: {text}}}'), here)
     assert scenario.links[0].delay == value
 
 
-def test_a_link_is_read_to_the_values_of_the_network(here: str):
-    """Every key of a link reaches the network's own model."""
+def test_every_link_key_reaches_the_network_model(here: str):
     text = '{between: "zone:a -> registry", loss: {chance: 1%, burst: 3}, twice: 2%, shuffle: 0.5%, rate: 1KB/s}'
     link = parse(changed('between: "* <-> *"', text), here).links[0]
     assert link.between == Ends("zone:a", "registry")
@@ -180,17 +176,16 @@ def test_a_link_is_read_to_the_values_of_the_network(here: str):
         ("payload: words", 3),
     ],
 )
-def test_payloads_come_from_one_source_in_order_and_from_the_seed(here: str, text: str, what: object):
-    """A generator, the lines of a file in turn, or bytes of drawn sizes; the same for one seed."""
+def test_payload_sources_are_ordered_and_reproducible(here: str, text: str, what: object):
+    """The sources are a generator, the lines of a file, and bytes of random sizes."""
     job = parse(changed("count: 10, payload: numbers", f"count: 3, {text}"), here).load[0]
     made = list(payloads(job.messages, 7, "main"))
     assert made == list(payloads(job.messages, 7, "main"))
     assert what in (made, [len(one) for one in made], len(made))
 
 
-def test_payloads_may_be_made_by_a_function_of_the_users_own(here: str):
-    """It is given chance of its own, which is the seed's and the job's, and it is asked for no more than the job
-    has."""
+def test_payloads_can_come_from_a_user_function(here: str):
+    """The function gets a random generator seeded by the run and job, and is asked only for the job's message count."""
     Path(here).with_name("made.py").write_text(
         "import random as r, time\n\ndef made(random):\n    while True:\n"
         "        yield b'%d %d %d' % (random.randrange(10**9), r.randrange(10**9), time.time())\n"
@@ -201,8 +196,8 @@ def test_payloads_may_be_made_by_a_function_of_the_users_own(here: str):
 
 
 @pytest.mark.parametrize(("bases", "each"), [("RegisteredServer", 2), ("ButterflyServer", 3), ("Count", 2)])
-def test_workers_are_what_palm_run_starts_on_each_host(here: str, bases: str, each: int):
-    """Two workers, and of a parallel server one more to lead them; `workers: 1` is one process of any kind."""
+def test_workers_key_matches_palm_run_on_each_host(here: str, bases: str, each: int):
+    """A parallel server gets one extra process as leader, except with `workers: 1`."""
     Path(here).with_name("more.py").write_text(
         f"{SERVER}\nclass More({bases}):\n    def words(self, message):\n        return message\n"
     )
@@ -211,7 +206,7 @@ def test_workers_are_what_palm_run_starts_on_each_host(here: str, bases: str, ea
         assert parse(text, here).world.servers["count"].places == ("one", "two") * count
 
 
-# -- what is refused --------------------------------------------------------------------------------------------------
+# -- invalid files ----------------------------------------------------------------------------------------------------
 
 MISTAKES = [
     # keys
@@ -301,7 +296,7 @@ MISTAKES = [
     ("event: handling, server: count", "event: sent, server: count", "x.yaml:30: script[1].when.server: sent happens at a client or the registry"),
     ("route: [clean.line, count.words]", "route: [clean.line]", "x.yaml:30: script[1].when.server: expected a server that a job's route visits, found 'count' (they visit clean)"),
     ("name: small", "name: small\nstores: [{id: kv, server: cont, clients: [one], operations: 9}]", "x.yaml:3: stores[0].server: expected a server of this scenario, found 'cont' (did you mean 'count'?)"),
-    # what is not there yet
+    # incomplete blocks
     ("name: small", "name: small\nchaos: {}", "x.yaml:3: chaos: chaos needs the key 'mix': a mapping from actions to weights"),
     ("    who: that", "    who: that\n    memory: kpt", "x.yaml:33: script[1].memory: expected what is left of its memory, found 'kpt' (did you mean 'kept'?)"),
     ("instances: 3", "instances: 3\n      workers: 4", "x.yaml:15: world.servers.count.workers: a server has instances (in all) or workers (on each host), not both"),
@@ -326,13 +321,13 @@ MISTAKES = [
 
 
 @pytest.mark.parametrize(("old", "new", "said"), MISTAKES, ids=[new.strip()[:40] for _, new, _ in MISTAKES])
-def test_a_mistake_is_answered_with_its_place_and_the_way_out(here: str, old: str, new: str, said: str):
-    """File, line, key, what was expected, what was found, and the nearest name."""
+def test_mistake_is_reported_with_location_and_fix(here: str, old: str, new: str, said: str):
+    """The error gives the file, line, key, expected and actual values, and the closest name."""
     assert refused(changed(old, new), here).startswith(said)
 
 
-def test_every_block_can_say_its_keys():
-    """The dataclasses are the schema: keys, forms and what must be there can be read off them."""
+def test_every_block_lists_its_keys():
+    """The dataclasses are the schema, so keys, forms and required fields can be derived from them."""
     assert list(keys_of(Scenario)) == [
         "palm",
         "name",
@@ -361,8 +356,7 @@ LINES = GOOD.splitlines()
     st.integers(0, len(LINES) - 1),
     st.sampled_from(["", "- x", "  y: 1", "for: 3", "[", "'", "at: 1s", "who: [x]", "{a: b}", "null"]),
 )
-def test_a_damaged_file_is_read_or_refused_with_a_line(line, junk):
-    """No damage to any line gives another exception than a ScenarioError with a place."""
+def test_damaged_line_parses_or_raises_a_scenario_error_with_a_line_number(line, junk):
     text = "\n".join([*LINES[:line], junk, *LINES[line + 1 :]])
     try:
         parse(text, str(PARTITION))
@@ -371,8 +365,7 @@ def test_a_damaged_file_is_read_or_refused_with_a_line(line, junk):
 
 
 @given(st.text(alphabet="[]{}:,-# '\"&*!%@abc123\n", min_size=1, max_size=8), st.integers(0, len(GOOD)))
-def test_text_thrown_into_a_file_is_read_or_refused(junk, place):
-    """Nor does any text in any place."""
+def test_inserted_text_parses_or_raises_a_scenario_error(junk, place):
     try:
         parse(GOOD[:place] + junk + GOOD[place:], str(PARTITION))
     except ScenarioError as error:

@@ -1,4 +1,4 @@
-"""The search for one order: on histories made by hand, and against every order there is."""
+"""The linearizability checker, on handwritten histories and against a brute-force search."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ def did(kind: Kind, value: bytes, result: bytes | int | None, called: int, retur
     return Operation("c", "k", kind, value, result, called, returned)
 
 
-def test_a_read_of_what_is_over_is_found() -> None:
-    """The new value was written before the read was asked for."""
+def test_stale_read_is_detected() -> None:
+    """The new value was written before the read began."""
     old, new = did("set", b"1", None, 0, 1), did("set", b"2", None, 2, 3)
     assert linearizable([old, new, did("get", b"", b"2", 4, 5)]).holds
     finding = linearizable([old, new, did("get", b"", b"1", 4, 5)])
@@ -23,30 +23,29 @@ def test_a_read_of_what_is_over_is_found() -> None:
     assert linearizable([old, new, did("get", b"", b"1", 2, 5)]).holds, "beside the second write both may be seen"
 
 
-def test_two_readers_agree_on_the_order() -> None:
-    """Once somebody has seen the new value, nobody sees the old one."""
+def test_readers_must_agree_on_the_order() -> None:
+    """Once any reader has seen the new value, no later read may see the old one."""
     writes = [did("set", b"1", None, 0, 1), did("set", b"2", None, 2, 9)]
     new, old = did("get", b"", b"2", 3, 4), did("get", b"", b"1", 5, 6)
     assert linearizable([*writes, new, old]).holds is False
     assert linearizable([*writes, new._replace(result=b"1"), old._replace(result=b"2")]).holds
 
 
-def test_a_write_whose_end_is_unknown_may_be_seen_or_not() -> None:
-    """But not after it was not."""
+def test_indefinite_write_may_or_may_not_be_seen() -> None:
+    """Once seen, it cannot disappear."""
     write = did("append", b"x", None, 0, None)
     assert linearizable([write, did("get", b"", None, 5, 6)]).holds
     assert linearizable([write, did("get", b"", b"x", 5, 6)]).holds
     assert linearizable([write, did("get", b"", b"x", 5, 6), did("get", b"", None, 7, 8)]).holds is False
 
 
-def test_an_append_that_was_done_twice_is_found() -> None:
-    """Its bytes are there twice."""
+def test_duplicated_append_is_detected() -> None:
     append = did("append", b"x", 1, 0, 1)
     assert linearizable([append, did("get", b"", b"xx", 2, 3)]).holds is False
 
 
-def test_a_search_that_is_too_long_is_given_up() -> None:
-    """It says so rather than guess."""
+def test_search_gives_up_at_its_step_limit() -> None:
+    """The result is then unknown, and not a guess."""
     many = [did("set", b"%d" % n, None, 0, 100) for n in range(12)]
     assert linearizable([*many, did("get", b"", b"none", 101, 102)], steps=1_000).holds is None
 
@@ -68,8 +67,8 @@ OPERATIONS = st.lists(
 
 
 @given(OPERATIONS)
-def test_it_finds_an_order_if_and_only_if_there_is_one(operations: list[Operation]) -> None:
-    """Tried against all orders of all choices of what has happened at all."""
+def test_checker_agrees_with_brute_force(operations: list[Operation]) -> None:
+    """The brute-force search tries every order of every choice of operations that may have happened."""
     assert linearizable(operations).holds == any(fits(order) for order in orders(operations))
 
 
@@ -84,7 +83,7 @@ def orders(operations: list[Operation]) -> list[list[Operation]]:
 
 
 def fits(order: list[Operation]) -> bool:
-    """No operation stands behind one that was called after its return, and each saw what it saw."""
+    """Return whether `order` respects real-time order and explains the result of every operation."""
     state: bytes | None = None
     for place, operation in enumerate(order):
         if any(later.returned is not None and later.returned < operation.called for later in order[place + 1 :]):

@@ -1,4 +1,4 @@
-"""The checks of runs, deadlines, rates, keys and routes, on histories made by hand."""
+"""The checks of executions, deadlines, rates, keys and routes, on handwritten histories."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def ran(sequence: int, server: str = "count") -> Entry:
     return entry(1, EntryKind.HANDLING, sequence, f"{server}[0]")
 
 
-def test_at_most_once_counts_runs_against_visits():
+def test_at_most_once_allows_one_execution_per_visit():
     """A route that visits a server twice may run a message there twice, and no more."""
     run = history(ran(0), ran(0), ran(1))
     assert at_most_once(run, job="main", visits={"count": 1}).verdict is BROKEN
@@ -37,7 +37,7 @@ def delivered(*sequences: int) -> History:
     return history(*(entry(at, EntryKind.DELIVERED, sequence) for at, sequence in enumerate(sequences)))
 
 
-def test_order_is_asked_for_within_a_key_only():
+def test_order_is_required_only_within_a_key():
     """Messages of different keys may overtake each other."""
     keys = [b"a", b"b", b"a"]
     assert per_key_order(delivered(1, 0, 2), job="main", keys=keys).verdict is HOLDS
@@ -50,8 +50,8 @@ def ended(kind: EntryKind | None, at_s: float) -> History:
     return history(*entries, *([] if kind is None else [entry(at_s, kind, 0)]))
 
 
-def test_deadlines_are_kept_from_both_sides():
-    """An end after the deadline and its grace, an expiry before it, and silence are three ways to break it."""
+def test_deadline_check_rejects_late_early_and_missing_endings():
+    """A message must end by its deadline plus the grace period, and must not expire before the deadline."""
 
     def verdict(run: History) -> Verdict:
         return deadline_honest(run, job="main", deadline_ns=10 * S, grace_ns=S).verdict
@@ -63,8 +63,8 @@ def test_deadlines_are_kept_from_both_sides():
     assert verdict(ended(None, 0)) is BROKEN
 
 
-def test_goodput_is_judged_where_it_was_asked_for():
-    """Ten in the first ten seconds, none in the next: enough on the whole, too little during the fault."""
+def test_goodput_is_measured_in_the_requested_interval():
+    """Ten deliveries in the first ten seconds and none in the next are enough overall, but too few during the fault."""
     entries = [entry(0, EntryKind.SENT, 0), *(entry(second, EntryKind.DELIVERED, second) for second in range(1, 11))]
     run = history(*entries, dark=(10.5, 20), blink=(3, 3))
     assert goodput(run, job="main", least=Rate(1, S), during=None).verdict is HOLDS
@@ -72,8 +72,8 @@ def test_goodput_is_judged_where_it_was_asked_for():
     assert goodput(run, job="main", least=Rate(1, S), during="blink").verdict is INCONCLUSIVE
 
 
-def test_who_left_the_registry_runs_nothing_for_long():
-    """By life: the next life of an instance is another one, and one that registered again is there."""
+def test_deregistered_instance_must_soon_stop_running_messages():
+    """The check is per incarnation, and an instance that registers again counts as present."""
     there = entry(0, EntryKind.REGISTERED, instance="count[0]", life="old")
     gone = entry(5, EntryKind.LEASE_EXPIRED, instance="count[0]", life="old")
     again = entry(7, EntryKind.REGISTERED, instance="count[0]", life="old")
@@ -85,7 +85,7 @@ def test_who_left_the_registry_runs_nothing_for_long():
 
 
 def test_views_must_agree_at_one_moment_of_the_window():
-    """Agreement before the step does not count; it may last into the window."""
+    """Agreement before the step counts only if it lasts into the window."""
     looks = [entry(0, EntryKind.DIVERGED), entry(1, EntryKind.CONVERGED), entry(8, EntryKind.DIVERGED)]
     run = history(*looks, entry(20, EntryKind.CONVERGED), early=(2, 3), late=(9, 10))
     assert converged(run, within_ns=S, after="early").verdict is HOLDS

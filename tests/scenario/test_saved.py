@@ -1,4 +1,4 @@
-"""A scenario and the files that it names, as editors, Windows and spreadsheets save them."""
+"""A scenario and its input files, in the encodings that editors, Windows and spreadsheets use."""
 
 from __future__ import annotations
 
@@ -61,6 +61,5 @@ def trace_of(folder: Path, save: Callable[[str], bytes]) -> str:
 
 
 @pytest.mark.parametrize("way", WAYS)
-def test_a_scenario_runs_the_same_however_its_files_were_saved(way: str, tmp_path: Path) -> None:
-    """To the last frame."""
+def test_file_encoding_does_not_change_the_trace(way: str, tmp_path: Path) -> None:
     assert trace_of(tmp_path, WAYS[way]) == trace_of(tmp_path, str.encode)

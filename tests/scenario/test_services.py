@@ -103,11 +103,11 @@ def test_each_run_starts_with_clean_files(tmp_path: Path, monkeypatch, database:
         ),
     ],
 )
-def test_a_mistake_is_named(tmp_path: Path, old: str, new: str, message: str) -> None:
+def test_mistake_in_services_is_reported(tmp_path: Path, old: str, new: str, message: str) -> None:
     with pytest.raises(ScenarioError, match=message):
         run(scenario(tmp_path, old, new), 1)
 
 
-def test_real_processes_say_what_only_the_simulator_provides(tmp_path: Path) -> None:
+def test_real_run_lists_the_simulator_only_features(tmp_path: Path) -> None:
     reasons = impossible(scenario(tmp_path))
     assert [reason.partition(":")[0] for reason in reasons] == ["world.services", "world.env", "step die"]

@@ -10,8 +10,7 @@ from palm.scenario import units
 
 
 @given(st.integers(min_value=0, max_value=units.DURATION_MAX))
-def test_a_duration_survives_being_shown(ns):
-    """show_duration is the inverse of duration_ns."""
+def test_formatted_duration_round_trips(ns):
     assert units.duration_ns(units.show_duration(ns)) == ns
 
 
@@ -29,7 +28,7 @@ def test_a_duration_survives_being_shown(ns):
     ],
 )
 def test_durations_are_exact_nanoseconds(text, ns):
-    """No float is on the way: a tenth of a second is a tenth of a second."""
+    """Parsing uses no floats, so a tenth of a second is exact."""
     assert units.duration_ns(text) == ns
 
 
@@ -47,8 +46,7 @@ def test_durations_are_exact_nanoseconds(text, ns):
         ("9" * 5000 + "s", "write one number and its unit"),
     ],
 )
-def test_durations_without_a_unit_or_with_a_wrong_one_say_what_to_write(text, said):
-    """The hint names the unit forms."""
+def test_missing_or_wrong_duration_unit_gives_a_hint(text, said):
     with pytest.raises(ValueError, match="^" + said.replace("(", r"\(")):
         units.duration_ns(text)
 
@@ -57,45 +55,42 @@ def test_durations_without_a_unit_or_with_a_wrong_one_say_what_to_write(text, sa
     ("text", "size"),
     [("100B", 100), ("1KB", 1000), ("64KiB", 65536), ("1MiB", 1 << 20), ("2MB", 2_000_000), ("1.5KiB", 1536)],
 )
-def test_sizes_tell_thousands_from_powers_of_two(text, size):
+def test_sizes_distinguish_decimal_and_binary_units(text, size):
     """KB is 1,000 and KiB 1,024."""
     assert units.size_bytes(text) == size
 
 
 @given(st.integers(1, 10**6), st.integers(0, 10**6))
-def test_a_rate_puts_its_messages_on_exact_times(per_second, n):
+def test_rate_schedules_messages_at_exact_times(per_second, n):
     """The n-th message is due at n/rate, rounded down, without drift."""
     rate = units.rate(f"{per_second}/s")
     assert rate.due_ns(n) == n * 10**9 // per_second
 
 
-def test_a_rate_may_be_slower_than_one_a_second():
-    """0.5/s is one message in two seconds."""
+def test_rate_can_be_below_one_per_second():
     assert units.rate("0.5/s").due_ns(3) == 6 * 10**9
 
 
 @pytest.mark.parametrize("text", ["500", "500/", "/s", "0/s", "5/fortnight", "5MiB/s"])
 def test_rates_need_a_count_and_a_unit_of_time(text):
-    """Zero is not a rate, nor is a bandwidth."""
+    """Zero and bandwidths are not valid rates."""
     with pytest.raises(ValueError):
         units.rate(text)
 
 
-def test_a_bandwidth_is_bytes_per_second():
-    """Whatever its unit of time."""
+def test_bandwidth_is_converted_to_bytes_per_second():
     assert (units.bytes_per_s("10MiB/s"), units.bytes_per_s("60KB/m")) == (10 << 20, 1000)
 
 
 @pytest.mark.parametrize(
     ("text", "value"), [("1%", 0.01), ("0.5%", 0.005), ("100%", 1.0), ("0.25", 0.25), ("0", 0.0), ("1.0", 1.0)]
 )
-def test_chances_are_percentages_or_decimal_fractions(text, value):
-    """Both forms mean the same."""
+def test_probabilities_are_percentages_or_decimal_fractions(text, value):
     assert units.chance(text) == value
 
 
 @pytest.mark.parametrize("text", ["1", "50", "101%", "1.5", "-1%", "nan", "1e-3"])
-def test_a_chance_that_could_mean_two_things_is_refused(text):
-    """A bare 1 could be one percent or always."""
+def test_ambiguous_probability_is_rejected(text):
+    """A bare 1 could mean 1% or 100%."""
     with pytest.raises(ValueError):
         units.chance(text)

@@ -1,4 +1,4 @@
-"""The strict YAML reader: what it keeps, and what it refuses before anything is built."""
+"""The strict YAML parser: what it preserves, and what it rejects before building anything."""
 
 from __future__ import annotations
 
@@ -31,13 +31,14 @@ def plain(node: Node) -> object:
             return {key: plain(value) for key, value in node.entries.items()}
 
 
-def test_a_node_knows_the_line_of_its_key_and_its_path():
-    """The place of a value is where the reader's eye looks for it: at its key."""
+def test_node_has_its_path_and_the_line_of_its_key():
+    """Users look for a value at its key."""
     node = at(parse("a:\n  b:\n    - x\n    - {c:\n        1}\n", "x.yaml"), "a", "b", 1, "c")
     assert (node.place.line, node.place.path) == (4, "a.b[1].c")
 
 
-CHARACTERS = st.characters(max_codepoint=0xFFFF, exclude_categories=["Cs"])  # JSON escapes the others as two halves
+# JSON escapes higher characters as surrogate pairs
+CHARACTERS = st.characters(max_codepoint=0xFFFF, exclude_categories=["Cs"])
 KEYS = st.text(CHARACTERS, min_size=1, max_size=100)  # YAML looks 1,024 characters ahead for the colon
 TREES = st.recursive(
     st.text(CHARACTERS), lambda some: st.lists(some, max_size=4) | st.dictionaries(KEYS, some, max_size=4)
@@ -45,14 +46,13 @@ TREES = st.recursive(
 
 
 @given(TREES)
-def test_what_json_can_quote_comes_back_unchanged(tree):
-    """JSON is YAML: every tree of quoted text is read as it was written."""
+def test_json_strings_round_trip(tree):
+    """JSON is valid YAML, so any tree of quoted text must parse unchanged."""
     assert plain(parse(json.dumps(tree), "x.yaml")) == tree
 
 
 @given(st.text(max_size=300))
-def test_any_text_is_read_or_refused_with_its_file_and_line(text):
-    """Whatever is in a file, the only exception is a ScenarioError that names the place."""
+def test_any_text_parses_or_raises_a_scenario_error_with_its_location(text):
     try:
         parse(text, "x.yaml")
     except ScenarioError as error:
@@ -60,8 +60,8 @@ def test_any_text_is_read_or_refused_with_its_file_and_line(text):
 
 
 @given(st.text(alphabet="abc:-[]{}&*!|>'\"# \n1.,?%@<=", max_size=80))
-def test_what_is_read_is_what_pyyaml_reads(text):
-    """Strict only refuses: keys and structure of what it takes are those of PyYAML's own loader."""
+def test_accepted_documents_match_pyyaml(text):
+    """Strictness only rejects documents, and never changes their keys or structure."""
     try:
         node = parse(text, "x.yaml")
     except ScenarioError:
@@ -92,18 +92,18 @@ def test_what_is_read_is_what_pyyaml_reads(text):
         ("\n\na: '\n", "x.yaml:4: this is not YAML"),
     ],
 )
-def test_what_yaml_would_guess_is_refused_with_its_place(text, said):
-    """Aliases, tags, doubled keys, booleans as keys, dates and base 60: file, line, key and the way out."""
+def test_ambiguous_yaml_is_rejected_with_its_location(text, said):
+    """This covers aliases, tags, duplicate keys, boolean keys, dates and base 60. The error includes a fix."""
     assert refused(text).startswith(said)
 
 
-def test_quoting_makes_text_of_what_yaml_would_guess():
-    """The way out that the errors name works."""
+def test_quoting_makes_ambiguous_values_text():
+    """This is the fix that the errors suggest."""
     assert plain(parse("a: '12:30:45'\n'on': \"2026-11-23\"\n", "x.yaml")) == {"a": "12:30:45", "on": "2026-11-23"}
 
 
-def test_aliases_that_multiply_are_refused_before_they_are_built():
-    """A bomb of aliases costs no memory: the first anchor ends it."""
+def test_alias_bomb_is_rejected_before_it_is_expanded():
+    """Parsing stops at the first anchor."""
     levels = [f"a{n}: &a{n} [{', '.join([f'*a{n - 1}'] * 9)}]" for n in range(1, 30)]
     tracemalloc.start()
     said = refused("a0: &a0 [x]\n" + "\n".join(levels))
@@ -112,50 +112,46 @@ def test_aliases_that_multiply_are_refused_before_they_are_built():
     assert "a0: YAML anchors are not supported" in said and peak < 4 << 20
 
 
-def test_ten_megabytes_of_aliases_are_refused_by_their_size():
-    """Size is looked at first."""
+def test_oversized_document_is_rejected_before_parsing():
     assert "at most 1048576 bytes" in refused("a: &a x\n" + "- *a\n" * 2_000_000)
 
 
 @pytest.mark.parametrize("text", ["[" * 3000, "- " * 3000, "a: " + "{a: " * 3000, "? " * 3000])
-def test_three_thousand_levels_are_refused_at_the_fifty_first(text):
-    """No recursion error, in any of YAML's ways to nest."""
+def test_nesting_deeper_than_fifty_levels_is_rejected(text):
+    """No style of YAML nesting causes a recursion error."""
     assert "nested deeper than 50 levels" in refused(text)
 
 
-def test_fifty_levels_are_taken():
-    """The limit itself is inside."""
+def test_fifty_levels_of_nesting_are_accepted():
     assert plain(parse("[" * 49 + "x" + "]" * 49, "x.yaml"))
 
 
-def test_more_nodes_than_the_limit_are_refused():
-    """Those that are empty, too."""
+def test_too_many_nodes_are_rejected():
+    """Empty nodes count too."""
     assert "at most 100000 keys and values" in refused("-\n" * 100_001)
 
 
-def test_a_file_over_the_limit_is_not_read_to_its_end(tmp_path: Path):
-    """One byte more than a MiB is enough to refuse."""
+def test_oversized_file_is_not_read_to_the_end(tmp_path: Path):
+    """One byte beyond 1 MiB is enough to reject it."""
     file = tmp_path / "big.yaml"
     file.write_bytes(b"#" * (BYTES_MAX + 1))
     with pytest.raises(ScenarioError, match="at most 1048576 bytes"):
         read_file(file)
 
 
-def test_a_file_that_is_not_utf8_names_the_line_and_the_byte(tmp_path: Path):
-    """Bytes of another encoding are found where they are."""
+def test_non_utf8_file_error_names_the_line_and_byte(tmp_path: Path):
     file = tmp_path / "latin.yaml"
     file.write_bytes("a: b\nc: é\n".encode("latin-1"))
     with pytest.raises(ScenarioError, match=r"latin\.yaml:2: expected UTF-8 text, found the byte 0xe9"):
         read_file(file)
 
 
-def test_a_file_that_is_not_there_is_named(tmp_path: Path):
-    """So is a directory."""
+def test_missing_file_or_directory_is_reported(tmp_path: Path):
     for path in (tmp_path / "none.yaml", tmp_path):
         with pytest.raises(ScenarioError, match="cannot be read"):
             read_file(path)
 
 
 def test_errors_show_at_most_two_hundred_characters_of_a_value():
-    """A hostile file does not fill the terminal."""
+    """A hostile file must not flood the terminal."""
     assert len(refused(f"{'k' * 5000}: 2026-11-23\n")) < 500
