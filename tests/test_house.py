@@ -82,7 +82,6 @@ def test_no_modules_import_each_other() -> None:
     """There is no import cycle. Imports inside functions and under `TYPE_CHECKING` count too."""
     graph = grimp.build_graph("palm", cache_dir=None)
     imports = {module: graph.find_modules_directly_imported_by(module) for module in graph.modules}
-    del imports["palm.runtime.user_code.invoke"]
     try:
         TopologicalSorter(imports).prepare()
     except CycleError as error:

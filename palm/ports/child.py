@@ -109,6 +109,10 @@ class Child(Protocol):
         """
         ...
 
+    def cancel(self) -> None:
+        """Tell the running call that nobody is waiting for it. Children in other languages ignore this."""
+        ...
+
     def kill(self) -> None:
         """Kill the process immediately. `Parent.died` is called once it has exited."""
         ...

@@ -76,6 +76,9 @@ class SerialChild:
         self._calls.clear()
         return count
 
+    def cancel(self) -> None:
+        self._child.cancel()
+
     def kill(self) -> None:
         self._child.kill()
 

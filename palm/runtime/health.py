@@ -21,22 +21,26 @@ class InstanceHealth:
     """
 
     def __init__(self, post: Callable[[Unable], None]) -> None:
-        self.hang = ""
-        """Describes a function that has not returned within its grace period. If set, the liveness probe fails."""
         self.listeners: list[Callable[[], None]] = []
         """Called after each change of `reason` or `hang`."""
         self._post = post
         self._causes: dict[str, Unable] = {}
+        self._hangs: dict[str, str] = {}
+
+    @property
+    def hang(self) -> str:
+        """Describes functions that have not returned within their grace period. If set, the liveness probe fails."""
+        return _join(self._hangs.values())
 
     @property
     def reason(self) -> str:
         """Why the instance is not ready, or "" if it is."""
-        return _join(self._causes.values())
+        return _join(one.why for one in self._causes.values())
 
     @property
     def unhealthy(self) -> str:
         """Like `reason`, but without child processes that are starting, for which `palm ps` says "busy"."""
-        return _join(one for cause, one in self._causes.items() if cause != CHILDREN)
+        return _join([*(one.why for cause, one in self._causes.items() if cause != CHILDREN), *self._hangs.values()])
 
     def report(self, cause: str, functions: Iterable[str], reason: str) -> None:
         """Set the state of one cause. An empty `reason` clears it."""
@@ -49,9 +53,10 @@ class InstanceHealth:
             self._post(Unable(frozenset().union(*(one.functions for one in self._causes.values())), self.reason))
             self._notify()
 
-    def report_hang(self, description: str) -> None:
-        if description != self.hang:
-            self.hang = description
+    def report_hang(self, cause: str, description: str) -> None:
+        """Set whether a function is hung. An empty `description` says that it is not."""
+        if description != self._hangs.get(cause, ""):
+            self._hangs[cause] = description
             self._notify()
 
     def _notify(self) -> None:
@@ -59,5 +64,5 @@ class InstanceHealth:
             listener()
 
 
-def _join(causes: Iterable[Unable]) -> str:
-    return one_line("; ".join(dict.fromkeys(cause.why for cause in causes)))[:MAX_REASON_LENGTH]
+def _join(reasons: Iterable[str]) -> str:
+    return one_line("; ".join(dict.fromkeys(filter(None, reasons))))[:MAX_REASON_LENGTH]

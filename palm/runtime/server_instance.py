@@ -205,10 +205,11 @@ class ServerInstance:
             built_in=BuiltIns(self, self.ring).functions,
             ring=self.ring,
             start_child=start_child,
+            health=self.health,
             warn=self._warn,
         )
         self._health_checks = HealthChecks(
-            host, self._invoker._executor, lifecycle.health_checks, self.health, functions, self.ring, self._warn
+            host, self._invoker.executor, lifecycle.health_checks, self.health, functions, self.ring, self._warn
         )
         if (children := self._invoker.children) is not None:
             children.occupied = lambda function, since: self.driver.post(Occupied(function, since))

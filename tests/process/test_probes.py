@@ -3,24 +3,24 @@
 from __future__ import annotations
 
 import json
+import socket
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
-from palm import Client
+from palm import Client, DeadLettered, HandlerFailed
 from tests.support.cluster import Cluster, cluster, palm, wait_until
 
 SERVER = """
-import os, sqlite3, threading, palm
-from palm.runtime.user_code.health_checks import health_check
+import ctypes, os, sqlite3, threading, time, palm
 
 class Pages(palm.RegisteredServer):
     def __init__(self):
         self.connection = sqlite3.connect(":memory:")  # works only on this thread
 
-    @health_check(interval=0.05)
+    @palm.health_check(interval=0.05)
     def database(self):
         self.connection.execute("SELECT * FROM gone" if os.path.exists({outage!r}) else "SELECT 1")
 
@@ -29,6 +29,15 @@ class Pages(palm.RegisteredServer):
         if page == b"silent":
             threading.Event().wait()
         return b"%d" % os.getpid()
+
+    def solve(self, message):
+        ctypes.PyDLL(None).sleep(600)  # in C, without releasing the GIL
+
+    @palm.function(process=True)
+    def words(self, message):
+        while True:
+            yield b"%d" % os.getpid()
+            time.sleep(0.02)
 """
 
 
@@ -72,3 +81,50 @@ def test_restart_keeps_the_old_worker_if_the_new_one_is_unhealthy(made: Cluster,
     assert failed.returncode == 1 and b"did not pass its health checks within 8 s" in failed.stderr
     with Client(made.endpoint) as client:
         assert client.call("pages.fetch", b"") == b"%d" % running.pid
+
+
+def test_hung_worker_is_replaced_with_its_store(made: Cluster, script: str) -> None:
+    running = made.serve("--workers", "1", script=script)
+    with Client(made.endpoint) as client:
+        client.store("pages").put("colour", b"red")
+        with pytest.raises(HandlerFailed, match="timeout"):
+            client.call("pages.fetch", b"silent")
+        assert client.call("pages.fetch", b"") != b"%d" % running.pid
+        assert client.store("pages").get("colour") == b"red"
+    assert "fetch has not returned 5 s after its timeout of 1 s" in running.said
+    wait_until(lambda: palm("health").returncode == 0, 30, lambda: running.said)
+
+
+@pytest.mark.long
+def test_hung_process_without_workers_fails_liveness_and_tells_systemd(
+    made: Cluster, script: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd, tempfile.TemporaryDirectory() as folder:
+        systemd.bind(f"{folder}/notify")
+        systemd.settimeout(60)
+        monkeypatch.setenv("NOTIFY_SOCKET", f"{folder}/notify")
+        made.serve(script=script)
+        assert made.palm("call", "pages.fetch", "silent").returncode == 1
+        assert [systemd.recv(100) for _ in range(2)] == [b"READY=1", b"WATCHDOG=trigger"]
+    probe = palm("health")
+    assert probe.returncode == 1 and b"must be restarted: function fetch has not returned" in probe.stdout
+
+
+@pytest.mark.long
+def test_function_that_holds_the_gil_is_not_reported_as_deaths(made: Cluster, script: str) -> None:
+    """The simulator has no GIL."""
+    instances = [made.serve(script=script) for _ in range(3)]
+    with Client(made.endpoint, dead_letters="") as client, pytest.raises(DeadLettered, match=r"GIL.*process=True"):
+        client.call("pages.solve", b"", timeout=90)
+    assert all(one.process.poll() is None for one in instances)
+
+
+@pytest.mark.long
+def test_child_process_is_not_killed_for_an_abandoned_stream(made: Cluster, script: str) -> None:
+    running = made.serve(script=script)
+    with Client(made.endpoint) as client:
+        for _ in range(2):
+            words = client.stream("pages.words", b"")
+            assert len({next(words) for _ in range(60)}) == 1
+            words.close()
+    assert "was killed" not in running.said

@@ -48,6 +48,9 @@ class Process:
         self.told.append(("take back", self._scene.now_s))
         return 0
 
+    def cancel(self) -> None:
+        """Ignored, as by a child in another language."""
+
     def kill(self) -> None:
         self.told.append(("kill", self._scene.now_s))
         self._scene.host.call_soon(lambda: self.parent.died("was killed"))

@@ -76,8 +76,9 @@ class Process:
         scene.host.call_soon(parent.ready)
 
     def give(self, function: str, messages: Sequence[ChildMessages], sizes: Sequence[int] | None) -> None:
-        items = [item for one in messages for item in self._server.items(one)]
-        if any(b"die" in b"".join(item.payload) for item in items if isinstance(item.payload, tuple)):
+        items = [item for one in messages for item in self._server.items(one, lambda: False)]
+        payloads = [payload for one in messages for payload in one.payloads]
+        if any(b"die" in b"".join(payload) for payload in payloads if isinstance(payload, tuple)):
             self._scene.host.call_soon(lambda: self._parent.died("crashed"))
             return
         apart = copy_context()  # of another process
@@ -86,6 +87,9 @@ class Process:
 
     def take_back(self) -> int:
         return 0
+
+    def cancel(self) -> None:
+        """Ignored, as by a child in another language."""
 
     def kill(self) -> None: ...
 

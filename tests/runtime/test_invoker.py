@@ -151,7 +151,7 @@ def test_results_come_in_the_order_of_the_messages(function: Callable[[bytes], A
 
 def test_thousands_of_coroutines_start_a_few_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
     """The host does other things in between; each runs once, and all beside each other."""
-    monkeypatch.setattr("palm.runtime.user_code.function_queue.AT_ONCE", 2)
+    monkeypatch.setattr("palm.runtime.user_code.function_queue.MAX_STARTS_AT_ONCE", 2)
 
     @palm.function(timeout=5)
     async def slow(payload: bytes) -> bytes:
@@ -687,7 +687,7 @@ def test_every_item_has_one_end() -> None:
     scene = Scene({"f": handler})
     scene.invoke(b"a", b"b", b"c", b"d", b"e")
     scene.run(1)
-    assert not scene.invoker._open, "of an invocation that is over"
+    assert not scene.invoker._reporter.open, "of an invocation that is over"
     found: list[Payload] = [item.payload for item in scene.outcomes()]
     assert [item.sequence for item in scene.outcomes()] == [0, 1, 2, 3, 4] and len(found) == 5
     assert [item.status for item in scene.outcomes()] == [

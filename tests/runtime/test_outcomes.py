@@ -10,6 +10,7 @@ from palm.core.effect import Invoke
 from palm.core.message import Header, Split, Status, TaskKind
 from palm.core.route import parse_route
 from palm.ports.child import ChildConfig
+from palm.runtime.user_code.invocation import Invocation
 from palm.runtime.user_code.outcomes import ForeignError, Outcomes
 from palm.runtime.user_code.results import RefusedResult
 from tests.core.cast import JOB, batch_of, peer_of
@@ -39,7 +40,7 @@ def invoke(task: TaskKind = TaskKind.RUN, route: Any = "one.f") -> Invoke:
 )
 def test_only_where_nothing_is_done_to_it_a_result_goes_on_as_it_is(does: Invoke, of: Outcomes, limit: int) -> None:
     """Elsewhere it becomes several, or none."""
-    assert of.outlets(does).most_plain == limit
+    assert Invocation(does, of).max_plain_bytes == limit
 
 
 def test_the_leader_gets_what_its_workers_make_of_parts() -> None:

@@ -11,7 +11,7 @@ from palm.runtime.user_code.results import RefusedResult, ResultRouter
 
 def test_a_message_has_no_more_results_than_the_next_stage_can_count(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("palm.runtime.user_code.results.MAX_PARTS", 2)
-    outlets = ResultRouter([1], (), limit=10, fork=9, most_bytes=20, are_plain=True)
+    outlets = ResultRouter([1], (), limit=10, fork=9, most_bytes=20)
     assert isinstance(outlets.collect(iter([b"a", b"b"])), Split)
     with pytest.raises(RefusedResult, match="more than 2 results for one message"):
         outlets.collect(iter([b"a", b"b", b"c"]))
@@ -19,18 +19,18 @@ def test_a_message_has_no_more_results_than_the_next_stage_can_count(monkeypatch
 
 def test_a_named_result_goes_into_its_branch_and_others_into_all() -> None:
     route = parse_route(["one.sort", {"even": ["two.f", "two.g"], "odd": ["three.f"]}])
-    outlets = ResultRouter([1, 3], branches_after(route, 0), limit=10, fork=9, most_bytes=20, are_plain=False)
+    outlets = ResultRouter([1, 3], branches_after(route, 0), limit=10, fork=9, most_bytes=20)
     assert outlets.of(("odd", b"x")) == [(3, b"x")] and outlets.of(b"x") == [(1, b"x"), (3, b"x")]
     with pytest.raises(RefusedResult, match="named the output 'od'; the route has 'even', 'odd'"):
         outlets.of(("od", b"x"))
-    plain = ResultRouter([1], (), limit=10, fork=9, most_bytes=20, are_plain=True)
+    plain = ResultRouter([1], (), limit=10, fork=9, most_bytes=20)
     with pytest.raises(RefusedResult, match="the route has no branch of a name of its own behind this stage"):
         plain.of(("odd", b"x"))
 
 
 def test_all_results_of_a_message_have_a_limit_together() -> None:
     """Whoever yields without end is stopped before memory is full."""
-    outlets = ResultRouter([1], (), limit=10, fork=9, most_bytes=20, are_plain=True)
+    outlets = ResultRouter([1], (), limit=10, fork=9, most_bytes=20)
     two = outlets.collect(iter([b"x" * 10] * 2))
     assert isinstance(two, Split) and len(two.results) == 2
     with pytest.raises(RefusedResult, match="more than 20 bytes in all"):

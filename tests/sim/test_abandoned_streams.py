@@ -53,6 +53,17 @@ class Counter(RegisteredServer):
     def once(self, message):
         yield from count()
 
+    @palm.function(process=True)
+    def apart(self, message):
+        try:
+            yield from count()
+        finally:
+            self.has_cleaned_up = True
+
+    @palm.function(process=True)
+    def is_same_child(self, message):
+        return b"%d" % hasattr(self, "has_cleaned_up")
+
     def echo(self, message):
         return message
 
@@ -84,6 +95,16 @@ def test_generator_is_closed_when_its_caller_leaves(kind: type, route: RouteText
         sim.run(60)
         [number] = CLOSED_AFTER
         assert number < 10 and sim.left_open() == []
+
+
+def test_child_process_survives_an_abandoned_stream() -> None:
+    """Killing it would make the next caller wait until a new child has loaded its model."""
+    with simulate(Counter, name="counter") as sim:
+        results = sim.client().stream("counter.apart", b"")
+        assert len([next(results) for _ in range(40)]) == 40
+        results.close()
+        assert sim.client().call("counter.is_same_child", b"") == b"1"
+        assert len(CLOSED_AFTER) == 1
 
 
 def test_generator_is_closed_at_its_deadline() -> None:

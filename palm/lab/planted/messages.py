@@ -105,7 +105,7 @@ BUGS = (
     ),
     Planted(
         "given-back-and-run",
-        "runtime.user_code.invoke:_Call.skips",
+        "runtime.user_code.runner:Runner.skips",
         never("abandoned"),
         "an instance runs messages that it has given back, so they run twice",
         {"registered/behind-a-long-one": "at-most-once"},

@@ -67,6 +67,8 @@ class ChildPipes(NamedTuple):
     turns: int
     ended: int
     lives: int
+    cancelled: int = -1
+    """Readable if the running call is cancelled. An instance of 0.2.0, upgraded in place, does not pass it."""
 
 
 class ChildLife:
@@ -74,12 +76,14 @@ class ChildLife:
 
     def __init__(self, ends: ChildPipes) -> None:
         for fd in ends:
-            os.set_inheritable(fd, False)
+            if fd >= 0:
+                os.set_inheritable(fd, False)
         _end_with(ends.lives)
         forks.guard(_part, _SIGNALS)
         words = socket.socket(fileno=ends.words)
         self.voice = ParentChannel(words)
         self._orders = worker.orders(_frames(words))
+        self._cancelled = ends.cancelled
         self._turns = ends.turns
         self._ended = ends.ended
         self._written = self._rung = 0
@@ -129,7 +133,7 @@ class ChildLife:
         """Make those calls that the instance does not take back."""
         self._rung = time.monotonic_ns()
         messages, sizes = unpacked(payloads, rest)
-        items = (item for one in messages for item in apart.items(one))
+        items = (item for one in messages for item in apart.items(one, self._is_cancelled))
         size = iter(sizes or ())
         while self._has_turn():
             call = list(islice(items, next(size, 1)))
@@ -143,6 +147,12 @@ class ChildLife:
             if time.monotonic_ns() - self._rung > NOTIFY_INTERVAL_NS:
                 self._ring()
         self._ring(over=True)
+
+    def _is_cancelled(self) -> bool:
+        poll = select.poll()  # a new one each time, because user code may ask from several threads
+        if self._cancelled >= 0:
+            poll.register(self._cancelled, select.POLLIN)
+        return bool(poll.poll(0))
 
     def _has_turn(self) -> bool:
         while True:

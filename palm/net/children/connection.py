@@ -39,6 +39,8 @@ class ChildConnection:
     """The two ends of the pipe of turns: the instance writes turns to `put`, and withdraws them from `take`."""
     ended: int
     """The pipe from which outcomes are read."""
+    cancellation: tuple[int, int] | None = None
+    """Both ends of a pipe that holds a byte while the present work is cancelled. Only Python children have it."""
     memory: CallMemory | None = None
     """Replaces these pipes if the process can use shared memory."""
     open: ExitStack

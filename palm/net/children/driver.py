@@ -80,6 +80,7 @@ class WorkerDriver:
         self._was_late = False
         """Whether all of its previous calls were withdrawn before it could begin one."""
         self._begin_by = 0.0
+        self._is_cancelled = False
         self._unsent = bytearray()
         self._unread = bytearray()
         self._outcomes = bytearray()
@@ -112,6 +113,9 @@ class WorkerDriver:
         self._messages_left = sum(len(one.sequences) for one in messages)
         self._calls_given = len(self._sizes) or self._messages_left
         self._has_reported = False
+        if self._is_cancelled and self._connection.cancellation is not None:
+            self._is_cancelled = False
+            os.read(self._connection.cancellation[0], 1)
         self._begin_by = time.monotonic() + BEGIN_TIMEOUT_S
         if self._memory is None:
             os.write(self._connection.put, worker.GO * self._calls_given + worker.NO_MORE)
@@ -134,6 +138,12 @@ class WorkerDriver:
             return 0
         self._messages_left -= messages
         return count
+
+    def cancel(self) -> None:
+        """See `palm.ports.child.Child.cancel`."""
+        if self._connection.cancellation is not None and not self._is_cancelled:
+            self._is_cancelled = True
+            os.write(self._connection.cancellation[1], b"\0")
 
     def _take_turns(self, keeps_all: bool) -> int:
         try:

@@ -40,6 +40,9 @@ class ChildProcess:
     def take_back(self) -> int:
         return self._driver.take_back(is_alive=not self._is_gone)
 
+    def cancel(self) -> None:
+        self._driver.cancel()
+
     def kill(self) -> None:
         self._killed = True
         if self._process is not None and not self._is_gone:

@@ -38,6 +38,7 @@ class Python:
             theirs.enter_context(heard)
             take, put = _pipe(opened, opened)
             ended, tells = _pipe(opened, theirs)
+            cancelled, cancel = _pipe(opened, opened)
             lives, ours = os.pipe()
             theirs.callback(os.close, lives)
             forks.keep_fd(ours)
@@ -45,12 +46,13 @@ class Python:
             words.setblocking(False)
             for fd in (take, put, ended):
                 os.set_blocking(fd, False)
-            ends = heard.fileno(), take, tells, lives
+            ends = heard.fileno(), take, tells, lives, cancelled
             return ChildConnection(
                 words=words,
                 put=put,
                 take=take,
                 ended=ended,
+                cancellation=(cancelled, cancel),
                 open=opened.pop_all(),
                 theirs=theirs.pop_all(),
                 arguments=tuple(map(str, ends)),

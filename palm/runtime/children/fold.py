@@ -6,23 +6,22 @@ made together and shared out like messages: see `palm.core.reduction.fold_rounds
 
 from __future__ import annotations
 
-from collections.abc import Generator, Sequence
-from typing import TYPE_CHECKING, Any
+from collections.abc import Generator, Mapping, Sequence
+from typing import Any
 
 from palm.core.effect import Invoke
 from palm.core.message import Batch, Failure, Payload, PayloadForm, Split, Status, column
 from palm.core.reduction.fold_rounds import FoldRuns, Lists, Row
 from palm.core.reduction.folding import Folded, FoldEntry
 from palm.errors import BadFrame
+from palm.runtime.children.queue import ChildQueue
+from palm.runtime.user_code.context import CallContext
 from palm.runtime.user_code.fold import Reducing, RunningFold
+from palm.runtime.user_code.invocation import OwnInvocation
 from palm.runtime.user_code.outcomes import Lost
 from palm.runtime.user_code.results import RefusedResult
-from palm.runtime.user_code.runner import OwnInvocation
 from palm.wire.failure import encode_failure
 from palm.wire.fold import decode_parts, decode_tables
-
-if TYPE_CHECKING:
-    from palm.runtime.user_code.invoke import Invoker
 
 Calls = tuple[str, Sequence[Payload], Sequence[int]]
 """A function's name, and for each call its payload and the place of the message that it is for. What is made of several
@@ -32,11 +31,14 @@ Steps = Generator[Calls, list[Any], None]
 
 
 class FoldInChildren(RunningFold):
-    def __init__(self, invoker: Invoker, name: str, effect: Invoke, reducing: Reducing) -> None:
-        super().__init__(invoker, name, effect)
+    def __init__(
+        self, context: CallContext, name: str, reducing: Reducing, queues: Mapping[str, ChildQueue], effect: Invoke
+    ) -> None:
+        super().__init__(context, name, effect)
+        self._queues = queues
         self._reducing = reducing
         self._runs: Sequence[Folded] = ()
-        self._outcomes = [None] * len(self.order)
+        self._ends = [None] * len(self.order)
         self._steps = self._fold()
         self._aside: OwnInvocation
         """The calls under way."""
@@ -52,8 +54,8 @@ class FoldInChildren(RunningFold):
     def _go_on(self, came: list[Any]) -> None:
         for skipped in (Status.CANCELLED, Status.EXPIRED):
             if skipped in came:  # what they are for has ended
-                self._outcomes, self._runs = [skipped] * len(self.order), ()
-                self._invoker.finish_all(self, *self._columns(self._runs))
+                self._ends, self._runs = [skipped] * len(self.order), ()
+                self._finish(self._runs)
                 return
         self._ask(lambda: self._steps.send(came))
 
@@ -61,25 +63,25 @@ class FoldInChildren(RunningFold):
         try:
             function, payloads, places = step()
         except StopIteration:
-            self._invoker.finish_all(self, *self._columns(self._runs))
+            self._finish(self._runs)
             return
         batch = self.effect.batch
         items = [self.order[place] for place in places]
         part = Batch(batch.header, 0, column(batch.sequences, items), list(payloads))
         part.attempts = None if batch.attempts is None else column(batch.attempts, items)
         calls = Invoke(self.effect.ticket, part, self.effect.expires)
-        self._aside = self._invoker.ask(function, calls, self._go_on)
+        self._aside = self._queues[function].submit_own(calls, self._go_on)
 
     def _fold(self) -> Steps:
-        """Fold the messages. Sets `_outcomes` and `_runs`."""
+        """Fold the messages. Sets `_ends` and `_runs`."""
         batch = self.effect.batch
         parts: dict[int, list[bytes]] = {}
         tables: dict[int, list[FoldEntry]] = {}
         for place, index in enumerate(self.order):
             payload = batch.payloads[index]
             assert isinstance(payload, bytes), "what has no data is not run"
-            self._outcomes[place] = self._begin(index)
-            if self._outcomes[place] is not None:
+            self._ends[place] = self._begin(index)
+            if self._ends[place] is not None:
                 continue
             try:
                 if batch.header.form == PayloadForm.TABLES:
@@ -88,7 +90,7 @@ class FoldInChildren(RunningFold):
                     parts[place] = decode_parts(payload) if batch.header.form == PayloadForm.PARTS else [payload]
             except BadFrame as error:
                 text = f"came with {error}"
-                self._outcomes[place] = self._failure("BAD_REQUEST", "BadFrame", text, self._attempt(index))
+                self._ends[place] = self._failure("BAD_REQUEST", "BadFrame", text, self.attempt(index))
         if tables:
             yield from self._fold_tables(tables)
         if parts:
@@ -107,13 +109,13 @@ class FoldInChildren(RunningFold):
             if isinstance(key, bytes):
                 of_key.setdefault((place, key), []).append(part)
             else:
-                self._outcomes[place] = key
+                self._ends[place] = key
         whole = Lists(of_key)
         while rows := whole.rows():
             whole.take((yield from self._called(rows)))
         for (place, _), why in whole.failed.items():
-            self._outcomes[place] = why
-        values: dict[int, dict[bytes, bytes]] = {place: {} for place in parts if self._outcomes[place] is None}
+            self._ends[place] = why
+        values: dict[int, dict[bytes, bytes]] = {place: {} for place in parts if self._ends[place] is None}
         for (place, key), value in whole.values.items():
             if place in values:
                 values[place][key] = value
@@ -127,7 +129,7 @@ class FoldInChildren(RunningFold):
         )
         while rows := runs.rows():
             for sequence, why in runs.take((yield from self._called(rows))):
-                self._outcomes[place_of[sequence]] = why
+                self._ends[place_of[sequence]] = why
         self._runs = runs.runs
 
     def _fold_tables(self, tables: dict[int, list[FoldEntry]]) -> Steps:
@@ -154,7 +156,7 @@ class FoldInChildren(RunningFold):
             is_bad = key in failed
             of_place[key[0]].append(FoldEntry(key[1], failed[key] if is_bad else folded[key], first, is_bad))
         for place, table in of_place.items():
-            self._outcomes[place] = self._table(table, self._attempt(self.order[place]))
+            self._ends[place] = self._table(table, self.attempt(self.order[place]))
 
     def _called(self, rows: Sequence[Row]) -> Generator[Calls, list[Any], list[Any]]:
         """Call the user's function for each payload. Each outcome is bytes, a Failure or a Lost."""
@@ -169,4 +171,4 @@ class FoldInChildren(RunningFold):
     def _refused(self, name: str, came: object) -> Failure:
         what = f"{len(came.results)} results" if isinstance(came, Split) else "nothing"
         refused = RefusedResult("BAD_RESULT", "TypeError", f"returned {what}, one result is needed")
-        return self._invoker.outcomes.raised(name, refused, 1)
+        return self._context.outcomes.raised(name, refused, 1)

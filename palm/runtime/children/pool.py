@@ -68,6 +68,10 @@ class Assignment(Protocol):
         """The child has nothing of it any more. `how` says how it died; "" where it lives."""
         ...
 
+    def is_cancelled(self) -> bool:
+        """Whether all of its remaining messages were cancelled by their clients."""
+        ...
+
     def is_wanted(self, before: int) -> bool:
         """Whether anybody waits for it who did at that moment."""
         ...
@@ -181,7 +185,10 @@ class Children:
         for place in list(self._all):
             if place.work is not None and place.since <= now - RECLAIM_AFTER_NS:
                 place.take_back()
-                if place.since <= long_ago and not place.work.is_wanted(long_ago):
+                if place.cancelled_at is None and place.work.is_cancelled():
+                    place.cancelled_at = now
+                    place.child.cancel()
+                if place.since <= long_ago and not place.work.is_wanted(long_ago) and not place.may_stop(long_ago):
                     place.kill()
         if busy:
             self._host.call_at(now + RECLAIM_AFTER_NS, self._look)
@@ -275,14 +282,21 @@ class _Place:
         """It has been able to take work."""
         self.is_doomed = False
         """It was killed on purpose: what it says from then on does not count."""
+        self.cancelled_at: int | None = None
+        """When the child was told that its present work is cancelled."""
         self._preview: Preview | None = None
         """Of the message that it is at, where its results are wanted early."""
 
     def take(self, work: Assignment) -> None:
-        self.work, self.since = work, self._children.now()
+        self.work, self.since, self.cancelled_at = work, self._children.now(), None
         self._children.look()
         self.child.give(work.function, work.messages, work.sizes)
         work.begins(self.kill)
+
+    def may_stop(self, cancelled_after: int) -> bool:
+        """Whether it is streaming and was cancelled only recently. It should stop at its next `yield`, and killing it
+        would make the next caller wait for a new child."""
+        return self._preview is not None and self.cancelled_at is not None and self.cancelled_at > cancelled_after
 
     def take_back(self) -> None:
         """What it has not begun may be begun elsewhere."""

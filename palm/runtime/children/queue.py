@@ -10,20 +10,20 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Sequence
 from itertools import compress
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from palm.core.delivery.lost_messages import is_poison
+from palm.core.effect import Invoke
 from palm.core.message import Retry, Status, column
 from palm.ports.child import ChildMessages
-from palm.ports.host import Host, Timer
+from palm.ports.host import Timer
 from palm.runtime.children.pool import Children
+from palm.runtime.user_code.context import CallContext
+from palm.runtime.user_code.invocation import Invocation, OwnInvocation
 from palm.runtime.user_code.options import Options
 from palm.runtime.user_code.outcomes import Lost
 from palm.runtime.user_code.retries import Retries
-from palm.runtime.user_code.runner import Invocation, OwnInvocation, Raised
-
-if TYPE_CHECKING:
-    from palm.runtime.user_code.invoke import Invoker
+from palm.runtime.user_code.runner import Raised
 
 TARGET_BATCH_NS = 2_000_000
 """A child gets calls that take about this long together (ns)."""
@@ -66,16 +66,18 @@ class MessageGroup:
 
 
 class ChildQueue:
-    def __init__(self, invoker: Invoker, host: Host, children: Children, name: str, options: Options) -> None:
-        self.invoker = invoker
-        self.host = host
+    """Implements `palm.runtime.user_code.context.CallQueue`."""
+
+    def __init__(self, context: CallContext, children: Children, name: str, options: Options) -> None:
+        host, reporter = self.host, self.reporter = context.host, context.reporter
+        self.outcomes = context.outcomes
+        self._in_order = context.in_order
+        self.retries_timeouts = options.retries_timeouts
         self.name = name
         self.batch = options.batch
         """The most messages of one call. None: the function takes a single message, not a list."""
         self.timeout_ns = options.timeout_ns
-        self.retries = Retries(host, name, options, invoker.stats_of[name])
-        self.late = 0
-        """Always 0: a child whose function takes too long is killed, so no outcome comes late."""
+        self.retries = Retries(host, name, options, reporter.stats_of[name])
         self._children = children
         self._queue: deque[MessageGroup] = deque()
         """Messages that wait, in the order in which they will begin."""
@@ -86,7 +88,18 @@ class ChildQueue:
         self._size = 1
         """1 <= _size <= MOST: the number of calls that take about `TARGET_BATCH_NS`."""
 
-    def take(self, invocation: Invocation) -> None:
+    def submit(self, effect: Invoke) -> None:
+        invocation = Invocation(effect, self.outcomes)
+        self.reporter.add(self.name, invocation)
+        self._enqueue(invocation)
+
+    def submit_own(self, effect: Invoke, done: Callable[[list[Any]], None]) -> OwnInvocation:
+        """Run calls that the instance needs for itself. `done` gets their outcomes once all have ended."""
+        invocation = OwnInvocation(effect, self.outcomes, done)
+        self._enqueue(invocation)
+        return invocation
+
+    def _enqueue(self, invocation: Invocation) -> None:
         self._queue.append(MessageGroup(invocation, range(invocation.left), invocation.effect.batch.tries))
         if self.batch is None:
             self.pump()
@@ -97,9 +110,9 @@ class ChildQueue:
         """Report the invocation's messages that no child has had as cancelled."""
         for group in [group for group in self._queue if group.invocation is invocation and not group.deaths]:
             self._queue.remove(group)
-            self.invoker.finish_soon(invocation, group.places, [Status.CANCELLED] * len(group.places))
+            self.reporter.finish_soon(invocation, group.places, [Status.CANCELLED] * len(group.places))
 
-    def withdraw(self) -> None:
+    def withdraw(self, invocations: Sequence[Invocation]) -> None:
         """End messages that wait here and need not run any more."""
         self._queue = deque(group for group in map(self._wanted, self._queue) if group.places)
 
@@ -129,11 +142,20 @@ class ChildQueue:
         """No child starts: refuse what other instances can run."""
         kept: deque[MessageGroup] = deque()
         for group in self._queue:
-            if self.invoker.may_refuse(group.invocation):
-                self.invoker.finish_soon(group.invocation, group.places, [Status.CANCELLED] * len(group.places))
+            if self._may_refuse(group.invocation):
+                self.reporter.finish_soon(group.invocation, group.places, [Status.CANCELLED] * len(group.places))
             else:
                 kept.append(group)
         self._queue = kept
+
+    def _may_refuse(self, invocation: Invocation) -> bool:
+        """Whether another instance could run these messages.
+
+        In an ordered sink they have already had their turn. A worker's messages are taken back by its leader.
+        """
+        effect = invocation.effect
+        is_from_leader = effect.batch.header.leg and effect.ticket >= 0
+        return not (self._in_order or is_from_leader or isinstance(invocation, OwnInvocation))
 
     def record(self, calls: int, took: int) -> None:
         """A child ran `calls` calls in `took` ns. 0: the time is unknown."""
@@ -155,7 +177,7 @@ class ChildQueue:
             again = MessageGroup(invocation, [place], tries, group.deaths)
             self.host.call_at(self.host.now() + end.delay, lambda: self._requeue(again))
         else:
-            self.invoker.finish_soon(invocation, [place], [end])
+            self.reporter.finish_soon(invocation, [place], [end])
 
     def lost(self, group: MessageGroup, how: str) -> None:
         """A child has died with these messages: they run again, or end."""
@@ -169,10 +191,8 @@ class ChildQueue:
         else:
             self.again([MessageGroup(invocation, group.places, group.tries, deaths)])
             return
-        lost = [
-            Lost(status, self.invoker.outcomes.lost(self.name, text, invocation.attempt(one))) for one in group.places
-        ]
-        self.invoker.finish_soon(invocation, group.places, lost)
+        lost = [Lost(status, self.outcomes.lost(self.name, text, invocation.attempt(one))) for one in group.places]
+        self.reporter.finish_soon(invocation, group.places, lost)
 
     def _requeue(self, group: MessageGroup) -> None:
         self._queue.append(group)
@@ -201,10 +221,10 @@ class ChildQueue:
         invocation, places = group.invocation, group.places
         if invocation.abandoned:
             gone = [place for place in places if place in invocation.abandoned]
-            self.invoker.finish_soon(invocation, gone, [Status.CANCELLED] * len(gone))
+            self.reporter.finish_soon(invocation, gone, [Status.CANCELLED] * len(gone))
             places = [place for place in places if place not in invocation.abandoned]
-        if self.invoker.outcomes.has_passed(invocation.effect.expires):
-            self.invoker.finish_soon(invocation, places, [Status.EXPIRED] * len(places))
+        if self.outcomes.has_passed(invocation.effect.expires):
+            self.reporter.finish_soon(invocation, places, [Status.EXPIRED] * len(places))
             places = ()
         return group.part(places)
 
@@ -220,7 +240,9 @@ class ChildBatch:
         """Messages without an outcome, the next one first."""
         self._sizes_left = deque(self.sizes or ())
         self._timer: Timer | None = None
-        """Rings when the function has taken too long."""
+        """Fires when the function has exceeded its timeout."""
+        self._timed_out: list[tuple[MessageGroup, list[Raised]]] = []
+        """Messages that are retried after a timeout, once the child has died."""
 
     @property
     def messages(self) -> list[ChildMessages]:
@@ -235,12 +257,15 @@ class ChildBatch:
             )
 
     def _overdue(self, timeout_ns: int, kill: Callable[[], None]) -> None:
-        invoker, name = self._queue.invoker, self._queue.name
+        queue, name = self._queue, self._queue.name
         for group in self._left:
             invocation = group.invocation
-            ends = [invoker.outcomes.overdue(name, timeout_ns, invocation.attempt(place)) for place in group.places]
-            invoker.stats_of[name].ran += timeout_ns * len(ends)
-            invoker.finish_soon(invocation, group.places, ends)
+            ends = [queue.outcomes.overdue(name, timeout_ns, invocation.attempt(place)) for place in group.places]
+            queue.reporter.stats_of[name].ran += timeout_ns * len(ends)
+            if queue.retries_timeouts:
+                self._timed_out.append((group, [Raised(failure) for failure in ends]))
+            else:
+                queue.reporter.finish_soon(invocation, group.places, ends)
         self._left.clear()
         kill()
 
@@ -254,7 +279,7 @@ class ChildBatch:
         queue, first = self._queue, 0
         queue.record(calls, took)
         if calls:
-            queue.invoker.stats_of[queue.name].ran += took * len(outcomes) // calls
+            queue.reporter.stats_of[queue.name].ran += took * len(outcomes) // calls
         for group in self._taken(len(outcomes)):
             end = first + len(group.places)
             self._tell(group, outcomes[first:end])
@@ -268,7 +293,7 @@ class ChildBatch:
                     self._queue.raised(group, place, one)
             good = [type(one) is not Raised for one in outcomes]
             places, outcomes = list(compress(places, good)), list(compress(outcomes, good))
-        self._queue.invoker.finish_soon(group.invocation, places, outcomes)
+        self._queue.reporter.finish_soon(group.invocation, places, outcomes)
 
     def _taken(self, count: int) -> list[MessageGroup]:
         """Take the first `count` messages of `_left`."""
@@ -298,9 +323,14 @@ class ChildBatch:
         if self._timer is not None:
             self._timer.cancel()
         assert how or not self._left, "who lives has told of everything"
+        for group, outcomes in self._timed_out:
+            self._tell(group, outcomes)
         for group in reversed(self._left):  # those of the call that it was at
             self._queue.lost(group, how)
         self._queue.over()
+
+    def is_cancelled(self) -> bool:
+        return all(group.invocation.is_cancelled(place) for group in self._left for place in group.places)
 
     def is_wanted(self, before: int) -> bool:
         for group in self._left:

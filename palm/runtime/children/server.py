@@ -13,9 +13,10 @@ from palm.observe.log_ring import LogRing
 from palm.ports.child import ChildConfig, ChildMessages
 from palm.runtime.user_code.early_results import MOST_BYTES
 from palm.runtime.user_code.functions import Function, functions_of, hooks_of, of_key, of_row
+from palm.runtime.user_code.invocation import Invocation
 from palm.runtime.user_code.options import options_of
 from palm.runtime.user_code.outcomes import Outcomes
-from palm.runtime.user_code.runner import Begins, Invocation, Runner, RunningMessage
+from palm.runtime.user_code.runner import Begins, Runner, RunningMessage
 
 Yields = Callable[[Header, int, int, bytes], None]
 
@@ -37,6 +38,17 @@ class _ToInstance:
 
     def end(self) -> None:
         """The instance hears of it by the outcome."""
+
+
+class _ChildInvocation(Invocation):
+    __slots__ = ("_is_cancelled",)
+
+    def __init__(self, effect: Invoke, outcomes: Outcomes, is_cancelled: Callable[[], bool]) -> None:
+        super().__init__(effect, outcomes)
+        self._is_cancelled = is_cancelled
+
+    def is_cancelled(self, index: int) -> bool:
+        return self._is_cancelled()
 
 
 class ChildServer:
@@ -73,10 +85,10 @@ class ChildServer:
         """Make one call, and return an outcome for each message."""
         return self._runners[function].run(items)
 
-    def items(self, messages: ChildMessages) -> list[RunningMessage]:
-        """The messages of a call. Their deadlines count from now."""
+    def items(self, messages: ChildMessages, is_cancelled: Callable[[], bool]) -> list[RunningMessage]:
+        """The messages of a call. Their deadlines count from now. `is_cancelled` polls for `Child.cancel`."""
         now, left = self._outcomes.now(), messages.left
         batch = Batch(messages.header, 0, messages.sequences, messages.payloads, left, messages.attempts)
         effect = Invoke(messages.ticket, batch, None if left is None else now + left)
-        invocation = Invocation(effect, self._outcomes.outlets(effect), now)
+        invocation = _ChildInvocation(effect, self._outcomes, is_cancelled)
         return [RunningMessage(invocation, place, messages.tries) for place in range(len(batch))]

@@ -16,6 +16,7 @@ from palm.core.route import Route
 from palm.errors import AuthRefused, PalmError, RegistryError
 from palm.observe.ledger import Ledger
 from palm.ports.host import Host
+from palm.runtime.client.gil_diagnosis import GilDiagnosis
 from palm.runtime.client.inbox import MonitoringInbox
 from palm.runtime.client.tally import Tally
 from palm.runtime.driver import Driver, Instrument
@@ -76,6 +77,8 @@ class ClientEngine:
         )
         self.driver = Driver(host, self.node, self._perform, instrument)
         post: Callable[[Event], None] = DeadInstances(host, cluster, self.driver).post
+        self._gil = GilDiagnosis(host.transport.link_state, self.node.instances, post)
+        post = self._gil.post
         self._unreached = None if warn is None else UnreachableServers(host, post, warn, self._is_awaited)
         post = self._unreached.post if self._unreached else post
         self.membership = membership
@@ -319,6 +322,8 @@ class ClientEngine:
         if isinstance(effect, Deliver):
             if effect.statuses is not None and not effect.emitted and Status.CANCELLED in effect.statuses:
                 self._count_cancelled(effect.number, effect.statuses.count(Status.CANCELLED))
+            if effect.statuses is not None and Status.DEAD_LETTERED in effect.statuses:
+                effect.payloads = list(map(self._gil.explain, effect.payloads))
             sink.deliver(effect)
         elif isinstance(effect, Demand):
             sink.demand(effect.count, effect.until_bytes)

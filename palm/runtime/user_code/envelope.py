@@ -6,7 +6,7 @@ own. Values are computed when they are asked for.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Sequence
 from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Protocol
@@ -15,11 +15,10 @@ from palm.core.delivery.parts import path_of
 from palm.core.message import Batch, Status
 
 
-class HasUnwanted(Protocol):
-    """An invocation, seen from its function."""
+class Cancellable(Protocol):
+    """An invocation, as its function sees it."""
 
-    unwanted: Collection[int]
-    """Indices of messages that nobody waits for any more."""
+    def is_cancelled(self, index: int) -> bool: ...
 
 
 @dataclass(slots=True)
@@ -36,12 +35,14 @@ class Work:
     tries: int = 1
     together: Sequence[Work] = ()
     """All messages of the batch; empty where there is no batch."""
-    invocation: HasUnwanted | None = None
+    invocation: Cancellable | None = None
     """None in a reduction, where a function has no message of its own."""
+    entered: int = 0
+    """When the function was first called with this work (ns), or 0."""
 
     def status_if_unwanted(self) -> Status | None:
         """Return the status with which to abandon the running message, or None if its result is still wanted."""
-        if self.invocation is not None and self.index in self.invocation.unwanted:
+        if self.invocation is not None and self.invocation.is_cancelled(self.index):
             # A client that was only cut off sends a cancelled message again, which at_most_once forbids.
             return Status.UNKNOWN_FATE if self.batch.header.at_most_once else Status.CANCELLED
         return Status.EXPIRED if self.expires is not None and self.now() >= self.expires else None
@@ -107,7 +108,7 @@ class Envelope:
         """Whether nobody waits for the result any more: the job was cancelled, its client has gone, or the time of
         message or function is up. A long function looks here now and then, and returns."""
         work = self._work
-        is_unwanted = work.invocation is not None and self._index in work.invocation.unwanted
+        is_unwanted = work.invocation is not None and work.invocation.is_cancelled(self._index)
         return is_unwanted or self.deadline_s == 0
 
     @property

@@ -6,8 +6,9 @@ others go on. Messages that were folded together are one run: its first message 
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
-from typing import TYPE_CHECKING, Any, Callable, NamedTuple
+from abc import ABC, abstractmethod
+from collections.abc import Sequence
+from typing import Any, Callable, NamedTuple
 
 from palm.core.effect import Invoke
 from palm.core.kinds import Traits
@@ -15,15 +16,14 @@ from palm.core.message import Failure, Payload, PayloadForm, Status
 from palm.core.reduction.folding import MAX_KEYS, Blame, Folded, Folding, Span, Table, fold_tables
 from palm.errors import BadFrame
 from palm.observe.log_ring import RING
+from palm.runtime.user_code.context import CallContext
 from palm.runtime.user_code.envelope import CURRENT, Work
+from palm.runtime.user_code.invocation import Invocation
 from palm.runtime.user_code.outcomes import Lost
 from palm.runtime.user_code.results import RefusedResult
 from palm.runtime.user_code.type_hints import TAKE, coded
 from palm.wire.failure import encode_failure
 from palm.wire.fold import decode_parts, decode_tables, encode_table
-
-if TYPE_CHECKING:
-    from palm.runtime.user_code.invoke import Invoker
 
 
 class Reducing(NamedTuple):
@@ -40,38 +40,63 @@ class Reducing(NamedTuple):
         return cls(None if traits.key is None else coded(traits.key, "key"), traits.every)
 
 
-class RunningFold:
-    """One `Invoke` at work. Items are indices into its batch."""
+class FoldQueue:
+    """The `palm.runtime.user_code.context.CallQueue` of a reducer's function. `make` creates the fold for an effect."""
 
-    def __init__(self, invoker: Invoker, name: str, effect: Invoke) -> None:
+    def __init__(self, context: CallContext, name: str, make: Callable[[Invoke], RunningFold]) -> None:
+        self._context = context
+        self._name = name
+        self._make = make
+
+    def submit(self, effect: Invoke) -> None:
+        fold = self._make(effect)
+        self._context.reporter.add(self._name, fold)
+        fold.start()
+
+    def withdraw(self, invocations: Sequence[Invocation]) -> None:
+        for fold in invocations:
+            assert isinstance(fold, RunningFold), "this queue has no other invocations"
+            fold.withdraw()
+
+    def give_back(self, invocation: Invocation) -> None:
+        """Do nothing: the messages of a fold end together."""
+
+
+class RunningFold(Invocation, ABC):
+    """The fold of one `Invoke`. Items are indices into its batch."""
+
+    def __init__(self, context: CallContext, name: str, effect: Invoke) -> None:
+        super().__init__(effect, context.outcomes)
         batch = effect.batch
-        self.effect = effect
-        self.abandoned: Collection[int] = ()
-        """Items whose job was cancelled or given up."""
-        self.began = invoker.now()
         self.order = sorted(range(len(batch)), key=batch.sequences.__getitem__)
         """All items, by rising sequence."""
-        self._invoker = invoker
+        self._context = context
         self._name = name
-        self._limit = invoker.max_payload_bytes
-        self._outcomes: list[Any] = []
+        self._limit = context.outcomes.duty.max_payload_bytes
+        self._ends: list[Any] = []
         """By place in `order`, for the items that were handled. None: folded. Bytes: the table that this message of
         tables came to. Else how the message ended."""
 
+    @abstractmethod
+    def start(self) -> None:
+        """Begin to fold. The fold reports itself when it has ended."""
+
+    def withdraw(self) -> None:
+        """React to newly abandoned items. By default they are skipped when their turn comes."""
+
     def _begin(self, index: int) -> Status | None:
         """Return the status of an item that is not to be folded, or None."""
-        invoker, batch = self._invoker, self.effect.batch
+        context, batch = self._context, self.effect.batch
         if index in self.abandoned:
             return Status.CANCELLED
-        if invoker.outcomes.has_passed(self.effect.expires):
+        if context.outcomes.has_passed(self.effect.expires):
             return Status.EXPIRED
-        if invoker.begins is not None:
-            invoker.begins(batch.header, batch.sequences[index], self._attempt(index))
+        if context.begins is not None:
+            context.begins(batch.header, batch.sequences[index], self.attempt(index))
         return None
 
-    def _attempt(self, index: int) -> int:
-        attempts = self.effect.batch.attempts
-        return 1 if attempts is None else attempts[index]
+    def _finish(self, runs: Sequence[Folded]) -> None:
+        self._context.reporter.finish_fold(self, *self._columns(runs))
 
     def _table(self, entries: Table, attempt: int) -> bytes | Failure:
         table = encode_table(entries)
@@ -87,13 +112,13 @@ class RunningFold:
         return self._failure("TOO_LARGE", "PayloadTooLarge", text, attempt)
 
     def _failure(self, reason: str, kind: str, text: str, attempt: int) -> Failure:
-        return self._invoker.outcomes.raised(self._name, RefusedResult(reason, kind, text), attempt)
+        return self._context.outcomes.raised(self._name, RefusedResult(reason, kind, text), attempt)
 
     def _columns(self, runs: Sequence[Folded]) -> tuple[list[int], list[Payload], list[int]]:
         sequences: list[int] = []
         payloads: list[Payload] = []
         statuses: list[int] = []
-        for index, outcome in zip(self.order, self._outcomes, strict=True):
+        for index, outcome in zip(self.order, self._ends, strict=True):
             sequence = self.effect.batch.sequences[index]
             if isinstance(outcome, bytes):
                 sequences.append(Span(sequence, 1))
@@ -123,9 +148,9 @@ class RunningFold:
 class FoldCall(RunningFold):
     """A fold whose user code runs in this process."""
 
-    def __init__(self, invoker: Invoker, name: str, effect: Invoke, reducing: Reducing) -> None:
-        super().__init__(invoker, name, effect)
-        self._function: Callable[[bytes, bytes], Any] = invoker.outcomes.function(name)  # type: ignore[assignment]  # of two
+    def __init__(self, context: CallContext, name: str, reducing: Reducing, effect: Invoke) -> None:
+        super().__init__(context, name, effect)
+        self._function: Callable[[bytes, bytes], Any] = context.outcomes.function(name)  # type: ignore[assignment]  # of two
         self._key = reducing.key
         self._folding = Folding(
             self._called,
@@ -134,20 +159,23 @@ class FoldCall(RunningFold):
             limit_bytes=self._limit // 2,
             check=getattr(self._function, TAKE, None),
         )
-        self._work = Work(effect.batch, effect.expires, invoker.now)
+        self._work = Work(effect.batch, effect.expires, context.host.now)
+
+    def start(self) -> None:
+        self._context.executor.execute(self._name, self.run, self.order, self.done)
 
     # -- where user code runs -----------------------------------------------------------------------------------------
 
     def run(self, index: int) -> object:
-        """Fold one item. For what is returned see `_outcomes`."""
-        invoker, batch = self._invoker, self.effect.batch
+        """Fold one item. For what is returned see `_ends`."""
+        context, batch = self._context, self.effect.batch
         if (skip := self._begin(index)) is not None:
             return skip
-        attempt = self._attempt(index)
+        attempt = self.attempt(index)
         self._work.index = index
         if CURRENT.get() is not self._work:
             CURRENT.set(self._work)
-            RING.set(invoker.ring)
+            RING.set(context.ring)
         payload = batch.payloads[index]
         assert isinstance(payload, bytes), "what has no data is not run"
         try:
@@ -192,15 +220,15 @@ class FoldCall(RunningFold):
     def _failed(self, blame: Blame, attempt: int) -> Failure:
         error = blame.__cause__
         assert error is not None, "blame has a reason"
-        return self._invoker.outcomes.raised("key" if blame.key is None else self._name, error, attempt)
+        return self._context.outcomes.raised("key" if blame.key is None else self._name, error, attempt)
 
     # -- home ---------------------------------------------------------------------------------------------------------
 
     def done(self, outcomes: list[Any]) -> None:
         """Take the outcomes of some items. The runs are known only once all items were handled."""
-        self._outcomes += outcomes
-        if len(self._outcomes) == len(self.order):
-            self._invoker.finish_all(self, *self._columns(self._folding.runs))
+        self._ends += outcomes
+        if len(self._ends) == len(self.order):
+            self._finish(self._folding.runs)
 
 
 def _identities(run: Folded) -> list[int]:

@@ -1,220 +1,254 @@
-"""Runs functions that have options: again after an error, for a limited time, several beside each other, or in batches.
+"""The queue of a function with `retries`, `timeout`, `concurrency` or `batch` that runs in the instance's process.
 
-A queue belongs to one function. What is ready waits there and leaves in units: one message, or as many as the
-function takes at once. Nothing here waits: the end of a function's time is a timer of the host, and a retry is
-reported as an outcome. Functions without options never come here; they are run by `palm.runtime.user_code.invoke`
-alone.
+Messages leave it in calls: one message each, or as many as a batch takes. Nothing here waits. A timeout is a timer of
+the host, and a retry is reported as an outcome.
 """
 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-from palm.core.message import Status
-from palm.ports.host import Executor, Host
+from palm.core.effect import Invoke
+from palm.core.message import Failure, Status
+from palm.ports.host import Timer
+from palm.runtime.user_code.context import CallContext
+from palm.runtime.user_code.invocation import Invocation
 from palm.runtime.user_code.options import Options
+from palm.runtime.user_code.overdue import CANCELLATION_NS, OverdueCalls
 from palm.runtime.user_code.retries import Retries
-from palm.runtime.user_code.runner import FunctionCall, Invocation, Raised, Runner, RunningMessage
+from palm.runtime.user_code.runner import Raised, Runner, RunningMessage
 
-if TYPE_CHECKING:
-    from palm.runtime.user_code.invoke import Invoker
+UNLIMITED = 1 << 62
 
-NEVER = 1 << 62
+MAX_STARTS_AT_ONCE = 256
+"""Coroutines that are started in one step. Each takes about 30 us, and a client may send thousands of messages."""
 
-AT_ONCE = 256
-"""Coroutines that start in one step: each takes some 30 microseconds, and a client may send thousands of messages."""
+
+class _Call:
+    """One call of the function."""
+
+    __slots__ = ("items", "timer", "has_begun", "is_reported", "timeouts", "ran")
+
+    def __init__(self, items: list[RunningMessage]) -> None:
+        self.items = items
+        self.timer: Timer | None = None
+        self.has_begun = False
+        """Set by the thread that runs it, before it checks whether the messages were abandoned."""
+        self.is_reported = False
+        """Whether its messages have ended, so that the call's own outcome no longer matters."""
+        self.timeouts: Sequence[Failure] = ()
+        """The failure of each message, once the call has exceeded its timeout."""
+        self.ran = 0
+        """How long the function ran (ns)."""
 
 
 class FunctionQueue:
-    def __init__(
-        self, invoker: Invoker, host: Host, executor: Executor, name: str, options: Options, *, awaits: bool
-    ) -> None:
-        self._invoker = invoker
-        self._host = host
-        self._executor = executor
-        self._name = name
-        self._runner = Runner(invoker.outcomes, name, options, awaits=awaits, begins=invoker.begins, ring=invoker.ring)
-        self._options = options
-        self._awaits = awaits
-        self._threads = not awaits and (options.concurrency or 1) > 1
-        """Calls run beside each other, each on a thread."""
-        self._batched = options.batch is not None
-        self._size = options.batch or 1
-        """Messages that one call takes at most."""
-        # Plain functions without a batch need no bound of their own: the executor runs one at a time.
-        self._most = options.concurrency or (1 if self._batched else NEVER)
-        if not awaits and not self._threads and not self._batched:
-            self._most = NEVER
-        self.retries = Retries(host, name, options, invoker.stats_of[name])
-        self._queue: deque[RunningMessage] = deque()
-        """Messages that have not begun, in the order in which they will."""
-        self._given: deque[deque[FunctionCall]] = deque()
-        """Calls that the executor runs one after another, without those that have ended."""
-        self._running = 0
-        """Calls under way: 0 <= _running <= _most."""
-        self._pumping = False
-        """`pump` is at work."""
-        self._goes_on = False
-        """`pump` is to be called again in a moment."""
-        self.late = 0
-        """Results that came after their function's time was over, and were dropped."""
+    """Implements `palm.runtime.user_code.context.CallQueue`.
 
-    def take(self, invocation: Invocation) -> None:
-        tries = invocation.effect.batch.tries
-        self._queue.extend(RunningMessage(invocation, index, tries) for index in range(invocation.left))
-        if not self._batched:
-            self.pump()
-        elif not self._goes_on:  # a batch can be made of several invocations that arrive together
-            self._goes_on = True
-            self._host.call_soon(self._go_on)
+    `neighbours` are the functions that share a thread or an event loop with this one, including itself.
+    """
+
+    def __init__(
+        self, context: CallContext, name: str, runner: Runner, options: Options, neighbours: Collection[str]
+    ) -> None:
+        self.late = 0
+        """The number of results that were discarded because they came after the timeout."""
+        self._context = context
+        self._host = context.host
+        self._name = name
+        self._runner = runner
+        self._options = options
+        self._is_threaded = not runner.awaits and (options.concurrency or 1) > 1
+        self._is_batched = options.batch is not None
+        self._max_messages = options.batch or 1
+        self._max_calls = options.concurrency or (1 if self._is_batched else UNLIMITED)
+        if not (runner.awaits or self._is_threaded or self._is_batched):
+            self._max_calls = UNLIMITED  # the executor runs them one at a time
+        self._stats = context.reporter.stats_of[name]
+        self._retries = Retries(context.host, name, options, self._stats)
+        self._overdue = OverdueCalls(
+            context,
+            name,
+            options.timeout_ns or 0,
+            blocked=neighbours,
+            slots=self._max_calls if self._is_threaded else 1,
+            delay_ns=CANCELLATION_NS if runner.awaits else 0,
+        )
+        self._waiting: deque[RunningMessage] = deque()
+        self._given: deque[deque[_Call]] = deque()
+        """The calls that the executor runs one after another, until they have returned."""
+        self._running = 0
+        self._is_pumping = False
+        self._is_pump_scheduled = False
+
+    def submit(self, effect: Invoke) -> None:
+        invocation = Invocation(effect, self._context.outcomes)
+        self._context.reporter.add(self._name, invocation)
+        tries = effect.batch.tries + 1
+        self._waiting.extend(RunningMessage(invocation, index, tries) for index in range(invocation.left))
+        if self._is_batched:
+            self._pump_soon()  # a batch can be made of several invocations that arrive together
+        else:
+            self._pump()
 
     def give_back(self, invocation: Invocation) -> None:
-        """Report the invocation's messages that have not begun as cancelled."""
         invocation.abandoned = range(len(invocation.effect.batch))
-        self.withdraw()
+        self.withdraw([invocation])
 
-    def withdraw(self) -> None:
-        """End abandoned messages that have not begun."""
-        gone = [item for item in self._queue if item.is_abandoned]
+    def withdraw(self, invocations: Sequence[Invocation]) -> None:
+        gone = [item for item in self._waiting if item.is_abandoned]
         if gone:
-            self._queue = deque(item for item in self._queue if not item.is_abandoned)
+            self._waiting = deque(item for item in self._waiting if not item.is_abandoned)
         for call in (call for calls in self._given for call in calls):
-            # What is abandoned of a batch with others is skipped when its turn comes.
-            if not call.begun and not call.over and all(item.is_abandoned for item in call.items):
-                call.over = True
+            # If only a part of a batch is abandoned, the runner skips that part.
+            if not call.has_begun and not call.is_reported and all(item.is_abandoned for item in call.items):
+                call.is_reported = True
                 gone += call.items
-        self._ended([(item, Status.CANCELLED) for item in gone])
+        for item in gone:
+            self._report(item, Status.CANCELLED)
 
-    # -- on the host's thread -----------------------------------------------------------------------------------------
+    # -- starting calls -----------------------------------------------------------------------------------------------
 
-    def pump(self) -> None:
-        """Start what can start."""
-        if self._pumping:
-            return  # what ends at once makes room at once
-        self._pumping = True
+    def _pump(self) -> None:
+        if self._is_pumping:
+            return  # a call that ends at once makes room for the loop below
+        self._is_pumping = True
         try:
-            while self._queue and (room := self._most - self._running) > 0 and not self._goes_on:
-                if self._awaits and min(room, len(self._queue)) > AT_ONCE:
-                    room, self._goes_on = AT_ONCE, True
-                    self._host.call_soon(self._go_on)
-                units: list[FunctionCall] = []
-                while self._queue and len(units) < room:
-                    call = self._next_unit()
-                    if call is not None:
-                        units.append(call)
-                if units:
-                    self._start(units)
+            while self._waiting and (room := self._max_calls - self._running) > 0 and not self._is_pump_scheduled:
+                if self._runner.awaits and min(room, len(self._waiting)) > MAX_STARTS_AT_ONCE:
+                    room = MAX_STARTS_AT_ONCE
+                    self._pump_soon()
+                calls: list[_Call] = []
+                while self._waiting and len(calls) < room:
+                    if items := self._next_items():
+                        calls.append(_Call(items))
+                if calls:
+                    self._start(calls)
         finally:
-            self._pumping = False
+            self._is_pumping = False
 
-    def _go_on(self) -> None:
-        self._goes_on = False
-        self.pump()
+    def _pump_soon(self) -> None:
+        def pump() -> None:
+            self._is_pump_scheduled = False
+            self._pump()
 
-    def _next_unit(self) -> FunctionCall | None:
-        if self._size == 1:
-            invocation = self._queue[0].invocation
-            if invocation.effect.expires is None and not invocation.abandoned:  # nothing to ask for each message
-                item = self._queue.popleft()
-                item.tries += 1
-                return FunctionCall([item])
+        if not self._is_pump_scheduled:
+            self._is_pump_scheduled = True
+            self._host.call_soon(pump)
+
+    def _next_items(self) -> list[RunningMessage]:
+        """Take the messages for one call. Those that need not run any more end here."""
+        invocation = self._waiting[0].invocation
+        if self._max_messages == 1 and invocation.effect.expires is None and not invocation.abandoned:
+            return [self._waiting.popleft()]
         items: list[RunningMessage] = []
-        ended: list[tuple[RunningMessage, Any]] = []
-        while self._queue and len(items) < self._size:
-            if items and (items[0].tries > 1 or self._queue[0].tries):
-                break  # what may have failed a whole batch takes no other message with it
-            item = self._queue.popleft()
-            skip = self._runner.skips(item)
-            if skip is None:
-                item.tries += 1
+        while self._waiting and len(items) < self._max_messages:
+            if items and (items[0].tries > 1 or self._waiting[0].tries > 1):
+                break  # a message that may have failed a whole batch is retried alone
+            item = self._waiting.popleft()
+            if (status := self._runner.skips(item.invocation, item.index)) is None:
                 items.append(item)
             else:
-                ended.append((item, skip))
-        if ended:
-            self._ended(ended)
-        return FunctionCall(items) if items else None
+                self._report(item, status)
+        return items
 
-    def _start(self, units: list[FunctionCall]) -> None:
-        self._running += len(units)
-        if self._awaits:
-            for call in units:
-                within = self._invoker.within(call.items[0].invocation.effect) if not self._batched else None
-                cancel = self._executor.execute_async(self._run_async, [call], self._done_with(call), within)
-                self.time(call, cancel)
-        elif self._threads:
-            self._executor.execute_beside(self._run, units, lambda i, outcomes: self.done([(units[i], outcomes)]))
+    def _start(self, calls: list[_Call]) -> None:
+        executor = self._context.executor
+        self._running += len(calls)
+        if self._runner.awaits:
+            for call in calls:
+                limit = None if self._is_batched else self._context.time_limit(call.items[0].invocation.effect)
+                cancel = executor.execute_async(self._run_async, [call], partial(self._on_return_of, [call]), limit)
+                self._start_timer(call, cancel)
+        elif self._is_threaded:
+            executor.execute_beside(self._run, calls, partial(self._on_return_of, calls))
         else:
-            calls = deque(units)
-            self._given.append(calls)
-            self._executor.execute(self._name, self._run, units, partial(self._done_in_order, calls))
+            self._given.append(deque(calls))
+            executor.execute(self._name, self._run, calls, partial(self._on_returns_in_order, self._given[-1]))
 
-    def _done_in_order(self, calls: deque[FunctionCall], outcomes: list[Any]) -> None:
-        ended = [(calls.popleft(), one) for one in outcomes]
-        if not calls:
-            self._given.popleft()
-        self.done(ended)
+    # -- timeouts -----------------------------------------------------------------------------------------------------
 
-    def _done_with(self, call: FunctionCall) -> Callable[[int, Any], None]:
-        return lambda index, outcomes: self.done([(call, outcomes)])
+    def _start_timer(self, call: _Call, cancel: Callable[[], None] | None = None) -> None:
+        timeout_ns = self._options.timeout_ns
+        if timeout_ns is not None and not call.is_reported:
+            on_timeout = partial(self._on_timeout, call, timeout_ns, cancel)
+            call.timer = self._host.call_at(self._host.now() + timeout_ns, on_timeout)
 
-    def time(self, call: FunctionCall, cancel: Any) -> None:
-        """It begins now; `cancel` stops it, where that is possible."""
-        timeout = self._options.timeout_ns
-        if timeout is not None and not call.over:
-            call.timer = self._host.call_at(self._host.now() + timeout, lambda: self._overdue(call, timeout, cancel))
-
-    def _overdue(self, call: FunctionCall, timeout_ns: int, cancel: Any) -> None:
-        call.over = True
+    def _on_timeout(self, call: _Call, timeout_ns: int, cancel: Callable[[], None] | None) -> None:
+        if call.is_reported:
+            return
+        self._stats.ran += timeout_ns * len(call.items)
         for item in call.items:
-            item.invocation.unwanted = {*item.invocation.unwanted, item.index}
-        self._invoker.stats_of[self._name].ran += timeout_ns * len(call.items)
-        failures = [(item, self._invoker.outcomes.overdue(self._name, timeout_ns, item.attempt)) for item in call.items]
-        self._ended(failures)
+            item.invocation.mark_unwanted([item.index])
+            item.invocation.timed_out = {*item.invocation.timed_out, item.index}
+        call.timeouts = [self._context.outcomes.overdue(self._name, timeout_ns, item.attempt) for item in call.items]
+        self._overdue.add(call, partial(self._on_hang, call))
+        # A retry is reported only after this try has returned, so that the two never overlap.
+        if not self._options.retries_timeouts or call.items[0].tries > self._options.retries:
+            self._report_timeouts(call)
         if cancel is not None:
             cancel()
 
-    def done(self, ended: Sequence[tuple[FunctionCall, Sequence[Any]]]) -> None:
-        """Units, each with the outcomes of its messages; None for one that is in the queue again."""
-        self._running -= len(ended)
-        ends: list[tuple[RunningMessage, Any]] = []
-        stats = self._invoker.stats_of[self._name]
-        for call, outcomes in ended:
+    def _report_timeouts(self, call: _Call) -> None:
+        call.is_reported = True
+        for item, failure in zip(call.items, call.timeouts, strict=True):
+            self._report(item, Raised(failure) if self._options.retries_timeouts else failure)
+
+    def _on_hang(self, call: _Call) -> None:
+        if not call.is_reported:
+            call.is_reported = True
+            for item, failure in zip(call.items, call.timeouts, strict=True):
+                self._report(item, failure._replace(text=f"{failure.text}; not retried, because it is still running"))
+
+    # -- outcomes -----------------------------------------------------------------------------------------------------
+
+    def _on_returns_in_order(self, calls: deque[_Call], outcomes: list[Any]) -> None:
+        returned = [calls.popleft() for _ in outcomes]
+        if not calls:
+            self._given.popleft()
+        self._on_returns(zip(returned, outcomes, strict=True))
+
+    def _on_return_of(self, calls: list[_Call], index: int, outcomes: Sequence[Any]) -> None:
+        self._on_returns([(calls[index], outcomes)])
+
+    def _on_returns(self, returned: Iterable[tuple[_Call, Sequence[Any]]]) -> None:
+        for call, outcomes in returned:
+            self._running -= 1
             if call.timer is not None:
                 call.timer.cancel()
-            if call.over:
-                self.late += not self._awaits and outcomes[0] is not Status.CANCELLED
-                continue
-            call.over = True
-            stats.ran += call.ran * len(call.items)
-            for item, outcome in zip(call.items, outcomes, strict=True):
-                if isinstance(outcome, Raised):
-                    outcome = self.retries.decide(item.tries, outcome.failure, item.invocation.effect.expires)
-                if outcome is not None:
-                    ends.append((item, outcome))
-        self._ended(ends)
-        self.pump()
+            if call.timeouts:
+                self.late += not self._runner.awaits and outcomes[0] is not Status.CANCELLED
+                self._overdue.remove(call)
+                if not call.is_reported:
+                    self._report_timeouts(call)
+            elif not call.is_reported:
+                call.is_reported = True
+                for index, item in enumerate(call.items):
+                    self._stats.ran += call.ran
+                    self._report(item, outcomes[index])
+        self._pump()
 
-    def _ended(self, ends: Sequence[tuple[RunningMessage, Any]]) -> None:
-        """Messages, each with its outcome."""
-        for item, outcome in ends:
-            self._invoker.finish_soon(item.invocation, (item.index,), (outcome,))
+    def _report(self, item: RunningMessage, outcome: Any) -> None:
+        if isinstance(outcome, Raised):
+            outcome = self._retries.decide(item.tries, outcome.failure, item.invocation.effect.expires)
+        self._context.reporter.finish_soon(item.invocation, (item.index,), (outcome,))
 
     # -- where user code runs -----------------------------------------------------------------------------------------
 
-    def _run(self, call: FunctionCall) -> list[Any]:
-        call.begun = True
+    def _run(self, call: _Call) -> list[Any]:
+        call.has_begun = True
         if self._options.timeout_ns is not None:
-            self._host.submit(lambda: self.time(call, None))
-        begin = self._host.now()
+            self._host.submit(partial(self._start_timer, call))
+        began = self._host.now()
         outcomes = self._runner.run(call.items)
-        call.ran = self._host.now() - begin
+        call.ran = self._host.now() - began
         return outcomes
 
-    async def _run_async(self, call: FunctionCall) -> list[Any]:
-        begin = self._host.now()
-        outcomes = await self._runner.run_async(call)
-        call.ran = self._host.now() - begin
+    async def _run_async(self, call: _Call) -> list[Any]:
+        began = self._host.now()
+        outcomes = await self._runner.run_async(call.items)
+        call.ran = self._host.now() - began
         return outcomes

@@ -45,6 +45,11 @@ class Options:
     """The most calls per second on all instances together; 0 for no limit."""
 
     @property
+    def retries_timeouts(self) -> bool:
+        """Whether a timeout is retried. `retry_on` must name TimeoutError itself, not only one of its base classes."""
+        return self.retries > 0 and TimeoutError in self.retry_on
+
+    @property
     def are_plain(self) -> bool:
         """Whether no option changes how the function is run."""
         return (
@@ -106,7 +111,8 @@ def function(
         retry_on: The exception type, or tuple of types, to retry. Timeouts are retried only if it names
             `TimeoutError` itself.
         timeout: Seconds that one try may take. A coroutine is then cancelled, and a child process is killed. A
-            `def` function cannot be interrupted, so its message fails and its late result is discarded.
+            `def` function cannot be interrupted, so its message fails and its late result is discarded. If it has
+            not returned after a grace period (the timeout again, from 5 to 60 seconds), its instance counts as hung.
         at_most_once: Never rerun a message that may have run. It fails with `FateUnknown` instead. This applies to
             every job that has the function on its route.
         concurrency: How many messages one instance processes at once. By default, `def` functions run one at a

@@ -23,7 +23,6 @@ from palm.runtime.user_code.functions import Function
 from palm.runtime.user_code.results import Preview, RefusedResult, ResultRouter
 
 _OWN_FRAMES = (
-    "palm.runtime.user_code.invoke",
     "palm.runtime.user_code.runner",
     "palm.runtime.user_code.results",
     "palm.runtime.user_code.type_hints",
@@ -81,7 +80,6 @@ class Outcomes:
                 duty.max_payload_bytes,
                 fork,
                 duty.results_bytes,
-                are_plain=self.are_plain(header),
             )
         return ResultRouter(
             targets_of(header),
@@ -89,7 +87,6 @@ class Outcomes:
             duty.max_payload_bytes,
             fork,
             duty.results_bytes,
-            are_plain=self.are_plain(header),
             preview=self._preview_of(effect) if header.early else None,
         )
 

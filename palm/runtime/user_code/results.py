@@ -38,7 +38,7 @@ class Preview(Protocol):
 class ResultRouter:
     """Where the results of one function, at one stage of one route, may go."""
 
-    __slots__ = ("_targets", "_forks", "_branches", "_limit", "_fork", "_preview", "most_bytes", "most_plain")
+    __slots__ = ("_targets", "_forks", "_branches", "_limit", "_fork", "_preview", "most_bytes")
 
     def __init__(
         self,
@@ -48,11 +48,10 @@ class ResultRouter:
         fork: int,
         most_bytes: int,
         *,
-        are_plain: bool,
         preview: Callable[[], Preview] | None = None,
     ) -> None:
-        """`limit` is for one result, `most_bytes` for all results of one message. `are_plain`: a single result is the
-        outcome without any change. `preview` is called for each run of a generator; None: nobody wants one."""
+        """`limit` is for one result, `most_bytes` for all results of one message. `preview` is called for each run of
+        a generator; None if nobody wants one."""
         self._targets = targets
         self._forks = bool(branches)
         """There are branches behind this stage."""
@@ -62,8 +61,6 @@ class ResultRouter:
         self._fork = fork
         self._preview = preview
         self.most_bytes = most_bytes
-        self.most_plain = limit if are_plain else -1
-        """A single result of at most this many bytes is the outcome without any change. -1: none is."""
 
     def collect(self, result: object) -> bytes | Status | Split:
         """Return the outcome for a function's return value. Raises RefusedResult, or whatever a generator raises.

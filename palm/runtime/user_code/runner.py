@@ -1,69 +1,28 @@
-"""Runs one function of a server object for one message or for a batch, and makes outcomes of what it did.
+"""The only place where a server's functions are called for messages, in an instance and in its Python children.
 
-Queues and timers are not known here. They belong to `palm.runtime.user_code.function_queue`, which may be in another
-process.
+Whatever a function returns or raises becomes an outcome. Queues and timers are not known here.
 """
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Collection, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from typing import Any
 
-from palm.core.effect import Invoke
 from palm.core.message import Failure, Header, Status
 from palm.observe.log_ring import RING, LogRing
-from palm.ports.host import Timer
 from palm.runtime.user_code.envelope import CURRENT, Work
+from palm.runtime.user_code.invocation import Invocation
 from palm.runtime.user_code.options import Options
 from palm.runtime.user_code.outcomes import Outcomes
-from palm.runtime.user_code.results import RefusedResult, ResultRouter
+from palm.runtime.user_code.results import RefusedResult
 from palm.runtime.user_code.type_hints import TAKE
 
 Begins = Callable[[Header, int, int], None]
-
-
-class Invocation:
-    """One `Invoke` with messages that have not ended."""
-
-    __slots__ = ("effect", "left", "abandoned", "unwanted", "outlets", "began")
-
-    def __init__(self, effect: Invoke, outlets: ResultRouter, began: int) -> None:
-        self.effect = effect
-        self.left = len(effect.batch)
-        """Number of messages that have not ended."""
-        self.abandoned: Collection[int] = ()
-        """Places in the batch whose job was cancelled or given up. They need not run."""
-        self.unwanted: Collection[int] = ()
-        """Places whose result nobody waits for, also if they have begun."""
-        self.outlets = outlets
-        self.began = began
-
-    def attempt(self, place: int) -> int:
-        attempts = self.effect.batch.attempts
-        return 1 if attempts is None else attempts[place]
-
-
-class OwnInvocation(Invocation):
-    """Calls that the instance makes for itself, and not for one message each."""
-
-    __slots__ = ("done", "_outcomes")
-
-    def __init__(self, effect: Invoke, outlets: ResultRouter, began: int, done: Callable[[list[Any]], None]) -> None:
-        """`done` gets the outcomes once all calls have ended."""
-        super().__init__(effect, outlets, began)
-        self.done = done
-        self._outcomes: list[Any] = [None] * self.left
-
-    def ended(self, places: Sequence[int], outcomes: Sequence[Any]) -> None:
-        for place, outcome in zip(places, outcomes, strict=True):
-            self._outcomes[place] = outcome
-        self.left -= len(outcomes)
-        if not self.left:
-            self.done(self._outcomes)
+"""Called with the header, sequence and attempt of a message that is about to run."""
 
 
 class RunningMessage:
-    """One message, through all its tries."""
+    """One message of an invocation. `tries` counts the present try."""
 
     __slots__ = ("invocation", "index", "tries")
 
@@ -77,33 +36,12 @@ class RunningMessage:
         return self.invocation.attempt(self.index)
 
     @property
-    def payload(self) -> Any:
-        return self.invocation.effect.batch.payloads[self.index]
-
-    @property
     def is_abandoned(self) -> bool:
         return self.index in self.invocation.abandoned
 
 
-class FunctionCall:
-    """The messages of one call of the function. `over`: their end was reported, so the call's own outcome does not
-    matter any more."""
-
-    __slots__ = ("items", "timer", "begun", "over", "ran")
-
-    def __init__(self, items: list[RunningMessage]) -> None:
-        self.items = items
-        self.timer: Timer | None = None
-        """Rings when the function's timeout has passed. None: without a timeout."""
-        self.begun = False
-        """Set by the thread that runs it, before it looks whether the messages were abandoned."""
-        self.over = False
-        self.ran = 0
-        """How long the function ran (ns)."""
-
-
 class Raised:
-    """The outcome of a message whose function raised something that it may be run again for."""
+    """The outcome of a message whose function raised an exception that may be retried."""
 
     __slots__ = ("failure",)
 
@@ -112,6 +50,8 @@ class Raised:
 
 
 class Runner:
+    """Calls one function. `awaits` says that it is a coroutine function or an asynchronous generator."""
+
     def __init__(
         self,
         outcomes: Outcomes,
@@ -122,150 +62,183 @@ class Runner:
         begins: Begins | None = None,
         ring: LogRing | None = None,
     ) -> None:
-        """`awaits`: the function is a coroutine function."""
+        self.awaits = awaits
         self._outcomes = outcomes
         self._name = name
         self._function: Callable[[Any], Any] = outcomes.function(name)
         self._options = options
-        self._batched = options.batch is not None
-        self._take: Callable[[Any], Any] = getattr(self._function, TAKE, _same)
-        self._awaits = awaits
+        self._is_batched = options.batch is not None
+        self._decode: Callable[[Any], Any] = getattr(self._function, TAKE, lambda payload: payload)
+        """Decodes one payload of a batch, so that a bad payload fails only its own message."""
         self._begins = begins
         self._ring = ring
 
-    def run(self, given: list[RunningMessage]) -> list[Any]:
-        """Run the function for these messages, and return the outcome of each."""
-        if not self._batched:
-            return [self._run_one(given[0])]
-        items, payloads, ended = self._begin(given)
-        if not items:
-            return ended
+    def run(self, items: list[RunningMessage]) -> list[Any]:
+        """Make one call, for one message or for a batch, and return the outcome of each message."""
+        if not self._is_batched:
+            [item] = items
+            invocation = item.invocation
+            return [self.run_one(invocation, self._work(invocation, item.index, item.tries), item.index)]
+        running, payloads, outcomes = self._begin_batch(items)
         try:
-            answer = self._function(payloads if self._batched else payloads[0])
-            return _settled(ended, self._collected(items, answer))
-        except KeyboardInterrupt:  # the process's, not the message's
-            raise
-        except BaseException as error:  # whatever user code raises is the message's outcome: CancelledError, SystemExit
-            return _settled(ended, [self._raised(item, error) for item in items])
+            results = self._of_batch(running, self._function(payloads)) if running else []
+        except BaseException as error:  # see `_of_error`
+            results = [self._of_error(one.invocation, one.index, one.tries, error) for one in running]
+        return _fill(outcomes, results)
 
-    def _run_one(self, item: RunningMessage) -> Any:
-        """As `run`, for a single message: faster, as it makes no lists."""
-        if (skip := self.skips(item)) is not None:
-            return skip
+    async def run_async(self, items: list[RunningMessage]) -> list[Any]:
+        """Like `run`, for a function that awaits."""
+        if not self._is_batched:
+            [item] = items
+            return [await self.run_one_async(item.invocation, item.index, item.tries)]
+        running, payloads, outcomes = self._begin_batch(items)
         try:
-            payload = self._take(item.payload)
-            effect = item.invocation.effect
-            if self._begins is not None:
-                self._begins(effect.batch.header, effect.batch.sequences[item.index], item.attempt)
-            CURRENT.set(self._work(item))
-            RING.set(self._ring)
-            return self._judged(item, self._function(payload))
-        except KeyboardInterrupt:  # the process's, not the message's
-            raise
-        except BaseException as error:  # whatever user code raises is the message's outcome: CancelledError, SystemExit
-            return self._raised(item, error)
+            results = self._of_batch(running, await self._function(payloads)) if running else []
+        except BaseException as error:  # see `_of_error`
+            results = [self._of_error(one.invocation, one.index, one.tries, error) for one in running]
+        return _fill(outcomes, results)
 
-    async def run_async(self, call: FunctionCall) -> list[Any]:
-        items, payloads, ended = self._begin(call.items)
-        if not items:
-            return ended
+    def run_one(self, invocation: Invocation, work: Work, index: int) -> Any:
+        """Call a plain function for one message, and return its outcome. Messages that run in turn can share `work`."""
+        if CURRENT.get() is not work:
+            self._enter(work)
+        work.index = index
+        is_checked = invocation.abandoned or work.expires is not None or self._begins is not None
+        if is_checked and (status := self._admit(invocation, index)) is not None:
+            return status
         try:
-            answer: Any = self._function(payloads if self._batched else payloads[0])
-            if isinstance(answer, AsyncIterator):
-                invocation = items[0].invocation
-                outcome = await invocation.outlets.collect_async(answer)
-                collected = [self._outcomes.judged(invocation.effect, outcome, invocation.outlets)]
-            else:
-                collected = self._collected(items, await answer)
-            return _settled(ended, collected)
-        except KeyboardInterrupt:  # the process's, not the message's
-            raise
-        except BaseException as error:  # whatever user code raises is the message's outcome: CancelledError, SystemExit
-            if call.over and not isinstance(error, Exception):
-                return []  # cancelled because its time was over: its end has been told
-            return _settled(ended, [self._raised(item, error) for item in items])
+            result = self._function(work.batch.payloads[index])
+            if type(result) is bytes and len(result) <= invocation.max_plain_bytes:
+                return result
+            return self._of_result(invocation, result)
+        except BaseException as error:  # see `_of_error`
+            return self._of_error(invocation, index, work.tries, error)
 
-    def skips(self, item: RunningMessage) -> Status | None:
+    def run_each(self, invocation: Invocation, work: Work, indices: Sequence[int]) -> list[Any]:
+        """Like `run_one` for several messages, but twice as fast for a function that takes under a microsecond."""
+        if invocation.abandoned or work.expires is not None or self._begins is not None:
+            return [self.run_one(invocation, work, index) for index in indices]
+        if CURRENT.get() is not work:
+            self._enter(work)
+        function, payloads, max_plain_bytes = self._function, work.batch.payloads, invocation.max_plain_bytes
+        outcomes: list[Any] = []
+        for index in indices:
+            work.index = index
+            try:
+                outcome = function(payloads[index])
+                if type(outcome) is not bytes or len(outcome) > max_plain_bytes:
+                    outcome = self._of_result(invocation, outcome)
+            except BaseException as error:  # see `_of_error`
+                outcome = self._of_error(invocation, index, work.tries, error)
+            outcomes.append(outcome)
+        return outcomes
+
+    async def run_one_async(self, invocation: Invocation, index: int, tries: int) -> Any:
+        """Run a coroutine or an asynchronous generator for one message, and return its outcome."""
+        if (status := self._admit(invocation, index)) is not None:
+            return status
+        self._enter(self._work(invocation, index, tries))
+        try:
+            result = self._function(invocation.effect.batch.payloads[index])
+            if isinstance(result, AsyncIterator):
+                router = invocation.router
+                return self._outcomes.judged(invocation.effect, await router.collect_async(result), router)
+            return self._of_result(invocation, await result)
+        except BaseException as error:  # see `_of_error`
+            return self._of_error(invocation, index, tries, error)
+
+    def skips(self, invocation: Invocation, index: int) -> Status | None:
         """Return the status of a message that need not run any more, or None."""
-        if item.is_abandoned:
+        if index in invocation.abandoned:
             return Status.CANCELLED
-        return Status.EXPIRED if self._outcomes.has_passed(item.invocation.effect.expires) else None
+        return Status.EXPIRED if self._outcomes.has_passed(invocation.effect.expires) else None
 
-    def _begin(self, given: list[RunningMessage]) -> tuple[list[RunningMessage], list[Any], list[Any]]:
-        """Return the messages to run, their payloads, and a list with the outcome of each given message: None for those
-        that are to run."""
-        items: list[RunningMessage] = []
+    def _admit(self, invocation: Invocation, index: int) -> Status | None:
+        """Like `skips`, for a message that runs next if it is not skipped."""
+        status = self.skips(invocation, index)
+        if status is None:
+            self._announce(invocation, index)
+        return status
+
+    def _announce(self, invocation: Invocation, index: int) -> None:
+        if self._begins is not None:
+            batch = invocation.effect.batch
+            self._begins(batch.header, batch.sequences[index], invocation.attempt(index))
+
+    def _enter(self, work: Work) -> None:
+        work.entered = work.entered or work.now()
+        CURRENT.set(work)
+        RING.set(self._ring)
+
+    def _work(self, invocation: Invocation, index: int, tries: int) -> Work:
+        effect = invocation.effect
+        return Work(effect.batch, effect.expires, self._outcomes.now, index, self.awaits, tries, (), invocation)
+
+    def _begin_batch(self, items: list[RunningMessage]) -> tuple[list[RunningMessage], list[Any], list[Any]]:
+        """Return the messages that run, their payloads, and for each item its outcome, or None if it runs."""
+        running: list[RunningMessage] = []
         payloads: list[Any] = []
-        ended: list[Any] = []
-        for item in given:
-            outcome: Any = self.skips(item)
+        outcomes: list[Any] = []
+        for item in items:
+            outcome: Any = self.skips(item.invocation, item.index)
             if outcome is None:
                 try:
-                    payloads.append(self._take(item.payload))
-                    items.append(item)
+                    payloads.append(self._decode(item.invocation.effect.batch.payloads[item.index]))
+                    running.append(item)
                 except RefusedResult as refused:
                     outcome = self._outcomes.raised(self._name, refused, item.attempt)
-            ended.append(outcome)
-        works: list[Work] = []
-        for item in items:
-            effect = item.invocation.effect
-            if self._begins is not None:
-                self._begins(effect.batch.header, effect.batch.sequences[item.index], item.attempt)
-            works.append(self._work(item))
-        for work in works:
+            outcomes.append(outcome)
+        works = [self._work(item.invocation, item.index, item.tries) for item in running]
+        for item, work in zip(running, works, strict=True):
             work.together = works
+            self._announce(item.invocation, item.index)
         if works:
-            CURRENT.set(works[0])
-            RING.set(self._ring)
-        return items, payloads, ended
+            self._enter(works[0])
+        return running, payloads, outcomes
 
-    def _work(self, item: RunningMessage) -> Work:
-        effect, now = item.invocation.effect, self._outcomes.now
-        return Work(effect.batch, effect.expires, now, item.index, self._awaits, item.tries, (), item.invocation)
-
-    def _collected(self, items: list[RunningMessage], answer: Any) -> list[Any]:
-        if not self._batched:
-            return [self._judged(items[0], answer)]
-        if not isinstance(answer, list | tuple) or len(answer) != len(items):
-            what = f"{len(answer)} results" if isinstance(answer, list | tuple) else type(answer).__name__
+    def _of_batch(self, items: list[RunningMessage], results: Any) -> list[Any]:
+        is_list = isinstance(results, list | tuple)
+        if not is_list or len(results) != len(items):
+            what = f"{len(results)} results" if is_list else type(results).__name__
             raise RefusedResult(
                 "BAD_RESULT",
-                "TypeError" if isinstance(what, str) and not what.endswith("results") else "ValueError",
+                "ValueError" if is_list else "TypeError",
                 f"returned {what} for a batch of {len(items)}, a list of {len(items)} is needed: one for each message",
             )
-        return [self._one_of_batch(item, each) for item, each in zip(items, answer, strict=True)]
+        return [self._of_batch_item(item, result) for item, result in zip(items, results, strict=True)]
 
-    def _one_of_batch(self, item: RunningMessage, each: Any) -> Any:
-        if isinstance(each, BaseException):
-            return self._raised(item, each)
-        try:
-            return self._judged(item, iter(each) if isinstance(each, list) else each)
-        except RefusedResult as refused:
-            return self._raised(item, refused)
+    def _of_batch_item(self, item: RunningMessage, result: Any) -> Any:
+        if not isinstance(result, BaseException):
+            try:
+                return self._of_result(item.invocation, iter(result) if isinstance(result, list) else result)
+            except RefusedResult as refused:
+                result = refused
+        return self._of_error(item.invocation, item.index, item.tries, result)
 
-    def _judged(self, item: RunningMessage, result: Any) -> Any:
-        invocation = item.invocation
-        if type(result) is bytes and len(result) <= invocation.outlets.most_plain:
+    def _of_result(self, invocation: Invocation, result: Any) -> Any:
+        if type(result) is bytes and len(result) <= invocation.max_plain_bytes:
             return result
-        return self._outcomes.judged(invocation.effect, invocation.outlets.collect(result), invocation.outlets)
+        router = invocation.router
+        return self._outcomes.judged(invocation.effect, router.collect(result), router)
 
-    def _raised(self, item: RunningMessage, error: BaseException) -> Any:
-        if self._awaits and self._outcomes.has_gone_on(item.invocation.effect):
-            return Status.EXPIRED
-        options = self._options
-        may = options.retries and isinstance(error, options.retry_on) and not isinstance(error, RefusedResult)
-        tries = (item.tries, options.retries + 1) if may else ()
-        failure = self._outcomes.raised(self._name, error, item.attempt, *tries)
-        return Raised(failure) if may else failure
-
-
-def _settled(ended: list[Any], ran: list[Any]) -> list[Any]:
-    """Fill the places that are None in `ended` with the outcomes in `ran`."""
-    if len(ended) == len(ran):
-        return ran
-    those = iter(ran)
-    return [next(those) if outcome is None else outcome for outcome in ended]
+    def _of_error(self, invocation: Invocation, index: int, tries: int, error: BaseException) -> Any:
+        """Return the outcome for anything that user code has raised, including SystemExit and CancelledError."""
+        if isinstance(error, KeyboardInterrupt):  # meant for the process, not for the message
+            raise error
+        if self.awaits:
+            if self._outcomes.has_gone_on(invocation.effect):
+                return Status.EXPIRED  # probably cancelled for that, and nobody is waiting for its error
+            if index in invocation.timed_out and not isinstance(error, Exception):
+                return Status.CANCELLED  # for its timeout, which is reported instead
+        options, attempt = self._options, invocation.attempt(index)
+        if options.retries and isinstance(error, options.retry_on) and not isinstance(error, RefusedResult):
+            return Raised(self._outcomes.raised(self._name, error, attempt, tries, options.retries + 1))
+        return self._outcomes.raised(self._name, error, attempt)
 
 
-def _same(payload: Any) -> Any:
-    return payload
+def _fill(outcomes: list[Any], results: list[Any]) -> list[Any]:
+    """Replace each None in `outcomes` by the next of `results`."""
+    if len(outcomes) == len(results):
+        return results
+    remaining = iter(results)
+    return [next(remaining) if outcome is None else outcome for outcome in outcomes]

@@ -38,13 +38,15 @@ class SimChild:
         self._make = make
         self._how = "was killed"
         self._unbegun = self._left = self._told = 0
+        self._is_cancelled = False
         self._executor = host.executor("child")
         within.attach(host)
         host.on_crash(lambda dead: within.call_soon(lambda: parent.died(self._how)))
         host.call_at(host.now() + START_TIME_NS, self._start)
 
     def give(self, function: str, messages: Sequence[ChildMessages], sizes: Sequence[int] | None) -> None:
-        items = iter([item for one in messages for item in self._apart.items(one)])
+        items = iter([item for one in messages for item in self._apart.items(one, lambda: self._is_cancelled)])
+        self._is_cancelled = False
         calls = [list(islice(items, size)) for size in sizes] if sizes else [[item] for item in items]
         self._unbegun = len(calls)
         self._left = len(calls)
@@ -55,6 +57,9 @@ class SimChild:
     def take_back(self) -> int:
         count, self._unbegun = self._unbegun, 0
         return count
+
+    def cancel(self) -> None:
+        self._is_cancelled = True
 
     def kill(self) -> None:
         self._host.crash()

@@ -1,0 +1,54 @@
+"""Tells instances that died from instances whose function held the GIL, so that a dead letter names the real cause.
+
+Both stop sending heartbeats and lose their lease, and the protocol treats them alike. But ZeroMQ's own thread does not
+need the GIL, so it keeps the connection of a blocked instance alive. A dead, stopped or partitioned one loses it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from palm.core.event import Event, InstanceDown
+from palm.core.message import DeadLetterPayload, Failure, Payload, Peer
+from palm.core.peers.links import Link
+from palm.ports.transport import LinkState
+from palm.wire.failure import decode_failure
+
+MAX_REMEMBERED = 1_024
+
+
+class GilDiagnosis:
+    """Remembers the instances that left the registry while they were silent but still connected."""
+
+    def __init__(
+        self, link_state: Callable[[Peer], LinkState], links: Callable[[], list[Link]], post: Callable[[Event], None]
+    ) -> None:
+        self._link_state = link_state
+        self._links = links
+        self._post = post
+        self._blocked: dict[str, None] = {}
+
+    def post(self, event: Event) -> None:
+        """Pass on an event of the registry. The node closes an instance's link when it learns that it has left."""
+        if isinstance(event, InstanceDown) and self._link_state(event.peer) == "up":
+            if any(link.instance.peer == event.peer and link.suspected for link in self._links()):
+                self._blocked[event.peer] = None
+            if len(self._blocked) > MAX_REMEMBERED:
+                del self._blocked[next(iter(self._blocked))]
+        self._post(event)
+
+    def explain(self, payload: Payload) -> Payload:
+        """Return the payload, with corrected evidence if it is a dead letter that blames blocked instances."""
+        if not self._blocked or not isinstance(payload, DeadLetterPayload):
+            return payload
+        # The evidence may come from a leader, of any release. It lists the instances only in its text.
+        failure = payload.failure if isinstance(payload.failure, Failure) else decode_failure(payload.failure)
+        peers = failure.text.rpartition(": ")[2].split(", ")
+        if failure.kind != "WorkerLost" or 2 * sum(peer in self._blocked for peer in peers) <= len(peers):
+            return payload
+        text = (
+            f"function {failure.function!r} of server {failure.server!r} appears to hold the GIL: instances that ran "
+            "this message stayed connected, but could not send heartbeats until their lease expired "
+            f"({', '.join(peers)}); give it @palm.function(process=True)"
+        )
+        return payload._replace(failure=failure._replace(text=text))

@@ -1,0 +1,78 @@
+"""The state of one `Invoke` effect while its messages are with user code."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Sequence
+from typing import Any
+
+from palm.core.effect import Invoke
+from palm.runtime.user_code.outcomes import Outcomes
+from palm.runtime.user_code.results import ResultRouter
+
+
+class Invocation:
+    """The messages of one `Invoke`. A message is identified by its index in the batch."""
+
+    __slots__ = (
+        "effect",
+        "began",
+        "left",
+        "abandoned",
+        "unwanted",
+        "timed_out",
+        "max_plain_bytes",
+        "_outcomes",
+        "_router",
+    )
+
+    def __init__(self, effect: Invoke, outcomes: Outcomes) -> None:
+        self.effect = effect
+        self.began = outcomes.now()
+        self.left = len(effect.batch)
+        """The number of messages that have not ended."""
+        self.abandoned: Collection[int] = ()
+        """Messages that must not begin, because they were cancelled or given back."""
+        self.unwanted: Collection[int] = ()
+        """Messages whose result nobody is waiting for, even if they have begun."""
+        self.timed_out: Collection[int] = ()
+        """Messages whose function has exceeded its timeout."""
+        self.max_plain_bytes = outcomes.duty.max_payload_bytes if outcomes.are_plain(effect.batch.header) else -1
+        """A result of bytes up to this size is the outcome as it is. -1 if every result needs `router`."""
+        self._outcomes = outcomes
+        self._router: ResultRouter | None = None
+
+    @property
+    def router(self) -> ResultRouter:
+        """Where the results may go. It is created on first use, because most invocations never need it."""
+        if self._router is None:
+            self._router = self._outcomes.outlets(self.effect)
+        return self._router
+
+    def attempt(self, index: int) -> int:
+        attempts = self.effect.batch.attempts
+        return 1 if attempts is None else attempts[index]
+
+    def mark_unwanted(self, indices: Collection[int]) -> None:
+        self.unwanted = {*indices, *self.unwanted} if self.unwanted else indices
+
+    def is_cancelled(self, index: int) -> bool:
+        """Whether nobody is waiting for this message. It is called where user code runs."""
+        return index in self.unwanted
+
+
+class OwnInvocation(Invocation):
+    """Calls that the instance makes for itself. `done` gets their outcomes once all have ended."""
+
+    __slots__ = ("done", "_results")
+
+    def __init__(self, effect: Invoke, outcomes: Outcomes, done: Callable[[list[Any]], None]) -> None:
+        super().__init__(effect, outcomes)
+        self.done = done
+        self._results: list[Any] = [None] * self.left
+
+    def ended(self, indices: Sequence[int], outcomes: Sequence[Any]) -> None:
+        for index, outcome in zip(indices, outcomes, strict=True):
+            self._results[index] = outcome
+        self.left -= len(outcomes)
+        if not self.left:
+            self.done(self._results)

@@ -1,0 +1,116 @@
+"""Tracks the open invocations of an instance, and turns their outcomes into `Finished` events and statistics."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any
+
+from palm.core.effect import Invoke
+from palm.core.event import Finished
+from palm.core.message import Failure, JobId, Payload, Retry, Split, Status, column
+from palm.ports.host import Host
+from palm.runtime.user_code.function_stats import FunctionStats
+from palm.runtime.user_code.functions import called
+from palm.runtime.user_code.invocation import Invocation, OwnInvocation
+from palm.runtime.user_code.outcomes import Lost
+
+_ONLY_BYTES = {bytes}
+_STATUS_OF = {bytes: Status.OK, Failure: Status.FAILED, Split: Status.MANY, Retry: Status.BUSY}
+
+
+class Reporter:
+    """Every message that a queue has taken ends here, exactly once. `post` gets the events for the node."""
+
+    def __init__(self, host: Host, names: Iterable[str], post: Callable[..., None]) -> None:
+        self.stats_of = {name: FunctionStats() for name in names}
+        self.open: dict[JobId, dict[Invocation, None]] = {}
+        """The invocations that have messages without an outcome, by job."""
+        self._host = host
+        self._post = post
+        self._pending: dict[Invocation, list[tuple[Sequence[int], Sequence[Any]]]] = {}
+        """Indices and outcomes that `finish_soon` has not reported yet."""
+        self._timed_until = 0
+
+    def add(self, name: str, invocation: Invocation) -> None:
+        self.stats_of[name].in_flight += invocation.left
+        self.open.setdefault(invocation.effect.batch.header.job, {})[invocation] = None
+
+    def finish(self, invocation: Invocation, first: int, outcomes: list[Any]) -> None:
+        """Report the outcomes of consecutive messages now, starting at index `first`."""
+        sequences = invocation.effect.batch.sequences[first : first + len(outcomes)]
+        self._post(self._record(invocation, finished(invocation.effect, sequences, outcomes), len(outcomes)))
+
+    def finish_soon(self, invocation: Invocation, indices: Sequence[int], outcomes: Sequence[Any]) -> None:
+        """Report outcomes in a moment, together with others: often thousands of messages end at once."""
+        if not self._pending:
+            self._host.call_soon(self._flush)
+        self._pending.setdefault(invocation, []).append((indices, outcomes))
+
+    def finish_fold(
+        self, invocation: Invocation, sequences: list[int], payloads: list[Payload], statuses: list[int]
+    ) -> None:
+        """Report all messages of a fold, which has its own columns."""
+        stats = self.stats_of[called(invocation.effect.batch.header)]
+        stats.ran += (self._host.now() - invocation.began) * len(sequences)  # its messages are not timed separately
+        event = Finished(invocation.effect.ticket, sequences, payloads, statuses)
+        self._post(self._record(invocation, event, invocation.left))
+
+    def record_serial_time(self, name: str, began: int) -> None:
+        """Credit the time since the executor last returned outcomes, or since `began`, to this function.
+
+        The executor runs one message at a time, so this is accurate without reading the clock for every message.
+        """
+        now = self._host.now()
+        self.stats_of[name].ran += now - max(began, self._timed_until)
+        self._timed_until = now
+
+    def _flush(self) -> None:
+        pending, self._pending = self._pending, {}
+        events: list[Finished] = []
+        for invocation, parts in pending.items():
+            indices, outcomes = _concatenate(parts)
+            if isinstance(invocation, OwnInvocation):
+                invocation.ended(indices, outcomes)
+                continue
+            effect = invocation.effect
+            event = finished(effect, column(effect.batch.sequences, indices), outcomes)
+            events.append(self._record(invocation, event, len(outcomes)))
+        if events:
+            self._post(*events)
+
+    def _record(self, invocation: Invocation, event: Finished, count: int) -> Finished:
+        effect = invocation.effect
+        header = effect.batch.header
+        invocation.left -= count
+        if invocation.left == 0:
+            of_job = self.open[header.job]
+            del of_job[invocation]
+            if not of_job:
+                del self.open[header.job]
+        now = self._host.now()
+        took = now - invocation.began + effect.queued
+        self.stats_of[called(header)].record_ends(event.payloads, event.statuses, took, now)
+        return event
+
+
+def finished(effect: Invoke, sequences: Sequence[int], outcomes: list[Any]) -> Finished:
+    """Return the event that reports these outcomes to the node."""
+    if set(map(type, outcomes)) == _ONLY_BYTES:
+        return Finished(effect.ticket, sequences, outcomes, None)
+    payloads: list[Payload] = []
+    statuses: list[int] = []
+    for outcome in outcomes:
+        if type(outcome) is Lost:
+            payloads.append(outcome.evidence)
+            statuses.append(outcome.status)
+            continue
+        status = _STATUS_OF.get(type(outcome))
+        payloads.append(b"" if status is None else outcome)
+        statuses.append(outcome if status is None else status)
+    return Finished(effect.ticket, sequences, payloads, statuses)
+
+
+def _concatenate(parts: list[tuple[Sequence[int], Sequence[Any]]]) -> tuple[Sequence[int], list[Any]]:
+    if len(parts) == 1:  # the usual case, in which a range of indices stays a range
+        return parts[0][0], list(parts[0][1])
+    return [index for some, _ in parts for index in some], [outcome for _, some in parts for outcome in some]
