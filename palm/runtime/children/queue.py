@@ -107,8 +107,12 @@ class ChildQueue:
             self.host.call_soon(self.pump)
 
     def give_back(self, invocation: Invocation) -> None:
-        """Report the invocation's messages that no child has had as cancelled."""
-        for group in [group for group in self._queue if group.invocation is invocation and not group.deaths]:
+        """Report the invocation's waiting messages as cancelled.
+
+        One that a child has died with stays, so that its deaths are counted, unless no child starts any more.
+        """
+        waiting = [group for group in self._queue if group.invocation is invocation]
+        for group in waiting if self._children.is_unable else [one for one in waiting if not one.deaths]:
             self._queue.remove(group)
             self.reporter.finish_soon(invocation, group.places, [Status.CANCELLED] * len(group.places))
 
