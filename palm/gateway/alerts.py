@@ -112,6 +112,8 @@ def _failing_functions(observation: Observation, totals: ClusterTotals, jobs: Se
     retrying = retrying_functions(observation.instances)
     for stage, one in retrying.items():
         blocked = sum(job.blocked_by == str(stage) for job in jobs if job.job.still_s)
+        if not (blocked or one.is_repeated):
+            continue  # an occasional retry is what `retries` is for
         cause = f"{_count(one.retries, 'retry', 'retries')} so far"
         cause += f", holding up {_count(blocked, 'job')}" if blocked else ""
         advice = "Check the service that the function depends on. The messages continue once it is back."
@@ -135,7 +137,7 @@ def _expired_messages(totals: ClusterTotals) -> Iterator[Alert]:
             yield Alert(
                 "critical" if counts.expired > counts.succeeded else "warning",
                 f"Messages to {route} are expiring",
-                f"In the last minute {counts.expired:,} missed their deadline, and {counts.succeeded:,} succeeded.",
+                f"In the last minute {counts.expired:,} expired or were rejected, and {counts.succeeded:,} succeeded.",
                 "Add instances of the route's bottleneck, send less, or allow a longer deadline.",
                 "routes",
             )

@@ -83,7 +83,7 @@ def snapshot(observation: Observation, totals: ClusterTotals, letters: Sequence[
         "graph": route_graph(observation, totals, jobs),
         "jobs": [job.as_dict() for job in jobs[:MAX_JOBS]],
         "backlog": backlog,
-        "waiting": sum(view.record.waiting for view in observation.clients.values() if view.is_current),
+        "waiting": observation.count_waiting(),
         "functions": [rate._asdict() for rate in totals.activity.rates()],
         "errors": [error._asdict() for error in last_errors(observation.instances)[:MAX_ERRORS]],
         "missing": missing_servers(observation, totals),

@@ -21,6 +21,7 @@ ROUTE_METRICS = {
     "succeeded": ("palm_messages_delivered_total", "Messages whose result reached their caller"),
     "failed": ("palm_messages_errored_total", "Messages whose caller got an error instead of a result"),
     "expired": ("palm_messages_expired_total", "Messages whose deadline passed, and calls that timed out"),
+    "rejected": ("palm_messages_rejected_total", "Expired messages that were rejected at once as overloaded"),
     "dead_lettered": ("palm_messages_dead_lettered_total", "Messages that became dead letters"),
     "cancelled": ("palm_messages_cancelled_total", "Messages that their caller stopped waiting for"),
     "redelivered": ("palm_messages_redelivered_total", "Times that a client sent a message again"),
@@ -70,12 +71,12 @@ def _server_metrics(observation: Observation, totals: ClusterTotals) -> Iterator
     for status in observation.instances:
         memory[status.instance.server] += (status.report and status.report.memory_bytes) or 0
     for name, kind, about, value_of in (
-        ("palm_backlog_messages", "gauge", "Messages that wait in clients", lambda server: backlog.get(server, 0)),
+        ("palm_backlog_messages", "gauge", "Messages that wait for the server", lambda server: backlog.get(server, 0)),
         (
-            "palm_messages_rejected_total",
+            "palm_messages_returned_total",
             "counter",
-            "Times that a full or draining instance refused a message",
-            lambda server: totals.of_server(server).rejected,
+            "Times that an instance handed a message back to its sender",
+            lambda server: totals.of_server(server).returned,
         ),
         (
             "palm_cpu_seconds_total",

@@ -129,7 +129,7 @@ const tone = one => one.broken ? "broken" : one.state;
 const urgency = one => one.broken ? 0 : one.state === "busy" ? 1 : one.state === "draining" ? 2 : one.role === "leader" ? 3 : 4;
 
 function serverView(name, instances, backlog) {
-  const states = {}, key = `server ${name}`, waiting = backlog ? `; ${plural(backlog, "message")} waiting in clients` : "";
+  const states = {}, key = `server ${name}`, waiting = backlog ? `; ${plural(backlog, "message")} waiting` : "";
   if (!instances.length) return h("section.missing", {"data-key": name}, heading(name, `no instance${waiting}`));
   for (const one of instances) states[one.state] = (states[one.state] ?? 0) + 1;
   const summary = Object.entries(states).map(([state, count]) => `${number(count)} ${state}`).join(", ");

@@ -43,7 +43,7 @@ def route_graph(observation: Observation, totals: ClusterTotals, jobs: Sequence[
     # A function on its own is trivially the slowest of its route, which is not worth a mark.
     connected = {stage for edge in edges for stage in edge}
     bottlenecks = {_follow_calls(stage, calls, rates) for stage in slowest if stage in connected}
-    retrying = retrying_functions(observation.instances)
+    retrying = {stage for stage, one in retrying_functions(observation.instances).items() if one.is_repeated}
     columns = _columns(stages, list(edges))
     nodes = [
         {

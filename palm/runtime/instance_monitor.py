@@ -31,6 +31,10 @@ KEEP_REPORT_NS = 120_000_000_000
 MAX_KEPT_BYTES = 8 * 1024 * 1024
 """Limit for all kept reports, which must fit into one frame. The oldest are dropped first."""
 
+RETRY_GRACE_NS = 2_000_000_000
+BUSY_RETRY_GRACE_NS = 30_000_000_000
+"""A function still counts as retrying for a while after its last retry was due; longer if it is running something."""
+
 REPORT_OVERHEAD_BYTES = 128
 MAX_LOG_LINES = 100
 MAX_TRACEBACKS = 32
@@ -40,7 +44,7 @@ MAX_TRACEBACK_LENGTH = 8_000
 class InstanceMonitor:
     """Handles the monitoring messages that reach one instance.
 
-    `rejected` returns how many messages the instance has refused. `is_operator` decides whether a peer may read logs
+    `returned` gives the number of messages that it has handed back. `is_operator` decides whether a peer may read logs
     and cancel jobs.
     """
 
@@ -50,17 +54,19 @@ class InstanceMonitor:
         stats: Mapping[str, FunctionStats],
         ring: LogRing,
         *,
-        rejected: Callable[[], int],
+        returned: Callable[[], int],
         is_operator: Callable[[Peer], bool],
     ) -> None:
         self.usage: Callable[[], tuple[float, int] | None] = lambda: None
         """Returns CPU seconds and resident bytes. Set by real processes only."""
         self.unhealthy: Callable[[], str] = lambda: ""
         """Returns the reason why the instance is unhealthy, or ""."""
+        self.backlog: Callable[[], Mapping[str, int]] = dict
+        """Returns how many messages wait in this instance for each server."""
         self._host = host
         self._stats = stats
         self._ring = ring
-        self._rejected = rejected
+        self._returned = returned
         self._is_operator = is_operator
         self._reports: dict[Peer, tuple[int, bytes]] = {}
         """Each client's latest report and its arrival time, oldest first."""
@@ -106,16 +112,27 @@ class InstanceMonitor:
         unhealthy = _encodable(self.unhealthy())
         if unhealthy and not may_read_logs:  # the reason may quote an exception
             unhealthy = "only operators may see the reason"
-        return InstanceReport(query.number, self._rejected(), cpu_s, memory_bytes, functions, clients, logs, unhealthy)
+        return InstanceReport(
+            query.number,
+            self._returned(),
+            cpu_s,
+            memory_bytes,
+            functions,
+            clients,
+            logs,
+            dict(self.backlog()),
+            unhealthy,
+        )
 
     def _function_details(self, now: int, with_tracebacks: bool) -> dict[str, FunctionDetails]:
         details: dict[str, FunctionDetails] = {}
         for name, stats in self._stats.items():
             if stats.retried or stats.traceback:
-                ago_ms = None if stats.retried_at is None else (now - stats.retried_at) // 1_000_000
+                grace = BUSY_RETRY_GRACE_NS if stats.in_flight else RETRY_GRACE_NS
+                pending = [due > 0 and now < due + grace for due in (stats.retry_due, stats.repeated_retry_due)]
                 shown = with_tracebacks and len(details) < MAX_TRACEBACKS
                 traceback = _encodable(stats.traceback[-MAX_TRACEBACK_LENGTH:]) if shown else ""
-                details[name] = FunctionDetails(stats.retried, stats.awaiting_retry, ago_ms, traceback)
+                details[name] = FunctionDetails(stats.retried, pending[0], pending[1], traceback)
         return details
 
 

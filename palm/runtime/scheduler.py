@@ -285,11 +285,9 @@ class Scheduler:
     def _retry_later(self, one: Slice, delay: int) -> None:
         admission = one.admission
         stats = self.invoker.stats_of[admission.function]
-        stats.awaiting_retry += 1
         stats.in_flight += 1
 
         def retry() -> None:
-            stats.awaiting_retry -= 1
             stats.in_flight -= 1
             self._enqueue(one, first=True)
             if admission.invoke.batch.sequences[one.indices[0]] in admission.abandoned:

@@ -224,10 +224,11 @@ class ServerInstance:
             host,
             self._invoker.stats_of,
             self.ring,
-            rejected=lambda: self.node.counters.turned_away,
+            returned=lambda: self.node.counters.turned_away,
             is_operator=lambda peer: self._rights is None or self._rights.may_read_logs(peer),
         )
         self.monitor.unhealthy = lambda: self.health.unhealthy
+        self.monitor.backlog = self.node.backlog
         self.driver.on_monitoring = self.monitor.on_message
         self._inside = inside
         if inside is not None:

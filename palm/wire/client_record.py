@@ -62,6 +62,8 @@ class RouteCounts(NamedTuple):
     cancelled: int = 0
     redelivered: int = 0
     """Not an outcome: how often messages were sent again."""
+    rejected: int = 0
+    """The part of `expired` that was rejected as overloaded."""
 
     def plus(self, other: RouteCounts) -> RouteCounts:
         return RouteCounts(*(mine + theirs for mine, theirs in zip(self, other, strict=True)))

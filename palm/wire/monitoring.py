@@ -42,10 +42,10 @@ class FunctionDetails(Struct, omit_defaults=True):
     """Counts of one function since its instance started, in addition to `palm.core.message.FunctionCounts`."""
 
     retried: int = 0
-    awaiting_retry: int = 0
-    """Messages that are waiting for their next try now."""
-    retry_ago_ms: int | None = None
-    """Time since the function last raised an error that is retried."""
+    is_retrying: bool = False
+    """Whether a message is waiting for a retry, or is probably in one."""
+    is_retrying_repeatedly: bool = False
+    """Whether that is so for a message that has failed more than once."""
     traceback: str = ""
     """Traceback of the last error. Empty if the observer may not read logs."""
 
@@ -68,14 +68,16 @@ class InstanceReport(Struct, tag="status", omit_defaults=True):
     """An instance's answer to the `StatusQuery` with the same `number`."""
 
     number: int
-    rejected: int = 0
-    """Messages that it has refused because it was full or draining."""
+    returned: int = 0
+    """Messages that it has handed back to their sender without running them."""
     cpu_s: float | None = None
     """CPU time of the process and its children. None in the simulator, like `memory_bytes`."""
     memory_bytes: int | None = None
     functions: dict[str, FunctionDetails] = {}
     clients: list[RelayedReport] = []
     logs: list[LogEntry] = []
+    backlog: dict[str, int] = {}
+    """By server: messages that wait here for the next stage, or, in a leader, for its workers."""
     unhealthy: str = ""
     """Why it takes no messages: a health check fails, or a function has not returned after its timeout."""
 

@@ -1,7 +1,7 @@
-"""Keys and records of instances in the registry. They are JSON, so that `etcdctl get` shows them in a readable form.
+"""The registry's keys, and the records of instances. Records are JSON, so that `etcdctl get` shows them readably.
 
-Reading is strict: a record that is malformed, too large, or names another instance than its key is None. The caller
-counts and ignores it.
+Decoding is strict: a record that is malformed, too large, or names a different instance than its key decodes to None.
+The caller counts and ignores it.
 """
 
 from __future__ import annotations
@@ -20,9 +20,9 @@ MAX_RECORD_BYTES = 4 * 1024
 _MAX_DETAIL = 800
 _SECURE = "secure "
 _FOR_OLDER = " (the cluster is secure, and this release of PALM too old for it)"
-"""Appended to the host's name. Releases that do not know keys show it when they cannot connect."""
+"""Appended to the host name, because releases without security support show the host when they cannot connect."""
 _ADDRESS = re.compile(r"(?:tcp|sim)://[!-?A-~]+:[0-9]{1,5}")
-"""Without `@`, as the text before one would be taken for a public key, which has its own field."""
+"""An address may not contain `@`, because the text before it would be read as a public key."""
 
 
 def cluster_prefix(cluster: str) -> str:
@@ -30,7 +30,9 @@ def cluster_prefix(cluster: str) -> str:
 
 
 def instances_prefix(cluster: str, server: str | None = None) -> str:
-    """The prefix for the instances of one server, or of all. It ends with `/`, so that `one` does not find `one2`."""
+    """Return the prefix for the instances of one server, or of all. It ends in `/`, so that `one` does not match
+    `one2`.
+    """
     return f"/palm/{cluster}/instances/" + (f"{server}/" if server is not None else "")
 
 
@@ -39,17 +41,19 @@ def instance_key(cluster: str, server: str, peer: Peer) -> str:
 
 
 def leader_key(cluster: str, server: str) -> str:
-    """Created by the server's leader, under its lease. The revision at which it was created is the term."""
+    """The key that a server's leader creates under its lease. Its creation revision is the leader's term."""
     return f"/palm/{cluster}/leaders/{server}"
 
 
 def count_key(cluster: str, server: str) -> str:
-    """Says how terms follow from revisions. It has no lease, so if it is missing, the registry has lost data."""
+    """The key that records how terms are derived from revisions. It has no lease, so its absence shows that the
+    registry has lost data.
+    """
     return f"/palm/{cluster}/terms/{server}"
 
 
 def kind_key(cluster: str, server: str) -> str:
-    """The kind of a server. Written with the record of each of its instances, under the same lease."""
+    """The key with a server's kind. Each instance writes it together with its own record, under the same lease."""
     return f"/palm/{cluster}/kinds/{server}"
 
 
@@ -63,8 +67,9 @@ def cancel_prefix(cluster: str, client: Peer) -> str:
 
 
 def shown_kind(instance: Instance) -> str:
-    """The kind as the registry shows it. A secure instance has another kind for releases that do not know keys, so that
-    none of them serves under its name, and each says why."""
+    """Return the kind to store in the registry. That of a secure instance gets a prefix, so that releases without
+    security support refuse to serve under the same name, and say why.
+    """
     return _SECURE + instance.kind if without_key(instance.address)[1] else instance.kind
 
 
@@ -170,10 +175,11 @@ def decode_instance(key: str, value: bytes) -> Instance | None:
 
 
 def _number(said: object) -> int:
-    """A revision or a count. Raises ValueError for anything else, as a leader with a higher term is believed before all
-    others."""
+    """Validate a revision or a count. Raises ValueError otherwise, because a leader with a higher term overrides all
+    others.
+    """
     if not isinstance(said, int) or not 0 <= said < 2**63:
-        raise ValueError(f"{said!r:.80} is no term, and no count")
+        raise ValueError(f"{said!r:.80} is not a term or a count")
     return said
 
 
@@ -187,7 +193,7 @@ def _outputs(said: Any) -> tuple[tuple[str, tuple[str, ...]], ...]:
     """Raises ValueError for an invalid name."""
     outputs = tuple((function, tuple(names)) for function, names in said.items())
     if not all(is_name(function) and all(map(is_name, names)) for function, names in outputs):
-        raise ValueError(f"{said!r:.200} are no outputs")
+        raise ValueError(f"{said!r:.200} are not valid outputs")
     return outputs
 
 
@@ -197,4 +203,4 @@ def _role(said: object) -> Role:
         if said == role:
             known: Role = role
             return known
-    raise ValueError(f"{said!r:.80} is no role")
+    raise ValueError(f"{said!r:.80} is not a role")

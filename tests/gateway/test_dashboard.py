@@ -132,6 +132,24 @@ def test_nested_calls_are_followed_to_the_function_that_keeps_retrying() -> None
     assert page["problems"][0]["cause"].endswith("ConnectionError: the database is down")
 
 
+def test_an_occasional_retry_is_no_problem() -> None:
+    class Flaky(RegisteredServer):
+        calls = 0
+
+        @palm.function(retries=3, backoff=0.5)
+        def get(self, message: bytes) -> bytes:
+            self.calls += 1
+            time.sleep(0.1)
+            if self.calls % 23 == 0:
+                raise ConnectionError("reset")
+            return message
+
+    with simulate(Flaky, name="a", seed=1) as sim, Dashboard(sim) as dashboard:
+        dashboard.start([b""] * 500, "a.get")
+        page = dashboard.after(10)
+    assert titles(page) == [] and page["jobs"][0]["cause"] == "" and page["errors"]
+
+
 def test_a_cycle_of_nested_calls_is_named_as_a_possible_deadlock() -> None:
     with simulate(Steps, name="a", seed=1) as sim, Dashboard(sim) as dashboard:
         dashboard.start([b"b.forward,a.quick"], "a.forward")

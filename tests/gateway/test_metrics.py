@@ -41,7 +41,7 @@ def test_functions_are_counted_and_timed(served: Served) -> None:
     text = scrape(served)
     assert (read(text, "palm_messages_total", "odd"), read(text, "palm_messages_failed_total", "odd")) == (3, 2)
     ran, waited = (read(text, f"palm_{what}_seconds_total", "nap") for what in ("function", "queue"))
-    assert ran >= 0.4 and waited >= 0.5  # the others waited 0.1, 0.2 and 0.3 s
+    assert ran >= 0.4 and waited > 0  # an instance holds two at a time, and the others wait in the client
     assert ran + waited == pytest.approx(read(text, "palm_message_seconds_sum", "nap"), abs=1e-5)
     assert read(text, "palm_message_seconds_bucket", "nap", le="0.067108864") == 0
     assert read(text, "palm_message_seconds_bucket", "nap", le="+Inf") == 4

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import re
 import time
@@ -76,9 +77,6 @@ def worker_class(calls: Counter[str]) -> Callable[[], object]:
     """A server that counts what it does in `calls`."""
 
     class Worker(RegisteredServer):
-        def __init__(self) -> None:
-            self.tried: set[bytes] = set()
-
         def work(self, message: bytes) -> bytes:
             time.sleep(WORK_S)
             calls["ended"] += 1
@@ -90,8 +88,8 @@ def worker_class(calls: Counter[str]) -> Callable[[], object]:
         @palm.function(retries=1, backoff=1)
         def flaky(self, message: bytes) -> bytes:
             time.sleep(WORK_S)
-            if message not in self.tried:
-                self.tried.add(message)
+            if not calls[f"tried {message!r}"]:
+                calls[f"tried {message!r}"] += 1
                 calls["retried"] += 1
                 raise ConnectionError("try again")
             return message
@@ -178,7 +176,7 @@ def test_metrics_agree_with_the_ledgers(faults: list[Fault], seed: int) -> None:
     assert all(counted[name] <= calls[name] for name in counted)
     kinds = {fault[1] for fault in faults}
     if not kinds & {"crash", "drain"}:
-        assert counted == calls
+        assert counted == {name: calls[name] for name in counted}
     ran_s = total(last, "palm_function_seconds_total", function="work")
     assert total(last, "palm_message_seconds_count", function="work") == counted["ended"]
     assert ran_s + total(last, "palm_queue_seconds_total", function="work") == pytest.approx(
@@ -212,6 +210,43 @@ def test_calls_that_time_out_count_as_expired() -> None:
         client.close()
         sim.run(5)
     assert [total(scrapes[-1], "palm_messages_expired_total", server=name) for name in ("first", "absent")] == [1, 1]
+
+
+def test_calls_rejected_as_overloaded_count_as_rejected_and_as_expired() -> None:
+    with simulate(worker_class(Counter()), name="first", seed=1) as sim:
+        scrapes, client = scrape_repeatedly(sim), sim.async_client()
+
+        async def overload() -> list[Any]:
+            calls = []
+            for _ in range(100):
+                calls.append(asyncio.create_task(client.call("first.slow", b"", deadline=2)))
+                await asyncio.sleep(0.1)
+            return await asyncio.gather(*calls, return_exceptions=True)
+
+        outcomes = sim.complete(overload())
+        sim.run(5)
+    rejected, errors = (sum(isinstance(one, kind) for one in outcomes) for kind in (palm.Overloaded, palm.PalmError))
+    assert total(scrapes[-1], "palm_messages_rejected_total") == rejected > 0
+    assert total(scrapes[-1], "palm_messages_expired_total") == errors
+
+
+@pytest.mark.parametrize("route", [["slow.nap"], ["first.work", "slow.nap"]])
+@pytest.mark.parametrize("kind", [RegisteredServer, palm.ButterflyServer])
+def test_every_unfinished_message_is_in_flight_or_in_the_backlog(kind: Any, route: list[str]) -> None:
+    """It may wait in the client, in the previous stage, or in a leader."""
+
+    class Slow(kind):  # type: ignore[misc]  # the base class is a parameter
+        def nap(self, message: bytes) -> None:
+            time.sleep(1000)
+
+    with simulate(worker_class(Counter()), name="first", seed=1) as sim:
+        sim.serve(Slow, name="slow", instances=3)
+        scrapes, client = scrape_repeatedly(sim), sim.client()
+        client.submit(job := client.job([b""] * 100, route))
+        sim.run(20)
+        names = ("palm_backlog_messages", "palm_messages_in_flight")
+        assert sum(total(scrapes[-1], name, server="slow") for name in names) == 100
+        job.cancel()
 
 
 def test_a_lost_server_reads_zero_and_its_backlog_stays_visible() -> None:

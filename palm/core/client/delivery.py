@@ -7,6 +7,7 @@ from typing import Sequence
 from palm.core.client.jobs import JobState
 from palm.core.effect import Deliver
 from palm.core.message import Payload, Status, results_bytes
+from palm.core.overload import read_overloaded
 
 
 def deliver(
@@ -22,7 +23,9 @@ def deliver(
             payloads = [() if status == Status.EMPTY else payloads[i] for i, status in enumerate(statuses)]
             statuses = [Status.MANY if status == Status.EMPTY else status for status in statuses]
         ok = sum(1 for status in statuses if status in (Status.OK, Status.MANY))
-        ends.expired += sum(1 for status in statuses if status == Status.EXPIRED)
+        expired = [payload for payload, status in zip(payloads, statuses, strict=True) if status == Status.EXPIRED]
+        ends.expired += len(expired)
+        ends.overloaded += sum(read_overloaded(payload) is not None for payload in expired)
         ends.dead_lettered += sum(1 for status in statuses if status == Status.DEAD_LETTERED)
         ends.failed += sum(1 for status in statuses if status in (Status.FAILED, Status.CANCELLED, Status.UNKNOWN_FATE))
     job.untaken += len(sequences)

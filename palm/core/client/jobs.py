@@ -57,6 +57,8 @@ class EndCounts:
     failed: int = 0
     expired: int = 0
     dead_lettered: int = 0
+    overloaded: int = 0
+    """The expired messages that were rejected early, because they could not have met their deadline."""
 
 
 class JobState:

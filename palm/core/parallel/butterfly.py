@@ -8,6 +8,7 @@ instance may act at all (`palm.core.peers.terms`).
 
 from __future__ import annotations
 
+from collections import Counter
 from typing import Container, Iterable, Mapping, Sequence
 
 from palm.core.effect import (
@@ -191,7 +192,10 @@ class ButterflyNode:
         return self.lead is not None and self.lead.dispatch.has_at_most_once
 
     def backlog(self) -> Mapping[str, int]:
-        return self.server.backlog()
+        """Return how many messages are waiting here for each server, including those for this one's workers."""
+        backlog = Counter(self.server.backlog())
+        backlog[self._name] += 0 if self.lead is None else self.lead.dispatch.queued
+        return +backlog
 
     @property
     def counters(self) -> Counters:

@@ -149,6 +149,7 @@ class FoldInChildren(RunningFold):
             lists.take((yield from self._called(rows)))
         for key, why in lists.failed.items():
             failure: Failure = why.evidence if isinstance(why, Lost) else why  # type: ignore[assignment]  # as `_called` gives
+            self.merge_failures[self.order[key[0]]] = failure
             failed[key] = encode_failure(failure._replace(text=f"key {key[1]!r:.200}: {failure.text}"))
         folded = lists.values
         of_place: dict[int, list[FoldEntry]] = {place: [] for place in tables}

@@ -11,9 +11,6 @@ from palm.runtime.client.route_text import stages_in
 from palm.runtime.client.survey import InstanceStatus
 from palm.wire.client_record import JobRecord
 
-RECENT_RETRY_MS = 30_000
-"""A function with messages in flight counts as retrying for this long after an error, because tries take time too."""
-
 MAX_NESTING = 8
 
 
@@ -29,7 +26,8 @@ class Retrying(NamedTuple):
 
     stage: Stage
     retries: int
-    waiting: int
+    is_repeated: bool
+    """Whether some message has failed more than once."""
     error: str
 
     def __str__(self) -> str:
@@ -41,13 +39,13 @@ def retrying_functions(instances: list[InstanceStatus]) -> dict[Stage, Retrying]
     errors = {Stage(error.server, error.function): error.text for error in last_errors(instances)}
     found: dict[Stage, Retrying] = {}
     for status in instances:
-        in_flight = {counts.name: counts.in_flight for counts in status.functions or ()}
         for name, details in status.report.functions.items() if status.report is not None else ():
-            is_recent = details.retry_ago_ms is not None and details.retry_ago_ms < RECENT_RETRY_MS
-            if in_flight.get(name) and (details.awaiting_retry or is_recent):
+            if details.is_retrying:
                 stage = Stage(status.instance.server, name)
-                _, retries, waiting, error = found.get(stage, (stage, 0, 0, errors.get(stage, "")))
-                found[stage] = Retrying(stage, retries + details.retried, waiting + details.awaiting_retry, error)
+                _, retries, is_repeated, error = found.get(stage, (stage, 0, False, errors.get(stage, "")))
+                found[stage] = Retrying(
+                    stage, retries + details.retried, is_repeated or details.is_retrying_repeatedly, error
+                )
     return found
 
 
@@ -74,7 +72,7 @@ class Causes:
             if stage.server not in self._instances:
                 return Cause(f"no live instance of {stage.server}", stage.server)
         for stage in stages:
-            if (retrying := self._retrying.get(stage)) is not None and (job.still_s or retrying.waiting):
+            if (retrying := self._retrying.get(stage)) is not None and (job.still_s or retrying.is_repeated):
                 return Cause(str(retrying), str(stage))
         causes = (self._stall_at(stage, callers) for stage in stages) if job.still_s else ()
         return next((cause for cause in causes if cause.text), Cause())

@@ -22,7 +22,7 @@ FORGET_WANTED_AFTER_S = 3_600.0
 
 
 class ServerTotals(NamedTuple):
-    rejected: int = 0
+    returned: int = 0
     cpu_ms: int = 0
 
 
@@ -94,7 +94,7 @@ class ClusterTotals:
                 servers.append(Reading(instance.peer, 0.0, None))
                 continue
             retried = {(instance.server, name): [details.retried] for name, details in report.functions.items()}
-            totals = ServerTotals(report.rejected, round((report.cpu_s or 0) * 1000))
+            totals = ServerTotals(report.returned, round((report.cpu_s or 0) * 1000))
             retries.append(Reading(instance.peer, status.uptime_s, retried))
             servers.append(Reading(instance.peer, status.uptime_s, {instance.server: totals}))
         self._retries.add(retries, now_s)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from contextlib import suppress
 from typing import Iterable, NamedTuple
 
@@ -49,12 +50,18 @@ class Observation(NamedTuple):
     registry_usage: StorageUsage | None = None
 
     def backlog(self) -> dict[str, int]:
-        """By server: the messages that wait in all clients."""
-        total: dict[str, int] = {}
+        """By server: the messages that wait for it in clients, in the previous stage, or in its leader."""
+        total: Counter[str] = Counter()
         for view in self.clients.values():
-            for server, count in view.record.backlog.items() if view.is_current else ():
-                total[server] = total.get(server, 0) + count
-        return total
+            total.update(view.record.backlog if view.is_current else {})
+        for status in self.instances:
+            total.update(status.report.backlog if status.report is not None else {})
+        return dict(+total)
+
+    def count_waiting(self) -> int:
+        """Return the whole backlog, counting each message once."""
+        in_clients = sum(view.record.waiting for view in self.clients.values() if view.is_current)
+        return in_clients + sum(sum(one.report.backlog.values()) for one in self.instances if one.report is not None)
 
     def jobs(self) -> list[RunningJob]:
         """Return the jobs that have run for five seconds, each with its cause. The longest stalled come first."""

@@ -56,6 +56,8 @@ class Reporter:
         self._counting_since: int | None = None
         self._progress: dict[int, deque[tuple[int, int]]] = {}
         """By listed job: times within `RATE_WINDOW_NS` and the messages that had ended by then."""
+        self._last_end: dict[int, tuple[int, int]] = {}
+        """By job with open messages: how many have ended, and when that number was first seen."""
         self._sent: tuple[ClientRecord, Peer, int] | None = None
         """The last report sent over a link, its relay and its time."""
         self._written: tuple[ClientRecord, int] | None = None
@@ -155,8 +157,9 @@ class Reporter:
 
     def _current_record(self, now: int) -> ClientRecord:
         engine, jobs = self._engine, self._engine.node.jobs
+        self._note_ends(now)
         listed = [number for number, job in jobs.items() if self._is_listed(number, job, now)]
-        listed.sort(key=lambda number: (now - jobs[number].progress_at < LIST_AFTER_NS, jobs[number].opened_at))
+        listed.sort(key=lambda number: (not self._stalled_s(number, now), jobs[number].opened_at))
         del listed[MAX_LISTED_JOBS:]
         self._progress = {
             number: self._progress.get(number) or deque([(jobs[number].opened_at, 0)]) for number in listed
@@ -172,11 +175,24 @@ class Reporter:
             routes={route: counts for route, counts in engine.tally.by_route().items() if any(counts)},
         )
 
+    def _note_ends(self, now: int) -> None:
+        previous, self._last_end = self._last_end, {}
+        for number, job in self._engine.node.jobs.items():
+            if job.open_messages and job.phase is None and not job.header.early:
+                ended, known = job.sent - len(job.open_messages), previous.get(number)
+                self._last_end[number] = known if known is not None and known[0] == ended else (ended, now)
+
+    def _stalled_s(self, number: int, now: int) -> int:
+        """Return for how long a job has made no progress, or 0 if that is less than `LIST_AFTER_NS`."""
+        # For the node, a message that comes back for a retry is a sign of life too.
+        since = min(self._engine.node.jobs[number].progress_at, self._last_end.get(number, (0, now))[1])
+        return (now - since) // SECOND_NS if now - since >= LIST_AFTER_NS else 0
+
     def _is_listed(self, number: int, job: JobState, now: int) -> bool:
         if job.parent is not None or job.ended:
             return False
         if job.endless:
-            return self._unanswered_calls(number, job) > 0 and now - job.progress_at >= LIST_AFTER_NS
+            return self._unanswered_calls(number, job) > 0 and self._stalled_s(number, now) > 0
         return now - job.opened_at >= LIST_AFTER_NS
 
     def _unanswered_calls(self, number: int, job: JobState) -> int:
@@ -184,7 +200,7 @@ class Reporter:
 
     def _job_record(self, number: int, job: JobState, now: int) -> JobRecord:
         tally = self._engine.tally
-        still_s = (now - job.progress_at) // SECOND_NS if now - job.progress_at >= LIST_AFTER_NS else 0
+        still_s = self._stalled_s(number, now)
         waits = self._engine.describe(number, counts=False) if still_s else NOT_WAITING
         record = JobRecord(number, route_text(job.whole_route), still_s, waits, backlog=tally.backlog_of(number))
         if job.endless:

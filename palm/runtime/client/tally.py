@@ -64,6 +64,7 @@ class Tally:
             dead_lettered=ledger.dead_lettered,
             cancelled=ledger.cancelled,
             redelivered=job.retries,
+            rejected=job.ends.overloaded,
         )
 
     def backlog(self) -> tuple[int, dict[str, int]]:

@@ -73,6 +73,8 @@ class RunningFold(Invocation, ABC):
         self._context = context
         self._name = name
         self._limit = context.outcomes.duty.max_payload_bytes
+        self.merge_failures: dict[int, Failure] = {}
+        """By item that consists of tables: the failure of one of its keys."""
         self._ends: list[Any] = []
         """By place in `order`, for the items that were handled. None: folded. Bytes: the table that this message of
         tables came to. Else how the message ended."""
@@ -96,7 +98,7 @@ class RunningFold(Invocation, ABC):
         return None
 
     def _finish(self, runs: Sequence[Folded]) -> None:
-        self._context.reporter.finish_fold(self, *self._columns(runs))
+        self._context.reporter.finish_fold(self, *self._columns(runs), self.merge_failures.values())
 
     def _table(self, entries: Table, attempt: int) -> bytes | Failure:
         table = encode_table(entries)
@@ -180,7 +182,7 @@ class FoldCall(RunningFold):
         assert isinstance(payload, bytes), "what has no data is not run"
         try:
             if batch.header.form == PayloadForm.TABLES:
-                return self._fold_tables(payload, attempt)
+                return self._fold_tables(index, payload, attempt)
             parts = decode_parts(payload) if batch.header.form == PayloadForm.PARTS else [payload]
             self._folding.add(int(batch.sequences[index]), parts)
         except Blame as blame:
@@ -189,9 +191,9 @@ class FoldCall(RunningFold):
             return self._failure("BAD_REQUEST", "BadFrame", f"came with {error}", attempt)
         return None
 
-    def _fold_tables(self, payload: bytes, attempt: int) -> bytes | Failure:
+    def _fold_tables(self, index: int, payload: bytes, attempt: int) -> bytes | Failure:
         def failed(blame: Blame, key: bytes) -> bytes:
-            failure = self._failed(blame, attempt)
+            failure = self.merge_failures[index] = self._failed(blame, attempt)
             return encode_failure(failure._replace(text=f"key {key!r:.200}: {failure.text}"))
 
         return self._table(fold_tables(decode_tables(payload), self._called, failed), attempt)

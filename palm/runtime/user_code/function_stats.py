@@ -28,8 +28,8 @@ class FunctionStats:
         "took",
         "ran",
         "retried",
-        "retried_at",
-        "awaiting_retry",
+        "retry_due",
+        "repeated_retry_due",
         "_queued_us",
         "_error",
     )
@@ -50,10 +50,10 @@ class FunctionStats:
         """Time in the function itself (ns). Each message of a batch counts the time of the whole batch. Callers add to
         it before they call `record_ends` for the same messages."""
         self.retried = 0
-        self.retried_at: int | None = None
-        """When the function last raised an error that is retried."""
-        self.awaiting_retry = 0
-        """Messages that are waiting for their next try."""
+        self.retry_due = 0
+        """When the last of the retries so far is due. A message usually waits for it at its sender."""
+        self.repeated_retry_due = 0
+        """The same for messages that have failed more than once."""
         self._queued_us = 0
         self._error: tuple[Failure, int] | None = None
         """The last error and its time."""
@@ -81,9 +81,17 @@ class FunctionStats:
             self.latency.add(took, count)
             self.took += took * count
 
-    def record_retry(self, failure: Failure, now: int) -> None:
+    def record_merge_failure(self, failure: Failure, now: int) -> None:
+        """Count a failure of a reduction's merge. It goes into the resulting table, so the message succeeds."""
+        self.failed += 1
+        self._error = failure, now
+
+    def record_retry(self, failure: Failure, now: int, due: int, tries: int) -> None:
+        """Count an error in try number `tries`, after which the message runs again at time `due`."""
         self.retried += 1
-        self.retried_at = now
+        self.retry_due = max(self.retry_due, due)
+        if tries > 1:
+            self.repeated_retry_due = max(self.repeated_retry_due, due)
         self._error = failure, now
 
     def counts(self, name: str, now: int) -> FunctionCounts:

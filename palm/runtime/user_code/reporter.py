@@ -47,11 +47,18 @@ class Reporter:
         self._pending.setdefault(invocation, []).append((indices, outcomes))
 
     def finish_fold(
-        self, invocation: Invocation, sequences: list[int], payloads: list[Payload], statuses: list[int]
+        self,
+        invocation: Invocation,
+        sequences: list[int],
+        payloads: list[Payload],
+        statuses: list[int],
+        merge_failures: Iterable[Failure],
     ) -> None:
         """Report all messages of a fold, which has its own columns."""
         stats = self.stats_of[called(invocation.effect.batch.header)]
         stats.ran += (self._host.now() - invocation.began) * len(sequences)  # its messages are not timed separately
+        for failure in merge_failures:
+            stats.record_merge_failure(failure, self._host.now())
         event = Finished(invocation.effect.ticket, sequences, payloads, statuses)
         self._post(self._record(invocation, event, invocation.left))
 

@@ -33,7 +33,7 @@ class Retries:
         due = now + self._backoff.delay_ns(tries, self._host.draw(f"retry/{self._name}", self._draws).random())
         if expires is not None and due >= expires:
             return _told(failure, f"{tries} of {options.retries + 1} tries; its deadline leaves no time for more")
-        self._stats.record_retry(failure, now)
+        self._stats.record_retry(failure, now, due, tries)
         return Retry(tries, max(1_000, due - now))
 
 
