@@ -13,7 +13,7 @@ from palm.errors import WaitTimeout
 from palm.runtime.user_code.process_context import ProcessContext
 from palm.server.nested import Nested
 from palm.sim.cluster import Cluster
-from palm.sim.kernel import NANOSECONDS
+from palm.sim.kernel import FOREVER, NANOSECONDS
 from palm.sim.timeline.functions import FunctionTracer
 from palm.sim.timeline.model import CALL, STORE, STORE_NOT_READY, Timeline, show
 from palm.sim.user_code import effects
@@ -47,13 +47,15 @@ class _TracedNested(Nested):
         effect = _begin_store_operation(payload) if is_store else effects.begin(CALL, f"call {stage} {show(payload)}")
         if effect is None:
             return (yield from self._call(wake, route, payload, timeout, *rest, **named))
-        began_ns, loses_reply = effect.process.now(), isinstance(effect.fault, effects.LoseReply)
+        began_ns, lost_reply = effect.process.now(), effect.fault
         try:
             yield from _apply_delay(effect)
             result = yield from self._call(wake, route, payload, timeout, *rest, **named)
-            if loses_reply and timeout is not None:
-                yield from _sleep_until(effect, began_ns + round(timeout * NANOSECONDS))
-                raise WaitTimeout(f"no result from {stage} within {timeout:g} s")
+            if isinstance(lost_reply, effects.LoseReply):  # PALM repeats it, unless the caller has given up by then
+                timeout_ns = FOREVER if timeout is None else round(timeout * NANOSECONDS)
+                yield from _sleep_until(effect, began_ns + min(timeout_ns, lost_reply.reset_after_ns))
+                if timeout_ns <= lost_reply.reset_after_ns:
+                    raise WaitTimeout(f"no result from {stage} within {timeout:g} s")
         except BaseException as error:  # recorded, and raised again
             effects.end(effect, f"raised {type(error).__name__}")
             raise

@@ -27,6 +27,7 @@ class Rollout:
         make: Callable[[], object],
         interval_ns: int,
         on_replace: Callable[[str, Callable[[], object]], None],
+        is_calm: Callable[[], bool],
     ) -> None:
         self.replaced = 0
         self.is_done = False
@@ -34,6 +35,7 @@ class Rollout:
         self._kernel = cluster.world.kernel
         self._make = make
         self._on_replace = on_replace
+        self._is_calm = is_calm
         self._error: Exception | None = None
         self._kernel.spawn(self._replace_all(server, interval_ns), f"upgrade {server}")
 
@@ -57,7 +59,7 @@ class Rollout:
         await self._until(lambda: all(self._cluster.is_serving(one) or not one.is_up for one in instances))
         for instance in instances:
             if self.replaced:
-                await self._kernel.sleep(interval_ns)
+                await self._pause(interval_ns)
             await self._replace(instance)
             if instance.refused is not None:
                 self._error = StartFailed(f"the upgrade of {instance.name} failed: {instance.refused}")
@@ -74,6 +76,12 @@ class Rollout:
         if not instance.is_up:
             self._cluster.start(instance)
         await self._until(lambda: self._cluster.is_serving(instance) or instance.refused is not None)
+
+    async def _pause(self, interval_ns: int) -> None:
+        """Wait for `interval_ns` without counting the time of an injected fault, during which the test is held back."""
+        while interval_ns > 0:
+            await self._kernel.sleep(min(interval_ns, POLL_INTERVAL_NS))
+            interval_ns -= POLL_INTERVAL_NS if self._is_calm() else 0
 
     async def _until(self, condition: Callable[[], bool]) -> None:
         while not condition():

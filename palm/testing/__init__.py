@@ -1,6 +1,6 @@
-"""What users' own tests build on: their servers in a simulated cluster, and what goes wrong there.
+"""Tools for testing your servers in a simulated cluster. Start with `explore`.
 
-Drawn tests need Hypothesis (the extra `testing`), and so do `PalmMachine` and the strategies; nothing else here does.
+`PalmMachine`, `check_reduction` and the strategies need Hypothesis, which the extra `testing` installs.
 """
 
 from importlib import import_module

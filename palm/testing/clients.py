@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterable, AsyncIterator, Iterable, Iterator
+from collections.abc import AsyncIterable, AsyncIterator, Callable, Iterable, Iterator
 from typing import Any
 
 from palm.client.aclient import AsyncClient
@@ -14,6 +14,7 @@ from palm.core.message import JobId
 from palm.core.route import RouteText
 from palm.errors import PalmError
 from palm.ports.host import Signal
+from palm.runtime.client.engine import ClientEngine
 from palm.sim.portal import SimWorld
 from palm.sim.timeline.model import SEND, show
 from palm.sim.user_code import effects
@@ -29,6 +30,10 @@ class ClientProcess(SimWorld):
     def __init__(self, sim: FaultControls, name: str, place: str) -> None:
         super().__init__(sim.cluster, name, place)
         self.sim = sim
+
+    def begin(self, ready: Callable[[ClientEngine | None, PalmError | None], None]) -> None:
+        self.sim.let_servers_start()
+        super().begin(ready)
 
     def gate(self) -> Signal:
         return _SettlingSignal(super().gate(), self.sim)

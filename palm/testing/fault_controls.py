@@ -36,6 +36,7 @@ class FaultControls:
         self.told = Recorded(cluster.world.kernel, cluster.recorder, self.timeline)
         self.is_settled: Callable[[], bool] = lambda: True
         """False while a fault that `explore` injected is in progress."""
+        self.max_start_s = 0.02
         self.on_server_module: Callable[[ModuleType], None] = lambda module: None
         self._kernel = cluster.world.kernel
         self._lasting: dict[object, Undos] = {}
@@ -87,6 +88,18 @@ class FaultControls:
         """
         if not self._kernel.running:
             self._kernel.run_until(self.is_settled)
+
+    def let_servers_start(self) -> None:
+        """Internal: wait up to `max_start_s` for instances that are starting.
+
+        A short job would otherwise be over before the second instance has registered.
+        """
+        instances = [one for group in self.cluster.instances.values() for one in group]
+        if len(instances) > 1 and not self._kernel.running:
+            self._kernel.run_until(
+                lambda: all(self.cluster.is_serving(one) or not one.is_up for one in instances),
+                self._after(self.max_start_s),
+            )
 
     def at(self, seconds: float, action: Callable[[], object]) -> None:
         """Schedule a call.
@@ -233,7 +246,9 @@ class FaultControls:
         if name not in self.cluster.instances:
             raise BadRequest(f"no server {name!r}; there are {', '.join(self.cluster.instances)}")
         self._adopt(server)
-        rollout = Rollout(self.cluster, name, server, round(interval_s * NANOSECONDS), self.told.upgraded)
+        rollout = Rollout(
+            self.cluster, name, server, round(interval_s * NANOSECONDS), self.told.upgraded, self.is_settled
+        )
         if not self._kernel.running:
             rollout.wait(instances=1)
         return rollout

@@ -222,6 +222,7 @@ class Simulation(OutsideServices):
             AssertionError: If it has not finished in time.
         """
         if self._program is None:
+            self.let_servers_start()
             self._program = self.cluster.world.host("program", place=CLIENT_PLACE)
         ended: list[asyncio.Task[Value]] = []
         self._program.loop().run(lambda _: coroutine, None, ended.append)

@@ -22,6 +22,8 @@ from palm.testing import explore
 class Book(RegisteredServer):
     def note(self, text: str) -> str:
         print("noting", text)
+        if os.path.exists("stop-here"):
+            breakpoint()
         self.store.append(text.encode(), "notes")
         return text
 
@@ -135,7 +137,12 @@ def test_the_html_report_shows_payloads_results_and_source_lines(folder: Path, o
 
 
 def test_the_replay_stops_in_the_debugger_and_fails_again(folder: Path, output: str) -> None:
-    done = command(folder, f"{replay_of('test_noted_once', output)} --palm-debug", "p text * 2\nc\n")
+    """At a `breakpoint()` in the first execution, then at the fault, and then in the second execution."""
+    (folder / "stop-here").touch()
+    try:
+        done = command(folder, f"{replay_of('test_noted_once', output)} --palm-debug", "c\np text * 2\nc\nc\n")
+    finally:
+        (folder / "stop-here").unlink()
     assert "-> self.store.append(" in done.stdout and "'<b><b>'" in done.stdout, done.stdout
     assert done.returncode == 1 and "`<b>` ran twice" in done.stdout
 

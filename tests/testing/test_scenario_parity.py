@@ -234,3 +234,9 @@ def test_the_checks_of_a_scenario_judge_a_test() -> None:
 def test_a_mistake_in_an_injected_step_is_named(action: str, keys: dict[str, str], message: str) -> None:
     with simulate(Echo, name="echo") as sim, pytest.raises(BadRequest, match=message):
         sim.inject(action, seconds=None, **keys)
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_a_short_job_reaches_every_instance(seed: int) -> None:
+    with simulate(Echo, name="echo", instances=2, seed=seed) as sim:
+        assert set(sim.client().map(numbers(6), "echo.host")) == {b"echo[0]", b"echo[1]"}

@@ -35,7 +35,7 @@ from typing import Any
 
 from palm.sim.kernel import NANOSECONDS
 from palm.sim.services import sockets, tls
-from palm.sim.user_code import clocks, files, outside, sqlite, threads
+from palm.sim.user_code import clocks, debugger, files, outside, sqlite, threads
 from palm.sim.user_code import surroundings as running
 from palm.sim.user_code.adoption import Adoption
 from palm.sim.user_code.globals_apart import Apart
@@ -159,7 +159,7 @@ def _install() -> None:
     _replace(threading, "get_native_id", outside.own(threading.get_native_id, lambda here: here.pid))
     _replace(uuid, "getnode", outside.own(uuid.getnode, lambda here: here.pid))
     tempfile.gettempdir()  # its first call writes a file, which would be an effect of the first run only
-    for part in (threads, files, sqlite, sockets, tls):
+    for part in (threads, files, sqlite, sockets, tls, debugger):
         part.install(_patches)
     for module in (threading, _threading_local, queue, sched):
         _adoption.adopt(module, is_users=False)  # they imported the clock and the lock factories by name

@@ -77,7 +77,7 @@ class Exploration:
             runs = 0
             while not (is_shrinking and runs >= MAX_RUNS_WHILE_SHRINKING):
                 spent_share = (time.process_time() - began_s) / budget_s
-                candidate = search.pop(spent_share) if spent_share < 1 or runs < MIN_RUNS else None
+                candidate = search.pop(spent_share, runs) if spent_share < 1 or runs < MIN_RUNS else None
                 if candidate is None:
                     break
                 run, runs = self._run(runner, candidate.plan, limits), runs + 1

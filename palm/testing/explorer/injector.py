@@ -22,8 +22,8 @@ from palm.testing.simulate import Simulation
 
 MILLISECONDS = 1_000_000
 RESTART_AFTER_NS = NANOSECONDS
-HTTP_RESET_AFTER_NS = 35 * NANOSECONDS
-"""A lost HTTP reply outlasts the usual client timeouts, which go up to 30 s."""
+LOST_REPLY_NS = 35 * NANOSECONDS
+"""The wait for a lost reply to an HTTP request or a call outlasts the usual timeouts, which go up to 30 s."""
 BACKGROUND_RECOVERY_NS = 10 * NANOSECONDS
 """Nobody waits for a background task, so the test is held back for this long while the task recovers."""
 MAX_SETTLE_NS = 5 * NANOSECONDS
@@ -137,7 +137,7 @@ class Injector:
             case "refuse":
                 fault = effects.Refuse()
             case "lose-reply":
-                fault = effects.LoseReply(max(duration_ns, HTTP_RESET_AFTER_NS if step.kind == "http" else 0))
+                fault = effects.LoseReply(max(duration_ns, LOST_REPLY_NS if step.kind in ("http", CALL) else 0))
             case "reorder":
                 self._reordered, fault = step, effects.Delay(SEND_GAP_NS)
                 self._kernel.call_at(now + SEND_GAP_NS - 1, partial(self._lose_frames, effect.process.place))

@@ -21,7 +21,6 @@ import pytest
 from palm.sim.timeline.explain import describe
 from palm.sim.timeline.model import Step
 from palm.sim.user_code.blame import is_users
-from palm.sim.user_code.surroundings import outside_user_code
 from palm.testing.explorer.session import Session, WeakTestWarning
 from palm.testing.simulate import Simulation
 
@@ -88,9 +87,8 @@ class PytestSession(Session):
             capture.suspend_global_capture(in_=True)
         debugger = pdb.Pdb(nosigint=True)
         debugger.message(f"\nAbout to inject a fault into {step.instance} at: {describe(step)}. Type c to continue.")
-        with outside_user_code():
-            debugger.reset()
-            debugger.interaction(frame or sys._getframe(), None)
+        debugger.reset()
+        debugger.interaction(frame or sys._getframe(), None)
         if capture is not None:
             capture.resume_global_capture()
 

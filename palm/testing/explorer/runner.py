@@ -20,6 +20,9 @@ from palm.testing.simulate import Simulation
 Fixtures = Callable[[Simulation], AbstractContextManager[Mapping[str, Any]]]
 """Sets up a test's fixtures for one run, and tears them down afterwards."""
 
+MAX_START_S = 120.0
+"""How long a new client waits for instances that are still starting, for example while they load a model."""
+
 _NOT_FAILURES = frozenset({"Skipped", "XFailed", "Exit", "HypothesisException", "StopTest"})
 """The exceptions by which pytest and Hypothesis end a test without a verdict. Neither needs to be installed."""
 
@@ -55,6 +58,7 @@ class Runner:
         __tracebackhide__ = True
         sim = Simulation(seed=plan.seed, durable=True, **self.options)
         sim.on_server_module = self.modules.watch
+        sim.max_start_s = MAX_START_S
         injector = Injector(sim, plan, limits, on_fault)
         error, excused, duration_ns = None, False, 0
         try:

@@ -21,8 +21,8 @@ from palm.testing.explorer.runner import Run
 
 OTHER_SEEDS = 20
 SEED_WEIGHT = 0.2
-SINGLES_SHARE = 0.7
-"""The share of the budget after which pairs get their turn, even if some single faults are left."""
+SINGLES_SHARE = 0.8
+"""The share of the budget after which pairs get their turn, if the single faults cannot be finished anyway."""
 MIN_ROUNDS_BEFORE_PAIRS = 3
 MIN_DELAY_MS, MAX_DELAY_MS = 250, 2_000
 """A delay is long enough for other messages to overtake, and short enough not to look like a failure."""
@@ -54,6 +54,8 @@ class Coverage:
     """The number of runs for each group of points. Hypothesis examples share it, so that each tries other groups."""
 
     def __str__(self) -> str:
+        if self.runs == 1:
+            return f"failed in the first run, without faults ({self.cpu_s:.1f} s of CPU time)"
         text = (
             f"covered {self.points_tried} of {self.points} fault points, {self.pairs_tried} pairs of faults and "
             f"{self.seeds_tried} other timings in {self.runs} runs ({self.cpu_s:.1f} s of CPU time)"
@@ -82,10 +84,11 @@ class Search:
             priority = (number + coverage.tried["seed"]) * SEED_WEIGHT
             heappush(self._singles, Candidate(priority, next(self._order), Plan(baseline.plan.seed + number), "seed"))
 
-    def pop(self, spent_share: float) -> Candidate | None:
-        """Return the next run to try, or None if there is none left."""
+    def pop(self, spent_share: float, runs: int) -> Candidate | None:
+        """Return the next run to try, or None. `runs` runs have taken `spent_share` of the budget."""
+        can_finish_singles = spent_share * (runs + len(self._singles)) <= runs
         is_pairs_turn = not self._singles or (
-            spent_share > SINGLES_SHARE and self._singles[0].priority >= MIN_ROUNDS_BEFORE_PAIRS
+            spent_share > SINGLES_SHARE and not can_finish_singles and self._singles[0].priority >= MIN_ROUNDS_BEFORE_PAIRS
         )
         queue = self._pairs if self._pairs and is_pairs_turn else self._singles
         return heappop(queue) if queue else None
