@@ -144,10 +144,11 @@ def test_the_server_and_the_client_of_the_readme_run(tmp_path: Path) -> None:
     assert (done.returncode, done.stdout, done.stderr) == (0, "HELLO\n100000 results\n", "")
 
 
-def test_first_example_of_the_testing_page_passes() -> None:
-    (text,) = blocks(ROOT / "docs" / "testing.md", "python")
+def test_examples_of_the_testing_page_pass() -> None:
     space: dict[str, Any] = {"__name__": "docs_testing"}
-    exec(text, space)
+    for text in blocks(ROOT / "docs" / "testing.md", "python"):
+        exec(text.replace("@explore", "@explore(budget_s=0.3)"), space)
+    space["test_every_vote_counts_once"]()
     space["test_nothing_is_lost_when_an_instance_dies"]()
 
 

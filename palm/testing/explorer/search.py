@@ -88,7 +88,9 @@ class Search:
         """Return the next run to try, or None. `runs` runs have taken `spent_share` of the budget."""
         can_finish_singles = spent_share * (runs + len(self._singles)) <= runs
         is_pairs_turn = not self._singles or (
-            spent_share > SINGLES_SHARE and not can_finish_singles and self._singles[0].priority >= MIN_ROUNDS_BEFORE_PAIRS
+            spent_share > SINGLES_SHARE
+            and not can_finish_singles
+            and self._singles[0].priority >= MIN_ROUNDS_BEFORE_PAIRS
         )
         queue = self._pairs if self._pairs and is_pairs_turn else self._singles
         return heappop(queue) if queue else None
