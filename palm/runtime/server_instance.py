@@ -161,7 +161,7 @@ class ServerInstance:
         self._has_disk = storage is not None
         deaths = DeadInstances(host, settings.cluster, self.driver)
         self._guarding = guarding
-        post = deaths.post if guarding is None else guarding.membership.hide_open(deaths.post, self._warn)
+        post = deaths.post if guarding is None else guarding.membership.hide_open_instances(deaths.post, self._warn)
         self._scheduler = Scheduler(host, name, capacities, self.driver.post_now, in_order=traits.join == "order")
 
         def on_registry_event(event: Event) -> None:
@@ -256,7 +256,7 @@ class ServerInstance:
         if self._invoker.children is not None and (why_not := await self._invoker.children.begin()):
             raise StartFailed(f"{self.name} does not start: its child process {why_not}")
         if self._guarding is not None:
-            self._guarding.moved = self._move
+            self._guarding.on_move = self._move
             await self._guarding.start()
         self._health_checks.hold_work()
         address = host.transport.bind()
@@ -288,7 +288,7 @@ class ServerInstance:
             warn=self._warn,
             claims=(settings.cluster, self._record),
         )
-        self.registration.on_return = self._look_again
+        self.registration.on_return = self._reload_registry_views
         if self._guarding is not None:
             self._guarding.membership.on_roll_call = self.registration.rewrite
         # At most three instances of a server have a copy. Whoever leads next asks them for it.
@@ -317,10 +317,10 @@ class ServerInstance:
         if not why:
             self._invoker.able()
 
-    def _look_again(self) -> None:
-        self.directory.look_again()
+    def _reload_registry_views(self) -> None:
+        self.directory.reload()
         if self._guarding is not None:
-            self._guarding.membership.look_again()
+            self._guarding.membership.reload()
 
     def _move(self, address: Address, moving: bool) -> None:
         """Show a new address in the registry. Peers dial it, and use their present links until they have a new one."""
@@ -329,7 +329,7 @@ class ServerInstance:
         record = replace(self._record, address=address, moving=moving)
         if record != self._record:
             self._record = record
-            claim = self.registration.claim_anew(self.settings.cluster, self._record, encode_instance(self._record))
+            claim = self.registration.update_claim(self.settings.cluster, self._record, encode_instance(self._record))
             self.host.spawn(claim, "show another address")
 
     def _latest_term(self) -> int:

@@ -11,7 +11,7 @@ from palm.errors import BadRequest, RegistryError
 from palm.runtime.client.engine import ClientEngine
 from palm.runtime.security.secure_mode import open_again, secure, security
 from palm.wire.record import cluster_prefix
-from palm.wire.secure_record import standing_of
+from palm.wire.secure_record import parse_member_key
 
 Work = Callable[[ClientEngine, set[Peer]], Awaitable[None]]
 """An administrative task. It adds the instances or members that it changes to the set."""
@@ -54,7 +54,7 @@ async def revoke(engine: ClientEngine, found: set[Peer], members: Collection[Pee
     """Delete the membership records of these peers."""
     registry = engine.host.registry
     for key in [record.key for record in (await registry.get(cluster_prefix(engine.cluster))).records]:
-        standing = standing_of(key)
+        standing = parse_member_key(key)
         if standing is not None and standing[0] in members:
             found.add(standing[0])
             await registry.delete(key)

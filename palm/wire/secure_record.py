@@ -60,7 +60,7 @@ def caller_key(cluster: str, name: str, peer: Peer) -> str:
     return f"{cluster_prefix(cluster)}callers/{name}/{peer}"
 
 
-def standing_of(key: str) -> tuple[Peer, MemberRecord] | None:
+def parse_member_key(key: str) -> tuple[Peer, MemberRecord] | None:
     """Return the peer and role that a member's key describes, or None for any other key."""
     match key.split("/"):
         case ["", "palm", _, ("operators" | "clients") as place, peer]:

@@ -72,7 +72,7 @@ def registry_record(data: bytes) -> None:
         record.encode_instance(instance)
     client_record.decode_client(value)
     secure_record.decode_state(value)
-    secure_record.standing_of(key)
+    secure_record.parse_member_key(key)
     store.decode_store(value)
 
 

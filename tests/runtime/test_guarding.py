@@ -19,7 +19,7 @@ def test_a_former_address_lasts_until_all_have_left_it_or_the_change_is_complete
     complete, registry = world.kernel.complete, far.registry
     moves, warned = list[tuple[Address, bool]](), list[str]()
     guarding = SecureListener(me, me.transport, "palm", warn=warned.append)
-    guarding.moved = lambda address, moving: moves.append((address, moving))
+    guarding.on_move = lambda address, moving: moves.append((address, moving))
 
     def says(state: State) -> list[bool]:
         complete(registry.put(secure_key("palm"), encode_state(state)))

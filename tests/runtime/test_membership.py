@@ -18,8 +18,8 @@ def test_a_cluster_is_secure_until_somebody_says_that_it_is_not() -> None:
     world, states, warned, heard = World(7), list[State](), list[str](), list[Event]()
     host, complete = world.host("me"), world.kernel.complete
     membership = Membership(host, "palm", warn=warned.append)
-    membership.changed = states.append
-    post = membership.hide_open(heard.append, lambda text: None)
+    membership.on_state = states.append
+    post = membership.hide_open_instances(heard.append, lambda text: None)
     complete(membership.start())
     old = Instance(server="one", peer=Peer("old"), address="tcp://far:1", functions=())
     post(InstanceUp(old))
@@ -61,7 +61,7 @@ def test_who_came_while_the_registry_lost_its_data_is_a_member() -> None:
     world.registry.up()
     complete(world.kernel.sleep(5 * S))
     assert not membership.may_join(peer)
-    membership.look_again()
+    membership.reload()
     complete(world.kernel.sleep(5 * S))
     assert membership.may_join(peer)
 

@@ -99,7 +99,7 @@ def test_instances_without_a_key_are_passed_over_while_the_cluster_is_secure() -
     """They are there again once it is open; one that has got a key is no such instance."""
     events, said = list[Event](), list[str]()
     membership = Membership(World(1).host("caller"), "palm")
-    post = membership.hide_open(events.append, said.append)
+    post = membership.hide_open_instances(events.append, said.append)
 
     def hear(state: State) -> None:
         membership._on_state_record(secure_key("palm"), encode_state(state))

@@ -327,12 +327,12 @@ def test_a_record_whose_answer_is_lost_is_sent_again() -> None:
     scene.do(one.start())
     moving = instance_of("one", 1, kind="RegisteredServer", moving=True)
     scene.registry.unsure(1, "none")
-    scene.do(one.claim_anew("palm", moving, encode_instance(moving)))
+    scene.do(one.update_claim("palm", moving, encode_instance(moving)))
     assert len(said) == 1 and said[0].startswith("registry: ")
     [record] = scene.do(scene.near.registry.get(one.key)).records
     assert record.value == encode_instance(moving)
     scene.registry.down()
-    scene.do(one.claim_anew("palm", moving, encode_instance(moving)))
+    scene.do(one.update_claim("palm", moving, encode_instance(moving)))
     assert said[-1].startswith(f"record {one.key} was not updated: ")
 
 

@@ -84,7 +84,7 @@ class ClientEngine:
         self.membership = membership
         self.on_behalf = on_behalf
         if membership is not None:
-            post = membership.hide_open(post, warn or log)
+            post = membership.hide_open_instances(post, warn or log)
         self.directory = Directory(host, cluster, post, log=log)
         self.registration = Registration(
             host,
@@ -94,7 +94,7 @@ class ClientEngine:
             renew=renew,
             log=log,
         )
-        self.registration.on_return = self._look_again
+        self.registration.on_return = self._reload_registry_views
         if membership is not None:
             membership.on_roll_call = self.registration.rewrite
         self._sinks: dict[int, JobSink] = {}
@@ -116,7 +116,7 @@ class ClientEngine:
         self.driver.start()
         if self.membership is not None:
             await self.membership.start()
-            self.membership.changed = self._state_changed
+            self.membership.on_state = self._state_changed
         self.node.incarnation = await self.registration.start()
         if self.membership is not None and self.membership.is_guarded:
             await self._rise()
@@ -127,10 +127,10 @@ class ClientEngine:
             for job in self.node.jobs.values()
         )
 
-    def _look_again(self) -> None:
-        self.directory.look_again()
+    def _reload_registry_views(self) -> None:
+        self.directory.reload()
         if self.membership is not None:
-            self.membership.look_again()
+            self.membership.reload()
 
     def _state_changed(self, state: State) -> None:
         if state == "securing":

@@ -54,7 +54,7 @@ class Directory:
         mirror = self._mirrors[server] = Mirror(self._host, prefix, on_change, self._log, resync_ns=self._resync_ns)
         mirror.start_soon(partial(self._on_listed, server))
 
-    def look_again(self) -> None:
+    def reload(self) -> None:
         """List all followed servers again."""
         for mirror in self._mirrors.values():
             mirror.reload()

@@ -124,7 +124,7 @@ class Registration:
             except RegistryError as error:
                 self._log(f"record {self.key} was not updated: {error}")
 
-    async def claim_anew(self, cluster: str, instance: Instance, value: bytes) -> None:
+    async def update_claim(self, cluster: str, instance: Instance, value: bytes) -> None:
         """Like `update`, for a change that also affects the server's kind."""
         self._claims, self.value = (cluster, instance), value
         if self._lease is not None:

@@ -14,7 +14,7 @@ from palm.ports.host import Host
 from palm.runtime.registry.mirror import Mirror
 from palm.runtime.security.open_instances import OpenInstances
 from palm.wire.record import cluster_prefix
-from palm.wire.secure_record import MemberRecord, State, decode_state, secure_key, standing_of
+from palm.wire.secure_record import MemberRecord, State, decode_state, parse_member_key, secure_key
 
 
 class Membership:
@@ -33,7 +33,7 @@ class Membership:
     ) -> None:
         self._warn = warn
         self.state: State = "open"
-        self.changed: Callable[[State], None] = lambda state: None
+        self.on_state: Callable[[State], None] = lambda state: None
         """Called with each new state."""
         self.on_roll_call: Callable[[], None] = lambda: None
         """Called when `palm secure revoke` asks every member to rewrite its record."""
@@ -55,7 +55,7 @@ class Membership:
             await self._members.start()
             self._knows_members = True
 
-    def look_again(self) -> None:
+    def reload(self) -> None:
         """Read all records again."""
         self._record.reload()
         self._members.reload()
@@ -69,7 +69,9 @@ class Membership:
         """Whether listeners should admit only members."""
         return self.state in ("securing", "on")
 
-    def hide_open(self, post: Callable[[Event], None], warn: Callable[[str], None]) -> Callable[[Event], None]:
+    def hide_open_instances(
+        self, post: Callable[[Event], None], warn: Callable[[str], None]
+    ) -> Callable[[Event], None]:
         """Wrap a receiver of directory events so that, in a secure cluster, it does not see unencrypted instances."""
         self._open = OpenInstances(post, warn)
         return self._open.post
@@ -93,12 +95,12 @@ class Membership:
         if self._open is not None:
             self._open.hide(self.state == "on")
         if before != self.state:
-            self.changed(self.state)
+            self.on_state(self.state)
         elif self.state == "on":
             self.on_roll_call()
 
     def _on_member_record(self, key: str, value: bytes | None) -> None:
-        found = standing_of(key)
+        found = parse_member_key(key)
         if found is None:
             return
         peer, member = found

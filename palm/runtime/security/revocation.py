@@ -16,7 +16,7 @@ from palm.runtime.etcd.calls import Calls
 from palm.runtime.etcd.client import EtcdClient
 from palm.wire import etcd as wire
 from palm.wire.record import cluster_prefix
-from palm.wire.secure_record import decode_state, encode_state, secure_key, standing_of
+from palm.wire.secure_record import decode_state, encode_state, parse_member_key, secure_key
 
 POLL_INTERVAL_NS = 100_000_000
 ADMIN = "root"
@@ -74,7 +74,7 @@ async def roll_call(host: Host, cluster: str, timeout_ns: int) -> list[Record]:
         raise BadRequest("another `palm secure` command is changing this cluster; try again")
     deadline = host.now() + timeout_ns
     while True:
-        members = [one for one in (await registry.get(cluster_prefix(cluster))).records if standing_of(one.key)]
+        members = [one for one in (await registry.get(cluster_prefix(cluster))).records if parse_member_key(one.key)]
         absent = [one for one in members if one.mod_revision < called.revision]
         if not absent or host.now() >= deadline:
             break

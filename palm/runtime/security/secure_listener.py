@@ -28,7 +28,7 @@ class SecureListener:
         warn: Callable[[str], None] = lambda text: None,
     ) -> None:
         self.membership = Membership(host, cluster, log, warn)
-        self.moved: Callable[[Address, bool], None] = lambda address, moving: None
+        self.on_move: Callable[[Address, bool], None] = lambda address, moving: None
         """Called with the new address, and with whether some peers still use the previous one."""
         self._host = host
         self._transport = transport
@@ -42,7 +42,7 @@ class SecureListener:
         if self.membership.is_guarded:
             await self.membership.load_members()
             self._configure_transport()
-        self.membership.changed = self._on_state
+        self.membership.on_state = self._on_state
 
     def _configure_transport(self) -> Address:
         self._is_guarded = self.membership.is_guarded
@@ -60,16 +60,16 @@ class SecureListener:
             reached = self.membership.state
             if self._is_guarded != self.membership.is_guarded:
                 await self._load_members()
-                self.moved(self._configure_transport(), True)
+                self.on_move(self._configure_transport(), True)
             while self._transport.former_links and reached == self.membership.state and reached not in _SETTLED:
                 await self._host.sleep(POLL_INTERVAL_NS)
             if reached == self.membership.state:
                 if reached in _SETTLED:
-                    self.moved(await self._transport.shut(), self._transport.former_links > 0)
+                    self.on_move(await self._transport.shut(), self._transport.former_links > 0)
                     while self._transport.former_links:
                         await self._host.sleep(POLL_INTERVAL_NS)
                     await self._transport.shut()
-                self.moved(self._transport.bind(), False)
+                self.on_move(self._transport.bind(), False)
         self._is_changing = False
 
     async def _load_members(self) -> None:

@@ -14,7 +14,15 @@ from palm.core.peers.address import without_key
 from palm.errors import BadRequest
 from palm.runtime.client.engine import ClientEngine
 from palm.wire.record import cluster_prefix
-from palm.wire.secure_record import PLACES, MemberRecord, State, decode_state, encode_state, secure_key, standing_of
+from palm.wire.secure_record import (
+    PLACES,
+    MemberRecord,
+    State,
+    decode_state,
+    encode_state,
+    parse_member_key,
+    secure_key,
+)
 
 POLL_INTERVAL_NS = 50_000_000
 
@@ -35,7 +43,7 @@ async def security(engine: ClientEngine) -> Security:
     """Return the current state according to the registry. Raises `RegistryError`."""
     records = (await engine.host.registry.get(cluster_prefix(engine.cluster))).records
     values = {record.key: record.value for record in records}
-    found = [one for one in map(standing_of, values) if one is not None and one[0] != engine.host.transport.peer]
+    found = [one for one in map(parse_member_key, values) if one is not None and one[0] != engine.host.transport.peer]
     by_peer = dict(sorted(found, key=lambda one: -PLACES.index(one[1].place)))  # the highest rights come last and win
     members = Counter(one for one in by_peer.values() if one.place != "instances")
     instances = await engine.instances()
