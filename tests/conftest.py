@@ -1,9 +1,9 @@
-"""What holds for all tests: none leaves dead letters in the state directory of whoever runs them, none is judged by how
-long one of its examples took on a machine that others use, too, and each draws the same examples every time: a change
-is judged by what it changed. `--hypothesis-profile default` draws new ones, `nox -s whole` thousands of clusters;
-`--hypothesis-profile first` looks for no smaller example than the first that fails.
+"""Settings for all tests, their distribution over xdist processes (see tools/test.sh), and a report of their CPU time.
 
-And how they are shared out when they run on several processes, as tools/test.sh has them, and what each file costs.
+Dead letters go to a temporary folder instead of the user's state directory. Hypothesis has no deadline, because the
+machine may be busy, and generates the same examples every time, so that a failure points to the change under test.
+`--hypothesis-profile default` generates new examples, and `nox -s whole` generates thousands of clusters.
+`--hypothesis-profile first` stops at the first failing example without shrinking it.
 """
 
 from __future__ import annotations
@@ -35,14 +35,13 @@ def letters_are_kept_aside(tmp_path_factory: pytest.TempPathFactory) -> Iterator
 
 @pytest.fixture(scope="session", autouse=True)
 def interrupts_reach_children() -> None:
-    """A shell that starts a job in the background has it ignore SIGINT, and all that the job starts."""
+    """Restore the SIGINT handler. A shell makes background jobs, and all their children, ignore the signal."""
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
 @pytest.hookimpl(wrapper=True)
 def pytest_collection() -> Generator[None, object, object]:
-    """Each process collects five thousand tests, which stay: to look for garbage among them takes a second, again and
-    again."""
+    """Keep the collected tests out of garbage collection. Scanning five thousand of them takes a second each time."""
     gc.disable()
     try:
         return (yield)
@@ -52,11 +51,11 @@ def pytest_collection() -> Generator[None, object, object]:
 
 
 LONG_S = 60.0
-"""Of processor time: runs that take as much say where it went."""
+"""A run that takes more CPU time than this reports where the time went."""
 
 
 def cpu_s() -> float:
-    """Of this process, of its children that have ended, and of those of its fork server."""
+    """Return the CPU time of this process, its finished children, and its fork server's children."""
     others = psutil.Process(fork_server().pid).cpu_times()[:4] if fork_server.cache_info().currsize else ()
     return sum([*os.times()[:4], *others])
 
@@ -66,7 +65,7 @@ spent = cpu_s()
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_makereport() -> Generator[None, pytest.TestReport, pytest.TestReport]:
-    """With the processor time that was spent since the report before."""
+    """Attach the CPU time spent since the previous report."""
     global spent
     report = yield
     before, spent = spent, cpu_s()
@@ -75,7 +74,7 @@ def pytest_runtest_makereport() -> Generator[None, pytest.TestReport, pytest.Tes
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
-    """What takes the most processor time, as that and not the waiting is what two cores share out."""
+    """List the files and tests with the most CPU time, which limits a run on two cores more than waiting does."""
     tests, files = Counter[str](), Counter[str]()
     for report in (one for reports in terminalreporter.stats.values() for one in reports):
         if isinstance(report, pytest.TestReport):
@@ -110,15 +109,15 @@ LONGEST = (
     "tests/test_tutorial.py",
     "tests/test_house.py",
 )
-"""Files, and `containers`, that begin first, so that none of them runs alone at the end."""
+"""The files (and the `containers` group) that start first, so that none is left running alone at the end."""
 
 
 class InFiles(LoadScopeScheduling):  # type: ignore[misc]  # xdist has no types
-    """A file stays together, so that what its tests share is started once; so do all files that use the engine.
+    """Keeps each file in one process, so that shared fixtures start once. All files that use Docker also stay together.
 
-    The tests of scenarios share nothing, and each goes where there is room: to one process while there is anything
-    else, as they only compute, and most of the others wait. xdist's own groups (`loadgroup`) are of no effect with
-    pytest 9.2, which does not let it change a test's id.
+    Scenario tests share nothing, and are scheduled individually. They are CPU-bound while most other tests wait, so
+    they use only one process as long as other work remains. xdist's `loadgroup` has no effect with pytest 9.2, which
+    does not let it change a test's id.
     """
 
     def _split_scope(self, nodeid: str) -> str:

@@ -1,8 +1,8 @@
-"""Which small changes to `core` and `runtime` does no test notice? `nox -s mutants` tries some in every file.
+"""A pytest plugin that finds mutations of `core` and `runtime` that no test detects. Run it with `nox -s mutants`.
 
-A pytest plugin. It runs all tests once to see which functions each of them calls. Then it forks a process for each
-mutant, which runs the tests that call the changed function until one fails: first those that noticed most of the file's
-other changes, then quick ones.
+It first runs all tests to see which functions each one calls. It then forks a process per mutant, which runs the tests
+that call the mutated function until one fails. Tests that killed the most mutants in the same file go first, and then
+the quickest.
 """
 
 from __future__ import annotations
@@ -28,9 +28,9 @@ from palm.lab.mutation import Function, mutant
 
 ROOT = Path(__file__).parents[1]
 CPU_S = 3
-"""A mutant that takes so much longer than its tests did is noticed, too: it goes round for ever."""
+"""A mutant that takes this much longer than its tests normally do is in an endless loop, and counts as detected."""
 NOBODY = -1
-"""The number of the test that fails, when none does."""
+"""The index of the failing test when no test fails."""
 SWAPS: dict[type[ast.AST], type[ast.AST]] = {
     ast.Lt: ast.LtE,
     ast.LtE: ast.Lt,
@@ -46,7 +46,7 @@ SWAPS: dict[type[ast.AST], type[ast.AST]] = {
     ast.NotIn: ast.In,
 }
 Change = Callable[[Function], None]
-"""Its docstring says what it changes."""
+"""A mutation, whose docstring describes the change."""
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -63,7 +63,7 @@ def pytest_runtestloop(session: pytest.Session) -> bool:
     tried = missed = 0
     for name in option.mutate.split(","):
         for path in sorted((ROOT / name).rglob("*.py")) or [ROOT / name]:
-            noticed = Counter[int | None]()  # by each test
+            noticed = Counter[int | None]()  # mutants detected by each test
             found = list(_changes(path))
             for where, line, change in random.sample(found, min(option.mutants, len(found))):
                 function, code = mutant(where, change)
@@ -84,7 +84,7 @@ def pytest_runtestloop(session: pytest.Session) -> bool:
 
 
 def _profiled(item: pytest.Item) -> tuple[float, set[tuple[str, int]]]:
-    """How long the test takes, and the functions that it calls, by file and first line: none where it fails."""
+    """Return the test's CPU time, and the functions that it calls by file and first line (none if it fails)."""
     called: set[CodeType] = set()
     begin = time.process_time()
     sys.setprofile(lambda frame, event, _: called.add(frame.f_code))
@@ -104,7 +104,7 @@ def _passes(item: pytest.Item) -> bool:
 
 
 def _in_child(work: Callable[[], Any], cpu_s: int) -> Any:
-    """What it returns in a process of its own; None where that died or took too long."""
+    """Run `work` in a forked process and return its result, or None if the process died or took too long."""
     reader, writer = os.pipe()
     child = os.fork()
     if not child:
@@ -128,14 +128,14 @@ def _say(line: str) -> None:
 
 
 def _changes(path: Path) -> Iterator[tuple[str, int, Change]]:
-    """Where, in which line, and what."""
+    """Yield the function, line and change of each possible mutation."""
     module = ".".join(path.relative_to(ROOT).with_suffix("").parts)
     tree = ast.parse(path.read_text())
     owners = [("", tree), *((f"{one.name}.", one) for one in tree.body if isinstance(one, ast.ClassDef))]
     for owner, body in owners:
         for function in body.body:
             if isinstance(function, Function):
-                # What always holds also holds where less is asserted.
+                # Skip assertions, because a weaker assertion still holds.
                 asserted = {part for one in ast.walk(function) if isinstance(one, ast.Assert) for part in ast.walk(one)}
                 for number, node in enumerate(ast.walk(function)):
                     if node not in asserted and (changed := _changed(node)) is not None:
@@ -143,7 +143,7 @@ def _changes(path: Path) -> Iterator[tuple[str, int, Change]]:
 
 
 def _changed(node: ast.AST) -> tuple[Callable[[Any], None], str] | None:
-    """What can be done to it, in words too."""
+    """Return a mutation of the node and its description, or None."""
     if isinstance(node, ast.Compare) and type(node.ops[0]) in SWAPS:
         return lambda one: one.ops.__setitem__(0, SWAPS[type(one.ops[0])]()), f"the opposite of {ast.unparse(node)}"
     if isinstance(node, ast.BoolOp | ast.BinOp) and type(node.op) in SWAPS:

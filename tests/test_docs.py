@@ -108,7 +108,7 @@ def promised(text: str) -> dict[int, object]:
 
 
 @pytest.mark.parametrize("name", RUN)
-def test_examples_give_what_their_comments_say(name: str) -> None:
+def test_examples_return_the_values_in_their_comments(name: str) -> None:
     """Each server class on the page is started in the simulator, under its default name."""
     page = ROOT / "docs" / f"{name}.md"
     module = ModuleType(f"docs_{name}")  # where type hints are looked up

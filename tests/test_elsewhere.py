@@ -1,5 +1,6 @@
-"""A quick part of the tests as on other machines: without what only Linux has, and on the oldest and the newest Python
-that PALM is for, where these are to be had."""
+"""Runs a quick subset of the tests without Linux-only APIs, and on the oldest and newest supported Python if
+available.
+"""
 
 from __future__ import annotations
 
@@ -40,19 +41,19 @@ def quick_part(python: str, **environment: str) -> None:
     assert done.returncode == 0, done.stdout + done.stderr
 
 
-def test_it_runs_without_what_only_linux_has() -> None:
-    """Servers, their workers and child processes, stores on disk, the simulator."""
+def test_tests_pass_without_linux_only_apis() -> None:
+    """The subset covers servers, workers, child processes, stores on disk and the simulator."""
     quick_part(sys.executable, PYTHONPATH=str(MAC))
 
 
 def versions() -> list[str]:
-    """`3.11` and so on, in their order, as the classifiers have them."""
+    """Return the supported versions, such as `3.11`, in the order of the classifiers."""
     classifiers = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["classifiers"]
     return re.findall(r":: Python :: (3\.\d+)$", "\n".join(classifiers), re.MULTILINE)
 
 
 def interpreters(version: str) -> Iterator[str]:
-    """On the PATH, and where pyenv keeps them: what it puts on the PATH fails for versions that are not in use."""
+    """Yield working interpreters from the PATH and from pyenv's folders, since its shims fail for inactive versions."""
     pyenv = Path(os.environ.get("PYENV_ROOT") or Path.home() / ".pyenv")
     for one in (shutil.which(f"python{version}"), *pyenv.glob(f"versions/{version}.*/bin/python")):
         if one is not None and subprocess.run([one, "-c", "import venv"], capture_output=True).returncode == 0:
@@ -60,8 +61,10 @@ def interpreters(version: str) -> Iterator[str]:
 
 
 def environment(python: str, folder: Path) -> str:
-    """One with PALM and what the tests need; its Python. As in tools/test.sh: uv takes a tenth of pip's time, but where
-    it finds no packages, pip may."""
+    """Create a virtual environment with PALM and the test dependencies, and return its Python.
+
+    As in tools/test.sh, uv is tried first because it is ten times faster, and pip is the fallback.
+    """
     own = str(folder / "bin/python")
     wanted = ["--quiet", "--editable", f"{ROOT}[testing]", *TOOLS]
     uv = Path(sys.executable).with_name("uv")
@@ -75,8 +78,8 @@ def environment(python: str, folder: Path) -> str:
 
 
 @pytest.mark.parametrize("which", ["oldest", "newest"])
-def test_it_runs_on_the_oldest_and_the_newest_python(which: str, tmp_path: Path) -> None:
-    """In an environment of its own, as a user makes one."""
+def test_tests_pass_on_the_oldest_and_newest_python(which: str, tmp_path: Path) -> None:
+    """Each runs in a fresh virtual environment."""
     here = [(version, python) for version in versions() if (python := next(interpreters(version), None))]
     version, python = here[0 if which == "oldest" else -1]
     if version == f"{sys.version_info.major}.{sys.version_info.minor}":

@@ -86,7 +86,7 @@ def test_place_is_in_user_code(trace: str, place: str) -> None:
     assert error.place == place and (f"({place}; attempt 1)" if place else "(attempt 1)") in str(error)
 
 
-def test_an_exception_without_a_text_ends_with_its_name() -> None:
+def test_exception_without_a_message_is_shown_by_name() -> None:
     """A bare `assert` raises such an exception."""
     error = HandlerFailed(kind="AssertionError", text="", server="shop", function="f", instance="i")
     assert str(error) == "shop.f raised AssertionError (instance i, attempt 1)"

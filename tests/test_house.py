@@ -1,4 +1,4 @@
-"""The house style is itself a test: layers, types, lint, and what no file may hold."""
+"""Enforces the project's mechanical rules: import layers, types, lint, and content that no file may have."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ import pytest
 
 ROOT = Path(__file__).resolve().parents[1]
 ROOMS_WITHOUT_A_WORLD = ("core", "ports", "runtime")
-# A path of somebody's machine, and the hosts that packages are fetched from: both make a file true in one place only.
+# Local paths and package registry hosts both tie a file to one machine.
 MACHINE_PATH = re.compile(r"(?<![\w.])/(?:work|opt|tmp|root|home)/\w")
 PACKAGE_HOST = re.compile(
     r"\b(?:pypi\.(?:org|io)|pythonhosted\.(?:org)|crates\.(?:io)|npmjs\.(?:org|com)|proxy\.golang\.(?:org)"
@@ -33,7 +33,7 @@ UNREASONED = re.compile(r"#\s*(?:type:\s*ignore(?:\[[\w, -]+\])?|noqa(?::\s*[A-Z
 
 
 def own_files() -> Iterator[Path]:
-    """What was written for PALM: no build output, no caches, no virtual environment, nothing of git's own."""
+    """Yield the project's own files, without build output, caches, virtual environments or git's files."""
     for at, folders, names in os.walk(ROOT):
         folders[:] = sorted(name for name in folders if name == ".ci" or not BUILT.fullmatch(name))
         yield from (Path(at, name) for name in sorted(names) if not name.endswith(".pyc") and name != ".git")
@@ -48,7 +48,7 @@ def written_by_hand(path: Path) -> bool:
 
 
 def places(pattern: re.Pattern[str], paths: Iterator[Path] | list[Path]) -> list[str]:
-    """`file:line: text` of each line that `pattern` is found in; files that are not text are passed over."""
+    """Return `file:line: text` for each line that matches `pattern`, skipping binary files."""
     found = []
     for path in paths:
         try:
@@ -65,9 +65,9 @@ def run(*command: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run([sys.executable, "-m", *command], cwd=ROOT, capture_output=True, text=True, check=False)
 
 
-def test_imports_point_right_only() -> None:
+def test_imports_respect_the_layers() -> None:
     """Every contract of import-linter in pyproject.toml holds."""
-    # In a process of its own: it sets logging up anew, which switches off every logger that there is.
+    # Use a subprocess, because import-linter reconfigures logging and disables all existing loggers.
     checked = subprocess.run(
         [sys.executable, "-c", "from importlinter.cli import lint_imports_command as main; main()", "--no-cache"],
         cwd=ROOT,
@@ -88,8 +88,8 @@ def test_no_modules_import_each_other() -> None:
         pytest.fail(f"import cycle: {' -> '.join(reversed(error.args[1]))}")
 
 
-def test_rooms_without_a_world_know_randomness_as_a_type_only() -> None:
-    """core, ports and runtime take the name `Random` from `random` and nothing else: draws come from the host."""
+def test_sans_io_packages_import_only_the_random_type() -> None:
+    """core, ports and runtime get their randomness from the host."""
     wrong = []
     for path in (path for room in ROOMS_WITHOUT_A_WORLD for path in python_files(f"palm/{room}")):
         for node in ast.walk(ast.parse(path.read_text())):
@@ -101,7 +101,7 @@ def test_rooms_without_a_world_know_randomness_as_a_type_only() -> None:
 
 
 def test_ruff_is_clean() -> None:
-    """The linter, with the banned list of pyproject.toml, finds nothing, and the formatter nothing to change."""
+    """Neither the linter, with the banned APIs in pyproject.toml, nor the formatter finds anything."""
     checked = run("ruff", "check", "--output-format=concise", ".")
     assert checked.returncode == 0, checked.stdout
     formatted = run("ruff", "format", "--check", ".")
@@ -109,11 +109,11 @@ def test_ruff_is_clean() -> None:
 
 
 def test_types_are_strict() -> None:
-    """mypy --strict finds nothing, nor any name that macOS does not have."""
-    # Caches of their own: one that runs for two systems use would be made anew by either.
+    """`mypy --strict` passes, and no name is used that macOS lacks."""
+    # Use a cache per platform, because each run would invalidate a shared one.
     checked = run("mypy", "--platform=darwin", "--cache-dir=.mypy_cache/darwin")
     assert checked.returncode == 0, checked.stdout
-    # What only Linux runs is left out there. It stands in few files, which need not be read with all that they import.
+    # That run skips Linux-only code. It is in only a few files, which can be checked without their imports.
     linux = [str(path) for path in python_files("palm") if "sys.platform" in path.read_text()]
     alone = ("--follow-imports=skip", "--no-warn-return-any", "--cache-dir=.mypy_cache/alone")
     checked = run("mypy", "--platform=linux", *alone, *linux)
@@ -121,7 +121,7 @@ def test_types_are_strict() -> None:
 
 
 def test_modules_begin_with_a_docstring() -> None:
-    """Each module of palm that holds anything says its idea first."""
+    """Empty modules are exempt."""
     silent = []
     for path in filter(written_by_hand, python_files("palm")):
         tree = ast.parse(path.read_text())
@@ -131,13 +131,12 @@ def test_modules_begin_with_a_docstring() -> None:
 
 
 def test_files_hold_no_machine_path_and_no_package_host() -> None:
-    """What is true on one machine only is in no file."""
     paths = [path for path in own_files() if path.name != "LICENSE"]
     assert places(MACHINE_PATH, paths) + places(PACKAGE_HOST, paths) == []
 
 
-def test_every_page_that_a_file_names_is_there() -> None:
-    """A document that code, a scenario or another document sends its reader to is in the repository."""
+def test_every_referenced_page_exists() -> None:
+    """This covers references from code, scenarios and other documents."""
     pages = [f"/{path.relative_to(ROOT)}" for path in own_files() if path.suffix == ".md"]
     missing = [
         f"{place}: {page}"
@@ -148,8 +147,7 @@ def test_every_page_that_a_file_names_is_there() -> None:
     assert missing == []
 
 
-def test_what_the_documents_say_of_the_code_is_there() -> None:
-    """A file that a document names exists, and holds the functions that it is named for."""
+def test_files_and_functions_named_in_documents_exist() -> None:
     missing = []
     for page in [path for path in own_files() if path.suffix == ".md"]:
         text = page.read_text()
@@ -163,29 +161,24 @@ def test_what_the_documents_say_of_the_code_is_there() -> None:
     assert missing == []
 
 
-def test_nothing_is_left_unfinished() -> None:
-    """No reminder and no stub stands where code should."""
+def test_source_has_no_reminders_or_stubs() -> None:
     assert places(UNFINISHED, python_files("palm")) == []
 
 
-def test_silenced_warnings_carry_their_reason() -> None:
-    """A `type: ignore` or `noqa` is followed by why."""
+def test_suppressed_warnings_have_a_reason() -> None:
     assert places(UNREASONED, list(filter(written_by_hand, python_files("palm")))) == []
 
 
-def test_wide_excepts_carry_their_reason() -> None:
-    """A line that catches everything says why it may."""
+def test_broad_excepts_have_a_reason() -> None:
     assert places(WIDE_EXCEPT, python_files("palm")) == []
 
 
 def test_scenarios_say_what_they_prove() -> None:
-    """Each scenario file begins with a comment."""
     scenarios = [path for path in own_files() if path.suffix == ".yaml" and path.is_relative_to(ROOT / "scenarios")]
     assert [path.name for path in scenarios if not path.read_text().startswith("# ")] == []
 
 
-def test_ci_calls_the_readme_command() -> None:
-    """The README's test command is the one that CI judges by."""
+def test_ci_runs_the_test_command_in_the_readme() -> None:
     command = "bash tools/test.sh"
     assert command in (ROOT / "README.md").read_text()
     assert (ROOT / ".ci/run").read_text().rstrip().endswith(f"\n{command}")

@@ -1,4 +1,4 @@
-"""The benches run. How fast they are is no test: `python -m bench NAME` says that."""
+"""Smoke tests for the benchmarks. Speed is not tested here; `python -m bench NAME` measures it."""
 
 from __future__ import annotations
 
@@ -31,14 +31,14 @@ def test_bench_prints_one_figure(name: str) -> None:
 
 
 def test_table_shows_each_figure() -> None:
-    """The README's table has a line for each figure, one without a peer included."""
+    """The table has a line for each figure, even one without a peer."""
     figure: dict[str, Any] = {"bench": "sim", "unit": "hops/s", "palm": 1e5, "target": "60,000", "met": True}
     figure |= {"raw": None, "ratio": None}
     assert rendered([figure]).splitlines()[-1] == "| sim | 100,000 hops/s | - | - | 60,000 | met |"
 
 
 def test_table_shows_all_sizes_of_a_series() -> None:
-    """A figure of several sizes is one line that names them all."""
+    """A figure with several sizes is shown on one line."""
     figure: dict[str, Any] = {"bench": "sim_nodes", "unit": "hops/s at 10, 100 nodes", "palm": 5e4, "target": "60,000"}
     figure |= {"raw": None, "ratio": None, "met": False, "series": [1e5, 5e4]}
     line = "| sim_nodes | 100,000, 50,000 hops/s at 10, 100 nodes | - | - | 60,000 | missed |"

@@ -1,8 +1,8 @@
-"""A whole exchange between nodes, as lines that a person reads: time, node, what happened, what it asked for.
+"""Renders a whole exchange between nodes as readable lines of time, node, event and effects.
 
-Three nodes under harness, a wire that takes 1 ms and carries bytes, user code that takes 2 ms, a registry that answers
-after 1 ms. Heartbeats go on and are left out of the lines, unless something came of them. The driver has no part in it:
-what it would gather for one peer at one moment stands here batch by batch.
+There are three nodes, a wire that carries bytes in 1 ms, user code that takes 2 ms, and a registry that answers in 1
+ms. Heartbeats are omitted unless they have an effect. The driver is not involved, so batches that it would combine into
+one frame appear separately.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ SOURCE = [b"  a word ", b"two", b" three"]
 
 
 class Exchange:
-    """`loses` is asked for each frame with results, in order: whether the wire loses it."""
+    """The exchange. `loses` is called for each frame of results, in order, and returns whether to drop it."""
 
     def __init__(self, loses: Callable[[int], bool]) -> None:
         self.now = 0
@@ -82,7 +82,7 @@ class Exchange:
         self._ordinal += 1
         heappush(self._queue, (self.now + delay, self._ordinal, action))
 
-    # -- a step, and what comes of it ---------------------------------------------------------------------------------
+    # -- steps and their effects --------------------------------------------------------------------------------------
 
     def _post(self, at: Peer, event: Event) -> None:
         harness = self._nodes[at]
@@ -134,7 +134,7 @@ class Exchange:
                 if self._loses(self._result_frames):
                     self._note("wire", f"loses {shown_batch(batch)} from {NAMES[src]} to {NAMES[dst]}", [])
                     continue
-            self._later(MS, lambda batch=batch: self._post(dst, BatchReceived(src, batch)))  # type: ignore[misc]  # early
+            self._later(MS, lambda batch=batch: self._post(dst, BatchReceived(src, batch)))  # type: ignore[misc] bound early
 
 
 def run(invoke: Invoke) -> Finished:

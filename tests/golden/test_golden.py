@@ -1,6 +1,6 @@
-"""Golden traces: what the nodes say to each other, kept as text. A change of the protocol is seen here as a diff.
+"""Golden traces of the messages between nodes, so that a protocol change shows up as a diff.
 
-python -m tests.golden.test_golden        writes them anew; read the diff before it is committed
+Regenerate them with `python -m tests.golden.test_golden`, and read the diff before committing.
 """
 
 from __future__ import annotations
@@ -14,18 +14,20 @@ SECOND = 1_000_000_000
 
 
 def two_stages_one_retry() -> str:
-    """The first results are lost on their way to the client, who asks again after 5 s and is answered from memory."""
+    """Return a trace in which the first results are lost, and the client's retry after 5 s hits the deduplication
+    table.
+    """
     lines = Exchange(loses=lambda frame: frame == 1).run(7 * SECOND)
     return "\n".join(lines) + "\n"
 
 
-def test_two_stages_and_one_retry_go_as_written() -> None:
-    """Greeting, demand, two stages, a loss, the retry after 5 s answered from memory, and the end of the job."""
+def test_two_stages_and_one_retry_match_the_golden_trace() -> None:
+    """The trace covers the handshake, demand, two stages, a loss, the retry and the end of the job."""
     assert two_stages_one_retry().splitlines() == TRACE.read_text().splitlines()
 
 
-def test_the_trace_shows_what_it_is_for() -> None:
-    """One loss, one second attempt, user code once at each stage, three results."""
+def test_golden_trace_contains_the_intended_events() -> None:
+    """It has one loss, one retry, one execution per stage and three results."""
     text = TRACE.read_text()
     assert text.count("loses results") == 1 and text.count("attempt 2") == 6
     assert text.count("user code ended") == 2 and text.count("the job has ended") == 1
@@ -33,7 +35,6 @@ def test_the_trace_shows_what_it_is_for() -> None:
 
 
 def test_without_a_loss_nothing_is_sent_twice() -> None:
-    """The same exchange on a wire that works."""
     assert not any("attempt" in line for line in Exchange(loses=lambda frame: False).run(7 * SECOND))
 
 

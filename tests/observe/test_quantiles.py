@@ -9,7 +9,7 @@ from palm.observe.quantiles import Quantiles
 
 
 @given(st.lists(st.integers(0, 2**50), min_size=1), st.sampled_from([0.5, 0.9, 0.99, 1.0]))
-def test_quantiles_are_near_and_never_too_small(values: list[int], share: float) -> None:
+def test_quantiles_are_close_and_never_too_small(values: list[int], share: float) -> None:
     """The estimates are compared with the sorted list."""
     quantiles = Quantiles()
     for value in values:

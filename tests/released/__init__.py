@@ -1,1 +1,1 @@
-"""What release 0.1.0 promised and wrote: programs, commands and files of it go on working."""
+"""Programs, commands and files from release 0.1.0 keep working."""

@@ -1,4 +1,4 @@
-"""Programs and commands written for release 0.1.0 find what they name: `interface.txt` says what there was."""
+"""Every name, signature and option of release 0.1.0, as listed in `interface.txt`, still exists."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ COMMANDS = dict(line.removeprefix("$ palm ").split(": ") for line in LINES if li
 
 
 def found(path: str) -> Any:
-    """`palm.errors.BadRequest`: the longest module, and what is in it."""
+    """Resolve a dotted path such as `palm.errors.BadRequest`, using the longest prefix that is a module."""
     module, _, name = path.partition(".")
     one: Any = import_module(module)
     for part in name.split("."):
@@ -29,7 +29,9 @@ def found(path: str) -> Any:
 
 
 def broken(before: inspect.Signature, now: inspect.Signature) -> list[str]:
-    """What a call that was right may trip over. A default `...` is any, and what had none may have one now."""
+    """List the signature changes that could break a valid call. A default of `...` matches any, and new defaults are
+    allowed.
+    """
     said = []
     positional = [name for name, one in before.parameters.items() if one.kind is not one.KEYWORD_ONLY]
     if list(now.parameters)[: len(positional)] != positional:
@@ -45,17 +47,17 @@ def broken(before: inspect.Signature, now: inspect.Signature) -> list[str]:
 
 
 @pytest.mark.parametrize("line", [line for line in NAMES if "(" in line])
-def test_calls_are_taken_as_they_were(line: str) -> None:
-    """The same names, in the same order, with the same defaults; what is new may be left out."""
+def test_signatures_are_compatible(line: str) -> None:
+    """Parameters keep their names, order and defaults, and new ones are optional."""
     path, _, parameters = line.partition("(")
     before = inspect.signature(eval(f"lambda {parameters.removesuffix(')')}: 0"))
     called = found(path)
-    function = getattr(called, "__func__", called)  # with its `cls`, as it is written
+    function = getattr(called, "__func__", called)  # include `cls`, as the listing does
     assert not broken(before, inspect.signature(function))
 
 
-def test_names_are_where_they_were() -> None:
-    """Classes, attributes, errors and kinds of entries."""
+def test_released_names_still_exist() -> None:
+    """This covers classes, attributes, errors and entry kinds."""
     plain = [line for line in NAMES if "(" not in line]
     for line in plain:
         found(line)  # raises AttributeError
@@ -63,7 +65,7 @@ def test_names_are_where_they_were() -> None:
 
 
 def commands(parser: argparse.ArgumentParser, path: str = "") -> dict[str, set[str]]:
-    """By verb, its arguments and options."""
+    """Return the arguments and options of each subcommand."""
     words: dict[str, set[str]] = {path: set()}
     for action in parser._actions:
         if isinstance(action, argparse._SubParsersAction):
@@ -74,8 +76,7 @@ def commands(parser: argparse.ArgumentParser, path: str = "") -> dict[str, set[s
     return words
 
 
-def test_commands_take_the_options_that_they_took() -> None:
-    """By the same names."""
+def test_released_command_options_still_exist() -> None:
     parser = CommandParser(prog="palm")
     verbs = parser.add_subparsers()
     for verb in SUBCOMMANDS:
@@ -85,6 +86,6 @@ def test_commands_take_the_options_that_they_took() -> None:
     assert not {verb: gone for verb, words in COMMANDS.items() if (gone := set(words.split()) - now[verb])}
 
 
-def test_prompts_and_notebooks_complete_the_names_of_palm() -> None:
-    """They ask `dir`, also before anything is loaded."""
+def test_dir_lists_lazily_loaded_names() -> None:
+    """Prompts and notebooks use `dir` for completion, even before anything is loaded."""
     assert set(palm.__all__) <= set(dir(palm))

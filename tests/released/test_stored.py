@@ -1,4 +1,4 @@
-"""What release 0.1.0 has written opens whole. The data here are in its formats, record by record."""
+"""Data written by release 0.1.0 opens without loss. The data here is in that release's formats, record by record."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ STORE = {
         b"\x1a\x11\x1a\x06desk/k(\x030\xa7\xc9\xdc\xbc\xa84"
     ),
 }
-"""Keys with their values, what clients have written last, and the name of the copy."""
+"""Keys and values, each client's last write, and the replica's name."""
 
 LETTER = """
 CREATE TABLE letter (
@@ -53,11 +53,11 @@ INSTANCE = (
     b'"kind":"plain","host":"one","pid":7,"started_ms":5,"draining":false,"protocol":1,"join":"order",'
     b'"outputs":{"split":["a","b"]},"every":3}'
 )
-"""In the registry, under the key of `test_instances_know_each_other`."""
+"""A registry record, stored under the key in `test_instance_records_are_compatible`."""
 
 
-def test_a_store_on_a_disk_is_served_with_all_its_keys(tmp_path: Path) -> None:
-    """Those of sessions, too; and it takes new ones."""
+def test_store_on_disk_is_served_with_all_its_keys(tmp_path: Path) -> None:
+    """This includes session keys, and new writes also work."""
     place = tmp_path / "store" / "guests" / "0"
     place.mkdir(parents=True)
     with closing(lmdb.open(str(place))) as disk, disk.begin(write=True) as writing:
@@ -75,8 +75,8 @@ def test_a_store_on_a_disk_is_served_with_all_its_keys(tmp_path: Path) -> None:
         assert store("set", "later", "new") == "new\n" and store("get", "new") == "later"
 
 
-def test_dead_letters_are_listed_and_more_are_kept_beside_them(tmp_path: Path) -> None:
-    """With their numbers, which `palm dlq replay` takes."""
+def test_dead_letters_are_listed_and_can_be_added_to(tmp_path: Path) -> None:
+    """Letters keep their ids, which `palm dlq replay` takes."""
     with closing(sqlite3.connect(tmp_path / FILE)) as file:
         file.executescript(LETTER)
     letters = DeadLetterStore(str(tmp_path), "palm")
@@ -87,7 +87,7 @@ def test_dead_letters_are_listed_and_more_are_kept_beside_them(tmp_path: Path) -
     assert (new.id, new.letter.payload) == (8, b"new")
 
 
-def test_a_recording_is_read_and_added_to(tmp_path: Path) -> None:
+def test_recording_is_read_and_appended_to(tmp_path: Path) -> None:
     """Processes of both releases may write into one file."""
     path = tmp_path / "run.jsonl"
     path.write_bytes(RECORDING)
@@ -98,8 +98,8 @@ def test_a_recording_is_read_and_added_to(tmp_path: Path) -> None:
     assert [one.size for one in (*old.came, *old.sent)] == [86, 95] and old.used[0].computed == 30
 
 
-def test_instances_know_each_other() -> None:
-    """Those of both releases live in one cluster: each reads what the other one registers."""
+def test_instance_records_are_compatible() -> None:
+    """In a mixed cluster, each release must read the other's records."""
     key = "/palm/palm/instances/guests/9208ab2b25fc8fbf61e5"
     instance = decode_instance(key, INSTANCE)
     assert instance is not None and instance_key("palm", "guests", instance.peer) == key

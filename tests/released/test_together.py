@@ -1,4 +1,4 @@
-"""An instance and a client of release 0.1.0 in one cluster with this release's. The history has their code."""
+"""An instance and a client of release 0.1.0, taken from the git history, in one cluster with the current release."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ ROOT = Path(__file__).parents[2]
 
 @pytest.fixture
 def released(tmp_path: Path) -> str:
-    """A script that is the `palm` of that release."""
+    """A script that runs that release's `palm` command."""
     archive = subprocess.run(["git", "-C", ROOT, "archive", RELEASE, "palm"], capture_output=True, check=False)
     if archive.returncode:
         pytest.skip(f"the history here does not have the release: {archive.stderr.decode().strip()}")
@@ -28,9 +28,10 @@ def released(tmp_path: Path) -> str:
 
 
 @pytest.mark.long
-def test_what_waits_long_in_an_earlier_release_is_answered_once(released: str) -> None:
-    """It takes the question which messages it has for a heartbeat, gets copies, and knows them by their identity. A
-    client of that release is served by an instance of this one."""
+def test_long_waiting_message_on_an_older_release_is_answered_once(released: str) -> None:
+    """The older instance mistakes the query for its held messages for a heartbeat, gets duplicates, and recognizes
+    them. An older client is also served by a current instance.
+    """
     with cluster() as made:
         older = made.start("run", LETTERS, "--name", "older", script=released)
         made.serve("--name", "newer")

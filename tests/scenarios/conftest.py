@@ -1,4 +1,4 @@
-"""Simulated runs give way to what other processes test."""
+"""Runs the simulations at low priority, so that they do not starve other test processes."""
 
 from __future__ import annotations
 
@@ -13,7 +13,9 @@ CAP_SYS_NICE = 1 << 23
 
 @pytest.fixture(autouse=True)
 def gives_way() -> Iterator[None]:
-    """Real servers have leases to keep, simulated ones have time. Only where it can be taken back."""
+    """Lower this process's priority if it can be restored. Real servers must renew leases, while simulations can
+    wait.
+    """
     status = Path("/proc/self/status").read_text()
     if not int(status.partition("CapEff:")[2].split()[0], 16) & CAP_SYS_NICE:
         yield

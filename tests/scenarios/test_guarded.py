@@ -1,4 +1,4 @@
-"""A scenario for each part of PALM that has an order to keep under the determinism guard (`nox -s sweep` takes all)."""
+"""Runs one scenario per order-sensitive part of PALM under the determinism guard. `nox -s sweep` runs all of them."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from palm.scenario.scenario import load
 
 ROOT = Path(__file__).parents[2]
 
-pytestmark = pytest.mark.timeout(600)  # whole runs, on a machine that others may use
+pytestmark = pytest.mark.timeout(600)  # these are whole runs, possibly on a busy machine
 SCENARIOS = (
     "butterfly/workers",
     "calls/first-use",
@@ -33,8 +33,8 @@ def guard() -> Iterator[Guard]:
 
 
 @pytest.mark.parametrize("name", SCENARIOS)
-def test_a_scenario_of_ours_runs_the_same_in_two_processes(name: str, guard: Guard) -> None:
-    """Whatever the hash seed, the addresses, the time zone and the real time are."""
+def test_scenario_is_deterministic_across_processes(name: str, guard: Guard) -> None:
+    """The processes differ in hash seed, memory addresses, time zone and real time."""
     path = ROOT / "scenarios" / f"{name}.yaml"
     found = guard.compare(path, load(path).runs.seeds.pinned[0])
     assert found.difference is None and found.events > 1000

@@ -1,5 +1,7 @@
-"""Planted bugs: each can be planted, and each scenario that is the first for some finds one of them. In `nox -s sweep`
-all scenarios that a bug names find it."""
+"""Every planted bug applies, and each scenario that is listed first for some bugs detects one of them.
+
+`nox -s sweep` checks every scenario that a bug lists.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +18,7 @@ from tests.support.examples import ALL, LONG_SCENARIOS
 
 ROOT = Path(__file__).parents[2] / "scenarios"
 FOR_CI = {next(iter(bug.caught_by), ""): bug for bug in reversed(PLANTED)}
-"""One bug for each scenario shows that its checks see what happens."""
+"""One bug per scenario is enough to show that its checks can fail."""
 CASES = [
     pytest.param(
         bug,
@@ -29,21 +31,21 @@ CASES = [
 ]
 
 BY_THEMSELVES = {"ends/deadline": "tests/sim/test_ends.py"}
-"""What they show is counted by a test, and no check of a scenario."""
+"""Scenarios whose outcome is verified by a test, and not by their own checks."""
 
-pytestmark = pytest.mark.timeout(600)  # whole runs, on a machine that others may use
+pytestmark = pytest.mark.timeout(600)  # these are whole runs, possibly on a busy machine
 
 
 @pytest.mark.parametrize("bug", PLANTED, ids=lambda bug: bug.name)
-def test_there_is_something_for_the_bug_to_change(bug: Planted) -> None:
-    """Whoever changes what a bug is planted into hears of it here first, in no time."""
+def test_bug_still_has_code_to_change(bug: Planted) -> None:
+    """This fails quickly when a change to PALM orphans a planted bug."""
     with bug.in_place():
         pass
 
 
 @pytest.mark.parametrize(("bug", "file"), CASES)
-def test_the_scenario_breaks_with_the_bug(bug: Planted, file: str) -> None:
-    """By the check that is named, on one of its pinned seeds; that it holds without the bug is what the sweep tests."""
+def test_scenario_breaks_with_the_bug(bug: Planted, file: str) -> None:
+    """The named check fails on one of the pinned seeds. The sweep tests that it passes without the bug."""
     scenario = load(ROOT / f"{file}.yaml")
     broken: list[str] = []
     for seed in scenario.runs.seeds.pinned:
@@ -59,8 +61,8 @@ def test_the_scenario_breaks_with_the_bug(bug: Planted, file: str) -> None:
     pytest.fail(f"{bug.caught_by[file]} should break, and what broke is {broken}")
 
 
-def test_every_scenario_finds_a_bug_and_every_bug_names_scenarios_that_are_there() -> None:
-    """A file that nothing can break proves nothing: plant a bug that it finds."""
+def test_every_scenario_detects_a_bug_and_every_named_scenario_exists() -> None:
+    """A scenario that nothing can break proves nothing, so plant a bug that it detects."""
     found_in = {file for bug in PLANTED for file in bug.caught_by} | {*BY_THEMSELVES}
     files = {
         path.relative_to(ROOT).with_suffix("").as_posix() for path in ROOT.rglob("*.yaml") if "found" not in path.parts

@@ -1,4 +1,4 @@
-"""Scenario files hold under their first pinned seed. `nox -s sweep` takes 200 seeds of all, the pinned ones too."""
+"""Scenario files pass with their first pinned seed. `nox -s sweep` runs each with its pinned seeds and 200 in all."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ from tests.support.examples import LONG_SCENARIOS
 
 ROOT = Path(__file__).parents[2] / "scenarios"
 ASKED_MORE = ("partition.yaml", "poison/", "ends/deadline", "ends/torn", "store/partition")
-"""By tests of the same names in tests/sim, which run them with the same seed."""
+"""Covered by the tests of the same names in tests/sim, which use the same seed."""
 NEEDED = {next(iter(bug.caught_by), "") for bug in PLANTED}
-"""For CI, as there is a planted bug that they find first: what any other file finds, one of these finds, too."""
+"""Run in CI, because each is listed first for a planted bug. Together they detect every bug that any scenario does."""
 OF_ITS_KIND = ("chaos/", "network/old-pipe", "registered/suspended", "registry/goes-back", "restart/upgrade")
-"""For CI, too: what befalls PALM there does so in no other file."""
+"""Also run in CI, because no other scenario has their faults."""
 FILES = [path.relative_to(ROOT).as_posix() for path in sorted(ROOT.rglob("*.yaml")) if "found" not in path.parts]
-pytestmark = pytest.mark.timeout(600)  # whole runs, on a machine that others may use
+pytestmark = pytest.mark.timeout(600)  # these are whole runs, possibly on a busy machine
 
 
 def is_long(file: str) -> bool:
@@ -31,8 +31,8 @@ def is_long(file: str) -> bool:
     "file",
     [pytest.param(file, marks=[pytest.mark.long] * is_long(file)) for file in FILES if not file.startswith(ASKED_MORE)],
 )
-def test_the_scenario_holds(file: str) -> None:
-    """Nothing broken, nothing inconclusive: every fault bit, what must be seen was, and the ledger is exact."""
+def test_scenario_holds(file: str) -> None:
+    """No check is broken or inconclusive, every fault has an effect, and the ledger is exact."""
     scenario = load(ROOT / file)
     seed = scenario.runs.seeds.pinned[0]
     result = run(scenario, seed)

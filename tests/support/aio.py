@@ -1,4 +1,4 @@
-"""Tests that are coroutines: each runs on an event loop of its own."""
+"""Helpers for tests that are coroutines. Each test runs on its own event loop."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def in_loop(test: Callable[P, Coroutine[Any, Any, None]]) -> Callable[P, None]:
         async def alone() -> None:
             await test(*args, **kwargs)
             others = asyncio.all_tasks() - {asyncio.current_task()}
-            # What was cancelled just now (grpc's own tasks too) ends within some rounds of the loop.
+            # Tasks that were just cancelled, including grpc's own, need a few loop iterations to end.
             left = (await asyncio.wait(others, timeout=1.0))[1] if others else set()
             assert not left, f"tasks were left behind: {left}"
 
@@ -28,7 +28,7 @@ def in_loop(test: Callable[P, Coroutine[Any, Any, None]]) -> Callable[P, None]:
 
 
 async def until(condition: Callable[[], Awaitable[bool]], within_s: float, every_s: float = 0.05) -> None:
-    """Ask again and again until `condition` holds; fails after `within_s`."""
+    """Poll until `condition` holds, and fail after `within_s`."""
     async with asyncio.timeout(within_s):
         while not await condition():
             await asyncio.sleep(every_s)

@@ -1,4 +1,4 @@
-"""Servers whose functions run in child processes: `palm run apart.py:Class` in one world, the classes in the other."""
+"""Servers whose functions run in child processes, for both `palm run apart.py:Class` and the simulator."""
 
 import ctypes
 import os
@@ -10,7 +10,7 @@ from palm import ButterflyServer, RegisteredServer
 
 
 def keep_the_gil():
-    """For years, without a use of the processor: a function that is called by `PyDLL` does not give it up."""
+    """Hold the GIL indefinitely without using CPU. A function called through `PyDLL` does not release it."""
     ctypes.PyDLL(None).sleep(10**9)
 
 
@@ -23,7 +23,7 @@ class Apart(RegisteredServer):
         self.started = b""
 
     def here(self, message):
-        """In the instance's own process."""
+        """Run in the instance's own process."""
         self.seen += 1
         return b"%d %d" % (os.getpid(), self.seen)
 
@@ -53,7 +53,7 @@ class Apart(RegisteredServer):
 
     @palm.function(process=True)
     def asks(self, message):
-        """A server, and the store."""
+        """Call another function and use the store."""
         self.store.set(self.call("apart.here", message), "last")
         return self.store.get("last")
 
@@ -65,7 +65,7 @@ class Apart(RegisteredServer):
 
     @palm.function(process=True, batch=4, retries=1, backoff=0.01)
     def picky(self, messages):
-        time.sleep(0.02)  # those that are to run again gather meanwhile
+        time.sleep(0.02)  # let the messages to be retried accumulate
         return [b"%d" % (60 // int(message)) for message in messages]
 
     @palm.function(process=True, retries=2, backoff=0.01, retry_on=ConnectionError)
@@ -97,7 +97,7 @@ class Apart(RegisteredServer):
 
     @palm.function(process=True)
     def dies(self, message):
-        """Of a message that says so."""
+        """Kill the process if the message is `die`."""
         if message == b"die":
             os._exit(9)
         return message
@@ -118,7 +118,7 @@ class Crew(ButterflyServer):
 
 
 class Bomb(RegisteredServer):
-    """What keeps the GIL for years: here it must not matter."""
+    """Holds the GIL indefinitely in a child process, which must not affect the instance."""
 
     def echo(self, message):
         return message
@@ -130,7 +130,7 @@ class Bomb(RegisteredServer):
 
 
 class Trap(RegisteredServer):
-    """The same in its instance's own process, for the first message that names a new file."""
+    """Holds the GIL in the instance's own process, on the first message that names a new file."""
 
     def search(self, message):
         if message and not os.path.exists(message):
@@ -140,7 +140,7 @@ class Trap(RegisteredServer):
 
 
 class NoModel(RegisteredServer):
-    """Its instance starts, and its child does not."""
+    """A server whose instance starts but whose child process does not."""
 
     def on_start(self):
         if "palm.cli.child" in sys.orig_argv:

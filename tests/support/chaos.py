@@ -1,7 +1,7 @@
-"""A script of faults on the members of a registry, drawn from a seed, and the hand that plays it.
+"""Generates a script of faults for the members of a registry from a seed, and plays it.
 
-One fault at a time: a member is killed, frozen or restarted, and is whole again before the next. Every `OUTAGE_EVERY`th
-fault takes a second member with it, so that the quorum is lost for a moment.
+Faults come one at a time: a member is killed, frozen or restarted, and recovers before the next fault. Every
+`OUTAGE_EVERY`th fault also affects a second member, so that the quorum is briefly lost.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ class Fault:
 
 
 def script(seed: int, members: int, duration_s: float) -> list[Fault]:
-    """Faults whose lengths and rests fill `duration_s`; each action comes once before any comes twice."""
+    """Return faults whose durations and pauses fill `duration_s`. Every action occurs once before any repeats."""
     draw = Random(seed)
     faults: list[Fault] = []
     actions: list[Action] = []
@@ -50,7 +50,7 @@ def script(seed: int, members: int, duration_s: float) -> list[Fault]:
 
 @dataclass(slots=True)
 class Played:
-    """What was done, as `state` found it: a fault that did not bite is not in here."""
+    """The faults that took effect, as confirmed by `state`."""
 
     bitten: list[tuple[Action, str]] = field(default_factory=list)
     took_s: float = 0.0
@@ -59,9 +59,9 @@ class Played:
 async def play(
     faults: Sequence[Fault], members: Sequence[Member], duration_s: float, note: Callable[[str], None] = print
 ) -> Played:
-    """Play `faults` on `members`, each healed (started, thawed and healthy) before the next begins.
+    """Play `faults` on `members`, waiting after each until the members are healthy again.
 
-    Healing takes what it takes, so faults may be left over when `duration_s` has passed.
+    Recovery takes an unknown time, so some faults may be left when `duration_s` has passed.
     """
     played, began = Played(), time.monotonic()
     for fault in faults:
@@ -102,4 +102,4 @@ def _heal(action: Action, member: Member) -> None:
         case "pause":
             member.unpause()
         case "restart":
-            pass  # came back by itself
+            pass  # it recovered by itself

@@ -1,4 +1,4 @@
-"""A server whose functions go on only when the caller has had their last result."""
+"""A server whose functions continue only after the caller has received their previous result."""
 
 import asyncio
 import time

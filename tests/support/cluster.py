@@ -1,6 +1,6 @@
 """A real cluster of processes on free loopback ports: a registry, `palm run` processes, and the `palm` command.
 
-Every process is gone at the end, however the test ended.
+All processes are stopped at the end, however the test ends.
 """
 
 from __future__ import annotations
@@ -26,11 +26,11 @@ from tests.support.etcd import Flavour, etcd
 
 LETTERS = str(Path(__file__).with_name("letters.py"))
 START_S = 30.0
-"""For a process on two cores that others use, too."""
+"""The startup timeout, which allows for a busy two-core machine."""
 
 
 class Running:
-    """One process of the cluster; what it says on both streams is kept."""
+    """One process of the cluster, whose stdout and stderr are captured."""
 
     def __init__(self, start: Callable[[IO[bytes]], Forked | subprocess.Popen[bytes]], log: Path) -> None:
         self._log = log
@@ -46,7 +46,7 @@ class Running:
         return self._log.read_text(errors="replace")
 
     def wait_for(self, text: str, times: int = 1, within_s: float = START_S) -> str:
-        """Until it has said `text` that often; all it said."""
+        """Wait until the output contains `text` at least `times` times, and return the output."""
         wait_until(
             lambda: self.said.count(text) >= times or self.process.poll() is not None,
             within_s,
@@ -56,15 +56,15 @@ class Running:
         return self.said
 
     def interrupt(self) -> None:
-        """Ctrl-C."""
+        """Send SIGINT, as Ctrl-C does."""
         self.process.send_signal(signal.SIGINT)
 
     def wait(self, within_s: float = START_S) -> int:
-        """Its exit code."""
+        """Wait for the process to exit, and return its exit code."""
         return self.process.wait(within_s)
 
     def kill(self) -> None:
-        """SIGKILL; harmless when it is gone."""
+        """Send SIGKILL, which is harmless if the process has already exited."""
         self.process.kill()
         self.process.wait()
 
@@ -73,19 +73,19 @@ class Cluster:
     def __init__(self, folder: Path, endpoint: str) -> None:
         self.endpoint = endpoint
         self.registry: Running | None = None
-        """The process of the embedded one; None for an etcd."""
+        """The embedded registry's process, or None for a real etcd."""
         self._folder = folder
         self._started: list[Running] = []
 
     def start_registry(self, *options: str) -> None:
-        """The embedded one; where it has run before, empty, on the same port."""
+        """Start the embedded registry. After a restart, it is empty and uses the same port."""
         port, self.endpoint = self.endpoint.rpartition(":")[2] or "0", ""
         self.registry = self.start("registry", "--port", port, *options)
         ready = self.registry.wait_for("is ready on")
         self.endpoint = ready.partition("is ready on ")[2].split()[0]
 
     def start(self, *arguments: str, script: str = "") -> Running:
-        """`palm ARGUMENTS`, or `python SCRIPT ARGUMENTS`, against this cluster's registry."""
+        """Start `palm ARGUMENTS`, or `python SCRIPT ARGUMENTS`, against this cluster's registry."""
         words = [*arguments, *(["--etcd", self.endpoint] if self.endpoint else [])]
 
         def start(log: IO[bytes]) -> Forked | subprocess.Popen[bytes]:
@@ -100,20 +100,20 @@ class Cluster:
         return self._started[-1]
 
     def serve(self, *options: str, script: str = LETTERS) -> Running:
-        """`palm run SCRIPT OPTIONS`, once it serves."""
+        """Start `palm run SCRIPT OPTIONS`, and wait until it serves."""
         running = self.start("run", script, *options)
         running.wait_for("serves at")
         return running
 
     def palm(self, *arguments: str, stdin: bytes = b"", within_s: float = 60.0) -> subprocess.CompletedProcess[bytes]:
-        """`palm ARGUMENTS` to its end."""
+        """Run `palm ARGUMENTS` to completion."""
         return palm(*arguments, "--etcd", self.endpoint, stdin=stdin, within_s=within_s)
 
     def end(self) -> None:
         for running in reversed(self._started):
             workers: list[psutil.Process] = []
             if running.process.poll() is None:
-                with suppress(psutil.NoSuchProcess):  # it ends just now
+                with suppress(psutil.NoSuchProcess):  # it may have just exited
                     workers = psutil.Process(running.pid).children(recursive=True)
             running.kill()
             for worker in workers:
@@ -123,13 +123,13 @@ class Cluster:
 
 
 Place = tuple[str, str]
-"""A network namespace and the name of the host that it stands for."""
+"""A network namespace and the name of the host that it represents."""
 
 
 def palm(
     *arguments: str, stdin: bytes = b"", within_s: float = 60.0, host: Place | None = None
 ) -> subprocess.CompletedProcess[bytes]:
-    """The `palm` command to its end."""
+    """Run the `palm` command to completion."""
     with tempfile.TemporaryFile() as given, tempfile.TemporaryFile() as out, tempfile.TemporaryFile() as errors:
         given.write(stdin)
         given.seek(0)
@@ -151,7 +151,7 @@ def fork_server() -> ForkServer:
 def start_palm(
     arguments: Sequence[str], stdin: IO[bytes] | None, out: IO[bytes], errors: IO[bytes], host: Place | None = None
 ) -> Forked:
-    """`palm ARGUMENTS` in the folder and environment that are ours now."""
+    """Start `palm ARGUMENTS` in the current directory and environment."""
     with tempfile.TemporaryFile("w+") as asked, open(os.devnull) as nothing:
         json.dump([arguments, os.getcwd(), environment(), host], asked)
         asked.seek(0)
@@ -161,7 +161,7 @@ def start_palm(
 
 @contextmanager
 def cluster(registry: Literal["embedded"] | Flavour = "embedded") -> Iterator[Cluster]:
-    """A registry (`palm registry`, or a real etcd) and nothing else yet."""
+    """Start a cluster that has only a registry: `palm registry` or a real etcd."""
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="palm-cluster-")))
         if registry != "embedded":
@@ -175,7 +175,7 @@ def cluster(registry: Literal["embedded"] | Flavour = "embedded") -> Iterator[Cl
 
 
 def wait_until(condition: Callable[[], bool], within_s: float, otherwise: Callable[[], str]) -> None:
-    """Look again and again until it holds; fails with `otherwise()` after `within_s`."""
+    """Poll until `condition` holds, and fail with `otherwise()` after `within_s`."""
     end = time.monotonic() + within_s
     while not condition():
         assert time.monotonic() < end, otherwise()
@@ -183,7 +183,7 @@ def wait_until(condition: Callable[[], bool], within_s: float, otherwise: Callab
 
 
 def is_alive(pid: int) -> bool:
-    """A zombie is not, though whoever has inherited it may take seconds to collect it, or never do so."""
+    """Return whether the process is running. Zombies count as dead, because they may be reaped late or never."""
     try:
         return psutil.Process(pid).status() != psutil.STATUS_ZOMBIE
     except psutil.NoSuchProcess:
@@ -191,6 +191,6 @@ def is_alive(pid: int) -> bool:
 
 
 def wait_gone(processes: Iterable[psutil.Process]) -> None:
-    """Until none of them is alive; they need not be our children."""
+    """Wait until all the processes are dead. They need not be our children."""
     pids = [process.pid for process in processes]
     wait_until(lambda: not any(map(is_alive, pids)), START_S, lambda: f"of {pids} {list(filter(is_alive, pids))} live")

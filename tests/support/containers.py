@@ -1,7 +1,7 @@
-"""Containers under test: an engine that answers, images made here, and etcd members that can be killed and frozen.
+"""Docker helpers: the engine, locally built images, and etcd members that can be killed and frozen.
 
-Fixed host ports on the loopback address, so that an endpoint stays where it is across a member's restart. Nothing here
-knows PALM; `etcdctl` inside of each member is the witness that owes it nothing.
+Members use fixed loopback ports, so their endpoints survive restarts. This module does not use PALM, and `etcdctl`
+inside each member serves as an independent witness.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from tempfile import TemporaryDirectory
 
 import pytest
 
-# The reaper is an image that cannot be pulled here; every container below is removed by its own `with`.
+# The reaper's image cannot be pulled here, and each container is removed by its own `with` block anyway.
 os.environ.setdefault("TESTCONTAINERS_RYUK_DISABLED", "true")
 
 from testcontainers.core.container import DockerContainer
@@ -33,7 +33,7 @@ from testcontainers.core.network import Network
 
 TOOLS = Path(__file__).resolve().parents[2] / "tools"
 CLIENT_PORT = 2379
-# Below the kernel's ephemeral range: nobody else is handed a member's port while the member is down.
+# These are below the ephemeral range, so the kernel does not hand out a member's port while the member is down.
 HOST_PORTS = iter(range(21_000 + os.getpid() % 5_000, 32_000))
 
 
@@ -47,9 +47,10 @@ def _succeeds(*command: str) -> bool:
 
 @contextmanager
 def engine() -> Iterator[None]:
-    """An engine that answers: the one that runs, or else one started here and ended after.
+    """Use the running Docker engine, or start one for the duration of the block.
 
-    Skips only where no engine is installed and this is not CI; where one is installed but cannot be had, it fails.
+    Skips the test only if Docker is not installed and this is not CI. Fails if Docker is installed but cannot be
+    started.
     """
     if engine_answers():
         yield
@@ -70,7 +71,7 @@ def engine() -> Iterator[None]:
 
 
 def _end(pid: int) -> None:
-    """Ask a process that is not our child to stop, and see it gone."""
+    """Ask a process that is not our child to stop, and wait until it has."""
     os.kill(pid, signal.SIGTERM)
     deadline = time.monotonic() + 30
     while _runs(pid) and time.monotonic() < deadline:
@@ -79,7 +80,7 @@ def _end(pid: int) -> None:
 
 def _runs(pid: int) -> bool:
     try:
-        # Where nobody collects orphans, one that has ended stays behind as a zombie.
+        # If nothing reaps orphans, a process that has exited remains as a zombie.
         return ") Z" not in Path(f"/proc/{pid}/stat").read_text()
     except OSError:
         return False
@@ -92,7 +93,7 @@ def etcd_image() -> str:
 
 @cache
 def base_image() -> str:
-    """For the Dockerfile to begin with."""
+    """Build the base image for the Dockerfile."""
     return _made_by("make_base_image.py")
 
 
@@ -136,25 +137,25 @@ class Member:
 
     @property
     def state(self) -> str:
-        """The engine's word: "running", "paused" or "exited"."""
+        """Return Docker's status: "running", "paused" or "exited"."""
         wrapped = self.container.get_wrapped_container()
         wrapped.reload()
         return str(wrapped.status)
 
     @property
     def started_at(self) -> str:
-        """When its present life began, by the engine."""
+        """Return the time of the container's latest start, according to Docker."""
         wrapped = self.container.get_wrapped_container()
         wrapped.reload()
         return str(wrapped.attrs["State"]["StartedAt"])
 
     @property
     def term(self) -> int:
-        """The raft term it is in: one more for each election."""
+        """Return the member's Raft term, which increases with each election."""
         return int(json.loads(self.etcdctl("endpoint", "status", "--write-out", "json"))[0]["Status"]["raftTerm"])
 
     def kill(self) -> None:
-        """SIGKILL; what it had written to its disk stays."""
+        """Send SIGKILL. The data on disk survives."""
         self.container.get_wrapped_container().kill()
         self.container.get_wrapped_container().wait()
 
@@ -162,18 +163,18 @@ class Member:
         self.container.get_wrapped_container().start()
 
     def pause(self) -> None:
-        """Every process in it stops where it is; its connections stay open and silent."""
+        """Freeze every process in the container. Its connections stay open but silent."""
         self.container.get_wrapped_container().pause()
 
     def unpause(self) -> None:
         self.container.get_wrapped_container().unpause()
 
     def restart(self) -> None:
-        """SIGTERM, wait for its end, start."""
+        """Stop the container with SIGTERM, and start it again."""
         self.container.get_wrapped_container().restart(timeout=10)
 
     def healthy(self) -> bool:
-        """It answers, and a write through it reaches a quorum."""
+        """Return whether the member responds and can reach a quorum."""
         try:
             with urllib.request.urlopen(f"{self.endpoint}/health", timeout=2) as answer:
                 return bool(json.load(answer)["health"] == "true")
@@ -189,7 +190,7 @@ class Member:
             time.sleep(0.05)
 
     def etcdctl(self, *arguments: str) -> str:
-        """What etcd's own client says, run inside the member."""
+        """Run `etcdctl` inside the member, and return its output."""
         done = subprocess.run(self._exec(*arguments), capture_output=True, text=True, check=False, timeout=30)
         assert done.returncode == 0, f"etcdctl {arguments}: {done.stderr}"
         return done.stdout
@@ -198,9 +199,9 @@ class Member:
         return ["docker", "exec", self.container.get_container_id(), "/bin/etcdctl", *arguments]
 
     def history(self, prefix: str, until_key: str, within_s: float = 60.0) -> list[Event]:
-        """Every change below `prefix` from revision 1 to the first put of `until_key`, by `etcdctl watch`."""
+        """Return every change under `prefix` from revision 1 to the first put of `until_key`, using `etcdctl watch`."""
         command = self._exec("watch", "--prefix", prefix, "--rev", "1", "--write-out", "json")
-        # `timeout` bounds a watch that never shows the key; inside the container etcdctl ends with its closed output.
+        # `timeout` limits a watch that never sees the key. Inside the container, etcdctl exits when its output closes.
         with subprocess.Popen(["timeout", str(within_s), *command], stdout=subprocess.PIPE, text=True) as watching:
             assert watching.stdout is not None, "asked for as a pipe"
             events: list[Event] = []
@@ -216,7 +217,7 @@ class Member:
 
 
 def _events_of(line: str) -> Iterator[Event]:
-    """One answer of a watch; its JSON leaves out what is zero: the type of a put, an empty value."""
+    """Parse one watch response. Its JSON omits zero values, such as the type of a put or an empty value."""
     for event in json.loads(line).get("Events") or ():
         kv = event["kv"]
         yield Event(
@@ -229,14 +230,14 @@ def _events_of(line: str) -> Iterator[Event]:
 
 @contextmanager
 def etcd_members(*names: str) -> Iterator[Sequence[Member]]:
-    """One etcd cluster, a member a container, on a network of their own; removed with all they hold at the end."""
+    """Run an etcd cluster with one container per member on a private network, and remove it all on exit."""
     with Network() as network, etcd_members_on(network, *names) as members:
         yield members
 
 
 @contextmanager
 def etcd_members_on(network: Network, *names: str) -> Iterator[Sequence[Member]]:
-    """The same on a network that is there, where each answers at `http://NAME:2379`."""
+    """Run an etcd cluster on an existing network, where each member answers at `http://NAME:2379`."""
     cluster = ",".join(f"{name}=http://{name}:2380" for name in names)
     with ExitStack() as stack:
         members = [_enter_member(stack, network, name, cluster) for name in names]
@@ -253,7 +254,7 @@ def _enter_member(stack: ExitStack, network: Network, name: str, cluster: str) -
         "--listen-client-urls=http://0.0.0.0:2379", f"--advertise-client-urls=http://{name}:2379",
         "--listen-peer-urls=http://0.0.0.0:2380", f"--initial-advertise-peer-urls=http://{name}:2380",
         f"--initial-cluster={cluster}", "--initial-cluster-state=new",
-        # A paused member is missed after a second; each is given time on a shared machine.
+        # A paused member is detected after a second, which leaves slack for a shared machine.
         "--heartbeat-interval=100", "--election-timeout=1000",
     ])  # fmt: skip
     bind_to_loopback(container, CLIENT_PORT, port)
@@ -263,5 +264,5 @@ def _enter_member(stack: ExitStack, network: Network, name: str, cluster: str) -
 
 def bind_to_loopback(container: DockerContainer, inside: int, outside: int) -> None:
     """Publish a port on 127.0.0.1 only; testcontainers' own method would listen on every address."""
-    ports: dict[str, object] = container.ports  # type: ignore[assignment]  # the engine's client takes pairs as well
+    ports: dict[str, object] = container.ports  # type: ignore[assignment] the Docker client also accepts pairs
     ports[f"{inside}/tcp"] = ("127.0.0.1", outside)

@@ -1,7 +1,7 @@
-"""A server of each parallel kind, with the same two functions: who works, for as long as asked, and what time is left.
+"""One server of each parallel kind, each with the functions `who` and `left`.
 
-`who` takes `MILLISECONDS|` and gives it back with the process ids of all that worked for it, `left` gives the seconds
-that its message had left. `palm run crews.py:Class`, or the classes in the simulator.
+`who` takes `MILLISECONDS|`, sleeps that long, and appends the pids of all processes that worked on the message. `left`
+returns the seconds until the message's deadline. The servers work with `palm run crews.py:Class` and in the simulator.
 """
 
 import asyncio
@@ -12,7 +12,7 @@ from palm import ButterflyServer, ReduceServer, RegisteredServer, ScatterGatherS
 
 
 def work(payload):
-    """For as long as it says; it, and by whom."""
+    """Sleep for the time in the payload, and return the payload with this process's pid added."""
     pause, _, names = payload.partition(b"|")
     time.sleep(int(pause) / 1000)
     return pause + b"|" + b",".join(sorted({*names.split(b","), b"%d" % os.getpid()} - {b""}))
@@ -28,7 +28,7 @@ class Front(RegisteredServer):
 
 
 class Led(ButterflyServer):
-    """Alone, it leads and works."""
+    """A server whose single instance is both leader and worker."""
 
     def __init__(self):
         self.heard = []
@@ -64,7 +64,7 @@ class Shards(ScatterGatherServer):
 
 
 class Eights(ReduceServer):
-    """One result for each eight messages."""
+    """A reducer that emits one result for every eight messages."""
 
     every = 8
 
@@ -72,7 +72,8 @@ class Eights(ReduceServer):
         return work(one + b"," + other.partition(b"|")[2])
 
     def left(self, one, other):
-        """The least that any fold had: partial results, which are of the job and of no message, have a time of their
-        own."""
+        """Return the smallest remaining time of any fold. Partial results belong to the job, and have their own
+        deadline.
+        """
         seen = [float(each) for each in (one, other) if b"|" not in each]
         return b"%.3f" % min([self.message.deadline_s, *seen])

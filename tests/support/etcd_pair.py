@@ -1,8 +1,8 @@
-"""The fake etcd and a real one, asked the same questions in etcd's own messages, and compared answer by answer.
+"""Sends the same requests to the fake etcd and a real one, and compares the responses.
 
-The real process is shared by many runs, the fake is new for each, so their revisions differ by a constant. Questions
-are put in the fake's revisions; what the real one says is brought down to them before it is compared. Left out of the
-comparison is only what names a process (cluster, member, term) or counts its seconds (a lease's remaining ttl).
+Many runs share the real process, while each gets a new fake, so their revisions differ by a constant. Requests use the
+fake's revisions, and real responses are translated before the comparison. Only process identifiers (cluster, member,
+term) and a lease's remaining ttl are ignored.
 """
 
 from __future__ import annotations
@@ -39,11 +39,11 @@ REVISIONS = frozenset(
     )
 )
 
-Message = Any  # one of palm.wire.etcd's; which one, the test that made it knows
+Message = Any  # any message of palm.wire.etcd
 
 
 def map_revisions(message: Message, change: Callable[[int], int]) -> None:
-    """Put each revision in `message` that is not 0 through `change`, in place."""
+    """Apply `change` to each nonzero revision in `message`, in place."""
     for field, value in message.ListFields():
         if hasattr(value, "ListFields"):
             map_revisions(value, change)
@@ -55,7 +55,7 @@ def map_revisions(message: Message, change: Callable[[int], int]) -> None:
 
 
 class Pair:
-    """One run: an empty fake, and a real one emptied for it."""
+    """A new fake etcd and an emptied real one, for one run."""
 
     def __init__(self, channel: grpc.Channel) -> None:
         self.fake = Etcd()
@@ -78,7 +78,7 @@ class Pair:
     # -- calls ---------------------------------------------------------------------------------------------------------
 
     def ask(self, method: wire.Method[Any, Any], request: Message) -> Message | tuple[str, str]:
-        """What both answered, once it is proved to be the same: a message, or (status, text) of a refusal."""
+        """Check that both give the same response, and return it: a message, or (status, text) for an error."""
         expected = self._ask_fake(method, request)
         self._take()
         shifted = type(request).FromString(request.SerializeToString())
@@ -117,7 +117,9 @@ class Pair:
     # -- watches -------------------------------------------------------------------------------------------------------
 
     def watch(self, request: wire.WatchCreateRequest) -> int:
-        """Create one watch on both; its id, or -1. Its `created` is compared here, its events by `settle`."""
+        """Create a watch on both, and return its id or -1. This compares `created`, and `settle` compares the
+        events.
+        """
         self.fake.watch_create(self._fake_stream, convert.watch_request(request), 0)
         taken = self._take()
         created = next(answer for answer in taken if answer.created)
@@ -130,7 +132,7 @@ class Pair:
         return created.watch_id
 
     def cancel_watch(self, id: int) -> None:
-        """Cancel a watch that exists, once all its events so far are compared."""
+        """Compare a watch's events so far, and then cancel it."""
         self.settle()
         self.fake.watch_cancel(self._fake_stream, id, 0)
         self._take()
@@ -140,7 +142,9 @@ class Pair:
         self._stream.told.pop(id, None)
 
     def progress(self) -> None:
-        """Ask both how far the stream is, once all is told: etcd before 3.4.25 and 3.5.8 answers ahead of events."""
+        """Request progress from both after all events have arrived, since etcd before 3.4.25 and 3.5.8 answers ahead of
+        events.
+        """
         self.settle()
         self.fake.progress(self._fake_stream, 0)
         (expected,) = self.fake.watch_take(self._fake_stream)
@@ -150,7 +154,7 @@ class Pair:
         assert real == convert.watch_response(expected)
 
     def settle(self) -> None:
-        """Prove that every watch of the real one has told what the fake's has, and not more."""
+        """Check that every real watch has delivered exactly the events of its fake counterpart."""
         if self._watches is None:
             return
         self._barrier()
@@ -186,14 +190,14 @@ class Pair:
         return self._watches
 
     def _barrier(self) -> None:
-        """Return when all watches have caught up.
+        """Wait until all watches have caught up.
 
-        etcd serves watches of the past in rounds, so once a new one with a past has told it, or has learnt that it is
-        compacted, the older ones had their round too.
+        etcd serves historical watches in rounds. Once a new one has delivered its history or been cancelled as
+        compacted, the older ones have had their round too.
         """
         self._barriers += 1
         id = FIRST_BARRIER + self._barriers
-        start = self.offset  # the put of BARRIER_KEY; the fake's revision 1 is the delete of it
+        start = self.offset  # the put of BARRIER_KEY, whose delete is the fake's revision 1
         create = wire.WatchCreateRequest(key=BARRIER_KEY, start_revision=start, watch_id=id)
         self._stream.send(wire.WatchRequest(create_request=create))
         self._stream.wait_for(lambda answer: answer.watch_id == id and bool(answer.events or answer.compact_revision))
@@ -201,7 +205,7 @@ class Pair:
 
 
 class _RealStream:
-    """One Watch call; a thread reads it."""
+    """A Watch call, read by a background thread."""
 
     def __init__(self, channel: grpc.Channel) -> None:
         self._requests: queue.SimpleQueue[wire.WatchRequest | None] = queue.SimpleQueue()
@@ -219,7 +223,7 @@ class _RealStream:
         self._requests.put(request)
 
     def wait_for(self, wanted: Callable[[wire.WatchResponse], bool]) -> wire.WatchResponse:
-        """The first answer not yet waited for that is `wanted`; it is then used up."""
+        """Return and consume the first unclaimed response that matches `wanted`."""
         end = time.monotonic() + TIMEOUT_S
         with self._changed:
             while True:
@@ -229,7 +233,7 @@ class _RealStream:
                 assert self._changed.wait(end - time.monotonic()), f"etcd never said it; it said {self._unclaimed}"
 
     def wait_for_events(self, id: int, count: int, *, canceled: bool) -> list[wire.WatchResponse]:
-        """All that watch `id` told, when that is at least `count` events, and its end if it is to be `canceled`."""
+        """Return the responses of watch `id`, once it has `count` events and, if `canceled` is set, has ended."""
         with self._changed:
             self._changed.wait_for(
                 lambda: (
@@ -242,7 +246,7 @@ class _RealStream:
 
     def close(self) -> None:
         self._requests.put(None)
-        self._call.cancel()  # type: ignore[no-untyped-call]  # the stubs leave it so
+        self._call.cancel()  # type: ignore[no-untyped-call] the stubs have no types for it
         self._reader.join(TIMEOUT_S)
 
     def _read(self) -> None:
@@ -254,7 +258,7 @@ class _RealStream:
                         self.told[answer.watch_id].append(answer)
                     self._changed.notify_all()
         except grpc.RpcError:
-            return  # closed; who still waits for an answer says that it never came
+            return  # the stream is closed, and any waiter will time out
 
 
 def _blur(message: Message) -> None:

@@ -1,4 +1,4 @@
-"""What of the long tests is for CI, and what for `nox -s whole`: a quarter of the examples that they draw, and all."""
+"""Scales the long tests: CI generates a quarter of their examples, and `nox -s whole` generates all."""
 
 from __future__ import annotations
 

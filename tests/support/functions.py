@@ -1,4 +1,4 @@
-"""The servers of the functions' conformance: `palm run functions.py:Class` in one world, the classes in the other."""
+"""The servers for the function checks, for both `palm run functions.py:Class` and the simulator."""
 
 import asyncio
 import dataclasses
@@ -11,7 +11,7 @@ from palm.wire import palm_pb2
 
 
 class Front(RegisteredServer):
-    """Calls `back`, and itself."""
+    """Calls `back` and itself."""
 
     def ask(self, message):
         return b"front(" + self.call("back.answer", message) + b")"
@@ -20,7 +20,7 @@ class Front(RegisteredServer):
         return b"front(" + await self.acall("back.answer", message) + b")"
 
     async def gather(self, message):
-        """Five calls beside each other."""
+        """Make five concurrent calls."""
         parts = [self.acall("back.slow", message + b"%d" % number) for number in range(5)]
         return b"".join(await asyncio.gather(*parts))
 
@@ -144,7 +144,7 @@ class Fitted(RegisteredServer):
 
     @palm.function(batch=4)
     async def mixed(self, messages):
-        """An error, nothing, several, or one, by the message."""
+        """Give each message an error, no result, several results or one, depending on its payload."""
         kinds = {b"error": ValueError("bad"), b"none": None, b"two": [b"1", b"2"]}
         return [kinds.get(message, message) for message in messages]
 
@@ -158,7 +158,7 @@ class Fitted(RegisteredServer):
 
     @palm.function(batch=8, retries=1, backoff=0.01)
     def picky(self, messages):
-        time.sleep(0.02)  # those that are to run again gather meanwhile
+        time.sleep(0.02)  # let the messages to be retried accumulate
         return [b"%d" % (60 // int(message)) for message in messages]
 
     @palm.function(at_most_once=True)
@@ -201,7 +201,7 @@ class Fitted(RegisteredServer):
 
 
 class Hooked(RegisteredServer):
-    """Hooks, a function that takes its time, and lines of a log."""
+    """A server with hooks, a slow function and logging."""
 
     def __init__(self):
         self.steps = []
@@ -237,7 +237,7 @@ class Hooked(RegisteredServer):
 
 
 class Grumbles(RegisteredServer):
-    """Its hooks raise, and it serves all the same."""
+    """A server whose hooks raise, but which still serves."""
 
     def on_term(self, term):
         raise ValueError("no term")

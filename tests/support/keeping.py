@@ -1,4 +1,4 @@
-"""Servers whose store is what a test is about."""
+"""Servers for tests of the store."""
 
 from __future__ import annotations
 

@@ -1,10 +1,10 @@
-"""Run as `python killed.py DIRECTORY TIMES SEED`: a process that writes pairs to LMDB is killed that often, anywhen.
+"""Repeatedly kills a process that writes pairs to LMDB, at random moments: `python killed.py DIRECTORY TIMES SEED`.
 
-Each life writes a number under two keys, both in one batch, and says so once it is confirmed. After each death what is
-there must be a whole pair, and no older than the last one that was confirmed. Prints how many batches were confirmed.
+The process writes a number under two keys in one batch, and reports it once confirmed. After each kill, the stored pair
+must match, and be no older than the last confirmed one. The script prints the number of confirmed batches.
 
-With a fourth argument "torn" the keys are written in two batches: then pairs must be torn. With "large" each batch is
-written beside the file, as large ones are.
+With the fourth argument "torn", the keys are written in two batches, so some pairs must be torn. With "large", each
+batch goes through a separate file, as large batches do.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ async def write(folder: str, out: int, first: int) -> None:
     number = first
     while True:
         written: asyncio.Future[str] = loop.create_future()
-        # A large value beside the pair: a batch of many pages has more moments to be torn in.
+        # Add a large value, because a batch of many pages has more chances to be torn.
         value = b"%d" % number
         pages = value * (50_000 if "large" in sys.argv else 2_000)
         rows: list[tuple[bytes, bytes | None]] = [(b"left", value), (b"pages", pages), (b"right", value)]

@@ -1,4 +1,4 @@
-"""The server of the command line's and the clients' tests: `python letters.py run`, or `palm run letters.py`."""
+"""The server for the CLI and client tests. Start it with `python letters.py run` or `palm run letters.py`."""
 
 import asyncio
 import os
@@ -28,18 +28,18 @@ class Letters(RegisteredServer):
         return message.decode()
 
     def nap(self, message: bytes) -> bytes:
-        """Sleeps for that many seconds; 0 is over at once."""
+        """Sleep for the given number of seconds."""
         if message != b"0":
             time.sleep(float(message))
         return message
 
     def step(self, message: bytes) -> bytes:
-        """A short piece of work that takes its time."""
+        """Take 2 ms."""
         time.sleep(0.002)
         return message
 
     def attend(self, message: bytes) -> None:
-        """Works for as long as somebody waits."""
+        """Run until the message is cancelled."""
         self.store.put("attend", b"began")
         while not self.message.cancelled:
             time.sleep(0.01)

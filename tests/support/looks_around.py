@@ -1,4 +1,4 @@
-"""A library that tries something of the machine as it is loaded."""
+"""A library that probes the machine when it is imported."""
 
 import socket
 

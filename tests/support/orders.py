@@ -1,4 +1,4 @@
-"""A module of an application beside its server: it takes clocks and chance from the standard library as people do."""
+"""An application module next to a server, which uses the standard library's clocks and randomness in the usual ways."""
 
 import random
 import time

@@ -1,4 +1,4 @@
-"""A server whose code does what ordinary programs do to their process: `palm run ordinary.py`."""
+"""A server that forks, starts processes and sets signals like an ordinary program: `palm run ordinary.py`."""
 
 import multiprocessing
 import os
@@ -29,7 +29,7 @@ def ask(endpoint):
 
 class Ordinary(RegisteredServer):
     def __init__(self):
-        self.data = sqlite3.connect(":memory:")  # may be used by the thread that made it
+        self.data = sqlite3.connect(":memory:")  # usable only in the thread that created it
         self.data.execute("CREATE TABLE seen (message BLOB)")
         self.local = threading.local()
         self.local.name = b"made in __init__"
@@ -51,7 +51,7 @@ class Ordinary(RegisteredServer):
         return b"%d %s" % (count, self.local.name)
 
     def alarm(self, message):
-        """The usual way to give a piece of code some time; and how many children were told of."""
+        """Use an alarm as a timeout, and report how many child exits were signalled."""
 
         def ring(number, frame):
             raise TimeoutError
@@ -70,7 +70,7 @@ class Ordinary(RegisteredServer):
         return message
 
     def ends(self, message):
-        """Exit codes of children that end by themselves, and of others that are ended."""
+        """Return the exit codes of children that exit by themselves and of children that are terminated."""
         context = multiprocessing.get_context(message.decode())
         codes = []
         for code in range(4):
@@ -95,12 +95,12 @@ class Ordinary(RegisteredServer):
             return repr([pool.map(square, range(4)), list(executor.map(square, range(4)))]).encode()
 
     async def asks(self, message):
-        """A forked child has a client of its own."""
+        """Call the server from a forked child with its own client."""
         with multiprocessing.get_context("fork").Pool(1) as pool:
             return pool.apply(ask, [message.decode()])
 
     def commands(self, message):
-        """One is started as it is, the other by a fork that runs Python code."""
+        """Start one command directly, and one through a fork that runs Python code."""
         codes = []
         for prepare in (None, os.getpid):
             child = subprocess.Popen([sys.executable, "-S", "-c", "input()"], stdin=subprocess.PIPE, preexec_fn=prepare)
@@ -109,7 +109,7 @@ class Ordinary(RegisteredServer):
         return repr(codes).encode()
 
     def forks(self, message):
-        """20 children, each of which goes on as the message says."""
+        """Fork 20 children, each of which ends as the message says."""
         codes = []
         for number in range(20):
             child = os.fork()
@@ -136,7 +136,7 @@ class Ordinary(RegisteredServer):
         return b"%d" % number
 
     def stays(self, message):
-        """A child that outlives its parent."""
+        """Fork a child that outlives its parent."""
         child = os.fork()
         if not child:
             os.setsid()
@@ -145,7 +145,7 @@ class Ordinary(RegisteredServer):
 
     @palm.function(process=True)
     def leaves_behind(self, message):
-        """What multiprocessing forbids to its own children: to have some."""
+        """Start grandchildren, which multiprocessing forbids in its daemon processes."""
         forked = multiprocessing.get_context("fork").Process(target=time.sleep, args=(600,))
         forked.start()
         return b"%d %d" % (forked.pid, subprocess.Popen(["sleep", "600"]).pid)

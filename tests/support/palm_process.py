@@ -1,5 +1,6 @@
-"""`palm ARGUMENTS` as `python -m palm` runs it, in a copy of a process that has imported it already: the fork server of
-`tests.support.cluster`, which starts hundreds."""
+"""The fork server of `tests.support.cluster`, which runs `palm ARGUMENTS` hundreds of times without importing PALM
+again.
+"""
 
 from __future__ import annotations
 
@@ -22,13 +23,13 @@ from palm.process.parent import PARENT
 OFTEN = ("run", "call", "job", "store", "ps", "drain", "dlq", "registry", "gateway")
 assert set(OFTEN) < set(SUBCOMMANDS)
 LATER = ("palm.net.zmq.transport", "palm.wire.etcd", "palm.fake_etcd.member")
-"""What they import where it is needed, but for what imports gRPC: that does not survive a fork."""
+"""Lazily imported modules to preload. Those that import gRPC are excluded, because it does not survive a fork."""
 
 NEW_NETWORK, NEW_NAMES = 0x40000000, 0x04000000  # CLONE_NEWNET, CLONE_NEWUTS
 
 
 def move_to(namespace: str, name: str) -> None:
-    """Be on that host of `tests.hosts.network` from now on."""
+    """Move this process to a host of `tests.hosts.network`."""
     kernel = ctypes.CDLL(None, use_errno=True)
     with open(f"/run/netns/{namespace}") as network:
         if kernel.setns(network.fileno(), NEW_NETWORK) or kernel.unshare(NEW_NAMES):
@@ -54,8 +55,8 @@ if __name__ == "__main__":
         os.environ[PARENT] = str(os.getppid())
     sys.argv, sys.orig_argv = ["palm", *arguments], command(*arguments)
     code = main()
-    # As Python ends, but for taking apart all modules. That copies what is shared with the fork server: a third of all
-    # that a short process does.
+    # Exit as Python does, but skip module teardown. That would copy the pages shared with the fork server, which is a
+    # third of a short process's work.
     threading._shutdown()
     atexit._run_exitfuncs()
     leave(code)

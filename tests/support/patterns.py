@@ -1,4 +1,4 @@
-"""The servers of the patterns' conformance: `palm run patterns.py:Class` in one world, the classes in the other."""
+"""The servers for the pattern checks, for both `palm run patterns.py:Class` and the simulator."""
 
 import asyncio
 
@@ -18,7 +18,7 @@ class Work(RegisteredServer):
         return message + b"t"
 
     def count(self, message):
-        """As many results as the message says."""
+        """Yield as many results as the message says."""
         for number in range(int(message)):
             yield b"%s.%d" % (message, number)
 
@@ -87,7 +87,7 @@ class Ordered(SinkServer):
         self.is_busy = False
 
     def each(self, message):
-        """Fails where a message comes before one that was sent earlier."""
+        """Fail if a message arrives before one that was sent earlier."""
         job, sequence = (self.message.client, self.message.job), self.message.sequence
         last = self.last.get(job, -1)
         if sequence < last:
@@ -96,7 +96,7 @@ class Ordered(SinkServer):
         return message
 
     async def each_async(self, message):
-        """The same; and fails where it runs beside itself, as it well might: it takes its time, now more, now less."""
+        """Like `each`, but also fail if calls overlap. The varying sleep makes overlaps likely."""
         assert not self.is_busy
         self.is_busy = True
         await asyncio.sleep(0.002 * (message[-1] % 3))
@@ -120,7 +120,7 @@ class Crew(ButterflyServer):
 
 
 class Parts(ScatterGatherServer):
-    """Words, each by itself, together again."""
+    """Scatters a message into words, and gathers them again."""
 
     def scatter(self, payload):
         if payload == b"raise":
@@ -131,7 +131,7 @@ class Parts(ScatterGatherServer):
         return part + b"t"
 
     async def odd(self, part):
-        """Nothing for even numbers; fails on what is none."""
+        """Return nothing for even numbers, and fail on non-numbers."""
         return part if int(part) % 2 else None
 
     def many(self, part):
@@ -176,7 +176,7 @@ class Showing(Parts):
 
 class Folded(ReduceServer):
     def key(self, message):
-        """What stands before `=`; of a wrong type for `?`."""
+        """Return the text before `=`, or a key of the wrong type for `?`."""
         return 7 if message == b"?" else message.split(b"=")[0] if b"=" in message else None
 
     def join(self, one, other):

@@ -1,4 +1,4 @@
-"""The proxy of real runs on a thread of its own, for tests that block: every method has taken effect on return."""
+"""Runs the fault injection proxy on its own thread, for blocking tests. Every method takes effect before it returns."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ T = TypeVar("T")
 
 
 class Proxy:
-    """`palm.real.proxy.Proxy`; every method may be called from any other thread."""
+    """A `palm.real.proxy.Proxy` whose methods can be called from any other thread."""
 
     def __init__(self, target: str) -> None:
         self._inner = Inner(target)

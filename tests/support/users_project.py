@@ -11,7 +11,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
 
-# An installed PALM loads its plugin by the entry point. One that is only on the path does not.
+# An installed PALM loads its plugin through the entry point, but one that is only on the path does not.
 PLUGIN = [] if any(one.name == "palm" for one in entry_points(group="pytest11")) else ["-p", "palm.testing.plugin"]
 
 

@@ -1,6 +1,6 @@
-"""A load on a registry that knows afterwards what it saw: a writer, watchers, a lease keeper, and the comparison.
+"""A self-checking load for a registry: a writer, watchers, a lease keeper, and the comparison of what they saw.
 
-Works through the registry port; the truth it is compared with is the history that etcd's own client reads.
+The load uses the registry port, and is compared with the history that etcd's own client reads.
 """
 
 from __future__ import annotations
@@ -19,9 +19,9 @@ LAST = "~last"
 
 @dataclass(slots=True)
 class Writer:
-    """Puts (and now and then deletes) over a few keys, one at a time, until told to stop.
+    """Puts, and occasionally deletes, a few keys one at a time until stopped.
 
-    `confirmed` are the puts that were answered, by revision; an unanswered one may or may not be in the history.
+    `confirmed` holds the acknowledged puts by revision. An unacknowledged put may or may not be in the history.
     """
 
     registry: Registry
@@ -38,7 +38,7 @@ class Writer:
         while not self.stopping:
             await self._write(self.written)
             self.written += 1
-            # Paces the load, so that the members get their share of the machine.
+            # Pace the load, so that the members get their share of the CPU.
             await asyncio.sleep(self.pause_s)
         self.stopped.set()
 
@@ -54,17 +54,17 @@ class Writer:
             self.failed += 1
 
     async def confirm_more(self, count: int, within_s: float) -> None:
-        """Wait until `count` puts more are answered: the registry serves again."""
+        """Wait for `count` more acknowledged puts, which shows that the registry serves again."""
         wanted = len(self.confirmed) + count
         async with asyncio.timeout(within_s):
             while len(self.confirmed) < wanted:
                 await asyncio.sleep(0.02)
 
     async def finish(self, within_s: float) -> None:
-        """Stop, and then write the key that tells everybody that this was all."""
+        """Stop writing, and then write the key that marks the end."""
         self.stopping = True
         async with asyncio.timeout(within_s):
-            # A write still under way could come after the last key, where some would see it and some not.
+            # A write in progress could land after the last key, and only some watchers would see it.
             await self.stopped.wait()
             while True:
                 try:
@@ -91,7 +91,7 @@ async def watch_to_the_end(registry: Registry, prefix: str, after: Revision, see
 
 @dataclass(slots=True)
 class LeaseKeeper:
-    """Holds one lease and the key under it, renewing each `every_s`; a renewal that finds it lost raises."""
+    """Holds a lease and its key, renewing every `every_s`. Raises if a renewal finds the lease lost."""
 
     registry: Registry
     key: str
@@ -118,7 +118,7 @@ class LeaseKeeper:
 
 
 def differences(history: Sequence[Event], seen: Sequence[Event]) -> list[str]:
-    """What a watcher saw against what happened, said as a reader needs it; empty when they are the same sequence."""
+    """Describe how a watcher's events differ from the history. The list is empty if they are the same."""
     if list(history) == list(seen):
         return []
     happened, delivered = set(history), set(seen)
@@ -141,13 +141,13 @@ def _doubled(seen: Sequence[Event]) -> list[Event]:
 
 
 def unkept(history: Sequence[Event], confirmed: dict[int, Event]) -> list[str]:
-    """Writes that were confirmed and are not in the history."""
+    """Describe the confirmed writes that are missing from the history."""
     happened = set(history)
     return [f"confirmed, but not in the history: {event}" for event in confirmed.values() if event not in happened]
 
 
 async def cancelled(*tasks: asyncio.Task[None]) -> None:
-    """End tasks that run for ever; an exception that one of them had ended with is raised here."""
+    """Cancel endless tasks, and re-raise any exception with which one had already ended."""
     for task in tasks:
         task.cancel()
     for outcome in await asyncio.gather(*tasks, return_exceptions=True):

@@ -1,4 +1,4 @@
-"""The real network for tests: a `World` of the transport's conformance suite on loopback, and a member under siege."""
+"""A loopback `World` for the transport's conformance suite, and a listener for tests with hostile peers."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.conformance.ports.transport import Inbox, Member
 
 
 class ZmqWorld:
-    """Use as `async with ZmqWorld() as world`; at the end every member is closed and every address let go."""
+    """Use as `async with ZmqWorld() as world`. On exit, all members are closed and all addresses released."""
 
     connect_timeout_s = 1.0
     hold_frames = 600
@@ -27,17 +27,17 @@ class ZmqWorld:
     at_once_s = 1.5
 
     def __init__(self, *, hold_when_refused: bool = True, guarded: bool = False) -> None:
-        """`guarded`: each member listens for members only."""
+        """With `guarded`, each member accepts connections only from other members."""
         self.hold_when_refused = hold_when_refused
         self.guarded = guarded
         self._prove_themselves = guarded
         self.strangers: set[Peer] = set()
         self.friends: set[Peer] = set()
-        """May join as members do."""
+        """Peers that are admitted like members."""
         self._members: list[Member] = []
         self._reserved: list[socket.socket] = []
         self._keys_at: dict[Address, KeyPair] = {}
-        """Of who is to listen at a reserved address."""
+        """The keys of the future listener at each reserved address."""
 
     async def __aenter__(self) -> ZmqWorld:
         return self
@@ -75,7 +75,8 @@ class ZmqWorld:
         return peer in members - self.strangers
 
     def reserve(self) -> Address:
-        # Bound and not listening: dialers are refused, nobody else is given the port, and a listener may share it.
+        # A socket that is bound but not listening refuses dialers and reserves the port, which a listener can still
+        # share.
         reservation = socket.socket()
         reservation.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         reservation.bind(("127.0.0.1", 0))
@@ -110,9 +111,10 @@ def new_peer(name: str) -> Peer:
 
 
 class Siege:
-    """A listening member, a good peer that it echoes to, and a loop that runs only when asked: for hostile tests.
+    """A context manager with a listening member and a well-behaved peer that it echoes to, for tests with hostile
+    peers.
 
-    Between two calls of `run` nothing is read, as when user code holds the thread. Use as a context manager.
+    The event loop runs only during `run`. Nothing is read in between, as when user code holds the thread.
     """
 
     def __enter__(self) -> Siege:
@@ -141,7 +143,7 @@ class Siege:
         return server, good
 
     def good_is_served(self) -> None:
-        """The good peer asks once more, and gets its own question back, next."""
+        """Check that the good peer's next request is echoed back."""
         self._asked += 1
         question: Frame = (b"question %d" % self._asked, b"with payload")
         self.good.inbox.arrivals.clear()
@@ -153,7 +155,7 @@ class Siege:
         return self.runner.run(self.world.run_until(reached, timeout_s))
 
     def heard(self) -> list[Arrival]:
-        """What came from others than the good peer since the last call, and forget it."""
+        """Return and clear the arrivals from all peers except the good one."""
         arrivals = [a for a in self.server.inbox.arrivals if a.peer != self.good.peer]
         self.server.inbox.arrivals.clear()
         return arrivals

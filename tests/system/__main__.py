@@ -1,4 +1,4 @@
-"""Play one case again: `python -m tests.system 'Case(...)'`, as a failed test printed it."""
+"""Replays the case that a failed test printed: `python -m tests.system 'Case(...)'`."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ SHOWN = {kind for kind in EntryKind if kind.value not in ("sent", "delivered", "
 
 
 def main(text: str) -> int:
-    wanted = eval(text, vars(case))  # the caller's own shell: nothing that it could not do anyway
+    wanted = eval(text, vars(case))  # safe, because the text comes from the caller's own shell
     entries: list[Entry] = []
     verdict, code = "", 0
     try:
         verdict = f"holds; trace {play.play(wanted, lambda sim: entries.extend(sim.cluster.recorder.entries))}"
-    except Exception as error:  # whatever is wrong with the case is the finding
+    except Exception as error:  # any error in the case is the result
         verdict, code = f"broken: {type(error).__name__}: {error}", 1
     for entry in entries:
         if entry.kind in SHOWN:

@@ -1,7 +1,6 @@
-"""One case: a cluster, a job along a route, and what goes wrong. Values whose `repr` is the code that makes them again.
+"""A test case: a cluster, a job along a route, and faults. Each value's `repr` is code that recreates it.
 
-How a case is drawn is here too. Simple things come first in every strategy, so that a case shrinks to something that a
-person can read.
+The strategies that generate cases list simple choices first, so that a case shrinks to something readable.
 """
 
 from __future__ import annotations
@@ -36,7 +35,7 @@ class Do(NamedTuple):
 
 
 class Fork(NamedTuple):
-    """A source, two branches, and where they meet."""
+    """A source, two branches, and the sink that joins them."""
 
     function: str
     left: list[Any]
@@ -59,20 +58,20 @@ class Fork(NamedTuple):
 
 
 def compose(route: list[Any], slots: Slots) -> Slots:
-    """What a branch makes of one message, in plain Python."""
+    """Compute in plain Python what a branch makes of one message."""
     for element in route:
         slots = element.run(slots)
     return slots
 
 
 def compose_job(route: list[Any], payloads: list[bytes]) -> list[bytes]:
-    """All results of a job, in order."""
+    """Compute all results of a job, in order."""
     *_, messages = job_by_stages(route, payloads)
     return [slot for slots in messages for slot in slots if slot is not None]
 
 
 def job_by_stages(route: list[Any], payloads: list[bytes]) -> Iterator[list[Slots]]:
-    """All messages of a job, as they are sent and behind each element of the route."""
+    """Yield the job's messages as sent, and after each element of the route."""
     messages: list[Slots] = [[payload] for payload in payloads]
     yield messages
     for element in route:
@@ -92,11 +91,17 @@ What = Literal["crash", "drain", "freeze", "cut", "mute", "orphan", "rain", "abs
 
 
 class Fault(NamedTuple):
-    """At that time (s) something happens to somebody, for so long.
+    """A fault with its time in seconds, its target and its duration.
 
-    crash, drain: down until it is started again. freeze. cut: `who` from all others; mute: what `who` says is lost;
-    orphan: `who` from the registry. rain: on all links one frame in twenty is lost, as many come twice, and some
-    overtake others. absent: the registry, for everybody.
+    The kinds are:
+
+    - crash, drain: the instance is down until it is restarted.
+    - freeze: the instance is paused.
+    - cut: `who` is cut off from all others.
+    - mute: everything that `who` sends is lost.
+    - orphan: `who` is cut off from the registry.
+    - rain: on all links, 5% of frames are lost, 5% are duplicated, and some are reordered.
+    - absent: the registry is unavailable to all.
     """
 
     at_s: float
@@ -109,21 +114,21 @@ class Fault(NamedTuple):
 class Case:
     route: list[Any]
     clients: int = 1
-    """As many jobs at the same time."""
+    """The number of concurrent jobs."""
     messages: int = 8
     payload_bytes: int = 0
-    """At least; over 64 KiB each payload travels in a frame of its own."""
+    """The minimum payload size. Above 64 KiB, each payload travels in its own frame."""
     window: int = 1024
     ordered: bool = True
     instances: int = 1
     service_s: float = 0.002
     pause_s: float = 0.0
-    """Between one message and the next: a slow source is what makes a job long."""
+    """The pause between messages. A slow source is what makes a job long."""
     faults: tuple[Fault, ...] = ()
     seed: int = 0
 
     def servers(self) -> list[str]:
-        """Those of the route, in the order of the table."""
+        """Return the servers on the route, in the order of `KINDS`."""
         text = repr(text_of(self.route))
         return [name for name in KINDS if f"'{name}." in text]
 
@@ -131,7 +136,7 @@ class Case:
         return [(b"%d," % number).ljust(self.payload_bytes, b"-") for number in range(self.messages)]
 
     def weight_bytes(self) -> int:
-        """Of all its messages together, where they are the heaviest: a fold may have all of that to hold."""
+        """Return the total size of the job's messages at the heaviest stage. A reduction may have to hold all of it."""
         stages = job_by_stages(self.route, self.payloads())
         return max(sum(len(slot) for slots in messages for slot in slots if slot) for messages in stages)
 
@@ -139,12 +144,11 @@ class Case:
         return any(isinstance(element, Do) and element.folds for element in self.route)
 
     def is_harsh(self) -> bool:
-        """Whether a message may have been with `MAX_DEATHS` instances when they died: then it is dead-lettered, and
-        rightly so."""
+        """Return whether one message could be involved in `MAX_DEATHS` crashes, and so be correctly dead-lettered."""
         return sum(fault.what not in ("drain", "rain") for fault in self.faults) >= MAX_DEATHS
 
 
-# -- how it is drawn --------------------------------------------------------------------------------------------------
+# -- strategies -------------------------------------------------------------------------------------------------------
 
 stages = st.builds(Do, st.sampled_from(functions("stage")))
 meets = st.sampled_from(functions("meet"))
@@ -168,7 +172,7 @@ ANYBODY: list[What] = ["cut", "mute", "orphan"]
 EVERYBODY: list[What] = ["rain", "absent"]
 lengths = st.sampled_from([2.0, 7.0, 0.2])
 HEAVIEST = 30 * 1024 * 1024
-"""Results may weigh 32 MiB, and their keys are a part of that; more is refused, and rightly so."""
+"""Results, including their keys, may total 32 MiB. More is correctly rejected."""
 
 
 @st.composite

@@ -1,6 +1,6 @@
-"""The servers of the drawn clusters, and what their functions mean in plain Python.
+"""The servers of the generated clusters, and plain Python models of their functions.
 
-`KINDS` is the whole of it: a kind of server is one entry, a function one line in that entry.
+Everything is listed in `KINDS`, with one entry per kind of server and one line per function.
 """
 
 from __future__ import annotations
@@ -14,8 +14,9 @@ Slots = list["bytes | None"]
 """The parts of a message in the order of their paths; None for one that ended without a result."""
 
 Place = Literal["stage", "fork", "meet", "fold", "end"]
-"""Where it may stand in a route: anywhere; before branches; behind branches, or anywhere; in no branch, and once; as
-the last stage only."""
+"""A server's position in a route: anywhere (stage), before branches (fork), after branches or anywhere (meet), once and
+outside branches (fold), or last (end).
+"""
 
 
 class Work(RegisteredServer):
@@ -53,7 +54,7 @@ class Herd(ButterflyServer):
 
 
 class Apart(ButterflyServer):
-    """In child processes."""
+    """Runs its functions in child processes."""
 
     @palm.function(process=True)
     def one(self, payload):
@@ -150,7 +151,7 @@ class Ended(SinkServer):
         return payload
 
 
-# -- the same in plain Python -----------------------------------------------------------------------------------------
+# -- plain Python models ----------------------------------------------------------------------------------------------
 
 BOTH = ("left", "right")
 
@@ -175,7 +176,7 @@ def sought(payload: bytes) -> list[bytes]:
 
 
 def folded(messages: list[Slots]) -> list[Slots]:
-    """One message for each key, in the order of the first message that had it, and then of the keys."""
+    """Return one message per key, ordered by the first message with that key, and then by key."""
     keys: dict[bytes, bytes] = {}
     for slots in messages:
         payloads = [slot for slot in slots if slot is not None]
@@ -191,8 +192,11 @@ def in_fours(messages: list[Slots]) -> list[Slots]:
 
 
 class Kind(NamedTuple):
-    """`does` says what each function makes: of one payload (stage: results; fork: branches and results), of all parts
-    of a message (what meets or ends), or of all messages of a job, each with its parts (what folds)."""
+    """A kind of server. `does` maps each function to its model, whose input depends on the server's place.
+
+    A stage maps one payload to results, and a fork maps it to branches and results. A server that meets or ends takes
+    all parts of a message. A fold takes all messages of a job, each with its parts.
+    """
 
     make: type[RegisteredServer]
     place: Place
@@ -248,7 +252,7 @@ KINDS: dict[str, Kind] = {
 
 
 def functions(*places: Place) -> list[str]:
-    """All `"server.function"` that may stand there, in the order of the table: the simplest first."""
+    """Return every `"server.function"` allowed in those places, in table order, which puts the simplest first."""
     return [f"{name}.{function}" for name, kind in KINDS.items() if kind.place in places for function in kind.does]
 
 

@@ -1,4 +1,4 @@
-"""A case, played in the simulator and judged: results as in plain Python, an exact ledger, nothing left open."""
+"""Runs a case in the simulator, and checks that results match the model, the ledger is exact and nothing leaks."""
 
 from __future__ import annotations
 
@@ -13,15 +13,15 @@ from tests.system.case import Case, Fault, compose_job, text_of
 from tests.system.kinds import KINDS
 
 PATIENCE_S = 600
-"""Simulated: far beyond what any fault here costs."""
+"""A timeout in simulated time, far beyond the cost of any fault here."""
 TAIL_S = 14
-"""Leases, campaigns and the last words of a job are over by then."""
+"""The time for leases, campaigns and a job's final messages to end."""
 
 
 def play(case: Case, look: Callable[[Simulation], None] = lambda sim: None) -> str:
-    """The hash of its trace. AssertionError, or what the client raised, where a law is broken.
+    """Run the case and return its trace hash. A violation raises AssertionError or the client's exception.
 
-    `look` sees the cluster when the run is over, however it ended.
+    `look` is called with the simulation when the run ends, even if it failed.
     """
     first, *others = case.servers()
     with simulate(
@@ -39,7 +39,7 @@ def play(case: Case, look: Callable[[Simulation], None] = lambda sim: None) -> s
 def run(case: Case, sim: Simulation) -> None:
     clients = [sim.client(timeout=PATIENCE_S, window=case.window) for _ in range(case.clients)]
     for client in clients:
-        client.connect()  # which needs the registry
+        client.connect()  # connecting needs the registry
     began = sim.now
     for fault in case.faults:
         sim.at(began + fault.at_s, lambda fault=fault: strike(sim, fault))  # type: ignore[misc]  # bound now
@@ -56,7 +56,7 @@ def run(case: Case, sim: Simulation) -> None:
 def slowly(case: Case) -> Iterator[bytes]:
     for payload in case.payloads():
         yield payload
-        time.sleep(case.pause_s)  # simulated, as all of a user's code is here
+        time.sleep(case.pause_s)  # simulated, like all user code here
 
 
 def judge_results(case: Case, got: list[bytes | PalmError], ledger: tuple[int, ...]) -> None:
@@ -65,7 +65,7 @@ def judge_results(case: Case, got: list[bytes | PalmError], ledger: tuple[int, .
     assert len(dead) == len(failures), f"failed: {failures}"
     assert ledger == (case.messages, case.messages - len(dead), 0, 0, len(dead), 0), f"the ledger is {ledger}"
     if dead and case.folds():
-        return  # what the dead left out of which fold is not to be seen from here
+        return  # it is unknown which folds the dead-lettered messages are missing from
     expected = compose_job(case.route, [one for number, one in enumerate(case.payloads()) if number not in dead])
     results = [one for one in got if isinstance(one, bytes)]
     lost, made = Counter(expected) - Counter(results), Counter(results) - Counter(expected)

@@ -1,4 +1,4 @@
-"""The drawn clusters find what is broken on purpose: for each bug the case that they shrank it to."""
+"""The generated clusters detect planted bugs. Each bug is paired with the case that its failure was shrunk to."""
 
 from __future__ import annotations
 
@@ -20,15 +20,14 @@ CASES = {
 
 
 @pytest.mark.parametrize("bug", CASES)
-def test_a_planted_bug_does_not_get_through(bug: str) -> None:
-    """The case holds, and with the bug it does not."""
+def test_planted_bug_is_detected(bug: str) -> None:
+    """The case passes without the bug."""
     play(CASES[bug])
-    with planted(bug), pytest.raises(Exception):  # noqa: B017  # any way of breaking is one
+    with planted(bug), pytest.raises(Exception):  # noqa: B017 any failure counts
         play(CASES[bug])
 
 
-def test_one_case_is_one_run() -> None:
-    """What a replay shows is what was found."""
+def test_case_is_reproducible_from_its_repr() -> None:
     case = Case(route=[Do("herd.calve"), Do("work.two")], messages=4, faults=(Fault(0.01, "crash", "herd[0]", 0.2),))
     assert eval(repr(case)) == case
     assert play(case) == play(case)

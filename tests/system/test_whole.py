@@ -1,7 +1,7 @@
-"""A whole cluster of servers of all kinds, drawn, under drawn faults: what the functions give in plain Python.
+"""Generated clusters of all server kinds, under generated faults, give the same results as plain Python.
 
-`PALM_SYSTEM_CASES=5000 pytest tests/system` plays that many fresh cases in place of the pinned few. A case that failed
-is played again, with its story, by `python -m tests.system "Case(...)"`.
+`PALM_SYSTEM_CASES=5000 pytest tests/system` runs that many new cases instead of the few pinned ones. To replay a failed
+case with its story, run `python -m tests.system "Case(...)"`.
 """
 
 from __future__ import annotations
@@ -21,12 +21,12 @@ MORE = int(os.environ.get("PALM_SYSTEM_CASES", "0"))
 PINNED = 25
 
 WORTH_IT = {"redelivered", "remembered", "crashed", "stopped", "lease-expired", "elected"}
-"""What the pinned cases must have come to: faults that bite nothing prove nothing."""
+"""Events that the pinned cases must produce, because faults without an effect prove nothing."""
 
 
 @pytest.mark.timeout(0 if MORE else 900)
-def test_any_cluster_gives_what_its_functions_give() -> None:
-    """Results of each message in the order of paths, no more and no less, an exact ledger, and nothing left open."""
+def test_any_cluster_matches_the_plain_python_model() -> None:
+    """Each message has exactly the expected results in path order, the ledger is exact, and nothing leaks."""
     seen: Counter[str] = Counter()
 
     def look(sim: Simulation) -> None:
@@ -38,7 +38,7 @@ def test_any_cluster_gives_what_its_functions_give() -> None:
         database=None,
         deadline=None,
         suppress_health_check=list(HealthCheck),
-        # `explain` traces every line: several times the time, for what a replay tells better.
+        # Skip `explain`, which traces every line and is several times slower. A replay is more informative.
         phases=[Phase.generate, Phase.shrink],
     )
     @given(case=cases())
@@ -51,9 +51,10 @@ def test_any_cluster_gives_what_its_functions_give() -> None:
     assert not rare, f"hardly a case came to {rare}: {seen}"
 
 
-def test_messages_do_not_go_round_while_an_instance_drains_unseen() -> None:
-    """Its server is on the route twice, and who sends to it there cannot read in the registry that it drains: each
-    message waits before it comes again. There were thousands of rounds, and with branches no end to them."""
+def test_messages_do_not_loop_while_an_instance_drains_unnoticed() -> None:
+    """The server is on the route twice, and its sender cannot read in the registry that it is draining. Without a delay
+    before each resend, messages would loop thousands of times, or forever with branches.
+    """
     turned_away: list[int] = []
 
     def look(sim: Simulation) -> None:

@@ -1,5 +1,4 @@
-"""A user's program, as strict checkers of types see it. Where a line ends in `# wrong`, they must say so, and nowhere
-else."""
+"""A user's program for strict type checkers. They must report exactly the lines that end in the marker comment."""
 
 from __future__ import annotations
 

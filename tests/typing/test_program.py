@@ -1,4 +1,4 @@
-"""What strict checkers of types say of a user's program: all that is wrong in it, and nothing else."""
+"""Strict type checkers report every mistake in a user's program, and nothing else."""
 
 from __future__ import annotations
 
@@ -17,15 +17,14 @@ def said_by(*command: str) -> str:
     return ended.stdout
 
 
-def test_mypy_finds_what_is_wrong_in_a_users_program(tmp_path: Path) -> None:
-    """And calls no branch unreachable."""
+def test_mypy_reports_exactly_the_marked_lines(tmp_path: Path) -> None:
+    """It also finds no unreachable branch."""
     options = ("--strict", "--warn-unreachable", "--output=json", "--config-file=", f"--cache-dir={tmp_path}")
     found = [json.loads(line) for line in said_by("mypy", *options, str(PROGRAM)).splitlines()]
     assert {one["line"] for one in found if one["severity"] == "error"} == WRONG, found
 
 
-def test_pyright_finds_what_is_wrong_in_a_users_program(tmp_path: Path) -> None:
-    """Strict, too."""
+def test_pyright_reports_exactly_the_marked_lines(tmp_path: Path) -> None:
     settings = tmp_path / "pyrightconfig.json"
     settings.write_text(json.dumps({"typeCheckingMode": "strict", "include": [str(PROGRAM)]}))
     options = ("--outputjson", "--pythonpath", sys.executable, "-p", str(settings))

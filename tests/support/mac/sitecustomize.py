@@ -1,5 +1,6 @@
-"""Takes away what macOS does not have, as far as a Linux machine can show it: for processes with this folder on their
-PYTHONPATH, and for their children."""
+"""Imitates macOS on Linux by removing Linux-only APIs, in processes with this folder on their PYTHONPATH and their
+children.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +12,7 @@ import re
 import sys
 from typing import Any
 
-# After typeshed, which knows of each name on which systems it is; `errno` and such are left to mypy.
+# The list follows typeshed's platform checks. `errno` and similar constants are left to mypy.
 LINUX_ONLY = {
     "posix": r"eventfd.*|pipe2|posix_fa.*|sched_(get|set|rr).*|memfd_.*|pidfd_.*|P_PIDFD|getrandom|fdatasync|splice"
     r"|copy_file_range|waitid.*|[gs]etres[ug]id|.+xattr|timerfd_.*|(EFD|MFD|GRND|POSIX_FADV|SPLICE_F|XATTR|RWF|TFD)_.*"
@@ -42,7 +43,7 @@ class Library(ctypes.CDLL):
 
 
 def asked_by_psutil() -> bool:
-    """Tests use it, and on macOS it is another one."""
+    """Return whether the caller is psutil, which the tests need and which has its own macOS backend."""
     return str(sys._getframe(2).f_globals.get("__name__")).startswith("psutil")
 
 
@@ -55,7 +56,7 @@ def without_linux_files(real: Any) -> Any:
     return opened
 
 
-ctypes.CDLL = Library  # type: ignore[misc]  # as every program here would find it
+ctypes.CDLL = Library  # type: ignore[misc] patched for the whole process
 io.open = without_linux_files(io.open)
 os.open = without_linux_files(os.open)
 __builtins__["open"] = io.open
