@@ -1,4 +1,4 @@
-"""Where a server listens, and where it tells others to dial it; and what is left of clients that are closed."""
+"""The addresses that a server listens on and advertises, and resource cleanup in closed clients."""
 
 from __future__ import annotations
 
@@ -34,8 +34,8 @@ def is_served(made: Cluster, name: str) -> bool:
 
 
 @needs_ipv6
-def test_a_cluster_lives_at_an_ipv6_address(tmp_path: Path) -> None:
-    """The registry is named in brackets; the server listens where it faces that one, and clients reach both."""
+def test_cluster_works_over_ipv6(tmp_path: Path) -> None:
+    """The registry's address is in brackets, and the server listens on the interface that reaches it."""
     six = Cluster(tmp_path, "")
     try:
         six.start_registry("--host", "::1")
@@ -47,15 +47,14 @@ def test_a_cluster_lives_at_an_ipv6_address(tmp_path: Path) -> None:
 
 
 @needs_ipv6
-def test_a_server_listens_on_both_stacks(made: Cluster) -> None:
-    """At `::` whoever speaks IPv4 only finds it, too."""
+def test_server_bound_to_the_ipv6_wildcard_accepts_ipv4(made: Cluster) -> None:
     running = made.serve("--ip", "::", "--advertise", "127.0.0.1", "--name", "both")
     assert "serves at tcp://127.0.0.1:" in running.said
     assert is_served(made, "both")
 
 
-def test_a_port_is_chosen_and_another_one_advertised(made: Cluster) -> None:
-    """As in a container whose port is mapped: it listens at one, and others dial the other."""
+def test_advertised_port_can_differ_from_the_listening_port(made: Cluster) -> None:
+    """A container with a mapped port needs this."""
     inside, outside = free_ports(2)
     running = made.serve("--port", str(inside), "--advertise", f"localhost:{outside}", "--name", "mapped")
     assert f"serves at tcp://localhost:{outside}" in running.said
@@ -63,16 +62,15 @@ def test_a_port_is_chosen_and_another_one_advertised(made: Cluster) -> None:
         pass
 
 
-def test_a_port_is_for_one_process(made: Cluster) -> None:
-    """Several workers cannot listen at one; the refusal says what to leave out."""
+def test_fixed_port_is_rejected_with_several_workers(made: Cluster) -> None:
+    """The error says which option to drop."""
     refused = made.start("run", LETTERS, "--port", "4000", "--workers", "2")
     assert refused.wait() == 2
     assert "--port is for one process" in refused.said
 
 
-def test_a_closed_client_leaves_nothing(made: Cluster) -> None:
-    """However many are made, one after another, as a web handler does that has one for each request: no descriptor, no
-    thread, and no memory."""
+def test_closed_clients_leak_nothing(made: Cluster) -> None:
+    """A web handler may create a client per request, so descriptors, threads and memory must not grow."""
     made.serve("--name", "left")
 
     def after(clients: int) -> tuple[int, int, int]:
@@ -89,9 +87,10 @@ def test_a_closed_client_leaves_nothing(made: Cluster) -> None:
 
 
 @in_loop
-async def test_a_server_beside_etcd_is_dialed_as_etcd_is(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Etcd on this machine that tells others to come by another address has others elsewhere; one that advertises
-    loopback, as it does by default, lets nobody in here either."""
+async def test_server_on_the_etcd_host_advertises_the_same_address_as_etcd(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A local etcd that advertises an external address implies remote peers. If it advertises loopback, as by default,
+    the server does too.
+    """
     with etcd() as members:
         settings = EtcdSettings(endpoints=members.endpoints)
         assert await endpoints.ip_for_others(settings) == "127.0.0.1"
@@ -109,8 +108,8 @@ async def test_a_server_beside_etcd_is_dialed_as_etcd_is(monkeypatch: pytest.Mon
 
 
 @in_loop
-async def test_an_endpoint_whose_name_is_gone_is_passed_over(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The next one says where we are; only when none resolves is that an error."""
+async def test_unresolvable_endpoint_is_skipped(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The next endpoint determines the local address. It is an error only if none resolves."""
 
     async def towards(endpoint: str) -> str:
         if endpoint.startswith("gone"):

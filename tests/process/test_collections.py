@@ -1,4 +1,4 @@
-"""What a server has made when it begins to serve is nothing that Python's collector goes through while it serves."""
+"""Objects that a server creates during startup are excluded from garbage collection while it serves."""
 
 from __future__ import annotations
 
@@ -20,8 +20,8 @@ class Table(RegisteredServer):
 """
 
 
-def test_a_large_table_does_not_stop_the_threads_of_its_server(tmp_path: Path) -> None:
-    """Each full collection would look at every row, and heartbeats and the lease wait until it has."""
+def test_large_table_is_not_scanned_by_the_garbage_collector(tmp_path: Path) -> None:
+    """Each full collection would visit every row, and delay heartbeats and lease renewals."""
     script = tmp_path / "table.py"
     script.write_text(SERVER)
     with cluster() as made, Client(made.endpoint, timeout=60) as client:

@@ -1,4 +1,4 @@
-"""On real processes: what a killed one had is elsewhere at once, and its leader has a successor."""
+"""On real processes, a killed instance's work moves elsewhere at once, and a killed leader is replaced."""
 
 from __future__ import annotations
 
@@ -33,11 +33,12 @@ class Killed({kind}):
 
 
 @pytest.mark.parametrize("kind", ["RegisteredServer", "ButterflyServer"])
-def test_what_a_killed_process_had_is_elsewhere_at_once(
+def test_work_of_a_killed_process_is_redelivered_at_once(
     kind: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Before its lease is over and before a message is sent again: both take ten minutes here. How soon it is there is
-    measured in `tests/sim/test_killed.py`."""
+    """The lease and the resend timeout are both ten minutes here, so neither is the trigger. `tests/sim/test_killed.py`
+    measures the delay.
+    """
     monkeypatch.setattr("palm.core.client.jobs.RESEND_AFTER", Backoff(600 * 10**9, 600 * 10**9))
     script, ran = tmp_path / "killed.py", tmp_path / "ran"
     script.write_text(SERVER.format(kind=kind))

@@ -1,4 +1,4 @@
-"""What `palm run` makes of a program in another language."""
+"""How `palm run` serves a program in another language."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ from palm.wire import gateway_pb2, worker_pb2
 from palm.wire.worker import PREFIX, Function, FunctionRequest, Offers, RequestKind
 
 
-def test_a_function_that_takes_too_long_is_not_said_to_be_in_a_file_of_palm() -> None:
-    """That one only stands for the user's."""
+def test_timeout_error_does_not_point_to_a_palm_source_file() -> None:
+    """The Python function is only a proxy for the user's."""
     offers = Offers("RegisteredServer", "words", (Function("count", 0, None, 0.5, False, None, None, None),))
     duty = ChildConfig("words", Peer("p"), ("count",), False, MAX_PAYLOAD_BYTES, MAX_PAYLOAD_BYTES, False)
     outcomes = Outcomes(duty, functions_of(server_class(offers)(), ["count"]), lambda: 0)
@@ -24,7 +24,7 @@ def test_a_function_that_takes_too_long_is_not_said_to_be_in_a_file_of_palm() ->
     assert "longer than its timeout of 0.5 s" in text and ".py" not in text
 
 
-def test_a_function_gets_an_answer_where_palm_itself_fails(caplog):
+def test_function_gets_an_error_reply_if_palm_fails_internally(caplog):
     class Broken:
         def keep(self, *_):
             raise RuntimeError("no client to be had")

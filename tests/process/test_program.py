@@ -1,4 +1,4 @@
-"""A server file is run as Python would run it: every kind of file that people save, and what its code finds."""
+"""A server file runs as it would under Python, whatever its name and encoding, and sees the same environment."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ if __name__ == "__main__":
 
 @pytest.fixture(autouse=True)
 def another_process(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    """What a program changes is as it was afterwards."""
+    """Restore the interpreter state that running a program changes."""
     monkeypatch.setitem(sys.modules, "__main__", sys.modules["__main__"])
     monkeypatch.setattr(sys, "path", list(sys.path))
     monkeypatch.setattr(sys, "argv", list(sys.argv))
@@ -39,7 +39,7 @@ def another_process(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
 
 
 def served(target: str) -> Announced:
-    """What `palm run TARGET` would serve."""
+    """Return the server that `palm run TARGET` would serve."""
     found: list[Announced] = []
 
     def serve(announced: Announced) -> int:
@@ -59,8 +59,8 @@ def served(target: str) -> Announced:
     "name",
     ["queue.py", "types.py", "palm.py", "test.py", "zmq.py", "__main__.py", "2nd try.py", "my-server.v2.py", "a:b.py"],
 )
-def test_a_file_may_have_any_name(name: str) -> None:
-    """Also that of a module of Python's, of PALM's or of an installed package."""
+def test_file_can_have_any_name(name: str) -> None:
+    """It may even be named like a module of Python, PALM or an installed package."""
     Path(name).write_text(SERVER, encoding="utf-8")
     announced = served(name)
     assert announced[1:] == ("greet", ("hello",))
@@ -78,23 +78,23 @@ def test_a_file_may_have_any_name(name: str) -> None:
     ],
     ids=["byte order mark", "CRLF", "latin-1", "cp1252"],
 )
-def test_a_file_is_read_in_its_encoding(saved: bytes) -> None:
-    """What Python finds in it by PEP 263."""
+def test_file_is_read_in_its_declared_encoding(saved: bytes) -> None:
+    """The rules are those of PEP 263."""
     Path("server.py").write_bytes(saved)
     greet: Any = served("server.py").server()
     assert greet.hello(b"Ann") == "Grüße, Ann".encode()
 
 
 @pytest.mark.parametrize("encoding", ["utf-16", "utf-16-le", "utf-16-be"])
-def test_utf_16_is_refused_by_name(encoding: str) -> None:
-    """Python reads no such source."""
+def test_utf_16_file_is_rejected_with_a_fix(encoding: str) -> None:
+    """Python cannot read UTF-16 source."""
     Path("server.py").write_text(SERVER, encoding=encoding)
     with pytest.raises(BadRequest, match=r"server\.py does not load: .*saved as UTF-16.*: save it as UTF-8"):
         served("server.py")
 
 
-def test_a_null_byte_is_refused_with_its_line() -> None:
-    """Python says neither file nor line."""
+def test_null_byte_is_reported_with_its_line() -> None:
+    """Python's own error gives neither the file nor the line."""
     Path("server.py").write_bytes(SERVER.encode() + b"\0\0\0")
     with pytest.raises(BadRequest, match=rf"contains a null byte.*server\.py, line {SERVER.count(chr(10)) + 1}\)"):
         served("server.py")
@@ -130,8 +130,8 @@ main()
 """
 
 
-def test_it_is_main_and_stays_it() -> None:
-    """Pickles, type hints, the source and what stands beside it are found where Python has them for a script."""
+def test_file_runs_and_stays_as_the_main_module() -> None:
+    """Pickling, type hints, `inspect.getsource` and sibling imports work as in a script."""
     Path("sub").mkdir()
     Path("sub", "beside.py").write_text("word = 'beside'\n")
     Path("sub", "server.py").write_text(FACTS)
@@ -144,8 +144,8 @@ def test_it_is_main_and_stays_it() -> None:
         assert shop.words(b"") == (arguments, f"{here}/sub", f"{here}/{path}", None, None)
 
 
-def test_it_serves_within_its_own_call() -> None:
-    """What is open around `run_server` is needed for as long as the server lives, and closed by the program."""
+def test_server_runs_inside_the_run_server_call() -> None:
+    """Resources opened around `run_server` stay open while it serves, and the program closes them."""
     Path("server.py").write_text(
         "import io, palm\nclass S(palm.RegisteredServer):\n    def f(self, message): return data.read()\n"
         "with io.BytesIO(b'open') as data:\n    try:\n        palm.run_server(S, 's')\n"
@@ -162,8 +162,8 @@ def test_it_serves_within_its_own_call() -> None:
     assert read == [b"open"] and vars(sys.modules["__main__"])["data"].closed
 
 
-def test_a_class_that_is_named_is_served_instead() -> None:
-    """Of what its file has so far; the server is called like it."""
+def test_class_named_on_the_command_line_is_served_instead() -> None:
+    """The class must be defined by then, and the server is named after it."""
     Path("server.py").write_text(SERVER.replace("if __name__", "class OtherOne(Greet): pass\n\nif __name__"))
     named = served("server.py:OtherOne")
     assert (named.server.__name__, named.name, named.functions) == ("OtherOne", "other_one", ())
@@ -171,22 +171,22 @@ def test_a_class_that_is_named_is_served_instead() -> None:
         served("server.py:Othr")
 
 
-def test_a_class_of_its_own_goes_before_what_it_imports() -> None:
-    """A file that ends without `run_server` has one server, though its base is one, too."""
+def test_class_defined_in_the_file_is_preferred_to_an_imported_one() -> None:
+    """Without `run_server`, an imported base class does not make the choice ambiguous."""
     Path("base.py").write_text("import palm\nclass Base(palm.RegisteredServer):\n    def f(self, m): return m\n")
     Path("server.py").write_text("from base import Base\nclass Own(Base): pass\n")
     assert served("server.py").name == "own"
 
 
-def test_a_relative_import_without_a_package_names_the_way_out() -> None:
-    """Python has none for a file, either."""
+def test_relative_import_outside_a_package_suggests_a_fix() -> None:
+    """Python gives a script no package either."""
     Path("server.py").write_text("from .beside import word\n")
     with pytest.raises(BadRequest, match=r"no known parent package.*line 1.*as in palm run package\.server"):
         served("server.py")
 
 
-def test_a_file_of_a_package_has_its_relative_imports(monkeypatch: pytest.MonkeyPatch) -> None:
-    """From any folder, and beside what it imports as a script. Python's own modules are still found."""
+def test_file_in_a_package_can_use_relative_imports(monkeypatch: pytest.MonkeyPatch) -> None:
+    """This works from any directory, together with script-style imports, and without shadowing the standard library."""
     inner = Path("a_store", "inner")
     inner.mkdir(parents=True)
     for path, text in {
@@ -210,8 +210,8 @@ def test_a_file_of_a_package_has_its_relative_imports(monkeypatch: pytest.Monkey
     assert main.__name__ == "__main__" and main.__spec__ is not None and main.__spec__.name == "a_store.inner.server"
 
 
-def test_a_module_is_imported_under_its_name(monkeypatch: pytest.MonkeyPatch) -> None:
-    """With its relative imports, and the arguments of `python -m`."""
+def test_module_is_imported_under_its_name(monkeypatch: pytest.MonkeyPatch) -> None:
+    """It gets relative imports, and the same arguments as with `python -m`."""
     Path("a_shop").mkdir()
     Path("a_shop", "beside.py").write_text("word = 'beside'\n")
     Path("a_shop", "server.py").write_text(
@@ -225,16 +225,16 @@ def test_a_module_is_imported_under_its_name(monkeypatch: pytest.MonkeyPatch) ->
     assert shop.f(b"") == ("beside", "a_shop.server", ["run", "--ip", "127.0.0.1"])
 
 
-def test_a_module_with_several_servers_is_told_to_name_one() -> None:
-    """Its own `run_server` under `if __name__ == "__main__"` is no way out: a module is imported."""
+def test_module_with_several_servers_needs_a_class_name() -> None:
+    """A `run_server` call under `if __name__ == "__main__"` does not help, because the module is imported."""
     Path("two_servers.py").write_text(SERVER.replace("if __", "class Other(Greet): pass\n\nif __"), encoding="utf-8")
     with pytest.raises(BadRequest, match=r"\(Greet, Other\): name one, as in two_servers:Greet$"):
         served("two_servers")
 
 
 @pytest.mark.parametrize("own", [None, "", "elsewhere", sqlite3])
-def test_the_directory_of_the_server_replaces_no_connection(own: object) -> None:
-    """`self.db` is the directory of `--db`, where `__init__` has made nothing but a name."""
+def test_db_option_does_not_overwrite_a_connection_attribute(own: object) -> None:
+    """`self.db` is set to the `--db` directory only if `__init__` left it unset or a mere name."""
     server = SimpleNamespace(db=own)
     equip(server, "/srv/kept")
     assert server.db == (own if own is sqlite3 else "/srv/kept")

@@ -1,4 +1,4 @@
-"""A cluster is made secure while it works; then etcd's users decide who calls, serves and operates."""
+"""Securing a running cluster, after which etcd users determine who may call, serve and operate."""
 
 from __future__ import annotations
 
@@ -51,9 +51,10 @@ palm.run_server(Ledger, "ledger")
 """
 
 
-def test_a_cluster_is_secured_and_opened_again_under_load() -> None:
-    """Messages that may run once only stream on in their order, none fails; `status` says how it is. A server that was
-    told its port has it again in the end."""
+def test_cluster_is_secured_and_reopened_under_load() -> None:
+    """At-most-once messages keep flowing in order without failures, and `status` reports each state. A server with a
+    fixed port gets it back in the end.
+    """
     [port] = free_ports(1)
     with cluster() as made:
         servers = [made.serve(), made.serve("--port", str(port))]
@@ -86,7 +87,7 @@ def test_a_cluster_is_secured_and_opened_again_under_load() -> None:
 
 
 def until_there(client: PlainClient, port: int) -> None:
-    """An instance listens at that port, as the registry has it."""
+    """Wait until the registry shows an instance on `port`."""
     wait_until(
         lambda: any(one.address.endswith(f":{port}") for one in client.instances()), 10, lambda: "nobody is there"
     )
@@ -119,7 +120,7 @@ def ledger(users: Etcd, tmp_path: Path) -> Iterator[Running]:
     try:
         server = made.serve("--user", "ledger", script=str(tmp_path / "ledger.py"))
         yield server
-        server.interrupt()  # so that its record goes with it
+        server.interrupt()  # stop gracefully, so that the record is removed
         server.wait()
     finally:
         made.end()
@@ -129,8 +130,8 @@ def member(users: Etcd, user: str, **options: str) -> PlainClient:
     return Client(users.endpoints[0], user=user, password=PASSWORD, timeout=20, **options)  # type: ignore[arg-type]
 
 
-def test_what_a_member_may_do_follows_from_its_etcd_user(users: Etcd, ledger: Running) -> None:
-    """Who may only call does not read logs or stores, drain, or call what names its callers; who operates does."""
+def test_member_permissions_follow_its_etcd_user(users: Etcd, ledger: Running) -> None:
+    """A caller cannot read logs or stores, drain, or call restricted functions. An operator can."""
     with member(users, "caller") as caller, member(users, "operator") as operator:
         assert caller.call("ledger.keep", b"value") == b"value"  # the server's own functions use its store
         with pytest.raises(PalmError, match="restricted to operators and ledger"):
@@ -148,8 +149,8 @@ def test_what_a_member_may_do_follows_from_its_etcd_user(users: Etcd, ledger: Ru
     assert ledger.wait() == 0
 
 
-def test_a_named_caller_is_who_may_write_that_name(users: Etcd, ledger: Running) -> None:
-    """`callers=["billing"]`: to give oneself the name is of no use without the right in etcd."""
+def test_named_caller_needs_write_access_to_its_name(users: Etcd, ledger: Running) -> None:
+    """With `callers=["billing"]`, claiming the name is not enough without the permission in etcd."""
     with (
         member(users, "caller", name="billing") as liar,
         pytest.raises(MessageFailed, match="this client may not call"),
@@ -164,8 +165,8 @@ def test_a_named_caller_is_who_may_write_that_name(users: Etcd, ledger: Running)
         assert billing.call("ledger.post", b"1") == b"1"
 
 
-def test_who_may_not_write_its_record_is_no_member(users: Etcd, ledger: Running, tmp_path: Path) -> None:
-    """Whoever would call, and whoever would serve in the place of others, hears so at once; and nobody else does."""
+def test_user_that_cannot_write_its_record_is_not_a_member(users: Etcd, ledger: Running, tmp_path: Path) -> None:
+    """Unauthorized clients and servers get an error at once, and others are unaffected."""
     root = f"root:{ROOT_PASSWORD}"
     users.etcdctl("role", "add", "reads", user=root)
     users.etcdctl("role", "grant-permission", "reads", "--prefix", "read", "/palm/palm/", user=root)
@@ -181,8 +182,8 @@ def test_who_may_not_write_its_record_is_no_member(users: Etcd, ledger: Running,
         assert caller.call("ledger.keep", b"value") == b"value"
 
 
-def test_who_has_no_record_gets_in_nowhere(users: Etcd, ledger: Running) -> None:
-    """A stranger that knows ids, address and public key of a server, and even its protocol."""
+def test_peer_without_a_record_cannot_connect(users: Etcd, ledger: Running) -> None:
+    """The stranger knows the server's ids, address, public key and protocol."""
     with member(users, "caller") as caller:
         [instance] = caller.instances()
         assert without_key(instance.address)[1]
@@ -203,14 +204,15 @@ def test_who_has_no_record_gets_in_nowhere(users: Etcd, ledger: Running) -> None
         assert caller.call("ledger.keep", b"value") == b"value"
 
 
-def test_who_is_revoked_is_cut_off_while_connected(users: Etcd, ledger: Running) -> None:
-    """Its record is deleted: the next call has no answer and says why, and others are served. Where its user is gone,
-    too, etcd does not tell it of the record."""
+def test_revoked_client_is_cut_off_while_connected(users: Etcd, ledger: Running) -> None:
+    """After its record is deleted, its next call times out with an explanation, and others are still served. If its
+    user is deleted too, etcd does not notify it.
+    """
     with member(users, "leaver") as revoked, member(users, "caller") as other:
         assert revoked.call("ledger.keep", b"before") == b"before"
         key = f"/palm/palm/clients/{revoked.connect().host.transport.peer}"
         users.etcdctl("del", key, user=f"root:{ROOT_PASSWORD}")
-        time.sleep(1)  # what is promised: a second after the news at the latest
+        time.sleep(1)  # the guarantee is one second after the deletion
         with pytest.raises(WaitTimeout, match=f"its record {key} was deleted"):
             revoked.call("ledger.keep", b"after", timeout=2)
         users.etcdctl("user", "delete", "leaver", user=f"root:{ROOT_PASSWORD}")
@@ -266,11 +268,12 @@ def test_health_fails_once_a_changed_password_has_removed_a_server(
             made.end()
 
 
-def test_no_secret_key_leaves_the_process(
+def test_secret_key_never_leaves_the_process(
     users: Etcd, ledger: Running, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Neither the registry, nor logs, recordings, errors, arguments, environment and what `palm` shows have a client's
-    or a server's, in any of the ways to write it."""
+    """No encoding of a client's or server's key appears in the registry, logs, recordings, errors, arguments,
+    environment or CLI output.
+    """
     with caplog.at_level(logging.DEBUG), member(users, "caller", record=str(tmp_path / "tape")) as caller:
         with pytest.raises(PalmError) as refused:
             caller.call("ledger.post", b"1")
@@ -290,8 +293,8 @@ def test_no_secret_key_leaves_the_process(
     assert not any(form in seen for form in forms)
 
 
-def test_an_older_release_is_told_why_it_cannot_serve(users: Etcd, ledger: Running) -> None:
-    """Its instances take a secure one for a server of another kind under the same name."""
+def test_older_release_is_told_why_it_cannot_serve(users: Etcd, ledger: Running) -> None:
+    """An older instance sees a secure one as another kind of server under the same name."""
     with member(users, "caller") as caller:
         [instance] = caller.instances()
     key = f"/palm/palm/instances/ledger/{instance.peer}"

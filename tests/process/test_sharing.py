@@ -1,4 +1,4 @@
-"""On real processes: what waits behind a long message goes to an instance that starts meanwhile."""
+"""On real processes, messages queued behind a slow one move to a newly started instance."""
 
 from __future__ import annotations
 
@@ -21,8 +21,8 @@ class Uneven(RegisteredServer):
 """
 
 
-def test_what_waits_behind_a_long_message_goes_to_a_new_instance(tmp_path: Path) -> None:
-    """The long one ends once all others have: if these waited for it, it would be the first."""
+def test_messages_behind_a_slow_one_move_to_a_new_instance(tmp_path: Path) -> None:
+    """The slow message ends only after all others, so they cannot have waited for it."""
     script, over = tmp_path / "uneven.py", tmp_path / "over"
     script.write_text(SERVER)
     with cluster() as made, Client(made.endpoint, timeout=60) as client:

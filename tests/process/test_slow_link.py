@@ -1,4 +1,4 @@
-"""On real processes: messages and values of a store that each need seconds to cross the link to a server."""
+"""On real processes, messages and store values that take seconds to cross a slow link."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ SIZES = [4_000_000, *[1_000_000] * 6]
 
 @contextmanager
 def slow(target: str) -> Iterator[Proxy]:
-    """A link of 12 Mbit/s to `target`, on a loop of its own."""
+    """Run a 12 Mbit/s proxy to `target` on its own event loop."""
     proxy, loop = Proxy(target), asyncio.new_event_loop()
     proxy.rate = RATE
     thread = threading.Thread(target=loop.run_forever)
@@ -43,9 +43,9 @@ def slow(target: str) -> Iterator[Proxy]:
 
 
 def test_large_messages_cross_a_slow_link_once(tmp_path: Path) -> None:
-    """2.7 s for the first, 7 s for all: longer than a connection may be silent, and than the time after which a message
-    is sent again. The connection holds, no message goes twice, and small calls pass meanwhile, of the same client
-    and of another one."""
+    """The first takes 2.7 s and all take 7 s, which exceeds the heartbeat and resend timeouts. The connection holds,
+    nothing is resent, and small calls from this and another client pass meanwhile.
+    """
     script = tmp_path / "sizes.py"
     script.write_text(SERVER)
     [port] = free_ports(1)
@@ -64,8 +64,10 @@ def test_large_messages_cross_a_slow_link_once(tmp_path: Path) -> None:
         assert proxy.bytes_to_server < sum(SIZES) + 500_000
 
 
-def test_a_large_value_reaches_the_other_copy_of_a_store_once(tmp_path: Path) -> None:
-    """2.7 s, longer than an answer may take: the leader waits for it, and drains once the other one has the data."""
+def test_large_value_is_replicated_once_over_a_slow_link(tmp_path: Path) -> None:
+    """The transfer takes 2.7 s, which exceeds the reply timeout. The leader waits, and drains once the other replica
+    has the data.
+    """
     script = tmp_path / "sizes.py"
     script.write_text(SERVER)
     [port] = free_ports(1)

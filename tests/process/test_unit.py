@@ -1,4 +1,4 @@
-"""A server as a service manager runs it: it says when it is ready, is asked how it is, and ends as a unit."""
+"""A server under a service manager: readiness notification, health checks and shutdown."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def script(tmp_path: Path) -> str:
 
 @pytest.fixture
 def manager(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[socket.socket]:
-    """The socket of a service manager."""
+    """A service manager's notification socket."""
     with tempfile.TemporaryDirectory() as folder, socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as heard:
         is_abstract = request.param == "abstract"
         monkeypatch.setenv("NOTIFY_SOCKET", f"{'@' * is_abstract}{folder}/notify")
@@ -62,17 +62,17 @@ def in_flight(client: Client) -> int:
 
 
 def stop(unit: Running) -> None:
-    """As systemd does, and `timeout`: SIGTERM to each process of the unit, and to the first one twice."""
+    """Send SIGTERM to every process of the unit, and twice to the first, as systemd and `timeout` do."""
     first = psutil.Process(unit.pid)
     for process in (first, *first.children(recursive=True), first):
         process.send_signal(signal.SIGTERM)
 
 
 @pytest.mark.parametrize(("manager", "workers"), [("path", 1), ("abstract", 3)], indirect=["manager"])
-def test_a_unit_says_when_it_is_ready_and_finishes_what_it_has_when_it_is_stopped(
+def test_unit_notifies_readiness_and_finishes_its_work_on_stop(
     made: Cluster, manager: socket.socket, script: str, workers: int, tmp_path: Path
 ) -> None:
-    """Each once, however many workers it has; also what a child process is at."""
+    """Each notification is sent once, whatever the number of workers. Calls in child processes also finish."""
     unit = made.start("run", script, "--workers", str(workers))
     assert manager.recv(100) == b"READY=1"
     assert unit.said.count("serves at") == workers
@@ -90,10 +90,8 @@ def test_a_unit_says_when_it_is_ready_and_finishes_what_it_has_when_it_is_stoppe
 
 
 @pytest.mark.parametrize("workers", [1, 2])
-def test_a_server_whose_terminal_is_closed_finishes_what_it_has(
-    made: Cluster, script: str, workers: int, tmp_path: Path
-) -> None:
-    """The terminal is closed as its window is, or a connection by ssh: that sends SIGHUP."""
+def test_server_drains_on_sighup(made: Cluster, script: str, workers: int, tmp_path: Path) -> None:
+    """Closing a terminal window or an ssh connection sends SIGHUP."""
     unit = made.start("run", script, "--workers", str(workers))
     unit.wait_for("serves at")
     call = made.start("call", "unit.here", str(tmp_path / "go"))
@@ -105,8 +103,8 @@ def test_a_server_whose_terminal_is_closed_finishes_what_it_has(
     assert (unit.wait(), call.wait(), call.said) == (0, 0, "done")
 
 
-def test_a_closed_terminal_is_nothing_to_who_ignores_it_or_has_a_handler(monkeypatch: pytest.MonkeyPatch) -> None:
-    """`nohup` has it ignored, and a program may read its settings anew."""
+def test_sighup_is_left_alone_if_ignored_or_handled(monkeypatch: pytest.MonkeyPatch) -> None:
+    """`nohup` ignores it, and a program may use it to reload its settings."""
     assert signal.SIGHUP in stop_signals()
     for handler in (signal.SIG_IGN, print):
         monkeypatch.setattr(signal, "getsignal", lambda number, handler=handler: handler)
@@ -114,8 +112,8 @@ def test_a_closed_terminal_is_nothing_to_who_ignores_it_or_has_a_handler(monkeyp
 
 
 @pytest.mark.parametrize("folder", ["/var/folders/zz/zyxvpxvq6csfxvn_n0000000000000/T", f"/srv/{'deep/' * 40}"])
-def test_sockets_have_names_that_the_system_takes(folder: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Those for `palm health` and for servers in other languages, also where TMPDIR is long."""
+def test_socket_paths_fit_the_system_limit(folder: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """This covers the sockets for `palm health` and for other languages, even with a long TMPDIR."""
     monkeypatch.setattr(tempfile, "tempdir", folder)
     path = Checked("s" * 128, "0" * 22, ProbeState).path
     assert len(path) <= 103 and path.startswith(folder if len(folder) < 50 else "/tmp")
@@ -124,10 +122,10 @@ def test_sockets_have_names_that_the_system_takes(folder: str, monkeypatch: pyte
         listener.bind(f"{own}/worker")
 
 
-def test_a_check_says_whether_the_instances_on_this_machine_take_messages(
+def test_health_reports_whether_local_instances_accept_messages(
     made: Cluster, monkeypatch: pytest.MonkeyPatch, script: str, tmp_path: Path
 ) -> None:
-    """By its exit code, and without the registry: well, stopped, draining, and gone."""
+    """The exit code reflects healthy, stopped, draining and missing instances, without using the registry."""
 
     def health(*arguments: str) -> tuple[int, str]:
         done = palm("health", *arguments)

@@ -1,4 +1,4 @@
-"""Programs of coroutines in the simulated world: `AsyncClient` is the same code as on asyncio's own loop."""
+"""`AsyncClient` in the simulator, running the same code as on asyncio's loop."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ async def letters() -> AsyncIterator[bytes]:
 
 
 def run(seed: int) -> tuple[tuple[list[bytes], Counter[bytes]], str, float]:
-    """What the client got, the trace hash, and the simulated seconds it took."""
+    """Return the client's results, the trace hash and the simulated duration in seconds."""
     with simulate(Worker, name="worker", instances=2, seed=seed) as sim:
 
         async def main() -> tuple[list[bytes], Counter[bytes]]:
@@ -42,9 +42,10 @@ def run(seed: int) -> tuple[tuple[list[bytes], Counter[bytes]], str, float]:
         return sim.complete(main()), sim.trace_hash, sim.now
 
 
-def test_an_async_client_runs_on_the_simulated_loop() -> None:
-    """Calls beside each other and a job from an async source, in simulated seconds and the same each time. A call that
-    is given up takes no other with it."""
+def test_async_client_runs_on_the_simulated_loop() -> None:
+    """Concurrent calls and a job with an async source are deterministic. Abandoning one call does not affect the
+    others.
+    """
     (called, mapped), trace, took_s = run(3)
     assert called == [b"X%d" % n for n in range(20)]
     assert mapped == Counter([b"A", b"B", b"C"])
@@ -52,8 +53,8 @@ def test_an_async_client_runs_on_the_simulated_loop() -> None:
     assert run(3)[1] == trace != run(4)[1]
 
 
-def test_a_source_may_be_silent_for_ten_minutes() -> None:
-    """Only what is under way can be late: the wait for the next result goes on."""
+def test_source_can_be_idle_for_ten_minutes() -> None:
+    """The result timeout applies only while messages are in flight."""
 
     async def rare() -> AsyncIterator[bytes]:
         yield b"a"
@@ -68,8 +69,8 @@ def test_a_source_may_be_silent_for_ten_minutes() -> None:
         assert sim.complete(main()) == [b"A", b"B"]
 
 
-def test_a_program_that_fails_or_never_ends_says_so() -> None:
-    """Its own exception comes out, and a wait without an end is an error."""
+def test_failing_or_hanging_program_raises() -> None:
+    """The program's own exception propagates, and an endless wait becomes an error."""
 
     async def fails() -> None:
         raise KeyError(await client.call("worker.soon", b"a"))
@@ -85,8 +86,8 @@ def test_a_program_that_fails_or_never_ends_says_so() -> None:
             sim.complete(forgets(), timeout=60)
 
 
-def test_what_an_async_client_sent_is_written_down(tmp_path: Path) -> None:
-    """As for any client: values as they travel, and what an async source gave."""
+def test_async_client_messages_are_recorded(tmp_path: Path) -> None:
+    """Values are recorded in their wire form, including those from an async source."""
 
     class Order(dict[str, int]):
         """A value."""

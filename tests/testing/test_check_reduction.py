@@ -1,4 +1,4 @@
-"""What `check_reduction` finds out, and how it says so."""
+"""The problems that `check_reduction` detects, and its messages."""
 
 from __future__ import annotations
 
@@ -35,15 +35,17 @@ class Keyed(Sum):
         return int(payload)
 
 
-def test_what_is_associative_passes() -> None:
-    """A server, its class, a function; also one that is not commutative; payloads drawn or listed."""
+def test_associative_reduction_passes() -> None:
+    """The reduction can be a server, a class or a function, and need not be commutative. Payloads are generated or
+    listed.
+    """
     check_reduction(Sum, NUMBERS)
     check_reduction(Sum(), [b"1", b"2", b"-3"])
     check_reduction(lambda one, other: one + other, st.binary(max_size=4))
 
 
-def test_the_rounding_of_floats_is_no_difference() -> None:
-    """In a number, in a table, and in an array; a sum that loses more than that is one."""
+def test_float_rounding_is_tolerated() -> None:
+    """This applies to numbers, dicts and arrays, but a larger error still fails."""
     floats = st.floats(-100, 100)
 
     def total(one: dict[str, float], other: dict[str, float]) -> dict[str, float]:
@@ -61,8 +63,8 @@ def test_the_rounding_of_floats_is_no_difference() -> None:
         check_reduction(rounded, floats)
 
 
-def test_what_is_not_is_shown_by_the_smallest_example() -> None:
-    """By its name, with both results."""
+def test_non_associative_reduction_fails_with_a_minimal_example() -> None:
+    """The error names the function and shows both results."""
     with pytest.raises(AssertionError) as caught:
         check_reduction(Less, NUMBERS)
     assert str(caught.value) == (
@@ -71,15 +73,15 @@ def test_what_is_not_is_shown_by_the_smallest_example() -> None:
     )
 
 
-def test_a_mean_is_found_out_among_messages_of_one_key() -> None:
-    """Messages of different keys never meet, so they are not tried."""
+def test_mean_is_detected_among_messages_of_one_key() -> None:
+    """Messages with different keys are never combined, so they are not tried together."""
     letters = st.tuples(st.sampled_from([b"a", b"b"]), st.integers(0, 9)).map(lambda one: b"%s%d" % one)
     with pytest.raises(AssertionError, match="^mean is not associative"):
         check_reduction(Mean, letters)
 
 
-def test_keys_and_results_of_other_types_are_named() -> None:
-    """With the payload that showed it."""
+def test_wrong_key_or_result_type_is_reported() -> None:
+    """The error shows the payload that caused it."""
     with pytest.raises(AssertionError, match=r"^key is int, bytes or str are needed: key\(b'0'\) = 0$"):
         check_reduction(Keyed, NUMBERS)
     with pytest.raises(AssertionError, match="returns int, bytes are needed"):

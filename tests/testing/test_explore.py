@@ -171,8 +171,8 @@ def test_an_error_without_faults_is_a_failure() -> None:
         explore(test)()
 
 
-def test_each_run_starts_afresh(tmp_path: Any) -> None:
-    """The environment, the globals of each process, and files that servers wrote."""
+def test_each_run_starts_with_fresh_state(tmp_path: Any) -> None:
+    """This covers the environment, each process's globals, and files that servers wrote."""
 
     class Writer(RegisteredServer):
         def write(self, _: str) -> int:
@@ -241,6 +241,6 @@ def test_wrong_options_are_refused() -> None:
         Plan.parse("0/explode")
 
 
-def test_a_plan_is_read_back_from_its_text() -> None:
+def test_plan_round_trips_through_text() -> None:
     plan = Plan(7, (Point("lose-reply", "before", "http", 3, 8000), Point("kill", "after", "sqlite", 12)))
     assert Plan.parse(str(plan)) == plan

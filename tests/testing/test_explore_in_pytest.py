@@ -114,7 +114,7 @@ def replay_of(test: str, output: str) -> str:
     return re.findall(rf"replay: (pytest \S*{test}.*)", output)[0]
 
 
-def test_it_works_with_fixtures_parameters_classes_and_hypothesis(output: str) -> None:
+def test_explore_works_with_fixtures_parameters_classes_and_hypothesis(output: str) -> None:
     failed = re.findall(r"^FAILED test_book.py::(\w+)", output, re.MULTILINE)
     assert failed == ["test_noted_once", "test_given_inside", "test_scripted"], output
     assert "3 failed, 5 passed" in output and "error" not in output.splitlines()[-1]

@@ -1,4 +1,4 @@
-"""The kit for users' own properties: faults as values, strategies that shrink well, and the state machine."""
+"""The toolkit for users' property tests: faults as values, strategies that shrink well, and the state machine."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ class Shout(RegisteredServer):
 
 
 def course(script: list[Fault], inject: Callable[[Simulation, list[Fault]], None] = inject_faults) -> str:
-    """The trace of thirty messages under a script."""
+    """Return the trace hash of thirty messages under a fault script."""
     with simulate(Shout, name="shout", instances=2, seed=7, service_s=0.1) as sim:
         inject(sim, script)
         lines = [b"line %d" % n for n in range(30)]
@@ -52,21 +52,20 @@ def test_befall_is_an_alias_of_inject_faults() -> None:
 
 
 @pytest.mark.parametrize("fault", FAULTS, ids=lambda fault: type(fault).__name__)
-def test_a_fault_bites_and_passes(fault: Fault) -> None:
-    """The course of events is another one, and every message is delivered all the same."""
+def test_fault_changes_the_trace_and_loses_no_message(fault: Fault) -> None:
     assert course([fault]) != course([])
 
 
 @pytest.mark.parametrize("fault", FAULTS, ids=lambda fault: type(fault).__name__)
-def test_a_fault_is_printed_as_the_code_that_makes_it(fault: Fault) -> None:
+def test_fault_repr_is_valid_code(fault: Fault) -> None:
     """What Hypothesis prints can be pasted into a test."""
     assert eval(repr(fault)) == fault
 
 
 @settings(max_examples=50, deadline=None)
 @given(fault_scripts(NAMES, most=4, within_s=10))
-def test_drawn_scripts_keep_their_bounds(script: tuple[Fault, ...]) -> None:
-    """Number, order, times; and only who was named."""
+def test_generated_scripts_respect_their_bounds(script: tuple[Fault, ...]) -> None:
+    """The bounds cover the count, order, times and targets."""
     assert len(script) <= 4 and list(script) == sorted(script, key=lambda fault: fault.at)
     for fault in script:
         lasts = fault.back_after if isinstance(fault, Crash) else fault.lasts
@@ -88,16 +87,16 @@ def test_drawn_scripts_keep_their_bounds(script: tuple[Fault, ...]) -> None:
         ),
     ],
 )
-def test_scripts_shrink_to_what_a_reader_can_hold(
+def test_scripts_shrink_to_one_simple_fault(
     wanted: Callable[[tuple[Fault, ...]], bool], smallest: tuple[Fault, ...]
 ) -> None:
-    """One fault, of the plainest kind that will do, as early and as short as will do, in whole seconds."""
+    """The fault is of the simplest kind, and as early and short as possible, in whole seconds."""
     quiet = settings(max_examples=2000, deadline=None, database=None, derandomize=True)
     assert find(fault_scripts(NAMES), wanted, settings=quiet) == smallest
 
 
-def test_payloads_and_topologies_shrink_to_the_plain() -> None:
-    """One empty message; one instance that answers at once."""
+def test_payloads_and_topologies_shrink_to_the_simplest() -> None:
+    """These are one empty message, and one instance that answers immediately."""
     quiet = settings(deadline=None, database=None, derandomize=True)
     assert find(payloads(), lambda drawn: True, settings=quiet) == [b""]
     plain = Topology(instances=1, service_s=0.0, delay_s=0.0001)
@@ -107,8 +106,8 @@ def test_payloads_and_topologies_shrink_to_the_plain() -> None:
 
 @settings(max_examples=15, deadline=None, derandomize=True)
 @given(payloads(), topologies(), st.data(), st.integers(0, 2**32))
-def test_drawn_worlds_lose_nothing(lines: list[bytes], topology: Topology, data: st.DataObject, seed: int) -> None:
-    """All three strategies together, as a user combines them."""
+def test_generated_worlds_lose_nothing(lines: list[bytes], topology: Topology, data: st.DataObject, seed: int) -> None:
+    """All three strategies are combined, as a user would."""
     script = data.draw(fault_scripts(topology.names("shout"), most=2))
     with topology.simulate(Shout, name="shout", seed=seed) as sim:
         inject_faults(sim, script)
@@ -127,14 +126,14 @@ TestShoutUnderFire.settings = settings(SETTINGS, max_examples=15, derandomize=Tr
 
 
 class WrongUnderFire(ShoutUnderFire):
-    """The same, expecting what the server does not do."""
+    """A machine that expects results that the server does not give."""
 
     def expected(self, payload: bytes) -> bytes:
         return payload + b"!"
 
 
-def test_a_machine_that_expects_otherwise_fails() -> None:
-    """So it looks at the results."""
+def test_machine_with_a_wrong_expectation_fails() -> None:
+    """This shows that the machine checks the results."""
     machine = WrongUnderFire()
     machine.begin(7)
     machine.send([b"x"])
@@ -147,8 +146,8 @@ class Doubles(RegisteredServer):
         return 2 * number
 
 
-def test_a_machine_sends_what_a_typed_function_takes() -> None:
-    """Bytes by chance are no numbers: their messages would fail, and nothing would be judged."""
+def test_machine_sends_valid_payloads_to_a_typed_function() -> None:
+    """Random bytes are not numbers, so every message would fail and nothing would be checked."""
     judged = Counter[str]()
 
     class Machine(PalmMachine):
@@ -166,11 +165,12 @@ def test_a_machine_sends_what_a_typed_function_takes() -> None:
     assert judged["results"] > 0 == judged["failed"]
 
 
-def test_a_machine_lets_a_freeze_end_before_it_judges() -> None:
-    """Another instance does the work meanwhile, and the frozen one learns that it is over once it goes on."""
+def test_machine_waits_for_a_freeze_to_end_before_checking() -> None:
+    """Another instance does the work meanwhile, and the frozen one learns that only after it resumes."""
     machine = ShoutUnderFire()
     machine.begin(0)
-    for index in (0, 1, *[0] * 6):  # half a second each: then the message is with the first when that freezes
+    # each takes half a second, so that the first instance holds the message when it freezes
+    for index in (0, 1, *[0] * 6):
         machine.crash(index)
     machine.restart(0)
     machine.send([b""])
@@ -178,8 +178,7 @@ def test_a_machine_lets_a_freeze_end_before_it_judges() -> None:
     machine.teardown()
 
 
-def test_what_is_still_in_flight_is_told_from_what_has_ended() -> None:
-    """The check for the end fails before the end, and holds after it."""
+def test_final_check_fails_only_while_messages_are_in_flight() -> None:
     with simulate(Shout, name="shout", seed=7, service_s=1.0) as sim:
         client = sim.client()
         sent = [rules.send(client, "shout.up", [b"a", b"b"])]
@@ -192,8 +191,8 @@ def test_what_is_still_in_flight_is_told_from_what_has_ended() -> None:
         rules.nothing_is_open(sim, sent)
 
 
-def test_all_of_the_kit_is_in_one_place_and_only_what_draws_needs_hypothesis() -> None:
-    """Every name of `palm.testing` is there; a test without drawn values runs without that library."""
+def test_testing_package_exports_everything_and_imports_hypothesis_lazily() -> None:
+    """A test without generated values does not need Hypothesis."""
     kit = importlib.import_module("palm.testing")
     assert [name for name in kit.__all__ if getattr(kit, name, None) is None] == []
     assert kit.PalmMachine is PalmMachine and kit.fault_scripts is fault_scripts
@@ -201,16 +200,14 @@ def test_all_of_the_kit_is_in_one_place_and_only_what_draws_needs_hypothesis() -
     assert subprocess.run([sys.executable, "-c", asked], cwd=ROOT, check=False).returncode == 0
 
 
-def test_the_plugin_is_declared_where_pytest_looks() -> None:
-    """Its entry point names a module that is there."""
+def test_plugin_entry_point_is_valid() -> None:
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     module = importlib.import_module(project["entry-points"]["pytest11"]["palm"])
     assert module.palm_sim and module.pytest_collect_file
 
 
-def test_the_plugin_costs_nothing_where_nobody_asks_for_a_simulation(tmp_path: Path) -> None:
-    """pytest loads it in every project of an environment that has PALM: the plugin alone, and no library that pytest
-    would do without."""
+def test_plugin_imports_nothing_heavy(tmp_path: Path) -> None:
+    """pytest loads the plugin for every project in an environment that has PALM."""
     (tmp_path / "test_other.py").write_text("import sys\ndef test_it():\n    print('LOADED', *sorted(sys.modules))\n")
     env = {**os.environ, "PYTHONPATH": str(ROOT), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
     command = [sys.executable, "-m", "pytest", "-s", "-p", "no:cacheprovider", "test_other.py"]
@@ -219,7 +216,7 @@ def test_the_plugin_costs_nothing_where_nobody_asks_for_a_simulation(tmp_path: P
         done = subprocess.run([*command, *options], cwd=tmp_path, env=env, capture_output=True, text=True, check=True)
         return set(done.stdout.partition("LOADED")[2].split("\n")[0].split())
 
-    # As an entry point it is loaded by name, whatever this environment was installed from.
+    # Load the plugin by name, as its entry point would, however PALM was installed here.
     more = loaded("-p", "palm.pytest_plugin") - loaded()
     assert {name for name in more if name.startswith("palm")} == {"palm", "palm.pytest_plugin"}
     assert (

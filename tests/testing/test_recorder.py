@@ -1,4 +1,4 @@
-"""What a test told a simulated cluster can be written down, and is then a scenario like any other."""
+"""A simulator test can be recorded and written out as an ordinary scenario."""
 
 from __future__ import annotations
 
@@ -27,8 +27,8 @@ def kept(sim: Simulation, folder: Path) -> Scenario:
     return load(write_recorded(sim.told, "kept", "A test.", folder))
 
 
-def test_a_course_with_every_fault_is_a_scenario_that_has_them_all(tmp_path: Path) -> None:
-    """Who, what and when; the same faults bite, and the same messages come through."""
+def test_recorded_scenario_contains_every_fault(tmp_path: Path) -> None:
+    """Targets, kinds and times are kept, so the same faults take effect and the same messages are delivered."""
     with simulate(Shout, name="shout", instances=3, seed=7, service_s=0.05, durable=True) as sim:
         sim.link("* <-> shout[2]", Link(delay=Mix(((0.5, Fixed(MS)), (0.5, LogNormal(MS, 9 * MS)))), twice=0.1))
         sim.at(0.2, lambda: sim.crash("shout[0]"))
@@ -56,16 +56,16 @@ def test_a_course_with_every_fault_is_a_scenario_that_has_them_all(tmp_path: Pat
     assert all(result.history.touched[f"{do}-{n}"] for n, do in enumerate(("crash", "restart", "freeze", "cut")))
 
 
-def test_a_rule_of_the_network_itself_can_be_healed() -> None:
-    """Though nobody told the simulation of it."""
+def test_rule_added_directly_to_the_network_can_be_healed() -> None:
+    """The simulation has no record of such a rule."""
     with simulate(Shout, name="shout") as sim:
         rule = sim.cluster.world.network.lay(Ends.parse("* <-> *"), Lose(0.5))
         sim.heal(rule)
         assert not rule.active and sim.told.faults == []
 
 
-def test_what_cannot_be_said_is_refused_and_leaves_nothing(tmp_path: Path) -> None:
-    """A class that no file has at its top cannot be named."""
+def test_unrecordable_test_is_rejected_and_writes_nothing(tmp_path: Path) -> None:
+    """A scenario can name only classes defined at the top level of a file."""
 
     class Inner(Shout):
         pass

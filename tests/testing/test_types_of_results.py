@@ -1,4 +1,4 @@
-"""What a type checker is told of results is what comes. mypy reads the first half of each line, pytest the second."""
+"""The declared types of results match the actual ones. mypy checks the `assert_type` calls, and pytest the values."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ class Picky(RegisteredServer):
         return message
 
 
-def test_errors_in_place_of_results_are_in_the_type() -> None:
-    """`errors="yield"`, by `map` and by `job` and `submit`; without it all are bytes."""
+def test_errors_yield_adds_errors_to_the_result_type() -> None:
+    """This holds for `map`, and for `job` with `submit`. Without the option, all results are bytes."""
     with simulate(Picky, name="picky") as sim:
         client = sim.client()
         both = client.map([b"good", b"bad"], "picky.take", ordered=True, errors="yield")
@@ -35,6 +35,6 @@ def test_errors_in_place_of_results_are_in_the_type() -> None:
 
 
 def of_coroutines(client: AsyncClient) -> None:
-    """For mypy alone: the same types."""
+    """Check the same types for `AsyncClient`. Only mypy reads this."""
     assert_type(client.map([b"x"], "picky.take", errors="yield"), AsyncResults[bytes | PalmError])
     assert_type(client.submit(client.job([b"x"], "picky.take")).job, AsyncJob[bytes])

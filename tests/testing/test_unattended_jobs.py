@@ -1,4 +1,4 @@
-"""Jobs whose results nobody takes, in the simulated world: they run to their end, and what they leave is known."""
+"""Simulated jobs whose results are never read: they run to completion, and their outcome can be inspected."""
 
 from __future__ import annotations
 
@@ -41,8 +41,8 @@ def numbers(count: int = COUNT) -> Iterator[bytes]:
     return (b"%d" % number for number in range(count))
 
 
-def test_a_job_that_was_submitted_and_forgotten_runs_while_the_program_goes_on(sim: Simulation) -> None:
-    """`client.job(...)`, `client.submit()`: several windows full, and nobody takes a result."""
+def test_submitted_job_runs_without_a_reader(sim: Simulation) -> None:
+    """The job spans several windows."""
     client = sim.client(window=100)
     job = client.job(numbers(), ["mill.grind"])
     client.submit()
@@ -52,8 +52,8 @@ def test_a_job_that_was_submitted_and_forgotten_runs_while_the_program_goes_on(s
     assert not client.connect().node.jobs and not sim.left_open()
 
 
-def test_closing_the_client_waits_for_what_nobody_has_begun_to_take() -> None:
-    """At the end of the `with` block, also where the results are still held."""
+def test_closing_the_client_waits_for_unread_jobs() -> None:
+    """This happens at the end of the `with` block, even if the results object is still referenced."""
     Mill.ran.clear()
     with simulate(Mill, name="mill", seed=5, service_s=0.001) as sim, sim.client(window=100) as client:
         results = client.map(numbers(), "mill.grind")
@@ -63,8 +63,8 @@ def test_closing_the_client_waits_for_what_nobody_has_begun_to_take() -> None:
         next(results)
 
 
-def test_wait_gives_the_ledger(sim: Simulation) -> None:
-    """Once every message has ended; failures are in it."""
+def test_wait_returns_the_ledger(sim: Simulation) -> None:
+    """It returns once every message has ended, and the ledger includes failures."""
     client = sim.client(window=100)
     job = client.job(numbers(), "mill.odd")
     results = client.submit()
@@ -72,8 +72,8 @@ def test_wait_gives_the_ledger(sim: Simulation) -> None:
     assert results.job is job
 
 
-def test_wait_ends_after_its_time_and_the_job_goes_on(sim: Simulation) -> None:
-    """WaitTimeout says what it waits for; a later wait may see the end."""
+def test_wait_times_out_and_the_job_continues(sim: Simulation) -> None:
+    """`WaitTimeout` says what the job is waiting for, and a later wait can succeed."""
     client = sim.client(window=100)
     job = client.job(numbers(), "mill.grind")
     client.submit()
@@ -84,16 +84,16 @@ def test_wait_ends_after_its_time_and_the_job_goes_on(sim: Simulation) -> None:
     assert job.wait().delivered == COUNT
 
 
-def test_who_begins_late_gets_all_results(sim: Simulation) -> None:
-    """They wait, a window of them, for whoever holds the iterator."""
+def test_late_reader_gets_all_results(sim: Simulation) -> None:
+    """One window of results is held for as long as the iterator is referenced."""
     results = sim.client(window=100).map(numbers(), "mill.grind", ordered=True)
     sim.run(30)
     assert 0 < len(Mill.ran) <= 200, "it was held up by its window"
     assert list(results) == [number * 2 for number in numbers()]
 
 
-def test_who_stops_in_the_middle_cancels(sim: Simulation) -> None:
-    """`break`: what nobody waits for is not run, and the ledger says what was cancelled."""
+def test_break_cancels_the_job(sim: Simulation) -> None:
+    """The remaining messages do not run, and the ledger counts the cancelled ones."""
     client = sim.client(window=100)
     job = client.job(numbers(), "mill.grind")
     for _ in client.submit():
@@ -106,8 +106,8 @@ def test_who_stops_in_the_middle_cancels(sim: Simulation) -> None:
     assert not client.connect().node.jobs and not sim.left_open()
 
 
-def test_closed_results_are_at_their_end(sim: Simulation) -> None:
-    """Whether they were begun or not."""
+def test_closed_results_iterator_is_exhausted(sim: Simulation) -> None:
+    """This holds whether or not iteration had begun."""
     client = sim.client(window=100)
     for begun in (False, True):
         results = client.map(numbers(), "mill.grind")
@@ -119,8 +119,8 @@ def test_closed_results_are_at_their_end(sim: Simulation) -> None:
         assert len(Mill.ran) < 400 and not client.connect().node.jobs
 
 
-def test_failures_that_nobody_takes_are_said_now_and_then(sim: Simulation, caplog: pytest.LogCaptureFixture) -> None:
-    """The first by its text, the others by their number; none where the caller left them to the ledger."""
+def test_unread_failures_are_logged_at_a_limited_rate(sim: Simulation, caplog: pytest.LogCaptureFixture) -> None:
+    """The first is logged in full and the rest as a count. Nothing is logged with `errors="skip"`."""
     client = sim.client(window=100)
     with caplog.at_level(logging.ERROR, "palm.client"):
         job = client.job(numbers(100), "mill.odd")
@@ -133,8 +133,8 @@ def test_failures_that_nobody_takes_are_said_now_and_then(sim: Simulation, caplo
         assert "palm.client" not in {record.name for record in caplog.records}
 
 
-def test_what_a_function_raised_is_one_line_of_the_log(sim: Simulation, caplog: pytest.LogCaptureFixture) -> None:
-    """Without what a terminal would obey."""
+def test_function_error_is_logged_as_one_line(sim: Simulation, caplog: pytest.LogCaptureFixture) -> None:
+    """Control characters are escaped."""
     with caplog.at_level(logging.ERROR, "palm.client"):
         client = sim.client()
         client.job([b"x"], ["mill.rude"])
@@ -144,8 +144,8 @@ def test_what_a_function_raised_is_one_line_of_the_log(sim: Simulation, caplog: 
     assert r"raised ValueError: full retry \x1b[2J" in first and "\n" not in first
 
 
-def test_a_source_that_raises_is_told_of(sim: Simulation, caplog: pytest.LogCaptureFixture) -> None:
-    """By whoever waits, or else in the log, with its traceback."""
+def test_source_exception_is_raised_or_logged(sim: Simulation, caplog: pytest.LogCaptureFixture) -> None:
+    """It is raised to a waiting caller, and otherwise logged with its traceback."""
 
     def broken() -> Iterator[bytes]:
         yield b"1"
@@ -164,8 +164,8 @@ def test_a_source_that_raises_is_told_of(sim: Simulation, caplog: pytest.LogCapt
     assert Mill.ran == [b"1", b"1"]
 
 
-def test_a_course_of_events_with_forgotten_jobs_is_the_same_each_time() -> None:
-    """Whatever the garbage collector does."""
+def test_run_with_unread_jobs_is_deterministic() -> None:
+    """The trace does not depend on the garbage collector."""
 
     def trace() -> str:
         with simulate(Mill, name="mill", instances=2, seed=9, service_s=0.001) as sim:
@@ -187,8 +187,8 @@ class Sum(ReduceServer):
 
 
 @pytest.mark.parametrize("ordered", [False, True])
-def test_reductions_run_to_their_end_too(sim: Simulation, ordered: bool) -> None:
-    """The ledger is that of a caller who takes the results."""
+def test_unread_reduction_runs_to_completion(sim: Simulation, ordered: bool) -> None:
+    """The ledger is the same as if the results had been read."""
     sim.serve(Sum, name="sum")
     client = sim.client(window=20)
     payloads = [*numbers(50), b"-1", *numbers(50)]
@@ -200,8 +200,8 @@ def test_reductions_run_to_their_end_too(sim: Simulation, ordered: bool) -> None
     assert left.wait() == taken.ledger and taken.ledger.in_flight == 0
 
 
-def test_coroutines_leave_jobs_in_the_simulator_too() -> None:
-    """`client.submit()` alone, `await job.wait()`, and `aclose`: all run, and a run is its seed's."""
+def test_async_client_can_leave_jobs_unread() -> None:
+    """Bare `submit`, `await job.wait()` and `aclose` all run the job to completion, deterministically."""
 
     async def main(client: AsyncClient) -> tuple[int, ...]:
         async with client:
