@@ -494,3 +494,12 @@ def test_a_simulated_date_is_the_real_one_in_tables_and_hints() -> None:
         assert Iterable[datetime.date]
     assert during[datetime.date] == "day" and datetime.date != datetime.datetime
     assert get_args(Iterable[datetime.date])[0] is datetime.date
+
+
+def test_a_library_may_subclass_a_date_with_a_metaclass_of_its_own(tmp_path: Path, monkeypatch) -> None:
+    """pydantic does, and so an application that uses FastAPI imports one that does."""
+    (tmp_path / "site-packages").mkdir()
+    source = "import abc\nfrom datetime import date\nclass Day(date, metaclass=abc.ABCMeta): pass"
+    (tmp_path / "site-packages" / "constrained_dates.py").write_text(source)
+    monkeypatch.syspath_prepend(tmp_path / "site-packages")
+    assert inside(lambda: __import__("constrained_dates").Day(2020, 1, 2).day) == 2

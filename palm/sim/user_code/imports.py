@@ -4,14 +4,19 @@ installed.
 
 from __future__ import annotations
 
+import re
 import sys
 from collections.abc import Callable, Collection, Sequence
 from functools import partial
 from importlib.abc import Loader, MetaPathFinder
 from importlib.machinery import ExtensionFileLoader, ModuleSpec
+from pathlib import Path
 from types import ModuleType
 
+from palm.sim.user_code.blame import is_library
+
 Load = Callable[[Callable[[], None]], None]
+_DATE_SUBCLASS = re.compile(rb"^\s*class \w+\((?=[^)]*,)[^)]*\bdate(?:time)?\b", re.MULTILINE)
 
 
 class Imports(MetaPathFinder):
@@ -33,9 +38,22 @@ class Imports(MetaPathFinder):
         if spec is not None and spec.loader is not None:
             if fullname in self._names:
                 spec.loader = _Within(spec.loader, self._load)
-            elif isinstance(spec.loader, ExtensionFileLoader):
+            elif isinstance(spec.loader, ExtensionFileLoader) or _needs_real_dates(spec):
                 spec.loader = _Within(spec.loader, self._load_in_c)
         return spec
+
+
+def _needs_real_dates(spec: ModuleSpec) -> bool:
+    """Whether a module subclasses a date with a metaclass or another base, as pydantic does.
+
+    That would conflict with the metaclass of the simulated date classes.
+    """
+    if not is_library(spec.origin or ""):
+        return False
+    try:
+        return bool(_DATE_SUBCLASS.search(Path(spec.origin or "").read_bytes()))
+    except OSError:
+        return False
 
 
 class _Within(Loader):

@@ -170,7 +170,9 @@ def _install() -> None:
         _refuse_in(import_module(module_name), path, reason)
     _found_loaded()
     imports = Imports(
-        {"numpy.random", "urllib3.connection", *(name for name, _, _ in REFUSED_IF_LOADED)}, _load_outside, _load_in_c
+        {"numpy.random", "urllib3.connection", "aiohttp.connector", *(name for name, _, _ in REFUSED_IF_LOADED)},
+        _load_outside,
+        _load_in_c,
     )
     sys.meta_path.insert(0, imports)
     _undo.append(partial(sys.meta_path.remove, imports))
@@ -215,6 +217,9 @@ def _found_loaded() -> None:
     urllib3 = sys.modules.get("urllib3.connection")
     if hasattr(urllib3, "RECENT_DATE"):
         _patches.set(urllib3, "RECENT_DATE", _RealDate.min)  # or it warns that the simulated date is too early
+    if hasattr(aiohttp := sys.modules.get("aiohttp.connector"), "DefaultResolver"):
+        # With aiodns installed it would resolve names in C, on the real network.
+        _patches.set(aiohttp, "DefaultResolver", sys.modules["aiohttp.resolver"].ThreadedResolver)
     numpy_random: Any = sys.modules.get("numpy.random")
     if hasattr(numpy_random, "mtrand") and type(numpy_random.mtrand._rand) is numpy_random.RandomState:
         functions = functions_of(numpy_random)
