@@ -1,1 +1,1 @@
-"""The simulated world: kernel, network, hosts and processes."""
+"""The simulated host: scheduler, network, machines and processes."""

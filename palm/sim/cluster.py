@@ -1,7 +1,7 @@
-"""A simulated cluster: instances of servers and clients, made of the same parts as in production.
+"""A simulated cluster of servers and clients, built from the same components as in production.
 
-An instance has a name, `count[1]`, that it keeps when it restarts. Each of its lives is a process of its own. Faults
-and load are decided elsewhere.
+An instance keeps its name, such as `count[1]`, across restarts. Each incarnation is a separate simulated process. The
+caller supplies the load and the faults.
 """
 
 from __future__ import annotations
@@ -47,15 +47,18 @@ from palm.sim.world import World
 from palm.wire.record import instances_prefix
 
 RESTART_DELAY_NS = 500_000_000
-"""Pause before a process that could not start, as without a registry, is started again (ns). A supervisor would do the
-same."""
+"""Delay before restarting a process that failed to start, for example because the registry was down. This imitates a
+process supervisor.
+"""
 
 POLL_INTERVAL_NS = 50_000_000
 
 
 @dataclass(slots=True)
 class SimInstance:
-    """One place of a server, through all its lives. `serving`: the present life, or None while it is down."""
+    """One instance of a server, across all its restarts. `serving` is the current incarnation, or None if it is
+    down.
+    """
 
     server: str
     index: int
@@ -63,13 +66,13 @@ class SimInstance:
     serving: ServerInstance | None = None
     host: Host | None = None
     make: Callable[[], object] | None = None
-    """Makes the server object since an upgrade. None: as for the server's other instances."""
+    """The server factory set by an upgrade, or None to use the server's own."""
     leaves: bool = False
-    """Its present life was told to end in good order."""
+    """Whether the current incarnation has been asked to drain."""
     children: int = 0
-    """Number of child processes in all its lives."""
+    """The number of child processes started by all incarnations."""
     refused: NameTaken | StartFailed | None = None
-    """Why it could not start."""
+    """The error that prevented it from starting, if any."""
 
     @property
     def name(self) -> str:
@@ -82,19 +85,19 @@ class SimInstance:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RegistryShape:
-    """The properties of a cluster's registry."""
+    """The configuration of a simulated registry."""
 
     members: int = 1
     history: int | None = None
-    """Number of revisions that it keeps. None: all."""
+    """The number of revisions to keep, or None to keep all."""
     progress_ns: int | None = None
-    """How often it sends progress to quiet watches by itself. None: never."""
+    """The interval of progress notifications on idle watches, or None to send none."""
     progress_overtakes: bool = False
     token_ns: int | None = None
-    """It demands a user and a password, and an unused token is valid for this long. None: it demands neither."""
+    """How long an unused authentication token stays valid. None disables authentication."""
 
     def set_up(self, server: RegistryServer) -> RegistrySettings:
-        """The settings for its clients."""
+        """Configure `server`, and return the settings for its clients."""
         server.history = self.history
         server.notifies_progress = self.progress_ns is not None
         server.progress_overtakes = self.progress_overtakes
@@ -106,7 +109,7 @@ class RegistryShape:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ServerSpec:
-    """What all instances of one server share. `make` makes the server object for each life."""
+    """The configuration shared by all instances of a server. `make` creates the server object for each process."""
 
     name: str
     make: Callable[[], object]
@@ -116,14 +119,21 @@ class ServerSpec:
     costs: Costs = FREE
     options: Mapping[str, int] = field(default_factory=dict)
     durable: bool = False
-    """Its stores are on disks, which survive crashes."""
+    """Whether stores are kept on simulated disks, which survive crashes."""
     port: int | None = None
-    """Instance n always listens on port + n. None: each life has another port."""
+    """If set, instance n always listens on `port + n`. Otherwise each incarnation gets a new port."""
     start_ns: int = 0
     """When the instances start."""
 
 
 class Cluster:
+    """Starts, stops and tracks the simulated processes of one cluster.
+
+    It plays the part of the operating system and the process supervisor: it runs real `ServerInstance` and
+    `ClientEngine` objects on simulated hosts, and can crash, suspend, drain, upgrade and scale them. Scenarios and
+    `palm.testing` both control a run through this class.
+    """
+
     def __init__(
         self,
         seed: int,
@@ -135,8 +145,9 @@ class Cluster:
     ) -> None:
         self.world = World(seed, registry_members=registry.members)
         self.can_be_secure = False
-        """New processes ask the registry whether the cluster is secure, as real ones do. This costs each of them a
-        watch."""
+        """Whether new processes check the registry for secure mode, as real ones do. This costs one watch per
+        process.
+        """
         self._credentials = registry.set_up(self.world.registry)
         self.world.registry.etcd = ObservedEtcd(
             instances_prefix(namespace), self._seen, progress_interval=registry.progress_ns or PROGRESS_INTERVAL_NS
@@ -148,23 +159,24 @@ class Cluster:
         self.connecting: set[str] = set()
         """The names of the clients that have not reached the registry yet."""
         self.sizes: dict[str, int] = {}
-        """By server: number of instances that it should have."""
+        """The desired number of instances of each server."""
         self.namespace = namespace
         self.registered: dict[str, dict[Peer, None]] = {}
-        """By server: the instances that have a record in the registry."""
+        """The instances of each server that have a record in the registry."""
         self.wrap: Callable[[str, Function], Function] = lambda instance, function: function
-        """Applied to every function of every instance, with the instance's name. The determinism guard sees user code
-        by this."""
+        """A wrapper applied to every served function, along with the instance's name. The determinism guard uses it to
+        observe user code.
+        """
         self.on_context: Callable[[ProcessContext], object] = lambda context: None
         """Called with the context of each new server process, before its functions run."""
         self.on_new_client: list[Callable[[], None]] = []
-        """Called when a client is about to connect for the first time, also one inside a server."""
+        """Called before a client connects for the first time, including a client inside a server."""
         self._ttl_s = ttl_s
         self._renew = renew
         self._specs: dict[str, ServerSpec] = {}
         self._lives: dict[Peer, SimInstance] = {}
         self.disks: dict[str, Disk] = {}
-        """By instance name, for those with a disk."""
+        """The disks of durable instances, by instance name."""
         self._labels: dict[str, SimInstance] = {}
         self.world.registry.on_watch = self._told
 
@@ -175,7 +187,7 @@ class Cluster:
     # -- servers ------------------------------------------------------------------------------------------------------
 
     def add_server(self, spec: ServerSpec) -> list[SimInstance]:
-        """Start one instance at each place. Raises BadRequest if a function does not exist."""
+        """Start one instance on each host in `spec.places`. Raises BadRequest if a function does not exist."""
         server = _made(spec.make, ImportTimeEnvironment(self.world.kernel.seed, spec.name, refuses=True))
         functions_of(server, spec.functions or listed_by_default(server))
         traits_of(server)
@@ -192,7 +204,7 @@ class Cluster:
         return instances
 
     def upgrade(self, instance: SimInstance, make: Callable[[], object]) -> None:
-        """Stop an instance in good order. Its next lives use `make`, and the first begins at once."""
+        """Drain an instance and restart it immediately. All its later incarnations use `make`."""
         instance.make = make
         self.drain(instance, partial(self.start, instance))
 
@@ -212,7 +224,7 @@ class Cluster:
         return abs(to - before)
 
     def start(self, instance: SimInstance) -> None:
-        """Start an instance that is down. A suspended one continues its former life."""
+        """Start an instance that is down, or resume a suspended one."""
         if instance.host is not None and instance.host.suspended and instance.host.alive:
             instance.host.resume()
             self._note(EntryKind.RESUMED, instance, instance.host.transport.peer)
@@ -236,7 +248,7 @@ class Cluster:
         try:
             server = _made(instance.make or spec.make, UserSurroundings(host, "init"))
         except StartFailed as error:
-            instance.refused = error  # as a process that ends with a traceback before it has begun
+            instance.refused = error  # like a real process that exits with a traceback during startup
             host.crash()
             return
         peer = host.transport.peer
@@ -277,7 +289,7 @@ class Cluster:
         host.spawn(self._begin(instance, host, serving), "start")
 
     def _start_child(self, instance: SimInstance, host: Host, duty: ChildConfig, parent: Parent) -> SimChild:
-        """Start a child process of the instance, with a server object of its own."""
+        """Start a child process of the instance, with its own server object."""
         spec = self._specs[instance.server]
         instance.children += 1
         name = f"{instance.name}/child-{instance.children}"
@@ -301,7 +313,7 @@ class Cluster:
         try:
             await serving.start()
         except (NameTaken, StartFailed) as error:
-            # As a process that says so and ends: trying again would not help.
+            # A real process would log the error and exit, because retrying would not help.
             instance.refused = error
             self._end(host)
         except RegistryError:
@@ -310,19 +322,20 @@ class Cluster:
             kernel.call_at(kernel.now + RESTART_DELAY_NS, lambda: None if instance.is_up else self.start(instance))
 
     def crash(self, instance: SimInstance) -> None:
-        """Kill the present life. Does nothing if the instance is down."""
+        """Kill the instance's process. Does nothing if it is down."""
         if instance.host is not None:
             instance.host.crash()
 
     def suspend(self, instance: SimInstance) -> None:
-        """Stop the present life, and keep its memory until `start`. Does nothing if the instance is down."""
+        """Suspend the instance's process, keeping its memory until `start`. Does nothing if it is down."""
         if instance.host is not None and instance.is_up:
             instance.host.suspend()
             self._note(EntryKind.SUSPENDED, instance, instance.host.transport.peer)
 
     def drain(self, instance: SimInstance, then: Callable[[], None] = lambda: None) -> None:
-        """End the present life in good order, as Ctrl-C does, and then call `then`. Does nothing if the instance is
-        already leaving."""
+        """Shut the instance down gracefully, as Ctrl-C does, and then call `then`. Does nothing if it is already
+        draining.
+        """
         host, serving = instance.host, instance.serving
         if host is None or serving is None or not host.alive:
             self.crash(instance)  # it may still be in its constructor
@@ -333,7 +346,7 @@ class Cluster:
 
     async def _drain(self, host: Host, serving: ServerInstance, then: Callable[[], None]) -> None:
         while serving.registration is None or not serving.registration.registrations:
-            await host.sleep(POLL_INTERVAL_NS)  # a process that was told to stop while it starts does so when it serves
+            await host.sleep(POLL_INTERVAL_NS)  # a process that is still starting drains once it is serving
         await serving.drain()
         await serving.aclose()
         self._end(host)
@@ -351,7 +364,7 @@ class Cluster:
         disk = self.disks.get(instance.name)
         if disk is not None and (under_way := len(disk.unsynced)):
             there = disk.lose_power(DrawKey(self.world.kernel.seed, f"{host.label}/disk/power"))
-            self._note(EntryKind.CUT_SHORT, instance, f"{under_way} under way, {there} there all the same")
+            self._note(EntryKind.CUT_SHORT, instance, f"{under_way} in progress, {there} reached the disk")
         self._note(how, instance, host.transport.peer)
 
     def _note(self, kind: EntryKind, instance: SimInstance, detail: str) -> None:
@@ -374,7 +387,7 @@ class Cluster:
             self._note(EntryKind.WATCH_EVENT, instance, str(events))
 
     def behind(self) -> str:
-        """A running process whose view differs from the registry, in words, or ""."""
+        """Describe a running process whose view differs from the registry, or return "" if there is none."""
         directories = [
             (instance.name, instance.serving.directory)
             for group in self.instances.values()
@@ -402,7 +415,7 @@ class Cluster:
         return instance.is_up and instance.host is not None and instance.host.transport.peer in registered
 
     def leader(self, server: str) -> list[SimInstance]:
-        """The instance that was elected last, or None."""
+        """Return a list with the most recently elected instance, or an empty list."""
         for entry in reversed(self.recorder.entries):
             if entry.kind is EntryKind.ELECTED and entry.server == server:
                 return [one for one in self.instances[server] if one.name == entry.instance]
@@ -411,11 +424,11 @@ class Cluster:
     # -- clients ------------------------------------------------------------------------------------------------------
 
     def client_world(self, name: str, within: Host, server: str) -> ClientWorld:
-        """The world for a client in the process `within`, which belongs to `server`."""
+        """Return the environment for a client inside the process `within`, which belongs to `server`."""
         return SimWorld(self, name, within.place, within, server)
 
     def membership(self, host: Host) -> Membership | None:
-        """What a client on this host knows about the cluster's members."""
+        """Return the view of the cluster's membership for a client on this host."""
         return Membership(host, self.namespace) if self.can_be_secure else None
 
     def client_host(self, name: str, place: str, costs: Costs = FREE) -> Host:
@@ -430,7 +443,7 @@ class Cluster:
         ready: Callable[[ClientEngine, ClientInstrument], None],
         costs: Costs = FREE,
     ) -> None:
-        """Start a client process. `ready` gets its engine once it is registered, however long that takes."""
+        """Start a client process. `ready` is called with its engine once it has registered, however long that takes."""
         host = self.client_host(name, place, costs)
         instrument = ClientInstrument(self.recorder)
         engine = self.engines[name] = ClientEngine(
@@ -455,10 +468,10 @@ class Cluster:
 
         host.spawn(begin(), "start")
 
-    # -- the end ------------------------------------------------------------------------------------------------------
+    # -- leak detection -----------------------------------------------------------------------------------------------
 
     def left_open(self) -> list[str]:
-        """What is still kept for jobs that have ended, in words. Empty if all is well."""
+        """Describe the state that processes still hold for finished jobs. Normally empty."""
         living = [engine for engine in self.engines.values() if engine.driver.is_open]
         still_open = {job for engine in living for job in open_jobs(engine)}
         found: list[str] = []
@@ -472,15 +485,15 @@ class Cluster:
 
 
 def _made(make: Callable[[], object], surroundings: Surroundings) -> object:
-    """A server object. Its constructor is user code: raises StartFailed for an exception in it."""
+    """Create a server object. Raises StartFailed if the user's constructor raises."""
     if isinstance(make, type) and "<locals>" in make.__qualname__:
-        sandbox.adopt(make)  # its module does not refer to it
+        sandbox.adopt(make)  # a factory may not be reachable from its module
     before = sandbox.enter(surroundings)
     try:
         return make()
     except PalmError:
         raise
-    except (Exception, SystemExit) as error:  # whatever a user's constructor raises is shown as one error
+    except (Exception, SystemExit) as error:  # a constructor may raise anything
         name = getattr(make, "__name__", "the server's class")
         raise StartFailed(f"{name}() raised {said_by(error)}") from error
     finally:

@@ -1,11 +1,14 @@
-"""Connections of the simulated network: how a dialed link comes up, breaks, and comes up again.
+"""Simulates how connections are established, break and reconnect.
 
-A connection is up, or it is down and tried again each 100 ms. It breaks when an end closes or crashes (the other end
-learns of it one delay later, behind the data), and when a cut, a frozen end or one part of a message that is long on
-its way leaves it silent for longer than ZeroMQ's heartbeat (between 1.5 and 2 s, drawn). What was on its way when it
-broke is lost. A link that is down holds frames for its peer up to the connect timeout. Retries cost no events while
-nothing has changed: a connection that cannot come up is looked at again when a rule is lifted, an address is bound or
-a host thaws, and then takes the next tick of its own 100 ms clock.
+A connection that is down is retried every 100 ms, and queues frames for its peer until the connect timeout. It breaks
+in two cases, and loses the data in transit:
+
+- One end closes or crashes. The other end finds out one link delay later, after any data already sent.
+- It is silent for longer than ZeroMQ's heartbeat timeout (a random 1.5 to 2 s), because of a partition, a frozen peer,
+  or a single message part that takes that long to transfer.
+
+Retries that are bound to fail are not scheduled. A connection is reconsidered only when a rule is lifted, an address is
+bound or a host thaws, and then tries on the next tick of its own 100 ms clock.
 """
 
 from __future__ import annotations
@@ -27,7 +30,7 @@ from palm.wire.fragments import PART_BYTES, Fragmenter
 
 RETRY_NS = 100_000_000
 SILENCE_LOW_NS, SILENCE_HIGH_NS = 1_500_000_000, 2_000_000_000
-"""ZeroMQ with HEARTBEAT_IVL 500 and HEARTBEAT_TIMEOUT 1500 finds a silent connection dead after this long."""
+"""The range of time in which ZeroMQ, with HEARTBEAT_IVL 500 and HEARTBEAT_TIMEOUT 1500, drops a silent connection."""
 FIRST_PORT = 20_000
 
 
@@ -50,22 +53,22 @@ class Endpoint(Protocol):
 
 
 class Fabric:
-    """All addresses and connections of one world."""
+    """Tracks all bound addresses and connections of one simulation."""
 
     def __init__(self, network: Network) -> None:
         self.network = network
         self.kernel = network.kernel
         self.bound: dict[Address, Endpoint] = {}
-        """By address, which contains the key of a guarded listener."""
+        """Listeners by full address, which includes the public key of a secure listener."""
         self._taken: dict[Address, Endpoint] = {}
-        """By address without its key."""
+        """Listeners by address without the key."""
         self._ports: dict[str, int] = {}
         self._connections: dict[Connection, None] = {}
         self._dialing: dict[Address, dict[Connection, None]] = {}
         network.on_change(self, self.changed)
 
     def changed(self) -> None:
-        """Check every connection again, as a rule or the state of a host has changed."""
+        """Re-evaluate every connection after a rule or the state of a host has changed."""
         for connection in list(self._connections):
             connection.review()
 
@@ -82,13 +85,15 @@ class Fabric:
         return broken
 
     def refuses(self, place: str, address: Address) -> bool:
-        """Whether a connection from `place` to `address` is refused: the host is up, but nobody listens."""
+        """Return whether a connection from host `place` to `address` is refused: the host is up, but nothing
+        listens.
+        """
         address, _ = without_key(address)
         there = address.removeprefix("sim://").partition(":")[0]
         return address not in self._taken and self.network.knows(there) and self.network.passes(place, there)
 
     def reserve(self, place: str) -> Address:
-        """A new address on this host."""
+        """Allocate a new address on this host."""
         port = self._ports.get(place, FIRST_PORT)
         self._ports[place] = port + 1
         return f"sim://{place}:{port}"
@@ -117,7 +122,7 @@ class Fabric:
 
 
 class Connection:
-    """One dialed link, through all breaks and reconnections, until its dialer drops it."""
+    """An outgoing connection to one peer. It reconnects after each break until the dialer drops it."""
 
     __slots__ = (
         "_attempt",
@@ -153,9 +158,9 @@ class Connection:
         self.out: Pipe[Frame] | None = None
         self.back: Pipe[Frame] | None = None
         self.on_up: Callable[[], None] = lambda: None
-        """Called when the link has come up, before it sends what it holds."""
+        """Called when the connection is established, before queued frames are sent."""
         self.held: list[tuple[int, Frame]] = []
-        """Frames that wait for the link, each with its deadline by the dialer's clock."""
+        """Frames queued until the connection is up, each with its deadline on the dialer's clock."""
         self._fragmenter_out = Fragmenter()
         self._fragmenter_back = Fragmenter()
         self._key = DrawKey(fabric.kernel.seed, f"{dialer.label}>{address}#{ordinal}")
@@ -163,7 +168,7 @@ class Connection:
         self._was_up = False
         self._is_knocking = False
         self._has_said_gone = False
-        """The dialer was told that nobody listens there. This is said once for each loss of the link."""
+        """Whether the dialer has been told that the connection was refused. This is reported once per outage."""
         self._began = fabric.kernel.now
         self._attempt: Timer | None = None
         self._silence: Timer | None = None
@@ -175,11 +180,11 @@ class Connection:
 
     @property
     def is_refused(self) -> bool:
-        """Nobody listens there, and frames should not wait."""
+        """Whether nothing listens at the address, so that frames should fail instead of being queued."""
         return self._has_said_gone and not self.dialer.settings.hold_when_refused
 
     def hold(self, frame: Frame, frame_bytes: int) -> bool:
-        """Keep a frame until the link is up. False if there is no room."""
+        """Queue a frame until the connection is up. Returns False if the queue is full."""
         settings = self.dialer.settings
         held_bytes = sum(len(part) for _, held in self.held for part in held)
         if len(self.held) >= settings.hold_frames or held_bytes + frame_bytes > settings.high_water_bytes:
@@ -192,7 +197,7 @@ class Connection:
         return True
 
     def inherit(self, old: Connection) -> None:
-        """Take over the frames that wait on another link to the same peer, which ends."""
+        """Take over the queued frames of an older connection to the same peer, which is being closed."""
         self.held, old.held = old.held, self.held
         if self.held and self._expiry is None:
             self._expiry = self.dialer.process.call_at(self.held[0][0], self._expire)
@@ -206,13 +211,13 @@ class Connection:
         self.drop()
 
     def let_go(self) -> list[tuple[int, Frame]]:
-        """The frames that wait, for another link. The dialer is not told any more if nobody listens here."""
+        """Give up the queued frames for another connection to send, and stop reporting refusals to the dialer."""
         self._has_said_gone = True
         held, self.held = self.held, []
         return held
 
     def drop(self) -> None:
-        """The dialer needs neither the link nor the frames that wait. The listener learns of this one delay later."""
+        """Close the connection and discard its queued frames. The listener finds out one link delay later."""
         if self.state == "dropped":
             return
         was_up = self.state == "up"
@@ -236,10 +241,10 @@ class Connection:
         if self.held:
             self._expiry = self.dialer.process.call_at(self.held[0][0], self._expire)
 
-    # -- coming up -----------------------------------------------------------------------------------------------
+    # -- connecting ---------------------------------------------------------------------------------------------------
 
     def review(self) -> None:
-        """Something has changed: plan when the connection breaks, or when to try again."""
+        """Schedule the next break or connection attempt, after the network has changed."""
         if self.state == "up":
             if self._quiet():
                 if self._silence is None:
@@ -290,7 +295,7 @@ class Connection:
             return
         if not listener.admits(self.dialer.peer, self.address):
             self.state = "down"
-            self._try_at_next_tick()  # it may join by then
+            self._try_at_next_tick()  # the dialer may be admitted by then
             return
         network, name = self._fabric.network, f"{self.dialer.label}>{self.address}#{self._life}"
         here = (self.dialer.process.place, self.dialer.label)
@@ -312,7 +317,7 @@ class Connection:
             self.dialer.send_through(self.out, frame, sum(map(len, frame)))
 
     def _knock(self) -> None:
-        """Find out why there is no link. A refusal takes as long as a handshake."""
+        """Probe whether the connection is refused. A refusal takes as long as a handshake."""
         here = self.dialer.process.place
         if self._is_knocking or self._has_said_gone or not self._fabric.refuses(here, self.address):
             return
@@ -339,7 +344,7 @@ class Connection:
         if listener is not None:
             self._fabric.network.blame(self.dialer.process.place, listener.process.place)
 
-    # -- carrying ------------------------------------------------------------------------------------------------
+    # -- delivery -----------------------------------------------------------------------------------------------------
 
     def _arrived_out(self, listener: Endpoint, frames: list[Frame]) -> None:
         assert self.out is not None, "frames arrive on a pipe that was made"
@@ -358,12 +363,13 @@ class Connection:
 
     @property
     def _patience(self) -> int:
-        """After this much silence the connection breaks (ns)."""
+        """How long the connection can be silent before it breaks (ns)."""
         return round(SILENCE_LOW_NS + self._key.unit(self._life) * (SILENCE_HIGH_NS - SILENCE_LOW_NS))
 
     def _crosses(self, life: int, fragmenter: Fragmenter, frame: Frame, begins: int, rate: int) -> None:
-        """A large frame begins to cross the link. The connection breaks if a single part of it takes longer than libzmq
-        waits, as libzmq only notices whole parts."""
+        """Handle the start of a large frame's transfer. libzmq only notices complete message parts, so the connection
+        breaks if one part takes longer than the heartbeat timeout.
+        """
         kernel, parts = self._fabric.kernel, fragmenter.cut(frame[-1], self._fabric.kernel.now)
         longest = max(len(part) for part in (frame[0], *parts))
         if longest * NANOSECONDS // rate > self._patience:
@@ -384,19 +390,19 @@ class Connection:
         self._went_down(self._life)
 
     def reset(self) -> None:
-        """Both ends notice the break at once. Data on their way are lost."""
+        """Break the connection so that both ends notice immediately. Data in transit is lost."""
         assert self.listener is not None and self.out is not None, "an up connection has a listener and pipes"
         self._listener_learns(self.listener, self.out)
         self._went_down(self._life)
 
     def fall_dead(self) -> None:
-        """Nothing is carried any more. The ends notice this only by the silence."""
+        """Stop carrying data without notifying either end. They notice only when heartbeats time out."""
         for pipe in (self.out, self.back):
             if pipe is not None and self.state == "up":
                 pipe.closed = True
 
     def listener_closed(self) -> None:
-        """The listener has closed or died. The dialer notices it after the data that are on their way."""
+        """Handle the listener closing or crashing. The dialer notices after the data in transit has arrived."""
         if self.state == "up":
             self._hang_up(self.back, self.out, partial(self._went_down, self._life))
 

@@ -1,8 +1,8 @@
-"""Randomness that is keyed, not streamed: each draw is a function of (seed, name, ordinal).
+"""Keyed randomness and delay distributions. Each random number is a pure function of (seed, name, ordinal).
 
-With one shared stream, losing one message shifts every later draw, and a fault script cannot be shrunk; with keyed
-draws it shifts none. A draw is one number in [0, 1), and a distribution turns it into nanoseconds by its quantile
-function: one number is enough for one delay, and distributions are plain values without state.
+With one shared random stream, dropping a message would change every later number, and a fault script could not be
+shrunk. Keyed numbers are independent of each other. A distribution maps one number in [0, 1) to nanoseconds through its
+quantile function, so distributions are stateless values.
 """
 
 from __future__ import annotations
@@ -25,19 +25,20 @@ _Z99 = _quantile(0.99)
 
 
 class DrawKey:
-    """The draws of one name: the same for one (seed, name, ordinal) in every process, in whatever order they are
-    made."""
+    """The random numbers for one name. A given (seed, name, ordinal) yields the same number in every process,
+    regardless of the order of calls.
+    """
 
     __slots__ = ("_four", "_key", "_unit")
 
     def __init__(self, seed: int, name: str) -> None:
         self._key = blake2b(f"{seed}/{name}".encode(), digest_size=32).digest()
-        # Hashes that have taken the key: a copy of one costs a third of a new one. Most names never draw.
+        # Pre-keyed hashes, created lazily because most names are never used. Copying one costs a third of a new one.
         self._four: blake2b | None = None
         self._unit: blake2b | None = None
 
     def four(self, ordinal: int) -> tuple[float, float, float, float]:
-        """Four independent draws in [0, 1)."""
+        """Return four independent numbers in [0, 1)."""
         if self._four is None:
             self._four = blake2b(digest_size=32, key=self._key)
         keyed = self._four.copy()
@@ -46,11 +47,11 @@ class DrawKey:
         return (a >> 11) * _UNIT, (b >> 11) * _UNIT, (c >> 11) * _UNIT, (d >> 11) * _UNIT
 
     def unit(self, ordinal: int) -> float:
-        """One draw in [0, 1)."""
+        """Return one number in [0, 1)."""
         return (self.integer(ordinal) >> 11) * _UNIT
 
     def integer(self, ordinal: int) -> int:
-        """64 random bits, as a seed for something that wants one."""
+        """Return 64 random bits, for example to seed another generator."""
         if self._unit is None:
             self._unit = blake2b(digest_size=8, key=self._key)
         keyed = self._unit.copy()
@@ -58,25 +59,25 @@ class DrawKey:
         return int.from_bytes(keyed.digest(), "little")
 
     def sample(self, distribution: Distribution, ordinal: int) -> int:
-        """A time of that distribution (ns). One that is fixed needs no draw: most handlings take none."""
+        """Sample a time (ns) from the distribution. Fixed distributions, the most common case, skip the hash."""
         if isinstance(distribution, Fixed):
             return distribution.value
         return distribution.sample(self.unit(ordinal))
 
     def random(self, ordinal: int) -> Random:
-        """A random stream of its own, for user code and for draws whose number is not known beforehand."""
+        """Return a separate random stream, for user code or when the number of samples is not known in advance."""
         return Random(self.integer(ordinal))
 
 
 class Distribution(Protocol):
-    """A time as a function of one draw in [0, 1): its quantile function, in ns, never negative."""
+    """A distribution of times. `sample` is its quantile function: it maps [0, 1) to non-negative nanoseconds."""
 
     def sample(self, draw: float) -> int: ...
 
 
 @dataclass(frozen=True, slots=True)
 class Fixed:
-    """Always the same."""
+    """A constant time."""
 
     value: int
 
@@ -89,7 +90,7 @@ class Fixed:
 
 @dataclass(frozen=True, slots=True)
 class Uniform:
-    """Any time from `low` up to `high`, alike."""
+    """A uniform distribution from `low` to `high`."""
 
     low: int
     high: int
@@ -105,7 +106,7 @@ class Uniform:
 
 @dataclass(frozen=True, slots=True)
 class Normal:
-    """The bell curve, cut off at zero."""
+    """A normal distribution, clamped at zero."""
 
     mean: int
     deviation: int
@@ -119,7 +120,7 @@ class Normal:
 
 @dataclass(frozen=True, slots=True)
 class LogNormal:
-    """The usual shape of a latency, given by its median and its 99th percentile."""
+    """A log-normal distribution, the usual shape of a latency, given by its median and 99th percentile."""
 
     p50: int
     p99: int
@@ -138,7 +139,7 @@ class LogNormal:
 
 @dataclass(frozen=True, slots=True)
 class Mix:
-    """One of several distributions, each with its weight."""
+    """A weighted mixture of distributions."""
 
     parts: tuple[tuple[float, Distribution], ...]
 
@@ -154,15 +155,15 @@ class Mix:
         place = draw * total
         for weight, part in self.parts:
             if place < weight:
-                # What chose the part, stretched to [0, 1) again, is as good a draw as a second one.
+                # Rescaling the number that chose the part to [0, 1) gives a second uniform number.
                 return part.sample(place / weight)
             place -= weight
-        return self.parts[-1][1].sample(1.0 - _UNIT)  # rounding walked past the end
+        return self.parts[-1][1].sample(1.0 - _UNIT)  # only reached through rounding errors
 
 
 @dataclass(frozen=True, slots=True)
 class Empirical:
-    """Measured times, with straight lines between them: `samples` in ascending order."""
+    """Linear interpolation between measured times. `samples` must be in ascending order."""
 
     samples: tuple[int, ...]
 
@@ -175,7 +176,7 @@ class Empirical:
 
     @classmethod
     def of(cls, samples: Iterable[int]) -> Empirical:
-        """From samples in any order."""
+        """Create the distribution from samples in any order."""
         return cls(tuple(sorted(samples)))
 
     def sample(self, draw: float) -> int:

@@ -14,13 +14,13 @@ from palm.sim.processor import Processor
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TransportSettings:
-    """The limits of a transport. Times in seconds."""
+    """The limits of a simulated transport. Times are in seconds."""
 
     hold_when_refused: bool = False
     hold_frames: int = 1000
     connect_timeout_s: float = 2.0
     high_water_frames: int = 2000
-    """Limit for unread frames in one direction of a link: the marks of 1,000 at both ends together."""
+    """Maximum unread frames in one direction of a link: the sum of both ends' high-water marks of 1,000."""
     high_water_bytes: int = QUEUED_BYTES
     """The same limit in bytes. It also applies to frames that wait for a link."""
     max_frame_bytes: int = MAX_FRAME_BYTES
@@ -28,7 +28,7 @@ class TransportSettings:
 
 
 class Process(Protocol):
-    """What a transport needs of the simulated process that it lives in."""
+    """The interface that a transport needs from the simulated process that owns it."""
 
     name: str
     place: str

@@ -1,6 +1,6 @@
-"""The events of a run, as checks read them. The simulator and real runs write the same event ledger.
+"""The event history of a run, which the checks read. Simulated and real runs write the same format.
 
-It is about messages, instances and leases, not about frames: the trace shows every single step.
+It records messages, instances and leases. Individual frames are in the trace instead.
 """
 
 from __future__ import annotations
@@ -16,68 +16,69 @@ from palm.sim.linearizable import Operation
 class EntryKind(Enum):
     """Kinds of events. Scenario files use the values."""
 
-    # The members are what they are by identity; Enum's own hash is a call into Python, for each entry of a run.
+    # Members are singletons, so hash by identity. Enum's own hash is a Python call, and runs for every entry.
     __hash__ = object.__hash__
 
-    # of a message, at its client: subject is the job and the sequence
+    # Events of a message at its client, identified by job and sequence number
     SENT = "sent"
-    """The client took the message from the job's source, and is responsible for it from now on."""
+    """The client read the message from the job's source, and is now responsible for it."""
     REDELIVERED = "redelivered"
     """The message was sent again, as the next attempt."""
     DELIVERED = "delivered"
     """The result was given to the caller."""
     FAILED = "failed"
-    """`detail`: the error."""
+    """The message failed. `detail` is the error."""
     EXPIRED = "expired"
     DEAD_LETTERED = "dead-lettered"
     ABSORBED = "absorbed"
-    """The message is in a partial result of a reduction."""
+    """The message was merged into a partial result of a reduction."""
     SETTLED = "settled"
-    """Absorbed messages have ended with their partial result. `detail`: how many, and how: "12 delivered"."""
+    """Absorbed messages ended along with their partial result. `detail` is their count and outcome: "12 delivered"."""
     STALE = "stale"
-    """An answer came that nobody waited for any more. It was dropped."""
-    # of a message, at a server's instance
+    """A reply arrived for a message that had already ended, and was dropped."""
+    # Events of a message at a server instance
     HANDLING = "handling"
-    """User code begins."""
+    """User code started on the message."""
     ANSWERED = "answered"
-    """User code has ended, and its result was sent on."""
+    """User code finished, and its result was forwarded."""
     REMEMBERED = "remembered"
-    """Answered from memory, without running user code again."""
+    """A duplicate was answered from the deduplication table, without running user code again."""
     BUSY = "busy"
-    """Refused, as the instance had too many messages."""
+    """The message was rejected because the instance was overloaded."""
     MARK = "mark"
     """User code has reached the mark `detail`."""
-    # of an instance; `detail` is its life (peer id)
+    # Events of an instance. Unless stated otherwise, `detail` is the peer id of its incarnation.
     STARTED = "started"
     CRASHED = "crashed"
     STOPPED = "stopped"
-    """The process has ended in good order."""
+    """The process shut down gracefully."""
     SUSPENDED = "suspended"
-    """The process stands still. It keeps its memory, and has lost its connections."""
+    """The process was suspended. It keeps its memory but loses its connections."""
     RESUMED = "resumed"
     REFUSED = "refused"
-    """The store has answered a client's operation with an error. `detail`: its text."""
+    """The store answered a client's operation with an error. `detail` is the error text."""
     COMMITTING = "committing"
-    """The instance has given its disk something to write."""
+    """The instance started a write to its disk."""
     CUT_SHORT = "cut-short"
-    """The instance died during commits to its disk. `detail`: how many, and how many of them are on the disk."""
+    """The instance crashed during disk commits. `detail` says how many were pending and how many reached the disk."""
     REGISTERED = "registered"
     DEREGISTERED = "deregistered"
     LEASE_EXPIRED = "lease-expired"
     WATCH_EVENT = "watch-event"
     ELECTED = "elected"
-    """The instance leads its server from now on. `detail`: its term as a decimal number."""
+    """The instance became its server's leader. `detail` is its term in decimal."""
     DEPOSED = "deposed"
-    """The instance does not lead any more."""
+    """The instance stopped being the leader."""
     CONVERGED = "converged"
-    """From now on every living process has the same view as the registry. Without an instance."""
+    """Every live process now has an up-to-date view of the registry. The entry has no instance."""
     DIVERGED = "diverged"
-    """A process's view differs from the registry. `detail`: whose."""
+    """A process's view differs from the registry. `detail` names the process."""
     OBEYED = "obeyed"
-    """The instance took work from a leader. `detail`: that leader's term."""
+    """The instance accepted work from a leader. `detail` is that leader's term."""
     LED = "led"
-    """The instance acted as leader: it gave out messages, ran them while it was alone, passed results on, or kept the
-    store. `detail`: its term."""
+    """The instance acted as leader: it dispatched messages, ran them itself for lack of workers, forwarded results, or
+    served as store primary. `detail` is its term.
+    """
 
 
 ENDS = {
@@ -96,7 +97,7 @@ def is_of(entry_job: str, job: str) -> bool:
 
 
 class Entry(NamedTuple):
-    """One event. A tuple, as a run has some for every hop."""
+    """One event. It is a tuple for speed, because every hop of every message creates several."""
 
     at: int
     """Time since the start of the run (ns)."""
@@ -119,12 +120,12 @@ class Interval(NamedTuple):
 
 
 class Received(NamedTuple):
-    """What the caller got for a message: one of its results, or an error."""
+    """One result or error that the caller received for a message."""
 
     sequence: int
     result: bytes | None
     error: str = ""
-    """`KeyError: 'price'` if a function raised it, else how the message ended, as `expired`."""
+    """The exception, such as `KeyError: 'price'`, or else the message's outcome, such as `expired`."""
 
 
 def results_of(received: Iterable[Received]) -> list[bytes]:
@@ -133,27 +134,28 @@ def results_of(received: Iterable[Received]) -> list[bytes]:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class History:
-    """A complete run. Entries are in the order in which they happened: `at` never falls."""
+    """The history of a complete run. Entries are in chronological order."""
 
     entries: Sequence[Entry]
     end_ns: int
     seed: int = 0
     active: Mapping[str, tuple[Interval, ...]] = field(default_factory=dict)
-    """By step id: when its fault was active. A single moment if it ended at once. Without the steps that were never
-    done."""
+    """The intervals in which each step's fault was active. An instantaneous step has an interval of length zero, and a
+    step that never ran is omitted.
+    """
     touched: Mapping[str, int] = field(default_factory=dict)
-    """By step id: number of frames, processes or requests that its fault changed."""
+    """The number of frames, processes or requests that each step's fault affected."""
     counts: Mapping[str, Ledger] = field(default_factory=dict)
-    """By job id: the client's own counts at the end."""
+    """The client's final message counts for each job."""
     operations: Mapping[str, Sequence[Operation]] = field(default_factory=dict)
-    """By use of a store: what its clients did and saw."""
+    """The operations and results of each store workload."""
     sizes: Mapping[str, int] = field(default_factory=dict)
-    """By server: number of instances that it should have at the end."""
+    """The desired number of instances of each server at the end of the run."""
     results: Mapping[str, Sequence[bytes]] = field(default_factory=dict)
-    """By job id, for jobs that a check looks at: all results, in the order in which the caller got them."""
+    """Each job's results in the order received. Only includes jobs whose results a check needs."""
     received: Mapping[str, Sequence[Received]] = field(default_factory=dict)
-    """As `results`, with the message of each, and with messages that have no result."""
+    """Like `results`, but with sequence numbers, and including messages that failed."""
     refused: Sequence[str] = ()
-    """What user code asked for and the simulator does not have: file, line, and what to do instead."""
+    """Calls from user code that the simulator does not support, each with its file, line and a suggested fix."""
     left_open: Sequence[str] | None = None
-    """What was still open at the end, in words. None: nobody has checked."""
+    """Descriptions of the resources still open at the end, or None if this was not checked."""

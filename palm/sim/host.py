@@ -1,8 +1,8 @@
-"""The host port in the simulated world: one process, with its clock, its timers, its tasks, and its one way to die.
+"""The simulated implementation of the host port: one process with its clock, timers and tasks.
 
-Everything that a process will do later goes through `perform`, which asks whether the process is running, frozen or
-dead at that moment. So a crash is a fence before it is anything else: from then on nothing of the process reaches the
-world, and its user code is never resumed, so no `finally` block of it runs.
+Every deferred action of a process goes through `perform`, which checks whether the process is running, frozen or dead.
+A crash therefore fences the process completely: it has no further effects, and its user code is never resumed, so not
+even `finally` blocks run.
 """
 
 from __future__ import annotations
@@ -37,8 +37,9 @@ _MILLION = 1_000_000
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Identity:
-    """`place`: the network's host that it runs on. `life`: number of restarts under this name, from 0. It keys all
-    random numbers, so that no two lives have the same peer id."""
+    """The identity of a simulated process. `place` is the network host that it runs on. `life` counts restarts under
+    this name, from 0. It is part of every random key, so each incarnation gets a different peer id.
+    """
 
     name: str
     place: str
@@ -69,11 +70,11 @@ class SimClock:
         return EPOCH_NS + self._kernel.now + self.wall_offset
 
     def drift(self, ppm: int) -> None:
-        """Run this many millionths too fast from now on (below 0: too slow)."""
+        """Make the clock run fast by `ppm` parts per million from now on, or slow if it is negative."""
         self._local, self._since, self._ppm = self.now(), self._kernel.now, ppm
 
     def drift_more(self, ppm: int) -> None:
-        """Run this many millionths faster than until now."""
+        """Add `ppm` parts per million to the current drift."""
         self.drift(self._ppm + ppm)
 
     def moment(self, local: int) -> int:
@@ -85,7 +86,7 @@ class SimClock:
 
 
 class _HostTimer:
-    """A callback that waits for a moment of its host's clock."""
+    """A callback scheduled on its host's clock, which may drift from simulated time."""
 
     __slots__ = ("_callback", "_host", "_timer", "when")
 
@@ -112,8 +113,9 @@ class _HostTimer:
 
 
 class SimSignal:
-    """A `palm.ports.host.Signal`. Outside the simulation, to wait runs the simulation. On a stack of user code, it
-    parks the stack."""
+    """A simulated `palm.ports.host.Signal`. Waiting from outside the simulation runs the simulation. Waiting from user
+    code suspends that code's stack.
+    """
 
     __slots__ = ("_host", "_open", "_wake")
 
@@ -162,18 +164,22 @@ class SimSignal:
             limit = host.clock.moment(host.now() + _ns(timeout_s))
             kernel.run_until(lambda: self._open, limit)
         elif not kernel.run_until(lambda: self._open or not host.alive):
-            raise HarnessError(f"{host.name} waits for ever: nothing is left to happen in the simulated world")
+            raise HarnessError(f"{host.name} would wait forever: nothing is left to happen in the simulated world")
         elif not self._open:
-            raise HarnessError(f"{host.name} waits for ever: its process is dead")
+            raise HarnessError(f"{host.name} would wait forever: its process is dead")
 
 
 def _ns(timeout_s: float) -> int:
-    """Rounded up, so that after a wait the time has really passed."""
+    """Convert to nanoseconds, rounding up so that a wait never ends early."""
     return ceil(timeout_s * NANOSECONDS)
 
 
 class Host:
-    """A `palm.ports.host.Host` on the kernel. `World.host` makes it, with its transport and registry."""
+    """A simulated process, which implements `palm.ports.host.Host` on the kernel.
+
+    It gives the runtime a clock, timers, tasks, a transport and a registry connection, and gives faults a way to crash,
+    freeze, suspend or slow down all of these together. Create one with `World.host`.
+    """
 
     __slots__ = (
         "_attached",
@@ -226,18 +232,18 @@ class Host:
         self.place = process.place
         self.life = process.life
         self.label = process.name if process.life == 0 else f"{process.name}#{process.life}"
-        """The name, with the life after a restart. No other process of the run has it."""
+        """The name plus, after a restart, the incarnation number. It is unique within the run."""
         self.alive = True
         self.frozen = False
         self.suspended = False
-        """Frozen, and without its connections, until `resume`."""
+        """Whether the process is frozen and disconnected, until `resume`."""
         self._stopped = False
-        """Frozen until `thaw`."""
+        """Whether the process is frozen, until `thaw`."""
         self.busy: tuple[Slowdown, ...] = ()
-        """The slowdowns of its user code at present."""
+        """The slowdowns that currently apply to its user code."""
         self.clock = SimClock(kernel, process.clock_offset, process.drift_ppm)
         self.processor = processor
-        """Computes the processor time that it needs. None: nothing takes processor time."""
+        """The CPU model of the process, or None if nothing uses CPU time."""
         self.observers = observers
         """Called before and after each effect of its user code."""
         self.world_changed = fabric.changed
@@ -267,7 +273,7 @@ class Host:
             self.kernel.call_soon(partial(self.perform, callback))
 
     def call_next(self, callback: Callable[[], None]) -> None:
-        """As `call_soon`, for the last thing that a callback does. Runs at once if nothing else is due."""
+        """Like `call_soon`, but runs immediately if nothing else is due. Must be the last action of a callback."""
         if self.kernel.has_more_now:
             self.call_soon(callback)
         else:
@@ -298,14 +304,15 @@ class Host:
         return SimSignal(self)
 
     def executor(self, name: str) -> Executor:
-        """Runs one item at a time, with the service time that the host was made with."""
+        """Return an executor that runs one item at a time, with this host's service time."""
         return SimExecutor(self, name, self._service)
 
-    # -- what happens to it --------------------------------------------------------------------------------------
+    # -- faults -------------------------------------------------------------------------------------------------------
 
     def crash(self) -> None:
-        """Die at once, as by SIGKILL. Nothing in this process runs any more, and the operating system closes its links.
-        Does nothing if it is dead."""
+        """Kill the process, as SIGKILL does. Nothing in it runs again, and its connections are closed. Does nothing if
+        it is already dead.
+        """
         if not self.alive:
             return
         self.alive = False
@@ -328,16 +335,17 @@ class Host:
             self._crashed(self)
 
     def on_crash(self, callback: Callable[[Host], None]) -> None:
-        """Call this once the process has died, by `crash` or because user code called `os._exit`."""
+        """Register a callback for when the process is killed, by `crash` or by user code calling `os._exit`."""
         self._crashed = callback
 
     def at_end(self, let_go: Callable[[], None]) -> None:
-        """Call this once the process has died, in whatever way, to release something in the real world."""
+        """Register a callback that releases a real resource when the process ends for any reason."""
         self._lets_go.append(let_go)
 
     def attach(self, part: Host) -> None:
-        """Add a host with its own name, clock and links that belongs to this process, or is a child process. It dies,
-        freezes and thaws with this one."""
+        """Attach a host that is part of this process or a child of it. The attached host has its own name, clock and
+        connections, but crashes, freezes and thaws with this one.
+        """
         self._attached.append(part)
         part.busy = self.busy
         if not self.alive:
@@ -348,22 +356,22 @@ class Host:
             part.suspend()
 
     def slow(self, busy: tuple[Slowdown, ...]) -> None:
-        """Slow down its user code from now on, also that of attached hosts."""
+        """Set the slowdowns for the user code of this host and its attached hosts."""
         self.busy = busy
         for part in self._attached:
             part.slow(busy)
 
     def freeze(self) -> None:
-        """Stop, as by SIGSTOP. Nothing runs, incoming frames wait up to the sender's high-water mark, and timers fire
-        late. Its clocks go on."""
+        """Freeze the process, as SIGSTOP does. Nothing runs, incoming frames queue up to the sender's high-water mark,
+        and timers fire late. Its clocks keep running.
+        """
         self._stopped = True
         self._halt()
         for part in self._attached:
             part.freeze()
 
     def thaw(self) -> None:
-        """Go on after `freeze`. What should have happened meanwhile happens now, in order. A suspended host stays
-        suspended."""
+        """Resume after `freeze`, running the deferred callbacks in order. A suspended host stays suspended."""
         self._stopped = False
         self._go_on()
         for part in self._attached:
@@ -389,8 +397,9 @@ class Host:
             self.world_changed()
 
     def suspend(self) -> None:
-        """Stop, and keep the memory, as on a suspended machine. Its connections break, and what is sent to it meanwhile
-        is lost."""
+        """Suspend the process as if its machine were asleep. It keeps its memory, but its connections break and frames
+        sent to it are lost.
+        """
         if self.alive and not self.suspended:
             self._halt()
             self.suspended = True
@@ -400,8 +409,9 @@ class Host:
                 part.suspend()
 
     def resume(self) -> None:
-        """Go on after `suspend`, with the old memory and the present clocks. Connections are made anew. A frozen host
-        waits for `thaw`."""
+        """Resume after `suspend` and reconnect. The clocks show the current time. A host that is also frozen waits for
+        `thaw`.
+        """
         if self.alive and self.suspended:
             self.suspended = False
             self.transport.resume()
@@ -413,20 +423,20 @@ class Host:
     # -- for the adapters of this process ------------------------------------------------------------------------
 
     def perform(self, callback: Callable[[], None]) -> None:
-        """Call this now if the process runs, after the thaw if it is frozen, and never if it is dead."""
+        """Run the callback now if the process is running, after the thaw if it is frozen, and never if it is dead."""
         if self.frozen:
             self._late.append(callback)
         elif self.alive:
             callback()
 
     def loop(self) -> SimEventLoop:
-        """The asyncio loop for this process's async functions, made when the first one runs."""
+        """Return the event loop for this process's async functions, creating it on first use."""
         if self._loop is None:
             self._loop = event_loop(self, UserSurroundings(self, "loop"))
         return self._loop
 
     def pause(self, duration: int) -> None:
-        """Let time pass on the present stack of user code."""
+        """Sleep for `duration` ns on the current stack of user code."""
         if duration > 0:
             if not self.stacks.inside:
                 raise HarnessError(
@@ -438,13 +448,13 @@ class Host:
             self.park()
 
     def compute(self, duration: int) -> None:
-        """Use the processor for this long on the present stack of user code, and wait while others have it."""
+        """Use `duration` ns of CPU time on the current stack of user code, sharing the CPU with other processes."""
         if duration > 0 and self.processor is not None:
             self.processor.compute(duration, self.parking())
             self.park()
 
     def parking(self) -> Callable[[], None]:
-        """A function that wakes the present stack after `park`. Further calls do nothing."""
+        """Return a function that wakes the current stack from `park`. Only its first call has an effect."""
         stack = self.stacks.current()
         woken = False
 
@@ -457,7 +467,7 @@ class Host:
         return wake
 
     def park(self) -> None:
-        """Leave the present stack until it is woken. Never returns if the process dies meanwhile."""
+        """Suspend the current stack until it is woken. Never returns if the process dies first."""
         if not self.alive:
             self.stacks.abandon()
         seen = sandbox.enter(None)
@@ -473,10 +483,10 @@ class Host:
             self.park()
 
     def wait_in(self, waiting: list[Callable[[], None]], limit: int | None) -> None:
-        """Leave the present stack until the function that is put into `waiting` is called, or for `limit` ns."""
+        """Add a wake-up function to `waiting`, and suspend the current stack until it is called or `limit` ns pass."""
         if not self.stacks.inside:
             raise HarnessError(
-                f"{self.name}: a lock that is taken would stop the whole process in an async handler; use asyncio.Lock"
+                f"{self.name}: waiting for a lock in an async handler would block the whole process; use asyncio.Lock"
             )
         wake = self.parking()
         waiting.append(wake)

@@ -1,10 +1,11 @@
-"""The simulator's clock and run loop: callbacks and coroutines in integer nanoseconds, on a simpy Environment.
+"""The simulator's clock and event loop, built on a simpy Environment. Time is in integer nanoseconds.
 
-Everything that happens in a simulated world is an entry of one heap, ordered by (time, priority, counter), so a run is
-a function of its seed. Callbacks are slotted events of our own and the loop over them is inlined: together that runs
-half as fast again as `Environment.run` over stock events, which still work beside them. Coroutines run on a small
-trampoline rather than as `simpy.Process`: that costs three events for each wait, and its interrupts are swallowed by
-`except Exception` in user code. This file knows nothing of hosts, networks or user code.
+Every event is an entry in one heap, ordered by (time, priority, counter), so a run depends only on its seed. Callbacks
+use a custom slotted event class and an inlined loop, which is 1.5 times as fast as `Environment.run` with standard
+events. Standard simpy events still work alongside them.
+
+Coroutines run on a small trampoline instead of `simpy.Process`, which costs three events per wait and whose interrupts
+are swallowed by `except Exception` in user code.
 """
 
 from __future__ import annotations
@@ -27,19 +28,18 @@ T = TypeVar("T")
 
 NANOSECONDS = 1_000_000_000
 FOREVER = 1 << 63
-"""Later than any moment of any run: 292 years."""
+"""A time after the end of any run: 292 years."""
 
-_COMPACT_AT = 4096  # cancelled timers kept in the heap before it is worth filtering them out
+_COMPACT_AT = 4096  # number of cancelled timers at which the heap is rebuilt without them
 _COLLECTING = (50_000, 20, 20)
-"""How rarely to look for cycles of garbage while a world runs: at the usual pace, thousands of nodes are looked through
-so often that it doubles the time."""
-_SHOWN_BYTES = 256  # of a frame, in the readable trace; the hash always takes all of it
+"""Garbage collection thresholds during a run. With the defaults, scanning thousands of nodes doubles the run time."""
+_SHOWN_BYTES = 256  # bytes of each frame shown in the trace; the hash covers the whole frame
 
 
 class Cancelled(BaseException):
-    """Raised at the present wait of a coroutine that was cancelled. Clean up and re-raise.
+    """Raised in a cancelled coroutine at its current await. Clean up and re-raise it.
 
-    A BaseException, so that `except Exception` in user code does not keep a cancelled coroutine alive.
+    It derives from BaseException so that `except Exception` in user code does not keep a cancelled coroutine alive.
     """
 
 
@@ -48,7 +48,7 @@ class Timer:
 
     __slots__ = ("_kernel", "call")
 
-    # What stock simpy reads of an event (Environment.step), so that the heap may hold both kinds.
+    # The attributes that simpy's `Environment.step` reads, so that timers and simpy events can share the heap.
     _ok = True
     _value = None
 
@@ -57,19 +57,19 @@ class Timer:
         self.call = call
 
     def cancel(self) -> None:
-        """The callback will not be called. Harmless after it was."""
+        """Cancel the callback. Does nothing if it has already run."""
         if self.call is not None:
             self.call = None
             self._kernel._forget_one()
 
     @property
     def pending(self) -> bool:
-        """Neither called nor cancelled yet."""
+        """Whether the callback has neither run nor been cancelled."""
         return self.call is not None
 
 
 class Trace:
-    """A rolling hash over everything that the world shows, always on; two runs of one seed must agree in it."""
+    """A rolling hash of everything observable in a run. Two runs with the same seed must have the same hash."""
 
     __slots__ = ("_hash", "_kernel", "records", "sink")
 
@@ -78,15 +78,15 @@ class Trace:
         self._hash = blake2b(digest_size=16)
         self.records = 0
         self.sink: Callable[[str], None] | None = None
-        """Given one line of JSON for each record, without a newline; for example `file.write` behind a lambda."""
+        """An optional callback that receives each record as one line of JSON, without a newline."""
 
     def record(self, src: str, dst: str, fate: str, *parts: bytes) -> None:
-        """Note that `parts` went from `src` to `dst` now, and what became of them."""
+        """Record that `parts` were sent from `src` to `dst` at the current time, and their outcome."""
         size = 0
         for part in parts:
             size += len(part)
         update = self._hash.update
-        # The sizes keep two different splits of the same bytes apart.
+        # Hash the sizes too, so that different splits of the same bytes have different hashes.
         update(f"{self._kernel.now} {src} {dst} {fate} {len(parts)} {size}\n".encode())
         for part in parts:
             update(part)
@@ -102,14 +102,15 @@ class Trace:
 
 
 class Witness(Protocol):
-    """Told of everything that the network does."""
+    """Receives a record of every frame on the network."""
 
     def record(self, src: str, dst: str, fate: str, *parts: bytes) -> None: ...
 
 
 class Clock(Protocol):
-    """What the network's rules, jobs and scripts need of a world's time: the kernel has it, and so has a run on real
-    processes. Moments are nanoseconds since the start of the run."""
+    """The clock interface used by network rules, jobs and scripts. The kernel implements it, and so do runs on real
+    processes. Times are nanoseconds since the start of the run.
+    """
 
     @property
     def seed(self) -> int: ...
@@ -126,13 +127,13 @@ class Clock(Protocol):
 
 
 class Scheduler(Protocol):
-    """Where a task's steps run: the kernel itself, or a host that may be frozen or dead by then."""
+    """Schedules a task's steps. It is either the kernel or a host, which may be frozen or dead when a step is due."""
 
     def call_soon(self, callback: Callable[[], None]) -> Any: ...
 
 
 class Future(Generic[T]):
-    """A value that is not there yet; one or more coroutines may await it. Setting it twice keeps the first."""
+    """A result that any number of coroutines can await. If it is set twice, the first value is kept."""
 
     __slots__ = ("_error", "_then", "_value", "_waiters", "done")
 
@@ -144,7 +145,7 @@ class Future(Generic[T]):
         self._waiters: list[Task] = []
 
     def set(self, value: T) -> None:
-        """Give every waiter `value`, in the order they came."""
+        """Set the value and wake the waiters in arrival order."""
         if not self.done:
             self._value = value
             self._finish()
@@ -152,7 +153,7 @@ class Future(Generic[T]):
                 self._then(value)
 
     def then(self, callback: Callable[[T], None]) -> None:
-        """Call it as the value is set, at once and in place; for one callback, and not for failures."""
+        """Register one callback to be called synchronously by `set`. It is not called on failure."""
         self._then = callback
 
     def fail(self, error: BaseException) -> None:
@@ -162,8 +163,8 @@ class Future(Generic[T]):
             self._finish()
 
     def value(self) -> T:
-        """What was set; raises what it failed with. Only once done."""
-        assert self.done, "a future's value is asked for before it is there"
+        """Return the value or raise the error. The future must be done."""
+        assert self.done, "the future is not done yet"
         if self._error is not None:
             raise self._error
         return self._value  # type: ignore[return-value]  # a T once done without an error
@@ -203,19 +204,19 @@ class Task:
         self._wake()
 
     def cancel(self) -> None:
-        """Raise `Cancelled` at its present wait, after what is running now. Harmless when it is done."""
+        """Raise `Cancelled` at the task's current await, after the running callback. Does nothing if it is done."""
         if not self.done:
             self._cancelling = True
             self._wake()
 
     def kill(self) -> None:
-        """End it here and now. Its `finally` blocks run, so whoever kills must have made it harmless before."""
+        """Close the coroutine immediately. Its `finally` blocks run, so the caller must already have fenced them."""
         if self.done:
             return
         self._finish()
         try:
             self._coroutine.close()
-        except (Exception, Cancelled):  # the dead have nothing to say: its clean-up failed, awaited, or runs just now
+        except (Exception, Cancelled):  # its cleanup raised or awaited, or it is the running task
             pass
 
     def _finish(self) -> None:
@@ -252,12 +253,12 @@ class Task:
         except Cancelled:
             self._finish()
             return
-        except BaseException:  # goes on to whoever runs the world
+        except BaseException:  # propagates to the caller of `run`
             self._finish()
             raise
         if not isinstance(waiting, Future):
             raise HarnessError(
-                f"task {self.name!r} awaits {waiting!r}, which the simulator does not know (await what the host gives)"
+                f"task {self.name!r} awaits {waiting!r}, which is not simulated (use the host's awaitables)"
             )
         self._waiting = waiting
         if waiting.done:
@@ -267,51 +268,52 @@ class Task:
 
 
 STUCK_AT = 1_000_000
-"""Callbacks at one moment after which a run is given up: something asks to be called again at once, for ever."""
+"""The number of callbacks at one instant after which the run is aborted as a livelock."""
 
 
 class Kernel:
-    """Time, order and randomness's seed of one simulated world.
+    """The clock, event queue and seed of one simulation.
 
-    Moments are integer nanoseconds from the start of the run. What is due at one moment runs in the order in which it
-    was asked for. An exception that leaves a callback or a coroutine ends the run: it comes out of `run` or `run_until`
-    as a HarnessError, with the exception as its cause, and every later run raises the same.
+    Times are integer nanoseconds from the start of the run. Callbacks due at the same time run in the order in which
+    they were scheduled. An exception that escapes a callback or coroutine ends the run: `run` or `run_until` raises a
+    HarnessError caused by it, and so does every later call.
     """
 
     def __init__(self, seed: int) -> None:
         self.seed = seed
         self.environment = simpy.Environment(0)
-        """For models of a test's own made of stock simpy events; PALM itself uses the methods below."""
+        """The simpy environment, for tests that add their own simpy models. PALM itself uses the methods below."""
         self.now = 0
-        """The present moment. An attribute, as it is read several times for each event."""
+        """The current time. It is a plain attribute because it is read several times per event."""
         self.trace = Trace(self)
         self.events = 0
-        """How many callbacks and stock events have run."""
+        """The number of callbacks and simpy events that have run."""
         self.running = False
         self._queue: list[Any] = self.environment._queue
         self._counter = self.environment._eid
         self._cancelled = 0
         self._broken: HarnessError | None = None
         self._thread = threading.get_ident()
-        """User code waits on stacks that belong to one thread."""
+        """The only thread that may run the kernel, because the stacks of user code belong to one thread."""
 
     def call_at(self, when: int, callback: Callable[[], None]) -> Timer:
-        """Call it at `when`, or soon if that has passed."""
+        """Schedule a callback for the time `when`, or for now if that has passed."""
         timer = Timer(self, callback)
         now = self.now
         heappush(self._queue, (when if when > now else now, 1, next(self._counter), timer))
         return timer
 
     def call_soon(self, callback: Callable[[], None]) -> Timer:
-        """Call it at this moment, after everything that is already due."""
+        """Schedule a callback for the current time, after everything that is already due."""
         timer = Timer(self, callback)
         heappush(self._queue, (self.now, 1, next(self._counter), timer))
         return timer
 
     @property
     def has_more_now(self) -> bool:
-        """Something is due at this moment, beside what runs. Where nothing is, the last thing that a callback does may
-        be what it would have asked for with `call_soon`: it would be next."""
+        """Whether another event is due at the current time. If none is, a callback can end with a direct call instead
+        of `call_soon` without changing the order of events.
+        """
         queue = self._queue
         return bool(queue) and queue[0][0] <= self.now
 
@@ -322,7 +324,7 @@ class Kernel:
         scheduler: Scheduler | None = None,
         ended: Callable[[Task], None] | None = None,
     ) -> Task:
-        """Run a native coroutine, beginning soon. `ended` is called once when it is over, however that came."""
+        """Start a coroutine as a task. `ended` is called once when it finishes for any reason."""
         return Task(coroutine, name, scheduler or self, ended)
 
     async def sleep(self, duration: int) -> None:
@@ -335,14 +337,17 @@ class Kernel:
             timer.cancel()
 
     def run(self, until: int = FOREVER) -> None:
-        """Run everything that is due up to and including `until`; if that is finite, the clock then stands there."""
+        """Run all events up to and including the time `until`. If `until` is finite, the clock is left at that time."""
         self._advance(until, None)
         if until < FOREVER and self.now < until:
             self.now = self.environment._now = until
 
     def run_until(self, predicate: Callable[[], bool], limit_ns: int = FOREVER) -> bool:
-        """Run until `predicate()`, which is asked after each event; False when `limit_ns` (a moment) or the last event
-        came first. The clock stands at the event that made it true, or at a finite limit."""
+        """Run until `predicate()` is true, checking it after each event.
+
+        Returns False if the time `limit_ns` is reached or the events run out first. The clock is left at the event that
+        made the predicate true, or at the limit if that is finite.
+        """
         if predicate():
             return True
         if self._advance(limit_ns, predicate):
@@ -352,24 +357,26 @@ class Kernel:
         return False
 
     def complete(self, coroutine: Coroutine[Any, Any, T], limit_ns: int = FOREVER) -> T:
-        """Run until `coroutine` is over; its value, or its exception as it is. A HarnessError when it never ends."""
+        """Run until `coroutine` finishes, and return its result or raise its exception. Raises HarnessError if it never
+        finishes.
+        """
         ended: Future[T] = Future()
 
         async def follow() -> None:
             try:
                 ended.set(await coroutine)
-            except Exception as error:  # handed to the caller below, whatever it is
+            except Exception as error:  # re-raised to the caller below
                 ended.fail(error)
 
         task = self.spawn(follow(), "complete")
         if not self.run_until(lambda: task.done, limit_ns):
             task.kill()
-            raise HarnessError(f"at {self.now} ns: nothing is left to happen, or the time is up, and it still waits")
+            raise HarnessError(f"at {self.now} ns: the coroutine is still waiting, but no events or no time are left")
         return ended.value()
 
     @property
     def idle(self) -> bool:
-        """Nothing is left that could ever happen."""
+        """Whether no events are scheduled."""
         return len(self._queue) <= self._cancelled
 
     def _advance(self, until: int, predicate: Callable[[], bool] | None) -> bool:
@@ -377,11 +384,13 @@ class Kernel:
             raise self._broken
         if threading.get_ident() != self._thread:
             raise HarnessError(
-                f"a simulated cluster is used in the thread that made it, not in {threading.current_thread().name!r}: "
-                "a program of coroutines runs there by `sim.complete(...)`, with `sim.async_client()`"
+                f"use a simulated cluster in the thread that created it, not in {threading.current_thread().name!r}: "
+                "to run coroutines, use `sim.complete(...)` with `sim.async_client()`"
             )
         if self.running:
-            raise HarnessError("the kernel already runs: a callback must not run it again (wait with a gate, or await)")
+            raise HarnessError(
+                "the kernel is already running: a callback must not run it again (wait with a gate, or await)"
+            )
         environment, queue, pop = self.environment, self._queue, heappop
         count = since = 0
         self.running = True
@@ -400,11 +409,11 @@ class Kernel:
                         self.now = environment._now = when
                         since = count
                     elif count - since > STUCK_AT:
-                        raise HarnessError(f"at {when} ns: {STUCK_AT} callbacks, and time stands still: {call!r}")
+                        raise HarnessError(f"at {when} ns: {STUCK_AT} callbacks ran without time advancing: {call!r}")
                     count += 1
                     call()
                 else:
-                    heappush(queue, (when, -1, -1, event))  # back to the front, for simpy's own way with it
+                    heappush(queue, (when, -1, -1, event))  # put it back at the front, for simpy to process
                     self.now = when
                     count += 1
                     environment.step()
@@ -414,7 +423,7 @@ class Kernel:
         except HarnessError as error:
             self._broken = error
             raise
-        except (Exception, Cancelled) as error:  # whatever it is, the run cannot be trusted after it
+        except (Exception, Cancelled) as error:  # any exception leaves the run in an unknown state
             self._broken = HarnessError(f"at {self.now} ns: {said_by(error)}")
             raise self._broken from error
         finally:
@@ -424,7 +433,7 @@ class Kernel:
 
     def _forget_one(self) -> None:
         self._cancelled += 1
-        # A heap of mostly cancelled timers (one per call that did not time out) would grow with the load.
+        # Each call that does not time out leaves a cancelled timer, so the heap would otherwise grow with the load.
         if self._cancelled > _COMPACT_AT and self._cancelled * 2 > len(self._queue):
             alive = [entry for entry in self._queue if type(entry[3]) is not Timer or entry[3].call is not None]
             self._queue[:] = alive

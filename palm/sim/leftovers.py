@@ -1,5 +1,7 @@
-"""Finds what a process still keeps for jobs that have ended: what its nodes report, and other objects that mention such
-a job."""
+"""Detects leaks: state that a process still holds for finished jobs.
+
+It asks the process's nodes, and also searches its object graph for references to those jobs.
+"""
 
 from __future__ import annotations
 
@@ -16,16 +18,16 @@ from palm.runtime.client.engine import ClientEngine
 from palm.runtime.server_instance import ServerInstance
 
 MEANT = {(DedupTables, "over"), (Replica, "store"), (Requests, "_refused"), (Balancer, "_flows"), (Receipt, "header")}
-"""Attributes that may mention jobs which have ended, as their size is limited."""
+"""Attributes that may refer to finished jobs, because their size is bounded."""
 
 
 def open_jobs(engine: ClientEngine) -> list[JobId]:
-    """Jobs of a client that have not ended."""
+    """Return the client's unfinished jobs."""
     return [job.id for job in engine.node.jobs.values() if not job.ended]
 
 
 def held_by_client(engine: ClientEngine) -> list[str]:
-    """What a client still keeps for jobs that have ended."""
+    """Describe the state that a client still holds for finished jobs."""
     jobs = engine.node.jobs
     found = [
         f"job {number} of {engine.host.name} holds {len(job.open_messages)} messages"
@@ -33,24 +35,24 @@ def held_by_client(engine: ClientEngine) -> list[str]:
         if job.open_messages or job.untaken
     ]
     known = {job.id for job in jobs.values()}
-    return found + [f"{engine.host.name} names a job that is over in {where}" for where in _traces(engine, known)]
+    return found + [f"{engine.host.name} refers to a finished job in {where}" for where in _traces(engine, known)]
 
 
 def held_by_instance(name: str, serving: ServerInstance, still_open: Container[JobId]) -> list[str]:
-    """What an instance still keeps for jobs that have ended."""
+    """Describe the state that an instance still holds for finished jobs."""
     node = serving.node
-    found = [f"{name} runs {node.in_flight} messages of jobs that are over"] if node.in_flight else []
+    found = [f"{name} runs {node.in_flight} messages of finished jobs"] if node.in_flight else []
     found += [f"{name} {what}" for what in node.held(still_open)]
-    return found + [f"{name} names a job that is over in {where}" for where in _traces(serving, still_open)]
+    return found + [f"{name} refers to a finished job in {where}" for where in _traces(serving, still_open)]
 
 
 def _traces(root: object, still_open: Container[JobId]) -> list[str]:
-    """The attributes below `root` that mention a job other than these."""
+    """Return the attribute paths below `root` that refer to a job not in `still_open`."""
     found: dict[str, None] = {}
     seen: dict[int, object] = {}
     to_see = deque([("", root)])
     while to_see:
-        where, one = to_see.popleft()  # the shortest way there is the best name
+        where, one = to_see.popleft()  # breadth-first, to report the shortest path
         if isinstance(one, JobId):
             if one not in still_open:
                 found[where] = None

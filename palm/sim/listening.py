@@ -1,7 +1,7 @@
-"""The addresses where a simulated process listens, open or guarded as on the real network.
+"""The listening addresses of a simulated process, in open or secure mode.
 
-A simulated peer needs no proof of its key, as its transport is known to be at the other end of the connection. The key
-is a text that follows from its id.
+There is no cryptography. The simulator knows which transport is at the other end of a connection, so a peer's key is
+just text derived from its id.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from palm.sim.connections import Endpoint, Fabric
 
 
 class Listening:
-    """`listen`: the wanted address. None: any."""
+    """Binds and rebinds the addresses of one transport. `listen` is the requested address, or None for any."""
 
     def __init__(self, transport: Endpoint, fabric: Fabric, listen: Address | None) -> None:
         self.address: Address | None = None
@@ -21,7 +21,7 @@ class Listening:
         self._fabric = fabric
         self._listen = listen
         self._guards: dict[Address, MayJoin] = {}
-        """By guarded address: who may join."""
+        """The admission check for each secure address."""
         self._may_join: MayJoin | None = None
 
     def bind(self) -> Address:
@@ -42,7 +42,7 @@ class Listening:
         return self.bind()
 
     def admits(self, peer: Peer, address: Address) -> bool:
-        """Whether `peer`, which has dialed `address`, may talk to this process."""
+        """Return whether `peer` may connect to this process at `address`."""
         may_join = self._guards.get(address)
         return may_join is None or may_join(peer)
 

@@ -1,14 +1,11 @@
-"""The simulated network: hosts, the links between them, and the rules by which a fault touches a link.
+"""The simulated network: hosts, the links between them, and the fault rules on those links.
 
-A *pipe* is one direction of one connection. Each frame sent on it meets first the rules (faults) and then the link's
-own model, with draws keyed by (seed, pipe, ordinal of the send), so that losing one frame changes no other one's
-fate. Delay is per frame, in parallel; order is kept within a pipe unless a frame is shuffled. Bytes go in and the
-same bytes come out.
+A *pipe* is one direction of one connection. Each frame passes through the fault rules and then the link's own model.
+Random numbers are keyed by (seed, pipe, frame number), so losing one frame does not affect any other. Frames are
+delayed concurrently, but stay in order within a pipe unless they are shuffled. Their bytes are never changed.
 
-What a cut does: frames that are sent into it are gone, frames already on their way arrive. It acts where the sender
-hands over, as PALM's shim on real processes does. A connection that a cut leaves silent for longer than the heartbeat
-of ZeroMQ is broken; `palm.sim.transport` sees to that, as connections are its business. This file knows no transport
-and no node.
+A cut drops frames at the sender, as it does on real processes, so frames already in transit still arrive.
+`palm.sim.connections` breaks connections that stay silent for longer than ZeroMQ's heartbeat timeout.
 """
 
 from __future__ import annotations
@@ -36,14 +33,14 @@ from palm.sim.rules import Twice as Twice
 T = TypeVar("T")
 
 LOOPBACK = Fixed(30_000)
-"""Between two processes of one host: about half of a measured round trip on one machine. No rule touches it."""
+"""The delay between processes on the same host: about half of a measured local round trip. Faults do not affect it."""
 
-_DISPLACED_BY_AT_LEAST = 1_000_000  # ns; so that a shuffled or doubled frame leaves its place on a fast link too
-_SECOND_DRAW = 1 << 63  # set in an ordinal: a draw of its own for the few frames that need one more
+_DISPLACED_BY_AT_LEAST = 1_000_000  # ns; reorders a shuffled or duplicated frame even on a fast link
+_SECOND_DRAW = 1 << 63  # added to an ordinal to get a second random number for a frame
 
 
 class Path:
-    """One direction between two hosts: its link model, and the rules that lie on it at present."""
+    """One direction between two hosts, with its link model and its active rules."""
 
     __slots__ = ("_network", "_version", "busy_until", "cuts", "dst", "link", "rules", "src")
 
@@ -59,7 +56,7 @@ class Path:
         self.refresh()
 
     def refresh(self) -> None:
-        """Look up the link and the rules anew, if any have changed."""
+        """Reload the link and the rules if the network has changed."""
         network = self._network
         if self._version != network.version:
             self._version = network.version
@@ -69,21 +66,21 @@ class Path:
 
 
 class Observer(Protocol):
-    """Sees every frame that is given to the network, and changes nothing."""
+    """A read-only observer of every frame on the network."""
 
     def frame(self, pipe: Pipe[Any], now: int, fate: str, arrival: int, parts: tuple[bytes, ...]) -> None:
-        """`fate` is `sent` (it sets out, to be there at `arrival`), `held`, or why it is lost."""
+        """Observe a frame. `fate` is `sent` (it is due at `arrival`), `held`, or the reason why it was lost."""
 
     def missed(self, pipe: Pipe[Any], now: int) -> None:
-        """What was to arrive on this pipe now does not: the pipe is closed."""
+        """Observe that the frames due on this pipe now were lost, because the pipe has closed."""
 
 
 class Pipe(Generic[T]):
-    """One direction of one connection: carries items in order, each with the bytes that stand for it on the wire.
+    """One direction of one connection. It carries items in order, each with its encoded bytes.
 
-    `deliver` is called with what arrives at one moment. `in_flight` counts the items that were sent, not lost, and not
-    `taken` by the receiver, `in_flight_bytes` their bytes: the sender compares them with its high-water marks.
-    `moved_at` is when it took some last, or when the first of them was sent.
+    `deliver` is called with the items that arrive at the same time. `in_flight` and `in_flight_bytes` count items that
+    were sent and have been neither lost nor `taken` by the receiver. The sender compares them with its high-water
+    marks. `moved_at` is when the receiver last read an item, or when the first unread item was sent.
     """
 
     __slots__ = (
@@ -128,10 +125,10 @@ class Pipe(Generic[T]):
         self.moved_at = 0
         self.closed = False
         self.on_crossing: Callable[[T, int, int], None] | None = None
-        """Hears of each item on a link with a rate: when its first byte leaves, and at how many bytes a second."""
+        """Called for each item on a rate-limited link, with the time at which its first byte leaves and the rate."""
 
     def send(self, item: T, parts: tuple[bytes, ...]) -> bool:
-        """Give one item to the network; False when it is certain, to us, that it will not arrive."""
+        """Send one item. Returns False if it is already known to be lost."""
         path, kernel = self.path, self._network.kernel
         path.refresh()
         link = path.link
@@ -175,13 +172,15 @@ class Pipe(Generic[T]):
         return True
 
     def taken(self, count: int, count_bytes: int = 0) -> None:
-        """The receiver has read `count` items; of how many bytes, where the sender has a mark for these."""
+        """Record that the receiver has read `count` items. Pass `count_bytes` if the sender has a byte limit."""
         self.in_flight -= count
         self.in_flight_bytes -= count_bytes
         self.moved_at = self._network.kernel.now
 
     def after_all(self, callback: Callable[[], None], delay: int) -> None:
-        """Call it `delay` from now, but not before what was sent has arrived: how the end of a stream travels."""
+        """Run the callback after `delay`, but not before all sent items have arrived. This models the end of a
+        stream.
+        """
         at = max(self._network.kernel.now + delay, self._last_arrival)
         self._batch_at = -1
         self._last_arrival = at
@@ -232,7 +231,7 @@ class Pipe(Generic[T]):
         arrival = max(arrival, self._last_arrival)
         self._show("sent", arrival, parts)
         if behind and arrival == self._batch_at and arrival > kernel.now:
-            # Behind a slower one: it is read in the same go, as a stream does.
+            # It is queued behind a slower frame, so both are read together, as on a TCP stream.
             self._batch.append(item)
             return
         self._last_arrival = self._batch_at = arrival
@@ -252,14 +251,14 @@ class Pipe(Generic[T]):
 
 
 class Network:
-    """All hosts, links and rules of one world."""
+    """All hosts, links and fault rules of one simulation."""
 
     def __init__(self, kernel: Clock) -> None:
         self.kernel = kernel
         self.observer: Observer | None = None
         self.version = 0
         self.loopback = Link(LOOPBACK)
-        """Between two processes of one host. Say it before anything runs."""
+        """The delay between processes on the same host. Set it before anything runs."""
         self.default_link = Link()
         """Applies to the links that no call of `link` matches. Set it before anything runs."""
         self._zones: dict[str, str] = {}
@@ -270,11 +269,14 @@ class Network:
         self._listeners: dict[object, Callable[[], None]] = {}
         self._rules_laid = 0
 
-    # -- who is there --------------------------------------------------------------------------------------------
+    # -- hosts --------------------------------------------------------------------------------------------------------
 
     def add_host(self, name: str, zone: str = "", part_of: str = "") -> None:
-        """Make a host known. Adding it again may only say the same. `part_of`: a name for several hosts, which can be
-        an end of a link as theirs can; what they say to each other is then meant only by links that name both ends."""
+        """Add a host. It can be added again only with the same zone.
+
+        `part_of` names a group of hosts, which can be used as the end of a link. Traffic within the group is matched
+        only by links that name both hosts explicitly.
+        """
         if self._zones.setdefault(name, zone) != zone:
             raise BadRequest(f"host {name!r} is in zone {self._zones[name]!r}, not in {zone!r}")
         if part_of:
@@ -290,7 +292,7 @@ class Network:
         return dict(self._zones)
 
     def path(self, src: str, dst: str) -> Path:
-        """One direction between two known hosts."""
+        """Return the path from `src` to `dst`, which must be known hosts."""
         path = self._paths.get((src, dst))
         if path is None:
             for name in (src, dst):
@@ -302,31 +304,33 @@ class Network:
     def pipe(
         self, src: tuple[str, str], dst: tuple[str, str], name: str, deliver: Callable[[list[T]], None]
     ) -> Pipe[T]:
-        """A new pipe. Ends are (host, process); `name` keys its draws and must be no other pipe's."""
+        """Create a pipe. Each end is (host, process). `name` must be unique, because it keys the pipe's randomness."""
         return Pipe(self, self.path(src[0], dst[0]), name, src[1], dst[1], deliver)
 
-    # -- how they are connected ----------------------------------------------------------------------------------
+    # -- links and rules ----------------------------------------------------------------------------------------------
 
     def link(self, ends: Ends, link: Link) -> None:
-        """Say how links behave; what is said later wins."""
+        """Set the behaviour of the matching links. Later calls override earlier ones."""
         self._check_ends(ends)
         self._links.append((ends, link))
         self.version += 1
 
     def lay(self, ends: Ends, action: Action, name: str = "") -> Rule:
-        """Lay a rule on links, from now until it is lifted. `name` keys its draws, and is by default its number."""
+        """Install a rule on the matching links until it is lifted. `name` keys its randomness, and defaults to its
+        number.
+        """
         self._check_ends(ends)
         self._rules_laid += 1
         name = name or f"rule-{self._rules_laid}"
         if name in self._rules:
-            raise BadRequest(f"a rule named {name!r} lies already")
+            raise BadRequest(f"a rule named {name!r} is already active")
         rule = self._rules[name] = Rule(name=name, ends=ends, action=action)
         self.kernel.trace.record(ends.src, ends.dst, f"rule {name} {action!r}")
         self._changed()
         return rule
 
     def lift(self, rule: Rule) -> None:
-        """End a rule. What it held sets out now, in the order in which it was sent. Harmless when lifted before."""
+        """Remove a rule, and send the frames that it held in their original order. Does nothing if already removed."""
         if not rule.active:
             return
         rule.active = False
@@ -338,7 +342,7 @@ class Network:
             set_out()
 
     def cut(self, src: str, dst: str, *, both: bool = True, name: str = "") -> Rule:
-        """`lay` a Cut, in both directions unless told otherwise."""
+        """Install a `Cut` rule, by default in both directions."""
         return self.lay(Ends(src, dst, both), Cut(), name)
 
     def heal(self) -> None:
@@ -348,21 +352,21 @@ class Network:
 
     @property
     def rules(self) -> tuple[Rule, ...]:
-        """Those that lie now, oldest first."""
+        """The active rules, oldest first."""
         return tuple(self._rules.values())
 
     def passes(self, src: str, dst: str) -> bool:
-        """Both directions between two hosts are open: heartbeats and handshakes need both."""
+        """Return whether both directions between two hosts are open, as heartbeats and handshakes require."""
         return not self.path(src, dst).cuts and not self.path(dst, src).cuts
 
     def blame(self, src: str, dst: str) -> None:
-        """Count one bite for every cut between two hosts: it broke a connection, or kept one from coming up."""
+        """Count an effect for every cut between two hosts, because it broke or prevented a connection."""
         for path in (self.path(src, dst), self.path(dst, src)):
             for rule in path.cuts:
                 rule.bitten += 1
 
     def on_change(self, owner: object, listener: Callable[[], None] | None) -> None:
-        """Call `listener` whenever a rule was laid or lifted, until it is set to None."""
+        """Call `listener` whenever a rule is installed or removed. Pass None to unsubscribe."""
         if listener is None:
             self._listeners.pop(owner, None)
         else:
@@ -384,7 +388,7 @@ class Network:
         return tuple(rule for rule in self._rules.values() if self.meant(rule.ends, src, dst))
 
     def meant(self, ends: Ends, src: str, dst: str) -> bool:
-        """Whether `ends` means the direction from `src` to `dst`."""
+        """Return whether `ends` matches the direction from `src` to `dst`."""
         if src in self._parts and self._parts[src] == self._parts.get(dst) and "*" in (ends.src, ends.dst):
             return False
         if self._matches(ends.src, src) and self._matches(ends.dst, dst):

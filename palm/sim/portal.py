@@ -1,8 +1,7 @@
-"""The simulated world of a client: to wait runs the simulation, and the source of a job is user code of the client's
-process.
+"""The simulated environment of a client, and the counterpart of `palm.net.client_world`.
 
-This is the counterpart of `palm.net.client_world`. Simulated time stands still while the caller computes. A source can
-let it pass.
+The simulation runs whenever the caller waits, and simulated time stops while the caller computes. A job's source runs
+as user code of the client's process, so it can sleep in simulated time.
 """
 
 from __future__ import annotations
@@ -38,8 +37,11 @@ class ClientCluster(Protocol):
 
 
 class SimWorld:
-    """The world of one client process. `name`: its name in the simulation. `place`: the network's host that it runs on.
-    `within`: the process that it belongs to, if it has none of its own, and `server`: the server that runs there."""
+    """The environment of one simulated client.
+
+    `name` is its name in the simulation, and `place` is the network host that it runs on. For a client inside a server,
+    `within` is the server's process and `server` is its name.
+    """
 
     def __init__(
         self, cluster: ClientCluster, name: str, place: str, within: Host | None = None, server: str = ""
@@ -79,7 +81,7 @@ class SimWorld:
                 await engine.aclose(0.0)
                 self._forget(engine)
                 self._host = self._engine = None
-                self._cluster.world.kernel.call_soon(host.crash)  # `begin` makes another
+                self._cluster.world.kernel.call_soon(host.crash)  # `begin` creates a new one
                 ready(None, error)
             else:
                 self._cluster.connecting.discard(self.name)
@@ -94,9 +96,9 @@ class SimWorld:
 
     def gate(self) -> Signal:
         if self._within is not None:
-            return self._within.gate()  # it is code of that process that waits
+            return self._within.gate()  # the waiting code runs in that process
         if self._host is None:
-            # Asked for before `begin`, which makes the host: any process of the world can wait.
+            # The host does not exist until `begin`, so look it up at the first wait.
             return _LateGate(self)
         return self._host.gate()
 
@@ -111,7 +113,7 @@ class SimWorld:
     ) -> Feed:
         assert self._host is not None, "begin comes first"
         self._feeds += 1
-        # A lane for each: one source does not wait for another.
+        # Each source gets its own executor, so that one cannot block another.
         executor = self._host.executor(f"feed-{self._feeds}")
         return SimFeed(self._host, executor, source, offer, ended)
 
@@ -153,7 +155,7 @@ class SimWorld:
 
 
 class _LateGate:
-    """A gate whose host is known only when somebody waits."""
+    """A signal that binds to its host at the first wait."""
 
     def __init__(self, world: SimWorld) -> None:
         self._world = world
@@ -174,8 +176,11 @@ class _LateGate:
 
 
 class SimFeed:
-    """Reads a source as far as it is demanded, as user code of the client's process. So it can sleep or call the
-    cluster while the simulation goes on. Payloads are offered at once."""
+    """Reads a job's source on demand, and offers its payloads immediately.
+
+    The source runs as user code of the client's process, so it can sleep or call the cluster while the simulation
+    continues.
+    """
 
     def __init__(
         self,
@@ -221,7 +226,7 @@ class SimFeed:
         except StopIteration:
             self._over = True
             return 0, True, None
-        except Exception as raised:  # whatever the source raises is handed to the caller, who owns it
+        except Exception as raised:  # any exception from the source is passed to the caller
             self._over = True
             return 0, True, raised
         finally:

@@ -1,9 +1,8 @@
-"""Processor time in the simulator: processes of one host share its cores, as those of one machine do.
+"""Models CPU time. The simulated processes on a host share its cores.
 
-Each process is one lane, as Python runs one thread of it at a time: PALM's own steps go before user code, and interrupt
-it. Lanes that have something to compute share the cores alike: with n of them on c cores each gets min(1, c/n) of one,
-which is what a fair scheduler comes to. A host without `cores` has one for each process. This file knows callbacks and
-numbers; who computes what, and for how long, is said by hosts, transports and executors.
+Each process runs one thread at a time, as Python does, and PALM's own work preempts user code. Busy processes share the
+cores equally, as under a fair scheduler: with n processes on c cores, each gets min(1, c/n) of a core. A host without
+`cores` has one core per process. Hosts, transports and executors decide how much time each task needs.
 """
 
 from __future__ import annotations
@@ -17,14 +16,19 @@ from palm.sim.draws import ZERO, Distribution
 from palm.sim.kernel import Kernel, Timer
 
 _FINE = 1 << 10
-"""Fractions of a nanosecond in which shares are counted, so that rounding errors do not add up."""
+"""CPU shares are counted in this many fractions of a nanosecond, so that rounding errors do not accumulate."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Costs:
-    """The processor time of a process (ns). `handling`: for each message in user code, beside the time that it waits.
-    `handover`: PALM's own for each message, to call user code and take its result. `frame`, `message`: PALM's own for
-    each frame that is sent or received, and for each message in it."""
+    """The CPU costs of a process, in nanoseconds.
+
+    Attributes:
+        handling: CPU time of user code per message, in addition to the time that it waits.
+        handover: PALM's overhead per message for calling user code and collecting its result.
+        frame: PALM's overhead per frame sent or received.
+        message: PALM's overhead per message in such a frame.
+    """
 
     handling: Distribution = ZERO
     handover: int = 0
@@ -47,7 +51,7 @@ class Machine:
         self._kernel = kernel
         self._active: dict[Processor, None] = {}
         self._virtual = 0
-        """How much processor time each active lane has got since the beginning, in fractions of a nanosecond."""
+        """Virtual time: the CPU time that an always-busy process would have received, in fractions of a nanosecond."""
         self._since = 0
         self._timer: Timer | None = None
 
@@ -55,10 +59,10 @@ class Machine:
         """Add a process."""
         return Processor(self, costs)
 
-    # -- for lanes -------------------------------------------------------------------------------------------------
+    # -- for processors -----------------------------------------------------------------------------------------------
 
     def now(self) -> int:
-        """How much each active lane has got by now."""
+        """Return the current virtual time."""
         kernel_now, lanes = self._kernel.now, len(self._active)
         if lanes:
             self._virtual += (kernel_now - self._since) * self._at_once(lanes) * _FINE // lanes
@@ -77,7 +81,7 @@ class Machine:
         return lanes if self.cores is None else min(self.cores, lanes)
 
     def _plan(self) -> None:
-        """Call `through` when the first lane has finished its work."""
+        """Schedule `through` for the process whose work finishes first."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
@@ -91,7 +95,7 @@ class Machine:
         self._timer = None
         now = self.now()
         for lane in list(self._active):
-            if lane in self._active and lane.through_at <= now:  # what one does may end another
+            if lane in self._active and lane.through_at <= now:  # one callback may stop another process
                 lane.through()
         self._plan()
 
@@ -99,19 +103,19 @@ class Machine:
 @dataclass(eq=False, slots=True)
 class _Work:
     left: int
-    """Remaining processor time, in fractions of a nanosecond."""
+    """Remaining CPU time, in fractions of a nanosecond."""
     done: Callable[[], None]
 
 
 class Processor:
-    """The computations of one process, one at a time."""
+    """Runs the computations of one process, one at a time."""
 
     __slots__ = ("_current", "_is_own", "_machine", "_own", "_stopped", "_users", "costs", "through_at")
 
     def __init__(self, machine: Machine, costs: Costs) -> None:
         self.costs = costs
         self.through_at = 0
-        """When its present work ends, in the machine's virtual time. Used by the machine."""
+        """When the current work ends, in the machine's virtual time."""
         self._machine = machine
         self._own: deque[_Work] = deque()
         self._users: deque[_Work] = deque()
@@ -120,8 +124,9 @@ class Processor:
         self._stopped = False
 
     def compute(self, duration: int, done: Callable[[], None], *, own: bool = False) -> None:
-        """Call `done` after this much processor time (ns), behind all earlier work. `own`: a step of PALM's, which goes
-        before user code."""
+        """Call `done` after `duration` ns of CPU time, following all earlier work. `own` marks PALM's own work, which
+        preempts user code.
+        """
         (self._own if own else self._users).append(_Work(duration * _FINE, done))
         if self._current is None:
             self._next()
@@ -130,7 +135,7 @@ class Processor:
             self._next()
 
     def stop(self) -> None:
-        """The process is frozen, and computes nothing until `go`. May be repeated."""
+        """Pause all work until `go`, because the process is frozen. It is safe to call this repeatedly."""
         if not self._stopped:
             self._stopped = True
             if self._current is not None:
@@ -150,7 +155,7 @@ class Processor:
         self._users.clear()
 
     def through(self) -> None:
-        """Called by the machine when the present work has ended."""
+        """Finish the current work. Called by the machine."""
         work, self._current = self._current, None
         assert work is not None, "only lanes with work are active"
         self._machine.take(self)
@@ -167,7 +172,7 @@ class Processor:
             self._machine.put(self)
 
     def _put_down(self) -> _Work:
-        """Interrupt the present work, and return the rest of it."""
+        """Preempt the current work, and return the remainder."""
         work, self._current = self._current, None
         assert work is not None, "there is present work"
         work.left = max(0, self.through_at - self._machine.now())

@@ -1,4 +1,4 @@
-"""Writes the event ledger of a run: what drivers, the registry and the faults show becomes `History` entries."""
+"""Converts the events of drivers, the registry and faults into the `History` entries of a run."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ ENDS_OF = {
 
 
 class Recorder:
-    """`notice` is called with each entry as it is written: the script's triggers listen there."""
+    """Collects the entries of a run. `notice` is called with each new entry, so that script triggers can fire."""
 
     def __init__(self, clock: Clock) -> None:
         self.entries: list[Entry] = []
@@ -47,14 +47,14 @@ class Recorder:
         attempt: int = 1,
         detail: str = "",
     ) -> None:
-        # What `Entry(...)` and `take` do, without the calls into Python: a run has one for every hop.
+        # `Entry(...)` and `take`, inlined because this runs for every hop.
         entry = _new(Entry, (self._clock.now, kind, job, sequence, server, instance, attempt, detail))
         self.entries.append(entry)
         if self.notice is not None:
             self.notice(entry)
 
     def take(self, entry: Entry) -> None:
-        """Write one that is made already."""
+        """Append an existing entry."""
         self.entries.append(entry)
         if self.notice is not None:
             self.notice(entry)
@@ -64,7 +64,7 @@ class Recorder:
 
 
 class ServerInstrument:
-    """`palm.runtime.driver.Instrument` of one life of one server instance."""
+    """Implements `palm.runtime.driver.Instrument` for one incarnation of a server instance."""
 
     def __init__(self, recorder: Recorder, server: str, instance: str, life: str) -> None:
         self._recorder = recorder
@@ -101,7 +101,7 @@ class ServerInstrument:
                 self._answered(effect.batch)
 
     def _leading(self, event: Event, effects: list[Effect]) -> None:
-        """What a step has to do with who leads."""
+        """Record the leadership events in one driver step."""
         terms = {
             effect.batch.header.term: None
             for effect in effects
@@ -124,7 +124,7 @@ class ServerInstrument:
                 self._term = effect.term
 
     def _kept_in(self, effect: Effect) -> int:
-        """In which term this keeps a store: it tells another copy something, or answers a client; 0: it does not."""
+        """Return the term if the effect is an action of a store primary (replicating or replying), and otherwise 0."""
         if not isinstance(effect, Send):
             return 0
         batch, header = effect.batch, effect.batch.header
@@ -136,7 +136,9 @@ class ServerInstrument:
         self._recorder.add(kind, server=self._server, instance=self._instance, detail=str(term))
 
     def _answered_at_once(self, effect: Send) -> None:
-        """A message was answered as it came: from memory, or turned away. What is passed along is neither."""
+        """Record a message answered on arrival, from the dedup table or by rejection. Forwarded messages are
+        ignored.
+        """
         batch = effect.batch
         statuses = batch.statuses or [Status.OK] * len(batch)
         for sequence, status in zip(batch.sequences, statuses, strict=True):
@@ -156,7 +158,7 @@ class ServerInstrument:
 
 
 def _concerns_a_leader(event: Event, effects: list[Effect]) -> bool:
-    """Of most steps it is told here, in a few looks, that nobody leads or is led."""
+    """Return whether the step may involve a leader. This cheap check lets most steps skip the full one."""
     if isinstance(event, BatchReceived) and event.batch.header.leg:
         return True
     for effect in effects:
@@ -170,27 +172,29 @@ def _concerns_a_leader(event: Event, effects: list[Effect]) -> bool:
 
 
 def _passed_on(effects: list[Effect]) -> bool:
-    """A worker's results went on; one who leads no more turns away what he has, which is no act of a leader."""
+    """Return whether a worker's results were forwarded. A deposed leader rejecting its queue does not count."""
     sends = [effect.batch for effect in effects if isinstance(effect, Send) and not effect.batch.header.leg]
     return any(set(batch.statuses or [Status.OK]) - {Status.BUSY, Status.AWAY} for batch in sends)
 
 
 class ClientInstrument:
-    """`palm.runtime.driver.Instrument` of one life of a client; deliveries are noted by whoever takes the results."""
+    """Implements `palm.runtime.driver.Instrument` for a client. By default, the reader of results records
+    deliveries.
+    """
 
     def __init__(self, recorder: Recorder) -> None:
         self.numbers: dict[int, str] = {}
         """The scenario's name of each of the client's jobs."""
         self.notes_deliveries = False
-        """Whether results are noted here as they arrive, because nobody notes them when they are taken."""
+        """Whether to record deliveries as results arrive, because their reader does not record them."""
         self._recorder = recorder
         self._accepted: dict[int, int] = {}
 
     def begins(self, header: Header, sequence: int, attempt: int) -> None:
-        """Clients run no user code."""
+        """Do nothing: clients run no served functions."""
 
     def marks(self, name: str, header: Header | None, sequence: int) -> None:
-        """Nor does it mark anything there."""
+        """Do nothing: clients have no marks."""
 
     def step(self, now: int, event: Event, effects: list[Effect]) -> None:
         if isinstance(event, Offered):
@@ -213,7 +217,7 @@ class ClientInstrument:
                 self._recorder.add(EntryKind.SETTLED, job, detail=f"{effect.count} {end.value}")
 
     def refused(self, server: str, why: str) -> None:
-        """A server's store has answered one of its operations with an error."""
+        """Record that a server's store answered one of this client's operations with an error."""
         self._recorder.add(EntryKind.REFUSED, server=server, detail=why)
 
     def _note_accepted(self, event: Offered) -> None:
@@ -239,6 +243,6 @@ class ClientInstrument:
 
 
 def why_of(payload: Any) -> str:
-    """What was raised, on one line."""
+    """Describe a failure on one line."""
     failure = payload if isinstance(payload, Failure) else decode_failure(payload)
     return " ".join(f"{failure.kind}: {failure.text}".split())[:LONGEST_WHY]

@@ -1,5 +1,7 @@
-"""The storage port on a simulated disk. It outlives its process; of what it had not confirmed at a crash, the first
-commits may be there, each as a whole, and the others are gone."""
+"""The storage port on a simulated disk, which outlives its process.
+
+In a crash, a random prefix of the unconfirmed commits reaches the disk and the rest are lost. Each commit is atomic.
+"""
 
 from __future__ import annotations
 
@@ -11,11 +13,11 @@ from palm.sim.draws import Distribution, DrawKey, LogNormal
 from palm.sim.host import Host
 
 SYNC = LogNormal(2_000_000, 12_000_000)
-"""How long a commit takes (ns), as the fsync of an SSD."""
+"""The duration of a commit (ns), modelled on the fsync of an SSD."""
 
 
 class Disk:
-    """The data that survive. `full`: it takes no more at present."""
+    """The data that survives a crash. While `full` is set, writes fail."""
 
     def __init__(self, *, sync: Distribution = SYNC) -> None:
         self.data: dict[bytes, bytes] = {}
@@ -28,11 +30,11 @@ class Disk:
         self.on_commit: Callable[[], None] = lambda: None
 
     def free(self) -> None:
-        """There is space again."""
+        """Clear the disk-full condition."""
         self.full = False
 
     def write(self, changes: Changes) -> bool:
-        """False if the disk is full. Then nothing was written."""
+        """Apply the changes. Returns False, having written nothing, if the disk is full."""
         if self.full:
             self.refused += 1
             return False
@@ -44,7 +46,7 @@ class Disk:
         return True
 
     def lose_power(self, key: DrawKey) -> int:
-        """The process has died: some of the unconfirmed commits are on the disk. Returns how many."""
+        """Handle a crash by applying some of the unconfirmed commits. Returns how many were applied."""
         given = list(self.unsynced)
         self.unsynced.clear()
         there = 0 if self.full else key.random(self.commits).randint(0, len(given))

@@ -1,5 +1,6 @@
-"""The transport port on the simulated network: what one process sends and receives, carrying the same bytes as the real
-one. How its links live and break is `palm.sim.connections`.
+"""The transport port on the simulated network. It carries the same bytes as the real transport.
+
+`palm.sim.connections` simulates connecting and disconnecting.
 """
 
 from __future__ import annotations
@@ -37,8 +38,9 @@ LOOK_NS = 1_000_000
 
 
 class SimTransport:
-    """A `palm.ports.transport.Transport` for the simulated network. `listen`: the address to bind. By default it is
-    new."""
+    """A `palm.ports.transport.Transport` for one simulated process. `listen` is the address to bind, by default a new
+    one.
+    """
 
     __slots__ = (
         "_closed",
@@ -87,7 +89,7 @@ class SimTransport:
         self._inbox: list[tuple[Arrival, Pipe[Frame] | None]] = []
         self._flushing = False
         self._reading = False
-        """Frames that have come wait for the processor. Those that come meanwhile wait with them."""
+        """Whether received frames are waiting for CPU time. Frames that arrive meanwhile queue behind them."""
         self._closed = False
 
     def start(self, sink: Sink) -> None:
@@ -188,12 +190,12 @@ class SimTransport:
         self.send_through(pipe, frame, size)
 
     def send_through(self, pipe: Pipe[Frame], frame: Frame, size: int) -> None:
-        """Send a frame by a link that is up."""
+        """Send a frame on an established connection."""
         self.counters.frames_sent += 1
         self.counters.bytes_sent += size
         processor = self.process.processor
         if processor is not None and (cost := _cost(processor, frame)):
-            # It leaves at once, and what it costs delays what the process does next: so no order changes.
+            # Send now and charge the CPU cost to the process's next work, so that the order of frames is unchanged.
             processor.compute(cost, lambda: None, own=True)
         pipe.send(frame, frame)
 
@@ -205,18 +207,18 @@ class SimTransport:
         self._close()
 
     def crash(self) -> None:
-        """The process has died. The operating system closes its links, and waiting frames are not given back."""
+        """Handle a crash of the process: close its connections and discard its queued frames."""
         self._inbox.clear()
         self._sink = None
         self._close()
 
     def suspend(self) -> None:
-        """All that is on its links is lost from now on. Their other ends notice it by the silence."""
+        """Drop all traffic from now on. Peers notice when their heartbeats time out."""
         for connection in (*self._dialed.values(), *self._watched.values(), *self._served):
             connection.fall_dead()
 
     def resume(self) -> None:
-        """Links that seem to be up break now. Dialed ones come up again by themselves."""
+        """Break the connections that still appear to be up. Outgoing ones reconnect automatically."""
         for connection in [*self._dialed.values(), *self._watched.values(), *self._served]:
             if connection.state == "up":
                 connection.reset()
@@ -260,12 +262,13 @@ class SimTransport:
         return self.listening.admits(peer, address)
 
     def served(self, connection: Connection) -> None:
-        """A peer has connected to this process."""
+        """Register an incoming connection."""
         self._served[connection] = None
 
     def arrived(self, peer: Peer, frames: list[Frame], pipe: Pipe[Frame], incoming: Connection | None) -> None:
-        """Frames have come. `incoming`: the link of a peer that has dialed this process. The callback does nothing
-        after this."""
+        """Receive frames. `incoming` is the connection if the peer dialed this process. This must be the last action of
+        the calling callback.
+        """
         if self._closed:
             return
         if incoming is not None:
@@ -280,12 +283,12 @@ class SimTransport:
             self.process.call_next(self._flush)
 
     def end_served(self, address: Address) -> None:
-        """End the links of peers that have dialed this address."""
+        """Close the incoming connections to this address."""
         for connection in [one for one in self._served if one.address == address]:
             connection.listener_closed()
 
     def forget(self, peer: Peer, connection: Connection) -> None:
-        """The link of a peer that has dialed this process has ended."""
+        """Remove an incoming connection that has ended."""
         self._served.pop(connection, None)
         if self._incoming.get(peer) is connection:
             del self._incoming[peer]
@@ -293,19 +296,19 @@ class SimTransport:
     def give_back(
         self, peer: Peer, frames: list[Frame], reason: Literal["unknown", "unreachable", "full", "closed"]
     ) -> None:
-        """Report through the sink, soon, that frames were not sent."""
+        """Schedule a report to the sink that these frames were not sent."""
         self.counters.undeliverable += len(frames)
         self.counters.unread_frames += len(frames) if reason == "full" else 0
         if self._inbox:
             last, _ = self._inbox[-1]
             if isinstance(last, Undeliverable) and last.peer == peer and last.reason == reason:
-                last.frames.extend(frames)  # type: ignore[attr-defined]  # still ours: a list of our own making
+                last.frames.extend(frames)  # type: ignore[attr-defined]  # a list created here
                 return
         self._post(Undeliverable(peer, list(frames), reason), None)
 
     def say_gone(self, peer: Peer, was_up: bool) -> None:
-        """Report that nobody listens where this peer was dialed."""
-        if peer not in self._moving:  # else it listens elsewhere now
+        """Report that the connection to this peer was refused."""
+        if peer not in self._moving:  # otherwise it has moved to a new address
             self._post(Gone(peer, was_up), None)
 
     # -- the sink ------------------------------------------------------------------------------------------------
@@ -345,7 +348,7 @@ class SimTransport:
         processor = self.process.processor
         cost = 0 if processor is None else sum(_cost(processor, frame) for one in arrivals for frame in _came(one))
         if cost and processor is not None:
-            # It is read when PALM is through with what came before.
+            # The frames are read once PALM's earlier CPU work has finished.
             self._reading = True
             processor.compute(0, partial(self._read, arrivals, processor, cost), own=True)
             return
@@ -372,13 +375,13 @@ def _came(arrival: Arrival) -> Sequence[Frame]:
 
 
 def _cost(processor: Processor, frame: Frame) -> int:
-    """Processor time for sending or receiving this frame (ns)."""
+    """Return the CPU time (ns) needed to send or receive this frame."""
     costs = processor.costs
     return costs.frame + (costs.message * messages_in(frame) if costs.message else 0)
 
 
 def _split(arrival: Arrived | Undeliverable, at: int) -> tuple[Arrival, Arrival]:
-    """The first `at` frames, and the others."""
+    """Split an arrival into its first `at` frames and the rest."""
     one, other = list(arrival.frames[:at]), list(arrival.frames[at:])
     if isinstance(arrival, Arrived):
         return Arrived(arrival.peer, one), Arrived(arrival.peer, other)

@@ -1,7 +1,6 @@
-"""One simulated world: a kernel, a network, a registry, and the processes that live there.
+"""One simulation: a kernel, a network, a registry and the processes that use them.
 
-This is the only place that knows how the adapters fit together. What runs in the processes, and what goes wrong, is the
-business of whoever made the world.
+This module wires the simulated adapters together. The caller decides what the processes run and which faults occur.
 """
 
 from __future__ import annotations
@@ -22,8 +21,10 @@ from palm.sim.user_code.stacks import Stacks
 
 
 class World:
-    """Made from a seed. Keep `palm.sim.user_code.sandbox.installed()` around the runs of it whose user code asks for
-    the time, for chance, or for what a simulated process cannot have."""
+    """A simulation, created from a seed.
+
+    Run it inside `palm.sim.user_code.sandbox.installed()` if its user code uses the clock, randomness or I/O.
+    """
 
     def __init__(self, seed: int, *, registry_members: int = 1) -> None:
         self.kernel = Kernel(seed)
@@ -34,9 +35,9 @@ class World:
         self.observers: list[Observer] = []
         """Called before and after each effect of user code: see `palm.sim.user_code.effects`."""
         self.processes: dict[str, Host] = {}
-        """By name: the latest life of each process."""
+        """The latest incarnation of each process, by name."""
         self._machines: dict[str, Machine] = {}
-        """By host, for those with a number of cores or with computations."""
+        """The CPU model of each host that has a core count or uses CPU time."""
 
     def host(
         self,
@@ -51,9 +52,11 @@ class World:
         drift_ppm: int = 0,
         costs: Costs = FREE,
     ) -> Host:
-        """A new process. `place` is a host of the network, by default one of the process's own name; a name that was
-        used before is a restart, and its former life must have ended. `service` is how long its user code takes a
-        message; `costs`, what it and PALM need of the host's processors meanwhile.
+        """Start a process.
+
+        `place` is its network host, which defaults to a host with the process's own name. Reusing a name restarts that
+        process, whose previous incarnation must have ended. `service` is the service time of its user code per message,
+        and `costs` are its CPU costs.
         """
         place = name if place is None else place
         if not self.network.knows(place):
@@ -78,8 +81,9 @@ class World:
         return host
 
     def machine(self, place: str, cores: int | None = None) -> Machine:
-        """The processors of a host. Set their number before anything runs there. None: each process has one of its
-        own."""
+        """Return the CPU model of a host. Set `cores` before anything runs there. With None, each process has its own
+        core.
+        """
         machine = self._machines.get(place)
         if machine is None:
             machine = self._machines[place] = Machine(self.kernel, cores)

@@ -289,7 +289,7 @@ class FaultControls:
         """
         if rule.active:
             self.cluster.world.network.lift(rule)
-            if rule in self._cuts:  # it may have been laid upon the network itself
+            if rule in self._cuts:  # it may have been installed directly on the network
                 self.told.over(self._cuts[rule])
 
     def registry_down(self, seconds: float) -> Callable[[], None]:

@@ -1,3 +1,3 @@
-"""The pytest plugin under the name that it had: for `-p palm.testing.plugin`, where pytest loads none by itself."""
+"""An older name of the pytest plugin. Use `-p palm.testing.plugin` if pytest's plugin autoloading is disabled."""
 
-from palm.pytest_plugin import *  # noqa: F403  # pytest takes the hooks and fixtures that it finds in here
+from palm.pytest_plugin import *  # noqa: F403  # pytest collects the hooks and fixtures

@@ -1,6 +1,6 @@
-"""Records what a test tells a simulated cluster, and writes it as a scenario file: servers, load and faults.
+"""Records a test's servers, load and faults, and writes them as a scenario file.
 
-The scenario tells the same story as the test, but its delays are sampled again, so it is not the same trace.
+The scenario has the same steps as the test, but its delays are sampled again, so its trace differs.
 """
 
 from __future__ import annotations
@@ -32,9 +32,9 @@ from palm.wire.payloads import encode_value
 
 NS = 1_000_000_000
 PAYLOADS_MOST = 100_000
-"""Of one job. A longer one is not written down."""
+"""The maximum number of payloads per job that can be written to a scenario."""
 SETTLE_S = 60
-"""For what is under way when a test fails: leases, retries and reconnections together."""
+"""Time for work in progress to finish after the point of failure. Covers leases, retries and reconnections."""
 _INSTANCE = re.compile(r"([\w-]+)\[(\d+)\]")
 
 
@@ -67,10 +67,10 @@ class Sent:
 
 
 class Recorded:
-    """Grows with the simulation that it belongs to, and outlives it."""
+    """The recording of one simulation. It remains available after the simulation has closed."""
 
     latest: ClassVar[Recorded | None] = None
-    """That of the most recent simulation. The pytest plugin reports it when a test fails."""
+    """The most recent recording. The pytest plugin reports it when a test fails."""
 
     def __init__(self, kernel: Kernel, recorder: Recorder, timeline: Timeline) -> None:
         self.hosts: dict[str, Tree] = {}
@@ -78,11 +78,11 @@ class Recorded:
         self.links: list[tuple[str, Link]] = []
         self.faults: list[Fault] = []
         self.steps: list[Tree] = []
-        """The steps of `Simulation.inject`, as a scenario file has them."""
+        """The steps added by `Simulation.inject`, in scenario format."""
         self.jobs: list[Sent] = []
         self.named_jobs: dict[str, Sent] = {}
         self.scheduled = 0
-        """The number of actions of `Simulation.at` whose time has not come."""
+        """The number of `Simulation.at` actions that have not run yet."""
         self.seed = kernel.seed
         self._entries = recorder.entries
         self.timeline = timeline
@@ -96,7 +96,9 @@ class Recorded:
 
     @property
     def workers(self) -> list[str]:
-        """The instances that can expect work. A leader only hands it out, and a sink gets all of a job on one."""
+        """The instances expected to get work. Excludes leaders, which only dispatch, and sinks, which use one per
+        job.
+        """
         leaders = {one.instance for one in self._entries if one.kind is EntryKind.ELECTED}
         return [
             name
@@ -108,7 +110,7 @@ class Recorded:
 
     @property
     def have_faults_missed(self) -> bool:
-        """Whether the test has faults of its own, and none of them met a message."""
+        """Whether the test injected faults and none of them affected a message."""
         faults = [one for one in self.faults if one.server is None]
         if not (faults or self.scheduled) or self.steps or self.timeline.is_full:
             return False
@@ -190,7 +192,7 @@ _SENTENCES = {
 
 
 def _bytes_of(payload: Any) -> list[bytes]:
-    """As it is sent; nothing where it cannot be, of which the test hears from the client."""
+    """Encode a payload. Returns an empty list if it cannot be encoded, because the client reports that error itself."""
     try:
         return [encode_value(payload)]
     except (TypeError, ValueError):
@@ -259,7 +261,7 @@ def _tree(told: Recorded, jobs: list[Sent], name: str, about: str, messages: str
         **({"links": [_link(*one) for one in told.links]} if told.links else {}),
         "load": [_job(one, number, messages) for number, one in enumerate(jobs)],
         **({"script": script} if script else {}),
-        # What a test does need not touch anything.
+        # A test's faults are allowed to have no effect.
         "expect": {
             "finally": [{"check": "drained", "job": f"job-{number}"} for number in range(len(jobs))],
             "faults": "may-miss",
@@ -268,7 +270,7 @@ def _tree(told: Recorded, jobs: list[Sent], name: str, about: str, messages: str
 
 
 def _host(text: str) -> str:
-    """In a scenario, a host is not called like an instance."""
+    """Convert instance names to valid host names for a scenario file."""
     return _INSTANCE.sub(r"\1-\2", text)
 
 
@@ -324,7 +326,7 @@ def _job(sent: Sent, number: int, messages: str) -> Tree:
     }
 
 
-def _route(route: Any) -> Any:  # lists and tables of stages, as deep as its branches
+def _route(route: Any) -> Any:  # nested lists and mappings of stages
     if isinstance(route, str):
         return quoted(route)
     if isinstance(route, dict):

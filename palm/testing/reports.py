@@ -1,4 +1,4 @@
-"""What the pytest plugin says about a test that used the simulator: why it failed, or why its passing proves little."""
+"""The pytest plugin's reports on simulator tests: explanations of failures, and warnings about weak tests."""
 
 from __future__ import annotations
 

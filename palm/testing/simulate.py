@@ -98,7 +98,7 @@ class Simulation(OutsideServices):
                 self.cluster.world.close()
         if swallowed:
             lines = "".join(f"\n  {one}" for one in swallowed)
-            raise HarnessError(f"user code was refused this, and went on as it would not on real processes:{lines}")
+            raise HarnessError(f"user code ignored errors that only the simulator raises:{lines}")
 
     def _swallowed(self) -> list[RefusedCall]:
         """Return the refused calls that made no message fail, so that the test has not noticed them."""

@@ -150,7 +150,7 @@ def test_the_story_says_why_an_instance_is_gone_that_nobody_killed() -> None:
     scenario = parse(TROUBLED[: TROUBLED.index("script:")] + lost, str(ROOT / "troubled.yaml"))
     frame_log = FrameLog()
     texts = [line.text for line in story(scenario, run(scenario, 7, frame_log=frame_log), frame_log)]
-    assert "At 7.000 s count[1] ended without having served: it did not come into the registry." in texts
+    assert "At 7.000 s count[1] exited without serving because it could not register." in texts
 
 
 def test_the_slowest_message_can_be_followed(scenario: Scenario, recorded: tuple[Result, FrameLog]) -> None:

@@ -116,7 +116,7 @@ def test_the_kernel_is_not_run_from_inside() -> None:
     """A callback that runs the kernel would turn its order upside down."""
     kernel = Kernel(1)
     kernel.call_soon(kernel.run)
-    with pytest.raises(HarnessError, match="already runs"):
+    with pytest.raises(HarnessError, match="already running"):
         kernel.run()
 
 
@@ -210,7 +210,7 @@ def test_complete_returns_the_value_or_raises_what_the_coroutine_raised() -> Non
 def test_complete_is_bounded() -> None:
     """A coroutine that waits beyond the limit is killed, and that is a fault of the run."""
     kernel = Kernel(1)
-    with pytest.raises(HarnessError, match="still waits"):
+    with pytest.raises(HarnessError, match="still waiting"):
         kernel.complete(kernel.sleep(100), limit_ns=50)
 
 
@@ -274,5 +274,5 @@ def test_a_moment_that_never_ends_is_an_error(monkeypatch: pytest.MonkeyPatch) -
         kernel.call_at(kernel.now, again)
 
     kernel.call_at(5, again)
-    with pytest.raises(HarnessError, match="at 5 ns: 1000 callbacks, and time stands still: .*again"):
+    with pytest.raises(HarnessError, match="at 5 ns: 1000 callbacks ran without time advancing: .*again"):
         kernel.run()

@@ -63,7 +63,7 @@ def test_another_thread_is_told_who_may_use_the_cluster() -> None:
     with cluster() as sim, ThreadPoolExecutor(1, "handlers") as other:
         client = sim.client()
         assert client.call("worker.shout", b"a") == b"A"
-        with pytest.raises(HarnessError, match="in the thread that made it, not in 'handlers_0': .*sim.complete"):
+        with pytest.raises(HarnessError, match="in the thread that created it, not in 'handlers_0': .*sim.complete"):
             other.submit(client.call, "worker.shout", b"b").result()
         assert client.call("worker.shout", b"c") == b"C"
 

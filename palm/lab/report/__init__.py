@@ -1,4 +1,4 @@
-"""A report of one run: an HTML file that a browser shows without a network."""
+"""A self-contained HTML report of one run, which works offline."""
 
 from palm.lab.report.page import page
 from palm.scenario.run.frame_log import FrameLog

@@ -1,4 +1,4 @@
-"""The run as columns of small integers, for the page's JavaScript. Times are differences, names are indices."""
+"""Encodes a run as columns of small integers for the page's JavaScript. Times are deltas and names are indices."""
 
 from __future__ import annotations
 
@@ -29,9 +29,9 @@ FRAME_KINDS = {
 }
 """Kinds of frames, which are also the names of their colours."""
 QUIET = ("control",)
-"""Heartbeats and greetings, which are hidden at first."""
+"""The frame kinds that are hidden by default: heartbeats and handshakes."""
 _TOLD = (EntryKind.ELECTED, EntryKind.DEPOSED, EntryKind.LED)
-"""Events whose `detail` is text for people. For other events it is a peer's id."""
+"""Events whose `detail` is human-readable. In other events it is a peer id."""
 
 
 class NameTable(dict[str, int]):
@@ -43,7 +43,7 @@ class NameTable(dict[str, int]):
 
 
 def columns(scenario: Scenario, result: Result, frame_log: FrameLog) -> dict[str, Any]:
-    """All data that the page draws."""
+    """Return all the data that the page displays."""
     lanes, places = _lanes(scenario)
     jobs = NameTable({job.id: index for index, job in enumerate(scenario.load)})
     fates = NameTable({fate: index for index, fate in enumerate(("sent", "held", "cut", "lost", BROKEN))})
@@ -85,11 +85,11 @@ def columns(scenario: Scenario, result: Result, frame_log: FrameLog) -> dict[str
     }
 
 
-# -- who is there -----------------------------------------------------------------------------------------------------
+# -- lanes ------------------------------------------------------------------------------------------------------------
 
 
 def _lanes(scenario: Scenario) -> tuple[NameTable, dict[str, str]]:
-    """The processes, in the order in which a message meets them, with their hosts."""
+    """Return the processes in route order, and the host of each."""
     lanes, places = NameTable(), dict[str, str]()
     for job in scenario.load:
         places[_client(job.client)] = job.client
@@ -110,7 +110,7 @@ def _server(lane: str) -> str:
 
 
 def _lane_of(label: str) -> str:
-    """A process's name, without the number of its life after the '#'."""
+    """Return a process's name without its '#' incarnation suffix."""
     return label.partition("#")[0]
 
 
@@ -119,7 +119,7 @@ def _action(step: Step) -> str:
 
 
 def _touched(step: Step, frame_log: FrameLog, scenario: Scenario, places: dict[str, str]) -> list[str]:
-    """The processes that a fault concerns."""
+    """Return the processes that a step's fault affects."""
     link = getattr(step.action, "link", None)
     if link is not None:
         zones = {name: host.zone or "" for name, host in scenario.world.hosts.items()}

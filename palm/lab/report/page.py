@@ -1,7 +1,7 @@
-"""Builds the report: text as plain HTML, the run as JSON, and the script that draws it, in one file.
+"""Builds the report as one file, with the text as HTML, the run as JSON, and the script that draws it.
 
-All text of the run and of the scenario is escaped here, for HTML or for JSON within HTML. The script only sets text.
-The page's own policy forbids it to use the network.
+All text from the run and the scenario is escaped here, and the script inserts it only as text. The page's Content
+Security Policy blocks network access.
 """
 
 from __future__ import annotations
@@ -24,12 +24,12 @@ from palm.sim.timeline.explain import explain
 
 _SCRIPTS = ("data.js", "words.js", "view.js", "canvas.js", "diagram.js", "plots.js", "page.js")
 CONTEXT_NS = 250_000_000
-"""Time that is shown before and after a moment."""
+"""The margin shown before and after a selected time."""
 _HOLE = re.compile(r"\{\{(\w+)\}\}")
 
 
 def page(scenario: Scenario, result: Result, frame_log: FrameLog, replay: str) -> str:
-    """The whole file. `replay` is the command that repeats the run."""
+    """Return the report's HTML. `replay` is the command that repeats the run."""
     data = columns(scenario, result, frame_log)
     jobs = [job["name"] for job in data["jobs"]]
     return _filled(
@@ -59,7 +59,7 @@ def page(scenario: Scenario, result: Result, frame_log: FrameLog, replay: str) -
 
 
 def in_script(data: object) -> str:
-    """JSON for a script element: it has no `<`, which could end the element."""
+    """Encode JSON for a script element, escaping `<` so that the data cannot close the element."""
     return json.dumps(data, separators=(",", ":")).replace("<", "\\u003c")
 
 
@@ -68,7 +68,7 @@ def _resource(name: str) -> str:
 
 
 def _filled(template: str, values: Mapping[str, str]) -> str:
-    """Fill all places in one pass, so that text which was filled in is not searched again."""
+    """Fill all placeholders in one pass, so that inserted text is never treated as a placeholder."""
     return _HOLE.sub(lambda hole: values[hole[1]], template)
 
 

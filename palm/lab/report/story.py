@@ -1,4 +1,4 @@
-"""Tells a run in sentences: who took part, which faults there were, what followed, and how it ended."""
+"""Summarizes a run in sentences: its processes, its faults, their consequences and the outcome."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from palm.sim.history import ENDS, Entry, EntryKind, History, Interval
 from palm.sim.network import Ends
 
 SURPRISES_MOST = 40
-"""Limit for events that are told one by one, beside the script."""
+"""The maximum number of unscripted events that are listed individually."""
 
 
 class Sentence(NamedTuple):
@@ -31,13 +31,13 @@ class Sentence(NamedTuple):
     mark: str = ""
     """`fault`, `bad`, or ""."""
     to: int | None = None
-    """The end of the period that it is about. None: it is about a moment."""
+    """The end of the period described, or None for a single point in time."""
     message: tuple[str, int] | None = None
-    """The message that it is about, by job and sequence."""
+    """The message described, as (job, sequence number)."""
 
 
 def story(scenario: Scenario, result: Result, frame_log: FrameLog) -> list[Sentence]:
-    """The sentences in order of time, from the beginning to the verdicts."""
+    """Return the sentences in chronological order, ending with the verdicts."""
     history = result.history
     middle = [
         *_faults(scenario, history, frame_log),
@@ -77,7 +77,7 @@ def _faults(scenario: Scenario, history: History, frame_log: FrameLog) -> list[S
 
 
 def fault_words(step: Step, history: History, frame_log: FrameLog) -> str:
-    """A sentence that says what a step did, for how long, and what it touched. "" if it was never done."""
+    """Describe what a step did, for how long, and what it affected. Returns "" if the step never ran."""
     intervals = history.active.get(step.id, ())
     if not intervals:
         return ""
@@ -94,7 +94,7 @@ def fault_words(step: Step, history: History, frame_log: FrameLog) -> str:
 
 
 def _victim(action: actions.Action, subjects: Sequence[str], touched: int) -> str:
-    """The target of an action."""
+    """Describe the target of an action."""
     match action:
         case Cancel(job=name) | Scale(server=name) | Point(name=name):
             return name
@@ -106,7 +106,7 @@ def _victim(action: actions.Action, subjects: Sequence[str], touched: int) -> st
             return "all links"
         case _ if isinstance(action, actions.OnLink | Reset | Heal) and action.link is not None:
             return _link(action.link)
-    # No instance was, and yet it touched something.
+    # A step that had an effect but targeted no instance must have targeted the registry.
     return ", ".join(subjects) or ("the registry" if touched else "nobody")
 
 
@@ -115,7 +115,7 @@ def _link(ends: Ends) -> str:
 
 
 def _meanwhile(history: History, interval: Interval) -> str:
-    """What happened during the fault."""
+    """Describe what happened while a fault was active."""
     counts: Counter[EntryKind] = Counter()
     gone: dict[str, None] = {}
     if interval.end > interval.start:
@@ -127,9 +127,9 @@ def _meanwhile(history: History, interval: Interval) -> str:
     if counts[EntryKind.REDELIVERED]:
         said.append(f"{_count(counts[EntryKind.REDELIVERED], 'message was', 'messages were')} sent again")
     if gone:
-        said.append(f"the registry gave up {', '.join(gone)}")
+        said.append(f"the registry dropped {', '.join(gone)}")
     if counts[EntryKind.REMEMBERED]:
-        said.append(f"{_count(counts[EntryKind.REMEMBERED], 'answer')} came from memory")
+        said.append(f"{_count(counts[EntryKind.REMEMBERED], 'answer')} came from the deduplication table")
     said += [
         f"{_count(counts[kind], 'message')} ended as {kind.value}"
         for kind in ENDS
@@ -142,14 +142,14 @@ def _between(entries: Sequence[Entry], interval: Interval) -> list[Entry]:
     return [entry for entry in entries if interval.start <= entry.at <= interval.end]
 
 
-# -- beside the script ------------------------------------------------------------------------------------------------
+# -- unscripted events ------------------------------------------------------------------------------------------------
 
 _SURPRISES = {
     EntryKind.CRASHED: ("{} died", "bad"),
-    EntryKind.STOPPED: ("{} stopped in good order", ""),
-    EntryKind.LEASE_EXPIRED: ("the lease of {} expired, and nobody sends to it any more", "bad"),
-    EntryKind.ELECTED: ("{} was elected, and leads its server", ""),
-    EntryKind.DEPOSED: ("{} leads no more", ""),
+    EntryKind.STOPPED: ("{} shut down gracefully", ""),
+    EntryKind.LEASE_EXPIRED: ("the lease of {} expired, so it receives no more messages", "bad"),
+    EntryKind.ELECTED: ("{} was elected leader of its server", ""),
+    EntryKind.DEPOSED: ("{} is no longer the leader", ""),
 }
 
 
@@ -170,16 +170,16 @@ def _surprises(scenario: Scenario, history: History, frame_log: FrameLog) -> lis
     for entry in found[:SURPRISES_MOST]:
         words, mark = _SURPRISES[entry.kind]
         if entry.kind is EntryKind.STOPPED and entry.detail not in served:
-            words, mark = "{} ended without having served: it did not come into the registry", "bad"
+            words, mark = "{} exited without serving because it could not register", "bad"
         lines.append(Sentence(entry.at, f"At {moment(entry.at)} {words.format(entry.instance)}.", mark))
     if len(found) > SURPRISES_MOST:
         rest = found[SURPRISES_MOST:]
         kinds = ", ".join(f"{count} x {kind.value}" for kind, count in Counter(one.kind for one in rest).items())
-        lines.append(Sentence(rest[0].at, f"And more of that kind, not told one by one: {kinds}.", to=rest[-1].at))
+        lines.append(Sentence(rest[0].at, f"Further events, not listed individually: {kinds}.", to=rest[-1].at))
     return lines
 
 
-# -- how it ended -----------------------------------------------------------------------------------------------------
+# -- the outcome ------------------------------------------------------------------------------------------------------
 
 
 def _jobs(scenario: Scenario, history: History) -> list[Sentence]:
@@ -205,7 +205,7 @@ def _jobs(scenario: Scenario, history: History) -> list[Sentence]:
         text += f"; the last ended at {moment(last)}." if ended else "."
         lines.append(Sentence(last, text, "bad" if left or len(ended) > (EntryKind.DELIVERED in ended) else ""))
         if slowest >= 0:
-            text = f"The slowest of {job.id} was message {slowest}: {moment(longest)} from sent to its end."
+            text = f"The slowest of {job.id} was message {slowest}: {moment(longest)} from start to finish."
             lines.append(Sentence(sent.get(slowest, 0), text, message=(job.id, slowest)))
     return lines
 

@@ -1,4 +1,4 @@
-"""Makes a failing run as small as possible, so that only what matters is left."""
+"""Shrinks a failing run to a minimal scenario that fails in the same way."""
 
 from palm.lab.shrink.candidates import Target, Trials, targets
 from palm.lab.shrink.finding import Finding, find

@@ -1,8 +1,11 @@
-"""Runs what a search proposes, in this process or in several, and says which of it still breaks the same check.
+"""Runs candidate scenarios, optionally in parallel, and reports which of them still break the target check.
 
-A candidate counts if the check that the search is about breaks in it, while all its faults bite that bit before, and
-does not break in its control: the same world without the faults. So they stay the reason, whatever becomes smaller. Nor
-may the faults kill the last of a server that somebody was left of before.
+A candidate is accepted only if it fails for the same reason as the original:
+
+- The target check breaks.
+- Every fault that had an effect before still has one.
+- The check does not break in the control run, which is the same scenario without faults.
+- Every server that had a surviving instance before still has one.
 """
 
 from __future__ import annotations
@@ -28,7 +31,7 @@ OF_JOBS = ("delivered", "sent")
 
 
 HARNESS = "harness"
-"""Used in place of a check's name if the run itself fails. `of` then names the error."""
+"""The check name used when the simulator itself fails. `of` then names the error."""
 
 
 class Target(NamedTuple):
@@ -44,7 +47,7 @@ class Target(NamedTuple):
 
 
 class Moment(NamedTuple):
-    """The last event of its kind before a step: the `nth` of that kind at this server, or of this job."""
+    """The last event of some kind before a step, identified as the `nth` such event at a server or in a job."""
 
     event: str
     server: str
@@ -55,37 +58,37 @@ class Moment(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Candidate:
-    """A scenario to try. `control`: the same scenario without faults, if the faults are to blame."""
+    """A scenario to try. If the failure depends on faults, `control` is the same scenario without them."""
 
     text: str
     control: str | None = None
     idle: frozenset[str] | None = None
-    """The steps that may touch nothing. None: any."""
+    """The steps that are allowed to have no effect, or None to allow all."""
     extinct: frozenset[str] | None = None
-    """The servers that may have no instance left at the end. None: any."""
+    """The servers that are allowed to end with no live instance, or None to allow all."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Sight:
-    """What a search needs to know about a candidate's run."""
+    """The outcome of running a candidate."""
 
     breaks: bool
     why: str = ""
-    """The reason of the check, or why the candidate did not run."""
+    """The check's explanation, or the reason why the candidate did not run."""
     trace_hash: str = ""
     events: int = 0
     idle: frozenset[str] = frozenset()
-    """Steps that were never done, or touched nothing."""
+    """Steps that never ran or had no effect."""
     extinct: frozenset[str] = frozenset()
     """Servers that had no instance left at the end."""
     started: Mapping[str, int] = field(default_factory=dict)
-    """By step: when it was done."""
+    """The time at which each step ran."""
     before: Mapping[str, tuple[Moment, ...]] = field(default_factory=dict)
-    """By step: the events before it, the latest first."""
+    """The events that preceded each step, latest first."""
 
 
 def targets(seen: Result | RunFailed) -> list[Target]:
-    """The broken checks, in the order in which they were judged, or the error of the run."""
+    """Return the broken checks in evaluation order, or the run's error."""
     if isinstance(seen, RunFailed):
         return [Target(HARNESS, seen.kind)]
     return [Target(one.check, one.of) for one in seen.checks if one.verdict is Verdict.BROKEN]
@@ -99,9 +102,9 @@ def look(candidate: Candidate, file: str, seed: int, target: Target) -> Sight:
             sight, breaks=False, why=f"nothing was touched by {', '.join(sorted(sight.idle - candidate.idle))}"
         )
     if sight.breaks and candidate.extinct is not None and not sight.extinct <= candidate.extinct:
-        # Where its fault kills all that there are, anything breaks.
+        # Any check breaks if a fault kills every instance of a server.
         return replace(
-            sight, breaks=False, why=f"nobody is left of {', '.join(sorted(sight.extinct - candidate.extinct))}"
+            sight, breaks=False, why=f"no instance is left of {', '.join(sorted(sight.extinct - candidate.extinct))}"
         )
     if sight.breaks and candidate.control is not None and _look_at(candidate.control, file, seed, target).breaks:
         return Sight(breaks=False, why="it breaks without any fault")
@@ -166,11 +169,11 @@ def _before(history: History, moment: int) -> Iterator[Moment]:
 
 
 Look = Callable[[Candidate, str, int, Target], Sight]
-"""A function that runs a candidate. Other processes import it by name, so it must belong to a module."""
+"""A function that runs a candidate. Worker processes import it by name, so it must be defined at module level."""
 
 
 class Trials:
-    """Tries candidates, none of them twice, for at most `seconds`, and `most` runs."""
+    """Runs candidates and caches their outcomes, within a budget of `seconds` and `most` runs."""
 
     def __init__(
         self,
@@ -210,11 +213,11 @@ class Trials:
 
     @property
     def spent(self) -> bool:
-        """The time or the number of runs is used up."""
+        """Whether the budget of time or runs is exhausted."""
         return self.count >= self._most or time.monotonic() >= self._ends_at
 
     def first(self, candidates: Iterable[Candidate]) -> tuple[int, Sight] | None:
-        """The first candidate that breaks, by its place in the list. The number of processes does not change it."""
+        """Return the index and outcome of the first candidate that breaks. The result does not depend on `jobs`."""
         for number, (candidate, sight) in enumerate(self._looks(candidates)):
             if sight.breaks:
                 return number, sight
@@ -237,7 +240,7 @@ class Trials:
                     future.cancel()
 
     def _begin(self, candidate: Candidate) -> Future[Sight] | None:
-        """None if the answer is known without a run."""
+        """Start running a candidate. Returns None if its outcome is already known."""
         if self._pool is None or candidate in self._seen or self.spent or self._refused(candidate):
             return None
         return self._pool.submit(self._look, candidate, self._file, self._seed, self.target)
@@ -261,7 +264,9 @@ class Trials:
             raise HarnessError("a process of the search died; shrink with --jobs 1 to see which candidate") from error
 
     def _refused(self, candidate: Candidate) -> str:
-        """Why the candidate is no valid scenario. Most useless candidates end here, without a run."""
+        """Return the reason why the candidate is not a valid scenario, or "". This rejects most candidates without a
+        run.
+        """
         try:
             parse(candidate.text, self._file)
         except ScenarioError as error:

@@ -1,7 +1,7 @@
-"""Delta debugging: from many things that fail together to a few of them of which none can be left out.
+"""Delta debugging: reduces a failing set of items until no single item can be removed.
 
-Zeller and Hildebrandt, "Simplifying and isolating failure-inducing input" (2002), with subsets before complements.
-This file knows neither scenarios nor runs.
+See Zeller and Hildebrandt, "Simplifying and isolating failure-inducing input" (2002). Subsets are tried before
+complements.
 """
 
 from __future__ import annotations
@@ -10,14 +10,14 @@ from typing import Callable, Sequence, TypeVar
 
 T = TypeVar("T")
 First = Callable[[Sequence[Sequence[T]]], int | None]
-"""Gets several selections, and returns the index of the first that still fails, or None."""
+"""A function that takes several selections and returns the index of the first that still fails, or None."""
 
 
 def fewest(items: Sequence[T], first: First[T]) -> Sequence[T]:
-    """Select items that still fail, of which no single one can be left out.
+    """Return a failing selection of `items` from which no single item can be removed.
 
-    `items` must fail. The result is `items` itself or a selection that `first` has seen to fail, in the same order.
-    Takes about 2 log2 of their number steps for each item that matters, if the items do not depend on each other.
+    `items` must fail. The result keeps their order, and is either `items` or a selection that `first` reported as
+    failing. If the items are independent, this takes about 2 log2(n) steps per relevant item.
     """
     if not items or first([[]]) is not None:
         return []

@@ -23,15 +23,16 @@ class Finding:
     shrunk: Shrunk
     file: Path
     result: Result | RunFailed
-    """The result of the file that was written, replayed."""
+    """The result of replaying the written file."""
     nearest: Nearest | None
 
 
 def find(
     path: Path, broken: Result | RunFailed, *, jobs: int, seconds: float, say: Callable[[str], None] = lambda line: None
 ) -> Finding:
-    """Shrink a run by its first broken check, or by the error of the harness, and write the result to a file. Raises
-    HarnessError if the run does not break again, here or from that file."""
+    """Shrink a run for its first broken check or its simulator error, and write the result to a file. Raises
+    HarnessError if the failure cannot be reproduced, either here or from that file.
+    """
     target, seed = targets(broken)[0], broken.seed
     text = yaml_strict.read_file(path)
     if broken.drawn:

@@ -1,7 +1,7 @@
-"""Writes the files under `scenarios/found/`, each with a failure that a search has found.
+"""Saves the failures that a search finds, as files under `scenarios/found/`.
 
-Such a file is an ordinary scenario with its seed, and a comment that says what broke. Its name follows from the check
-and the trace, so the same failure is always the same file.
+Each file is an ordinary scenario with a pinned seed and a comment that says what broke. Its name is derived from the
+check and the trace hash, so the same failure always maps to the same file.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ _NAMES_FILES = {"run", "to", "file", "empirical", "calibration"}
 
 
 def folder_of(path: Path) -> Path:
-    """`found/` in the nearest directory called `scenarios` above the file. Without one, beside the file."""
+    """Return `found/` in the nearest parent directory named `scenarios`, or else next to the file."""
     for folder in path.absolute().parents:
         if folder.name == "found":
             return folder
@@ -36,7 +36,7 @@ def folder_of(path: Path) -> Path:
 
 
 def write_found(text: str, source: Path, seed: int, target: Target, why: str, trace_hash: str) -> Path:
-    """Write the file, with relative file names changed for its new place. Returns its path."""
+    """Write the scenario, adjusting its relative paths to the new location. Returns its path."""
     folder = _made(folder_of(source))
     found = folder / f"{_slug(target.check)}-{trace_hash[:_HASH_CHARS]}.yaml"
     tree = _moved(read(text, str(source)), source, found)
@@ -62,14 +62,14 @@ def write_found(text: str, source: Path, seed: int, target: Target, why: str, tr
 
 
 def write_drawn(source: Path, seed: int, lines: Sequence[str]) -> Path:
-    """Write the faults that chaos drew for one seed as a plain scenario with this seed, under `found/`."""
+    """Save the random faults of one seed as a scripted scenario under `found/`."""
     text = read_file(source)
     found = _made(source.parent / "found") / f"{source.stem}-{seed}.yaml"
     tree = _moved(read(as_plain_script(text, lines), str(source)), source, found)
     head = {key: tree.pop(key) for key in ("palm", "name", "about")}
     runs = {**tree.pop("runs", {}), "seeds": {"pinned": [str(seed)]}}
     about = "".join(takewhile(lambda line: line.startswith("#"), text.splitlines(keepends=True)))
-    header = f"# Found by chaos: what seed {seed} of {source.name} drew.\n"
+    header = f"# Found by chaos: the faults of seed {seed} of {source.name}.\n"
     found.write_text(header + about + write({**head, "runs": runs, **tree}), encoding="utf-8")
     return found
 
@@ -89,7 +89,7 @@ def _slug(check: str) -> str:
     return re.sub(r"[^a-z0-9]+", "-", check.lower()).strip("-")
 
 
-def _moved(value: Any, source: Path, found: Path, key: str = "") -> Any:  # a tree, a list or a word
+def _moved(value: Any, source: Path, found: Path, key: str = "") -> Any:  # a tree, list or scalar
     match value:
         case dict():
             return {name: _moved(one, source, found, name) for name, one in value.items()}
@@ -98,16 +98,16 @@ def _moved(value: Any, source: Path, found: Path, key: str = "") -> Any:  # a tr
     if key not in _NAMES_FILES and (key != "payload" or ".py:" not in said(value)):
         return value
     moved = _from(said(value), source, found)
-    return value if moved == said(value) else quoted(moved)  # a number stays one: `to: 3`
+    return value if moved == said(value) else quoted(moved)  # keeps numbers unquoted, as in `to: 3`
 
 
 def _from(name: str, source: Path, found: Path) -> str:
-    """Change a relative `file.py:Class` or file name in `source` so that it is right in `found`."""
+    """Convert a path or `file.py:Class` that is relative to `source` into one relative to `found`."""
     file, colon, attribute = name.rpartition(":") if ".py:" in name else (name, "", "")
     try:
         there = Path(os.path.abspath(find(file, str(source))))
     except ValueError:
-        return name  # no file: an action or a check has a word of its own under that key
+        return name  # not a file: some actions and checks use these keys for other values
     for folder in found.absolute().parents:
         if there.is_relative_to(folder) and folder.parent != folder:
             short = there.relative_to(folder).as_posix()

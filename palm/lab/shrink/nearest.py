@@ -1,7 +1,7 @@
-"""Finds the passing run that is most like a failing one, and the first event in which they differ.
+"""Finds the passing run that is most similar to a failing one, and the first event at which they differ.
 
-With the same seed, two runs are equal until a difference between their scenarios has an effect. What comes next in each
-of them shows where to look.
+Two runs with the same seed are identical until a difference between their scenarios has an effect. The first differing
+events are therefore a good place to start debugging.
 """
 
 from __future__ import annotations
@@ -19,8 +19,9 @@ from palm.sim.history import Entry
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Nearest:
-    """A run that passes. The first `same` events are equal in both runs. `failing` and `passing` are the next ones, in
-    words."""
+    """A passing run whose first `same` events equal those of the failing run. `failing` and `passing` describe the next
+    event in each.
+    """
 
     what: str
     """The difference between the scenarios."""
@@ -30,8 +31,7 @@ class Nearest:
 
 
 def nearest(text: str, neighbours: Iterable[tuple[str, str]], file: str, seed: int, target: Target) -> Nearest | None:
-    """Of the neighbours that do not break `target`, the one with the most equal events. None if all of them break
-    it."""
+    """Return the passing neighbour that shares the most initial events, or None if all of them break `target`."""
     failing = _run(text, file, seed)
     found: list[Nearest] = []
     for what, neighbour in neighbours:
@@ -59,8 +59,8 @@ def _next(entries: Sequence[Entry], number: int) -> str:
 
 
 def in_words(entry: Entry) -> str:
-    """`at 1.204 s: message 17 of main is handling at count[1], attempt 2`."""
-    of = f" of {entry.job}" if entry.job else ""  # a call of a server's own is of no job
+    """Describe an entry, such as `at 1.204 s: message 17 of main is handling at count[1], attempt 2`."""
+    of = f" of {entry.job}" if entry.job else ""  # a server's own calls belong to no job
     subject = f"message {entry.sequence}{of} " if entry.sequence >= 0 else f"{entry.job} " if entry.job else ""
     place = entry.instance or entry.server
     where = f" at {place}" if place and subject else f" {place}" if place else ""

@@ -1,8 +1,8 @@
-"""Finds out which steps of a script are faults, which repair them, and which depend on each other.
+"""Edits a scenario's script while respecting the dependencies between its steps.
 
-A `restart` after a crash or a `heal` after a cut is no fault. To leave out the repair and keep the damage would make
-another failure, and an easier one. So a repair is left out only with all faults that it repairs. Nothing runs here:
-only the scenario's tree is changed.
+A `restart` after a crash or a `heal` after a cut is a repair, not a fault. Removing the repair but keeping the fault
+would cause a different, trivial failure. A repair is therefore removed only together with all the faults that it
+repairs.
 """
 
 from __future__ import annotations
@@ -28,13 +28,13 @@ def id_of(step: Step) -> str:
 
 
 def faults(tree: Tree) -> list[str]:
-    """The ids of the steps that may be left out: not the repairs, nor steps that a check refers to."""
+    """Return the ids of the removable steps, which excludes repairs and steps that a check refers to."""
     steps, kept = steps_of(tree), set(_kept(tree))
     return [id_of(step) for step in steps if id_of(step) not in kept and not mended_by(step, steps)]
 
 
 def mended_by(step: Step, steps: list[Step]) -> list[str]:
-    """The steps whose damage this one repairs. Empty for a fault."""
+    """Return the ids of the steps that this one repairs. The list is empty for a fault."""
     do = said(step.get("do"))
     if do == "restart":
         return [id_of(one) for one in steps if said(one.get("do")) in _KILLS and _is_for(step, one)]
@@ -58,7 +58,7 @@ def _after(step: Step) -> str:
 
 
 def _needs(step: Step) -> Iterator[str]:
-    """The steps without which this one would never happen, or have no target."""
+    """Yield the steps that this one depends on for its trigger or its target."""
     if after := _after(step):
         yield after
     when = step.get("when")
@@ -69,7 +69,7 @@ def _needs(step: Step) -> Iterator[str]:
 
 
 def _kept(tree: Tree) -> Iterator[str]:
-    """The steps that checks refer to, and those that they need."""
+    """Yield the steps that checks refer to, and their dependencies."""
     by_id = {id_of(step): step for step in steps_of(tree)}
     asked = [said(one.get(key)) for one in _expected(tree) for key in _NAMED_BY_CHECKS if key in one]
     seen: set[str] = set()
@@ -88,7 +88,9 @@ def _expected(tree: Tree) -> Iterator[dict[str, Any]]:
 
 
 def with_only(tree: Tree, ids: Collection[str]) -> Tree:
-    """Leave out all other faults, the steps that need them, and repairs that have nothing left to repair."""
+    """Keep only the faults in `ids`. Also remove steps that depend on removed ones, and repairs that become
+    needless.
+    """
     steps = steps_of(tree)
     gone = {one for one in faults(tree) if one not in ids}
     while True:
@@ -119,7 +121,7 @@ def _without(tree: Tree, gone: set[str]) -> Tree:
     return smaller
 
 
-def _outside_less(check: Any, gone: set[str]) -> Any:  # a tree, as any entry of a file
+def _outside_less(check: Any, gone: set[str]) -> Any:  # any value in the tree
     if not isinstance(check, dict) or not isinstance(check.get("outside"), list):
         return check
     return {**check, "outside": [one for one in check["outside"] if said(one) not in gone]}
@@ -130,7 +132,9 @@ def without_faults(tree: Tree) -> Tree:
 
 
 def untied(tree: Tree, started: Mapping[str, int]) -> Tree:
-    """Give each fault that waits for another step the time at which it happened, so that it does not need that step."""
+    """Replace each fault's `after` trigger with the time at which it ran, to remove its dependency on the other
+    step.
+    """
     steps = steps_of(tree)
 
     def free(step: Step) -> Step:
@@ -143,8 +147,7 @@ def untied(tree: Tree, started: Mapping[str, int]) -> Tree:
 
 
 def tied(tree: Tree, started: Mapping[str, int]) -> Tree:
-    """Keep the time of the first fault, and let each other one that waits for a time follow it. So they all move with
-    the first."""
+    """Make all timed faults relative to the first one, so that they move together with it."""
     steps = steps_of(tree)
     order = sorted((started[id_of(step)], id_of(step)) for step in steps if id_of(step) in started)
     if not order:
@@ -160,13 +163,13 @@ def tied(tree: Tree, started: Mapping[str, int]) -> Tree:
     return {**tree, "script": [tie(step) for step in steps]}
 
 
-def _triggered(step: Step, key: str, trigger: Any) -> Step:  # a tree or a word, as the key has it
+def _triggered(step: Step, key: str, trigger: Any) -> Step:  # a tree or a scalar
     rest = {name: value for name, value in step.items() if name not in ("id", "at", "after", "when")}
     return {"id": step["id"], key: trigger, **rest}
 
 
 def on_event(tree: Tree, triggers: Mapping[str, tuple[str, str, str, int]]) -> Tree:
-    """Let each of these steps wait for its (event, server, job, nth) instead of a time."""
+    """Trigger each of these steps on its (event, server, job, nth) instead of at a time."""
 
     def on(step: Step) -> Step:
         if id_of(step) not in triggers:

@@ -1,8 +1,8 @@
-"""From a failing run to the smallest scenario that fails in the same way: the order in which things are tried.
+"""The shrinking strategy, which decides the order in which reductions are tried.
 
-First the faults, as everything else becomes cheaper with fewer of them; then messages, the triggers of what is left,
-nodes and times; all of it again for as long as something becomes smaller. What counts as the same failure is said in
-`candidates`, what is smaller in `smaller` and `script`; this file only decides what to try next.
+Faults are removed first, because that makes every later run cheaper. Messages, triggers, processes and times follow,
+and the cycle repeats until nothing shrinks. `candidates` defines what counts as the same failure, and `smaller` and
+`script` generate the reductions.
 """
 
 from __future__ import annotations
@@ -18,11 +18,11 @@ from palm.lab.shrink.script import faults, id_of, mended_by, on_event, steps_of,
 from palm.scenario.document import Tree, flow, read, write
 
 CUSTOM = "custom"
-"""A check of the user's own may need a fault of full length, so times are not made shorter for it."""
+"""Durations are not shortened for a custom check, because it may depend on a fault's full length."""
 NEAR = 3
-"""How many kinds of events are tried as the trigger of a step: the last ones before it."""
+"""The number of kinds of event, among the latest before a step, that are tried as its trigger."""
 _FEWER_AT_FIRST = 3
-"""How often the number of messages is halved before anything else, as this makes all later runs cheaper."""
+"""How many times the message count is halved first, to make all later runs cheaper."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -46,16 +46,18 @@ class Shrunk:
     runs: int
     wall_s: float
     spent: bool
-    """The search ended because its time was over. With more time it might find a smaller one."""
+    """Whether the search ran out of budget. A longer search might find a smaller scenario."""
     last_passed: str | None
 
     @property
     def script(self) -> list[str]:
-        """The steps, as they stand in the file."""
+        """The steps, formatted as lines of the file."""
         return [f"- {flow(step)}" for step in steps_of(read(self.text, "the shrunk scenario"))]
 
     def neighbours(self) -> Iterator[tuple[str, str]]:
-        """Scenarios with one fault less, each with its difference. Without any fault: the last one that passed."""
+        """Yield each scenario with one fault removed, with a description of the difference. If there are no faults,
+        yield the last candidate that passed.
+        """
         tree = untied(read(self.text, "the shrunk scenario"), self.sight.started)
         ids = faults(tree)
         for left_out in ids:
@@ -67,8 +69,10 @@ class Shrunk:
 
 
 def shrink(text: str, file: str, runs: Trials, say: Callable[[str], None] = lambda line: None) -> Shrunk | None:
-    """None if the run does not break again. `say` gets a line for each progress. The text must have no chaos block, but
-    its faults as steps (`palm.scenario.run.chaos.as_plain_script`)."""
+    """Shrink the scenario, or return None if the failure cannot be reproduced. `say` receives progress lines.
+
+    The text must list its faults as steps instead of a `chaos` block (see `palm.scenario.run.chaos.as_plain_script`).
+    """
     begin = time.perf_counter()
     tree = read(text, file)
     whole = runs.first([Candidate(text=write(tree))])
@@ -94,7 +98,7 @@ def _size(tree: Tree) -> Size:
 
 
 class _Search:
-    """`tree` is the smallest scenario so far that breaks, and `sight` the result of its run."""
+    """The state of a search. `tree` is the smallest failing scenario so far, and `sight` is the outcome of its run."""
 
     def __init__(self, tree: Tree, sight: Sight, runs: Trials, say: Callable[[str], None]) -> None:
         self.tree = tree
@@ -106,7 +110,7 @@ class _Search:
     def run(self) -> None:
         self._take([smaller.only_check(self.tree, self._runs.target.check)])
         self._while_taken(smaller.fewer_checks)
-        # Faults are to blame unless the world breaks without them: then there are none from now on.
+        # If the scenario also fails without faults, drop them all.
         self._is_controlled = bool(faults(self.tree)) and not self._take([without_faults(self.tree)])
         for _ in range(_FEWER_AT_FIRST):
             if not self._take([smaller.half_the_messages(self.tree)]):
@@ -136,7 +140,7 @@ class _Search:
         fewest(faults(tree), first)
 
     def _to_events(self, key: str) -> None:
-        """Replace times by events: for all faults at once if that still breaks, else for each by itself."""
+        """Replace timed triggers with events, for all faults at once if that still fails, or else one at a time."""
         steps = steps_of(self.tree)
         timed = [id_of(step) for step in steps if key in step and not mended_by(step, steps)]
         waiting = {step: self._triggers(step) for step in timed}
@@ -159,7 +163,7 @@ class _Search:
         return self._take_first(trees) is not None
 
     def _take_first(self, trees: Iterable[Tree]) -> int | None:
-        """Go on with the first tree that breaks. Returns its index, or None."""
+        """Adopt the first tree that still fails, and return its index or None."""
         tried: list[Tree] = []
 
         def candidates() -> Iterator[Candidate]:

@@ -1,7 +1,7 @@
-"""All ways to make a scenario a little smaller, as trees to try, the smallest first.
+"""Generates slightly smaller variants of a scenario, smallest first.
 
-The caller finds out whether a tree is still a valid scenario and still fails. No change here adds anything or makes a
-number larger, so a search always ends.
+The caller checks whether each variant is valid and still fails. No variant adds anything or increases a number, so a
+search always terminates.
 """
 
 from __future__ import annotations
@@ -16,8 +16,8 @@ from palm.scenario.units import MS, duration_ns, show_duration
 Path = tuple[str | int, ...]
 
 
-def changed(tree: Any, path: Path, value: Any) -> Any:  # a tree or a list, with anything of a file in it
-    """A copy with this value at this place. None removes the place. All else is shared with the original."""
+def changed(tree: Any, path: Path, value: Any) -> Any:  # any tree or list
+    """Return a copy with `value` at `path`, or without that entry if it is None. Unchanged parts are shared."""
     key, *rest = path
     if rest:
         value = changed(tree[key], tuple(rest), value)
@@ -30,20 +30,21 @@ def changed(tree: Any, path: Path, value: Any) -> Any:  # a tree or a list, with
 
 
 def less(number: int) -> list[int]:
-    """Smaller numbers to try: 1 first, then nearer and nearer to the present one. Its direct neighbour is tried only
-    for small numbers."""
+    """Return smaller numbers to try, starting at 1 and approaching `number`. `number - 1` is included only for small
+    numbers.
+    """
     steps = [1, number // 16, number // 4, number // 2, number * 3 // 4, number * 15 // 16]
     return [one for one in dict.fromkeys(steps) if 1 <= one < number]
 
 
 def _number(word: object) -> int:
-    """0 if the value is no number."""
+    """Return the value as an integer, or 0 if it is not a number."""
     text = said(word).replace("_", "")
     return int(text) if text.isascii() and text.isdecimal() else 0
 
 
 def _lower(tree: Tree, *path: str | int) -> Iterator[Tree]:
-    """Trees with smaller numbers at this place, if there is a number."""
+    """Yield trees with smaller numbers at `path`, if it holds a number."""
     value: Any = tree
     for key in path:
         if isinstance(value, dict) and key not in value:
@@ -54,7 +55,7 @@ def _lower(tree: Tree, *path: str | int) -> Iterator[Tree]:
 
 
 def _each_out(tree: Tree, *path: str | int, at_least: int = 0) -> Iterator[Tree]:
-    """Trees without one item of the list or table at this place, the last item first. `at_least` so many items stay."""
+    """Yield trees with one item removed from the list or mapping at `path`, last first. Keeps `at_least` items."""
     value: Any = tree
     for key in path:
         value = value.get(key, ()) if isinstance(value, dict) else value[key]
@@ -101,7 +102,9 @@ def fewer_nodes(tree: Tree) -> Iterator[Tree]:
 
 
 def _fewer_instances(tree: Tree, server: str) -> Iterator[Tree]:
-    """The first instances stay. Steps for a removed one now concern the last that stays."""
+    """Yield trees that keep only the server's first instances. Steps for removed instances target the last remaining
+    one.
+    """
     block = tree["world"]["servers"][server]
     hosts = block.get("hosts", [])
     for left in less(_number(block.get("instances")) or len(hosts)):
@@ -119,7 +122,7 @@ def _fewer_instances(tree: Tree, server: str) -> Iterator[Tree]:
 
 
 def plainer(tree: Tree) -> Iterator[Tree]:
-    """Remove what only makes the simulated world more realistic."""
+    """Yield trees without settings that only add realism."""
     if "links" in tree:
         yield changed(tree, ("links",), None)
         yield from _each_out(tree, "links")
@@ -137,14 +140,14 @@ def plainer(tree: Tree) -> Iterator[Tree]:
 
 
 def earlier_events(tree: Tree) -> Iterator[Tree]:
-    """Steps that wait for fewer events of their kind."""
+    """Yield trees whose `when` triggers have a smaller `nth`."""
     for index, step in enumerate(steps_of(tree)):
         if isinstance(step.get("when"), dict):
             yield from _lower(tree, "script", index, "when", "nth")
 
 
 def rounder(tree: Tree) -> Iterator[Tree]:
-    """Times with fewer digits: first all of them, then each by itself."""
+    """Yield trees with rounder times: first all times at once, then one at a time."""
     steps = steps_of(tree)
     times: dict[Path, int] = {
         (index, *path): _time(step, path) for index, step in enumerate(steps) for path in _times(step)
@@ -186,7 +189,7 @@ def _time(step: Step, path: tuple[str, ...]) -> int:
 
 
 def _round(time: int) -> list[int]:
-    """The time with one digit, then with two. Rounded up first, as longer faults fail more often."""
+    """Round the time to one significant digit, then two. Rounds up first, because longer faults fail more often."""
     found = []
     for digits in (1, 2):
         unit: int = 10 ** max(0, len(str(time)) - digits)
@@ -195,7 +198,9 @@ def _round(time: int) -> list[int]:
 
 
 def _shorter(time: int) -> list[int]:
-    """A tenth, a quarter and a half of it, with one digit. Nothing so short that a user could not time it."""
+    """Return a tenth, a quarter and a half of the time, rounded to one digit. Omits times too short to reproduce by
+    hand.
+    """
     found = []
     for part in (time // 10, time // 4, time // 2):
         unit: int = 10 ** max(0, len(str(part)) - 1)
@@ -218,7 +223,7 @@ def only_check(tree: Tree, name: str) -> Tree:
     return {**rest, "expect": kept} if kept else rest
 
 
-def _named(phase: str, entries: Any, name: str) -> Any:  # a list, or a word, as the file has it
+def _named(phase: str, entries: Any, name: str) -> Any:  # a list or a scalar
     if phase == "never":
         return entries if name.startswith("never ") else []
     if not isinstance(entries, list):
@@ -233,7 +238,7 @@ def fewer_checks(tree: Tree) -> Iterator[Tree]:
 
 
 def count_of(tree: Tree) -> tuple[int, int]:
-    """Number of messages, with operations on stores, and number of server processes."""
+    """Return the number of messages (including store operations) and the number of server processes."""
     messages = sum(_number(job["messages"].get("count")) * (_number(job.get("clients")) or 1) for job in tree["load"])
     messages += sum(_number(use["operations"]) * len(use["clients"]) for use in tree.get("stores", []))
     servers = tree["world"]["servers"].values()
@@ -241,5 +246,5 @@ def count_of(tree: Tree) -> tuple[int, int]:
 
 
 def _each(server: Tree) -> int:
-    """Instances on each host. The leader of a parallel server does not count."""
+    """Return the number of instances per host, excluding the leader of a parallel server."""
     return _number(server.get("workers")) or 1
