@@ -1,1 +1,1 @@
-"""One `palm run`: the process of a server, its supervisor and its signals."""
+"""The `palm run` process: startup, signals, the supervisor and restarts."""

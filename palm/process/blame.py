@@ -1,4 +1,4 @@
-"""Describes an error of the user's file in one line: the exception, and the innermost line of the user's own code."""
+"""Describes an error in the user's program on one line, with the exception and its innermost line of user code."""
 
 from __future__ import annotations
 
@@ -18,28 +18,28 @@ log = logging.getLogger("palm.server")
 
 
 def user_error(error: BaseException) -> str:
-    """For example `KeyError: 'config' (server.py, line 3)`."""
+    """Format an error, for example as `KeyError: 'config' (server.py, line 3)`."""
     where = f" ({error.filename}, line {error.lineno})" if isinstance(error, SyntaxError) else _raised_at(error)
     text = error.msg if isinstance(error, SyntaxError) else str(error)
     return f"{type(error).__name__}{': ' if text else ''}{text}{where}"
 
 
 def make_server(make: Callable[[], object]) -> object:
-    """Make the server object. StartFailed has what its constructor raised; BadRequest says that it wants arguments."""
+    """Create the server object. Raises StartFailed if the constructor raises, or BadRequest if it needs arguments."""
     name = getattr(make, "__name__", "the server's class")
-    hint = threading.Timer(HINT_S, lambda: say(f"palm: {name}() still runs: the server takes messages once it is made"))
+    hint = threading.Timer(HINT_S, lambda: say(f"palm: {name}() is still running; the server starts when it returns"))
     hint.daemon = True
     hint.start()
     try:
         return make()
     except PalmError:
         raise
-    except (Exception, SystemExit) as error:  # whatever a user's constructor raises is shown as one error
+    except (Exception, SystemExit) as error:  # a constructor may raise anything
         if inspect.isabstract(make):
             missing = ", ".join(sorted(getattr(make, "__abstractmethods__", ())))
             raise BadRequest(f"class {name} is abstract: define {missing}, or name a class that does") from error
         if isinstance(error, TypeError) and not _raised_at(error):
-            raise BadRequest(f"class {name} is made without arguments, and wants some: {error}") from error
+            raise BadRequest(f"class {name} must be constructible without arguments: {error}") from error
         log.info("%s() raised:", name, exc_info=error)
         raise StartFailed(f"{name}() raised {user_error(error)}") from error
     finally:

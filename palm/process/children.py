@@ -1,4 +1,4 @@
-"""Starts the child processes that run an instance's functions, and is the main function of a Python child."""
+"""Starts the child processes that run an instance's functions, and provides the entry point of a Python child."""
 
 from __future__ import annotations
 
@@ -32,7 +32,9 @@ log = logging.getLogger("palm.server")
 
 
 def equip(server: object, db: str) -> None:
-    """Set `self.db`, unless `__init__` has made something else of that name: a connection to a database."""
+    """Set `self.db`, unless `__init__` already uses that attribute for something else, such as a database
+    connection.
+    """
     if db and isinstance(getattr(server, "db", None), str | None):
         object.__setattr__(server, "db", db)
 
@@ -51,13 +53,13 @@ def process_context(options: ServerOptions) -> ProcessContext:
 
 
 def max_children(function: Callable[..., object]) -> int:
-    """How many child processes the function may have."""
+    """Return the maximum number of child processes for the function."""
     return options_of(function).concurrency or 1 if options_of(function).process else 1
 
 
 def start_child(options: ServerOptions, inside: ProcessContext, most: int, duty: ChildConfig, parent: Parent) -> Child:
-    """`most`: how many there may be."""
-    surroundings = {**shared_by(most), **environment(), PARENT: ""}  # it has its own way of ending with us
+    """Start a child process. `most` is the maximum number of children, which share the CPU cores."""
+    surroundings = {**shared_by(most), **environment(), PARENT: ""}  # it detects our exit through a pipe
     if options.program.command:
         begun = options.program.begun.pop() if options.program.begun else None
         adapter = ExternalAdapter(duty, partial(answered, inside), options.db, begun)
@@ -67,7 +69,7 @@ def start_child(options: ServerOptions, inside: ProcessContext, most: int, duty:
 
 
 def run_as_child(run: Callable[[Program, Callable[[Callable[[], object]], int]], int]) -> int:
-    """The main function of a child process. `run` runs the program of its parent, and serves its class."""
+    """The entry point of a child process. `run` executes the parent's program and serves its class."""
     for number in SIGNALS:
         signal.signal(number, _ignore_stop_signals)
     life = ChildLife(ChildPipes(*map(int, sys.argv[1:])))
@@ -89,4 +91,4 @@ def run_as_child(run: Callable[[Program, Callable[[Callable[[], object]], int]],
 
 
 def _ignore_stop_signals(number: int, frame: FrameType | None) -> None:
-    """Ignore signals to stop: service managers send them to each process of a unit, and the parent ends this one."""
+    """Ignore stop signals. Service managers send them to every process, but the parent shuts this one down."""

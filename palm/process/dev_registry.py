@@ -1,11 +1,11 @@
-"""The development registry: the `palm run`s of one machine serve it in turn, if no etcd is named.
+"""Runs the development registry, which the `palm run` processes on a machine share if no etcd is configured.
 
-The first one serves it, and all stand by. When it is gone, one of them serves the next registry on the same port, which
-only one can have. It begins empty, and all servers register there again by themselves. A registry that was started by
-itself, `palm registry` or an etcd, is not replaced: its port must be free when it is started again.
+The first process serves the registry and the others stand by. If it exits, whichever process binds the port first
+serves a new, empty registry, and all servers register again automatically. A standalone registry (`palm registry` or
+etcd) is never replaced, because its port must stay free for its restart.
 
-A `palm run` serves it from a child process, and begins before it loads the user's program: others find the registry
-while a model loads for a minute, or a function keeps the GIL.
+The registry runs in a child process that starts before the user's program is loaded, so it stays available while a
+model loads or a function holds the GIL.
 """
 
 from __future__ import annotations
@@ -24,14 +24,14 @@ from palm.process.terminal import say
 if TYPE_CHECKING:
     from palm.net.etcd.registry import MemberStatus
 
-LOOK_S = 0.2
+POLL_INTERVAL_S = 0.2
 
 
 class DevRegistry:
-    """The part of one `palm run` in it. Does nothing where an `etcd` is named.
+    """Serves or stands by for the development registry in one `palm run`. Does nothing if `etcd` is given.
 
-    Enter it before the user's code runs: if nothing answers on the registry's port, it then serves one, until the end
-    of the `with` at the latest. It may be entered again within.
+    Enter this context manager before user code runs. If nothing is listening on the registry's port, it serves a
+    registry until the block exits. It is reentrant.
     """
 
     def __init__(self, etcd: tuple[str, ...]) -> None:
@@ -50,18 +50,18 @@ class DevRegistry:
     def _begin(self) -> None:
         if self._is_wanted and not answers(DEFAULT_ENDPOINT) and _has_port(self._start()):
             say(
-                f"palm: no etcd named and none on {DEFAULT_ENDPOINT}: "
-                "this process serves one, for development (nothing is kept)"
+                f"palm: no etcd configured and none found on {DEFAULT_ENDPOINT}: "
+                "this process serves one, for development (its data is not saved)"
             )
 
     def stand_by(self) -> None:
-        """From now on, serve the next registry when this one is gone. Call it on the event loop."""
+        """Start watching the registry, and serve a new one if it exits. Call this on the event loop."""
         if self._is_wanted:
-            self._begin()  # who served it may have ended while the program was loaded
+            self._begin()  # its owner may have exited while the program was loading
             self._standing_by = asyncio.create_task(self._stand_by(), name="stand by for the registry")
 
     def stand_down(self) -> None:
-        """This process is about to end, so it must not begin to serve the registry."""
+        """Stop standing by, because this process is about to exit."""
         if self._standing_by is not None:
             self._standing_by.cancel()
 
@@ -71,21 +71,23 @@ class DevRegistry:
         self._detached, self._child = self._child, None
 
     def close(self) -> None:
-        """End the registry that this process serves. May be repeated."""
+        """Stop the registry that this process serves, if any. It is safe to call this repeatedly."""
         if self._child is not None:
             self._child.kill()  # there is nothing to save
             self._child.wait()
 
     def _start(self) -> subprocess.Popen[bytes]:
-        """Call it on a thread that lasts: the kernel ends the child with it."""
-        self.close()  # an earlier one that is gone
+        """Start the registry process. Call this on a long-lived thread: the kernel kills the child when the thread
+        ends.
+        """
+        self.close()  # reap an earlier child that has exited
         host, port = split(DEFAULT_ENDPOINT)
         self._child = subprocess.Popen(
             [sys.executable, "-P", "-m", "palm.dev_registry", host, str(port), str(os.getpid())],
             env=importable(),
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
-            start_new_session=True,  # Ctrl-C is for this process, which needs the registry to the end
+            start_new_session=True,  # keeps Ctrl-C from stopping the registry before we have drained
         )
         return self._child
 
@@ -95,25 +97,25 @@ class DevRegistry:
         gone = f"palm: the development registry on {DEFAULT_ENDPOINT} is gone"
         while (serving := await _who_serves()) is None:
             self._begin()
-            await asyncio.sleep(LOOK_S)  # for who else needs the loop: the port may be taken, and accept no connections
-        while serving.version in (VERSION, VERSION_IN_TURN):  # else it is an etcd
+            await asyncio.sleep(POLL_INTERVAL_S)  # avoid spinning if the port is bound but accepts no connections
+        while serving.version in (VERSION, VERSION_IN_TURN):  # otherwise it is a real etcd
             await until_dropped(DEFAULT_ENDPOINT)
             if not answers(DEFAULT_ENDPOINT):
                 if serving.version == VERSION:
-                    say(f"{gone}: start `palm registry` again; until then clients find no server, running jobs go on")
+                    say(f"{gone}: start `palm registry` again; running jobs continue, but new ones find no server")
                     while not answers(DEFAULT_ENDPOINT):
-                        await asyncio.sleep(LOOK_S)
+                        await asyncio.sleep(POLL_INTERVAL_S)
                 elif await asyncio.to_thread(_has_port, self._start()):
-                    say(f"{gone}: this process serves the next one, and all servers here register there by themselves")
+                    say(f"{gone}: this process serves the next one, and servers register again automatically")
                     serving = await _who_serves() or serving
                     continue
             before, now = serving, await _who_serves()
             if now is None:
-                continue  # a process that is killed closes its connections before its port
+                continue  # a killed process closes its connections before its port
             serving = now
             if serving.version == VERSION_IN_TURN and serving.cluster_id != before.cluster_id:
-                say(f"{gone}: another `palm run` serves the next one, and this server registers there by itself")
-            await asyncio.sleep(LOOK_S)
+                say(f"{gone}: another `palm run` serves the next one, and this server registers again automatically")
+            await asyncio.sleep(POLL_INTERVAL_S)
 
 
 def _has_port(child: subprocess.Popen[bytes]) -> bool:
@@ -124,8 +126,9 @@ def _has_port(child: subprocess.Popen[bytes]) -> bool:
 
 
 async def _who_serves() -> MemberStatus | None:
-    """The status of the registry on that port, once it answers. On a busy machine that may take a while. None if nobody
-    has the port."""
+    """Return the status of the registry on the default port, or None if nothing is listening. On a busy machine, the
+    registry may take a while to respond.
+    """
     from palm.net.etcd.registry import EtcdRegistry
 
     registry = EtcdRegistry(EtcdSettings(endpoints=(DEFAULT_ENDPOINT,), timeout_s=1.0))
@@ -134,7 +137,7 @@ async def _who_serves() -> MemberStatus | None:
             [status] = await registry.status()
             if status.version:
                 return status
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(POLL_INTERVAL_S)
         return None
     finally:
         await registry.aclose()

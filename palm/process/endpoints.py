@@ -1,4 +1,4 @@
-"""Checks registry endpoints: whether one answers, and which address of this machine others can reach."""
+"""Probes registry endpoints, and finds the address of this machine that other hosts can reach."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def answers(endpoint: str) -> bool:
 
 
 async def until_dropped(endpoint: str) -> None:
-    """Hold a connection open until the other side closes it: because it is gone, or because nothing is sent."""
+    """Hold a connection open until the other side closes it, because it exited or timed out the idle connection."""
     host, port = split(endpoint)
     try:
         reader, writer = await asyncio.open_connection(host, port)
@@ -46,11 +46,11 @@ async def until_dropped(endpoint: str) -> None:
 
 
 async def ip_for_others(settings: EtcdSettings) -> str:
-    """The address of this machine at which the rest of the cluster can reach it.
+    """Return the address at which the rest of the cluster can reach this machine.
 
-    Loopback where the registry is on loopback, so that a laptop lets nobody in. But if etcd tells its clients to use
-    another address, others elsewhere use it, and this is that address's host. Raises `RegistryUnavailable` if no
-    endpoint's name resolves, or there is no route.
+    If the registry is on loopback, so is the result, which keeps a laptop closed to the network. The exception is an
+    etcd that advertises a non-loopback client URL: other hosts probably use it, so the result is the local address that
+    routes to that URL. Raises `RegistryUnavailable` if no endpoint resolves or has a route.
     """
     for place, target in enumerate(settings.targets, 1):
         try:
@@ -58,7 +58,7 @@ async def ip_for_others(settings: EtcdSettings) -> str:
             break
         except OSError as error:
             if place == len(settings.targets):
-                why = f"no way to etcd at {', '.join(settings.targets)}: {error.strerror or error}"
+                why = f"no route to etcd at {', '.join(settings.targets)}: {error.strerror or error}"
                 raise RegistryUnavailable(f"{why}; {UNAVAILABLE_ADVICE}") from error
     if not ip_address(ip).is_loopback:
         return ip
@@ -66,7 +66,7 @@ async def ip_for_others(settings: EtcdSettings) -> str:
         try:
             seen = await local_ip_towards(url)
         except (OSError, ValueError):
-            continue  # a name that only others know
+            continue  # the name does not resolve on this machine
         if not ip_address(seen).is_loopback:
             return seen
     return ip
@@ -86,8 +86,11 @@ async def _advertised(settings: EtcdSettings) -> list[str]:
 
 
 async def local_ip_towards(endpoint: str) -> str:
-    """The address of this machine on the route to the endpoint. Sends nothing: connecting a datagram socket only looks
-    up the route. Prefers IPv4, as earlier releases dial nothing else."""
+    """Return the local address on the route to the endpoint.
+
+    Nothing is sent, because connecting a datagram socket only looks up the route. IPv4 is preferred, because earlier
+    releases cannot connect over IPv6.
+    """
     host, port = split(endpoint)
     infos = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_DGRAM)
     failed: OSError | None = None

@@ -17,14 +17,14 @@ if TYPE_CHECKING:
     import asyncio
 
 NAME_CHARACTERS = 32
-"""How many characters of the server's name are in the name of its socket."""
+"""The number of characters of the server's name used in its socket's file name."""
 
 LIFE_CHARACTERS = 8
-"""How many of the instance's id."""
+"""The number of characters of the instance's id used in its socket's file name."""
 
 
 class Health(NamedTuple):
-    """The result of probing one instance, with a description for people."""
+    """The result of probing one instance, with a human-readable description."""
 
     server: str
     is_alive: bool
@@ -37,7 +37,7 @@ class ProbeState(NamedTuple):
 
     draining: bool = False
     not_ready: str = ""
-    """Why it takes no messages at present."""
+    """Why it is not accepting messages."""
     not_alive: str = ""
     """Why it must be restarted."""
 
@@ -48,7 +48,7 @@ def _folder() -> str:
 
 
 class Checked:
-    """Answers for one instance. If there is no place for the socket, the instance serves without it."""
+    """Answers health probes for one instance. If the socket cannot be created, the instance serves without it."""
 
     def __init__(self, server: str, peer: str, get_state: Callable[[], ProbeState]) -> None:
         self._server = server
@@ -62,7 +62,7 @@ class Checked:
         return os.path.join(_folder(), f"{self._server[:NAME_CHARACTERS]}.{self._peer[:LIFE_CHARACTERS]}")
 
     async def start(self) -> None:
-        import asyncio  # not above: `palm health` is called every few seconds and needs neither
+        import asyncio  # imported late, because `palm health` runs often and does not need it
         import logging
 
         from palm.net.system import forks
@@ -89,7 +89,7 @@ class Checked:
 
 
 def check(server: str, timeout_s: float) -> list[Health]:
-    """The state of this user's instances on this machine, of one server or of all."""
+    """Probe the current user's instances on this machine. An empty `server` selects all servers."""
     found: list[Health] = []
     with suppress(OSError):
         for name in sorted(os.listdir(_folder())):
@@ -101,7 +101,7 @@ def check(server: str, timeout_s: float) -> list[Health]:
 
 
 def _ask(name: str, timeout_s: float) -> Health | None:
-    """None if the instance is gone."""
+    """Probe one socket. Returns None if its instance has exited."""
     path = os.path.join(_folder(), name)
     server, _, life = name.partition(".")
     with socket.socket(socket.AF_UNIX) as asked:
@@ -111,7 +111,7 @@ def _ask(name: str, timeout_s: float) -> Health | None:
             said = json.loads(b"".join(iter(lambda: asked.recv(4096), b"")))
         except (ConnectionRefusedError, FileNotFoundError):
             with suppress(OSError):
-                os.unlink(path)  # it was killed
+                os.unlink(path)  # left behind by a killed process
             return None
         except (OSError, ValueError):
             return Health(server, False, False, f"{server} {life} does not answer within {timeout_s:g} s")

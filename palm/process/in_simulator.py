@@ -1,6 +1,7 @@
-"""A program in another language as a server class for the simulator: its functions run in a real process.
+"""Wraps a program in another language as a server class for the simulator.
 
-Each simulated process has one of its own, which ends with it. Simulated time stands still while it works.
+Each simulated process runs its functions in a real process of its own, which exits when the simulated one does.
+Simulated time stops while the real process works.
 """
 
 from __future__ import annotations
@@ -37,9 +38,9 @@ from palm.wire.worker import (
 
 
 def simulated(command: Sequence[str]) -> type[RegisteredServer]:
-    """BadRequest says why the program serves nothing."""
+    """Start the program and return its server class. Raises BadRequest if it does not offer a server."""
     waiting = [BlockingWorker(command, environment())]
-    """The first one has told what there is, and can do the first work."""
+    """The process that reported the program's functions, which is reused for the first instance."""
     plain = server_class(waiting[0].offers)
 
     def start() -> BlockingWorker:
@@ -55,11 +56,11 @@ def _on_stop(self: Any) -> None:
         _outside(self._process.end)
 
 
-_on_stop.__module__ = "program"  # hooks that are in one of PALM's modules are those of its base classes
+_on_stop.__module__ = "program"  # hooks defined in PALM's modules are treated as empty defaults
 
 
 def _function(plain: Callable[..., Any], start: Callable[[], BlockingWorker]) -> Callable[..., Any]:
-    """With the name and options of that one."""
+    """Return a method that runs in the real process, with the name and options of `plain`."""
     name = plain.__name__
 
     @functools.wraps(plain)
@@ -86,12 +87,12 @@ def _begun(start: Callable[[], BlockingWorker], server: str, host: Host) -> Bloc
 def _called(server: RegisteredServer, process: BlockingWorker, name: str, payloads: tuple[Any, ...]) -> Any:
     [first, *others] = payloads
     batched = isinstance(first, list)
-    if others:  # a reduction's
+    if others:  # the operands of a reduction
         first = payloads
     elif isinstance(first, int):  # a term
         first = b"%d" % first
     asked = [
-        # Not its deadline: the process would take real time from it.
+        # Omit the deadline, because the process would count it down in real time.
         ChildMessages(
             0, work.batch.header, [work.batch.sequences[work.index]], [payload], [message.attempt], message.tries, None
         )
@@ -115,9 +116,9 @@ def _called(server: RegisteredServer, process: BlockingWorker, name: str, payloa
 
 
 def _works() -> Sequence[Work]:
-    """Of the messages at hand."""
+    """Return the `Work` of each current message."""
     work = CURRENT.get()
-    assert work is not None, "a message is at hand"
+    assert work is not None, "a message is being handled"
     return work.together or [work]
 
 
@@ -131,7 +132,7 @@ def _one_of_batch(outcome: Outcome) -> Any:
 
 
 def _outside(act: Callable[[], Any]) -> Any:
-    """Do it in the real world."""
+    """Call `act` outside the sandbox."""
     before = sandbox.enter(None)
     try:
         return act()

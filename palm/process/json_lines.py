@@ -1,4 +1,4 @@
-"""Log records as JSON, one a line, for programs that collect logs."""
+"""Formats log records as one JSON object per line, for log collectors."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ class JsonLines(logging.Formatter):
         self.instance = ""
 
     def format(self, record: logging.LogRecord) -> str:
-        """Only ASCII, so no text in it can end the line or move a cursor."""
+        """Format the record as ASCII, so that its text cannot break the line or inject terminal escapes."""
         event: dict[str, Any] = {
             "time": datetime.fromtimestamp(record.created, UTC).isoformat(timespec="milliseconds"),
             "level": record.levelname,

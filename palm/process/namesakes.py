@@ -1,5 +1,7 @@
-"""Tells who starts a server that others of its name have other functions: they are of another version, or of another
-project that uses the same registry."""
+"""Warns at startup if running instances with the same server name offer different functions.
+
+They may be another version, or belong to another project that uses the same registry.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +15,7 @@ from palm.wire.record import decode_instance, instances_prefix
 
 
 async def tell_of_namesakes(registry: Registry, cluster: str, server: str, functions: Collection[str]) -> None:
-    """Say so of one of them, if there are any and the registry answers."""
+    """Warn about the first such instance. Does nothing if the registry is unavailable."""
     try:
         listing = await registry.get(instances_prefix(cluster, server))
     except RegistryError:
@@ -23,8 +25,8 @@ async def tell_of_namesakes(registry: Registry, cluster: str, server: str, funct
         if other is not None and set(other.functions) != set(functions):
             say(
                 f"palm: another {server} (pid {other.pid} on {other.host}) has other functions "
-                f"({', '.join(other.functions)}), and both get messages: if it is no version of this "
-                "one, give one of them another --name or --namespace",
+                f"({', '.join(other.functions)}), and both get messages: unless it is another version of this "
+                "server, give one of them a different --name or --namespace",
                 logging.WARNING,
             )
             return

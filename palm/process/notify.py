@@ -29,4 +29,4 @@ def notify(state: str) -> None:
             told.connect(address)
             told.send(state.encode())
     except OSError as error:
-        log.warning("%s=%s does not take %s: %s", SOCKET, os.environ[SOCKET], state, error)
+        log.warning("%s=%s did not accept %s: %s", SOCKET, os.environ[SOCKET], state, error)

@@ -11,12 +11,12 @@ from palm.process.launch import Launch
 from palm.process.program import Program
 
 MISUSED = 2
-"""The exit code for a wrong class, name or command line. Starting the process again would not help."""
+"""The exit code for an invalid class, name or command line, which a restart would not fix."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ServerOptions:
-    """All options of a server process except its class. `etcd` empty: the local default, or a development registry."""
+    """The options of a server process, except its class. An empty `etcd` selects the local or development registry."""
 
     name: str
     program: Program = Program()

@@ -1,8 +1,7 @@
-"""Starts `palm` commands of this installation as child processes that do not outlive this one. They run in sessions of
-their own.
+"""Starts `palm` commands as child processes that do not outlive this one.
 
-So Ctrl-C reaches only the parent, which ends its children in its own order. If the parent is killed, they end by
-themselves.
+Each child has its own session, so Ctrl-C reaches only the parent, which stops its children in the right order. If the
+parent is killed, the children exit automatically.
 """
 
 from __future__ import annotations
@@ -26,7 +25,7 @@ def command(*arguments: str) -> list[str]:
 
 
 def environment() -> dict[str, str]:
-    """The environment of a child, in which it can import what this process can, and knows its parent."""
+    """Return a child's environment, with this process's import path and pid."""
     return {**importable(), PARENT: str(os.getpid())}
 
 
@@ -46,7 +45,7 @@ Child = subprocess.Popen[bytes]
 
 
 def stop(children: list[Child]) -> None:
-    """Ask all children to end, wait for them, and kill those that take too long."""
+    """Ask all children to exit, wait for them, and kill those that take too long."""
     for child in children:
         if child.poll() is None:
             child.send_signal(signal.SIGTERM)

@@ -1,4 +1,4 @@
-"""A `palm` command that another one has started ends with it."""
+"""Makes a `palm` command exit when the `palm` command that started it does."""
 
 from __future__ import annotations
 
@@ -10,12 +10,15 @@ PARENT = "PALM_PARENT"
 
 
 def end_with_parent() -> None:
-    """If this process is such a child, have the kernel send it SIGTERM when its parent is gone. Called at its start and
-    not between fork and exec: a fork that runs Python code would also run gRPC's, which does not survive it."""
-    parent = os.environ.pop(PARENT, "")  # not meant for children of its own
+    """If this process has a `palm` parent, ask the kernel for SIGTERM when the parent exits.
+
+    This runs at startup instead of between fork and exec. Running Python code after a fork would also run gRPC's fork
+    handlers, which crash.
+    """
+    parent = os.environ.pop(PARENT, "")  # not meant for this process's own children
     if parent:
         from palm.net.system.parent_death import (
-            end_with,  # most commands have no such parent, and start sooner without it
+            end_with,  # imported late, because most commands have no such parent
         )
 
         end_with(int(parent), signal.SIGTERM)

@@ -1,6 +1,7 @@
-"""One server process in the real world: event loop, host, signals, and its part in the development registry.
+"""Runs one real server process: its event loop, host, signal handling and development registry.
 
-`palm run` and `python server.py run` both call `serve_process`. The first signal drains; a second Ctrl-C stops at once.
+`palm run` and `python server.py run` both call `serve_process`. The first stop signal drains the server, and a second
+Ctrl-C exits immediately.
 """
 
 from __future__ import annotations
@@ -56,11 +57,10 @@ SWITCH_INTERVAL_S = 1e-4
 2,900."""
 
 END_S = 15.0
-"""How long PALM may take to end the process once it serves nobody. Child processes have 10 s of that for their
-`on_stop`."""
+"""How long PALM may take to exit after it has stopped serving. Child processes get 10 s of this for `on_stop`."""
 
 ABANDON_START_S = 2.0
-"""How long a process that is told to stop waits for `on_start`. If the start ends in that time, it drains as usual."""
+"""How long a stopping process waits for `on_start`. If startup finishes within this time, it drains as usual."""
 
 log = logging.getLogger("palm.server")
 
@@ -153,7 +153,7 @@ class _ServerProcess:
             telling.cancel()
             if self._host.failed.done():
                 error = self._host.failed.result()
-                say(f"palm: {options.name} stops after an error of PALM's own: {error!r}", logging.ERROR)
+                say(f"palm: {options.name} is stopping after an internal error in PALM: {error!r}", logging.ERROR)
                 return 1
             if replacement.is_replaced:
                 checked.close()  # its successor answers the probes from now on
@@ -232,8 +232,8 @@ class _ServerProcess:
     async def _announce(self, instance: ServerInstance, address: str, ip: str, checked: Checked) -> None:
         """Tell the user, the probes, and the supervisor or service manager that the instance serves."""
         options = self._options
-        # Modules, models and tables stay. Python's collector would go through them again and again, and no thread runs
-        # meanwhile: heartbeats wait for 0.1 s where a server holds a million lists.
+        # Exclude long-lived modules, models and tables from garbage collection. Scanning them blocks all threads: a
+        # million lists would delay heartbeats by 0.1 s.
         gc.freeze()
         say(
             f"palm: {options.name} ({', '.join(self._functions)}) serves at {without_key(address)[0]} as "
@@ -242,10 +242,10 @@ class _ServerProcess:
         )
         if not without_key(address)[1] and not is_loopback(ip):
             say(
-                f"palm: {options.name} is open: whoever reaches that port may call it, use its store and have it drain "
-                "(`palm secure on` lets in members only)"
+                f"palm: {options.name} is open: anyone who can reach that port can call it, use its store and drain it"
+                "(`palm secure on` restricts access to members)"
             )
-        await asyncio.to_thread(settle)  # a program that is notified may look for that line
+        await asyncio.to_thread(settle)  # flush first, because a notified program may look for that line
         await checked.start()
         notify(READY)
         if (supervisor := supervisor_channel()) is not None:
@@ -311,13 +311,15 @@ def _make_db_folder(db: str) -> None:
         try:
             os.makedirs(db, exist_ok=True)
         except OSError as error:
-            why = f"--db {db} cannot be made: {error.strerror}"
-            raise StorageError(f"{why} (name a directory on a disk that has room, and is yours to write)") from error
+            why = f"--db {db} cannot be created: {error.strerror}"
+            raise StorageError(f"{why} (use a writable directory on a disk with free space)") from error
 
 
 def _end_soon(code: int, exit_now: Callable[[int], None]) -> None:
-    """End the process with this code if PALM does not end after `END_S`. User code has all the time that it needs: what
-    its threads and its `atexit` functions do may matter."""
+    """Force an exit with this code if PALM has not finished after `END_S`.
+
+    The user's own threads and `atexit` functions get unlimited time, because their work may matter.
+    """
     loop = asyncio.get_running_loop()
 
     def end() -> None:
@@ -325,18 +327,18 @@ def _end_soon(code: int, exit_now: Callable[[int], None]) -> None:
         if threads := [one for one in threading.enumerate() if _is_of_user(one)]:
             names = ", ".join(one.name for one in threads)
             say(
-                f"palm: all is done but for your own threads, and the process ends after them: {names} "
-                "(make them daemons, or end them in on_stop; Ctrl-C ends all)",
+                f"palm: waiting for your threads to finish before exiting: {names} "
+                "(make them daemons, or end them in on_stop; Ctrl-C exits now)",
                 logging.WARNING,
             )
         for one in threads:
             one.join()
-        # Python waits for those of `asyncio.to_thread`, too. Their functions have had their time.
+        # Python would also wait for the threads of `asyncio.to_thread`, but their time is up.
         left = [one.name for one in threading.enumerate() if one.name.startswith("asyncio_")]
         if loop.is_closed() and not left:
             return
         waits = ", ".join(left + [one.get_name() for one in asyncio.all_tasks(loop)])
-        say(f"palm: ended by force, as this did not end in {END_S:g} s: {waits or 'the event loop'}", logging.ERROR)
+        say(f"palm: forcing an exit; still running after {END_S:g} s: {waits or 'the event loop'}", logging.ERROR)
         settle()
         exit_now(code)
 
@@ -344,12 +346,12 @@ def _end_soon(code: int, exit_now: Callable[[int], None]) -> None:
 
 
 def _is_of_user(thread: threading.Thread) -> bool:
-    """Python waits for it at the end, and neither PALM nor asyncio has started it."""
+    """Return whether this is a non-daemon thread that neither PALM nor asyncio started."""
     return not thread.daemon and thread is not threading.main_thread() and not thread.name.startswith("asyncio_")
 
 
 def _storage(options: ServerOptions) -> LmdbStorage | None:
-    """The storage for the copy of the store. LMDB is imported only where it is used."""
+    """Open the persistent storage for the store replica, if any. LMDB is imported only when needed."""
     if not options.db:
         return None
     with ignoring_user_folder():
@@ -377,7 +379,7 @@ def _drain_on_signals(signals: Signals, drain: Callable[[], None]) -> None:
 
 
 def _set(stop: asyncio.Future[None]) -> bool:
-    """Returns False if it was set before."""
+    """Complete the future. Returns False if it was already done."""
     if stop.done():
         return False
     stop.set_result(None)

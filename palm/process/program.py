@@ -1,6 +1,6 @@
 """Runs the user's program as Python itself would, in this process and again in its children.
 
-It is `__main__`, where pickle, type hints, `inspect` and `multiprocessing` look for it.
+The program becomes `__main__`, which is where pickle, type hints, `inspect` and `multiprocessing` look for it.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from palm.net.children.external import StartedWorker
 
 _IMPORTED_LATE = ("encodings.idna", "shutil")
-"""Modules that the standard library itself imports late."""
+"""Modules that the standard library imports lazily."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -31,17 +31,17 @@ class Program:
 
     file: str = ""
     module: str = ""
-    """The module of `python -m`. With `is_imported`, the module that has the server."""
+    """The module passed to `python -m`, or with `is_imported`, the module that defines the server."""
     is_imported: bool = False
     arguments: tuple[str, ...] = ()
     folder: str = ""
-    """The directory in which it was started; "" if that is gone."""
+    """The working directory at startup, or "" if it no longer exists."""
     class_name: str = ""
-    """Which of its server classes to serve; "": the program says so."""
+    """The server class to serve, or "" to let the program choose."""
     command: tuple[str, ...] = ()
-    """Instead of a file or module: the command that starts a process in another language."""
+    """The command that starts a program in another language, used instead of a file or module."""
     begun: list[StartedWorker] = field(default_factory=list, repr=False, compare=False)
-    """Such a process that has said what it serves, until it gets work."""
+    """The process of that command that reported its functions, kept until it is given work."""
 
     real_file: str = ""
     """`file` with its symlinks resolved when the server started."""
@@ -75,17 +75,17 @@ class Program:
             sys.path.insert(0, os.path.dirname(os.path.realpath(self.file)))
             _add_symlink_folder(self.file)
             code = _file(main, os.path.abspath(self.file))
-        sys.argv[:] = [main.__file__ if self.module else self.file, *self.arguments]  # type: ignore[list-item]  # it has one
+        sys.argv[:] = [main.__file__ if self.module else self.file, *self.arguments]  # type: ignore[list-item]  # set above
         sys.modules["__main__"] = main
-        exec(code, vars(main))  # the user's own program, which is what they asked to run
+        exec(code, vars(main))  # this is the program that the user asked to run
         return main
 
 
 def present(folder: str) -> Program:
-    """The program that this process runs, started in that directory."""
+    """Describe the program that this process is running, which started in `folder`."""
     main = sys.modules["__main__"]
     spec, first = main.__spec__, sys.argv[0]
-    # The program may have taken arguments of its own from `sys.argv`.
+    # The program may have removed its own arguments from `sys.argv`.
     given = sys.orig_argv[sys.orig_argv.index(first) + 1 :] if first in sys.orig_argv else sys.argv[1:]
     file = getattr(main, "__file__", None) or ""
     _add_symlink_folder(file)
@@ -129,7 +129,7 @@ def _file(main: ModuleType, path: str) -> CodeType:
         source = readable(file.read(), path)
     vars(main).update(__file__=path, __loader__=SourceFileLoader("__main__", path))
     enter_package(main, path, source)
-    # Of bytes, it finds a byte order mark and a declared encoding; it is not to inherit this file's `__future__`.
+    # Compiling bytes honours a byte order mark or encoding declaration. Do not inherit this file's `__future__`.
     return compile(source, path, "exec", dont_inherit=True)
 
 

@@ -1,4 +1,4 @@
-"""What signals mean to a server's process and to its supervisor: drain, or stop at once."""
+"""Signal handling for servers and supervisors: the first stop signal drains, and a second Ctrl-C exits."""
 
 from __future__ import annotations
 
@@ -12,8 +12,7 @@ SIGNALS = (signal.SIGINT, signal.SIGTERM)
 
 
 def stop_signals() -> tuple[signal.Signals, ...]:
-    """`SIGNALS`, and SIGHUP, which comes when the terminal is closed: unless `nohup` keeps it off, or the program has a
-    handler of its own for it."""
+    """Return `SIGNALS` plus SIGHUP (a closed terminal), unless `nohup` or the program has already set its handler."""
     return (*SIGNALS, signal.SIGHUP) if signal.getsignal(signal.SIGHUP) is signal.SIG_DFL else SIGNALS
 
 

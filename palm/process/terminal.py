@@ -1,7 +1,7 @@
-"""The standard streams of a server process, which must never block it.
+"""Non-blocking stdout and stderr for a server process.
 
-A reader may be gone (`| head`), or may not read while its pipe is full. A stream may be closed from the start (`2>&-`).
-The process must not wait for any of that, as others wait for its heartbeats.
+The reader may have exited (`| head`), may leave the pipe full, or may never have existed (`2>&-`). The process must not
+block on any of these, because its peers expect heartbeats.
 """
 
 from __future__ import annotations
@@ -17,18 +17,18 @@ from palm.core.text.printable import several_lines
 from palm.process.json_lines import JsonLines
 
 MAX_PENDING_TEXTS: Final = 10_000
-"""How many texts wait for a reader. Later ones are dropped."""
+"""The maximum number of texts queued for a slow reader. Further texts are dropped."""
 
 SETTLE_S: Final = 0.5
 
 
 class BackgroundStream:
-    """A stream that never blocks the writer: from `begin` on, a thread writes the texts."""
+    """A stream that never blocks the writer. After `begin`, a background thread does the writing."""
 
     def __init__(self, fd: int) -> None:
         self._fd = fd
         self._pid = 0
-        """The process with that thread; 0 before `begin`."""
+        """The pid of the process that has the writer thread, or 0 before `begin`."""
         self._given: SimpleQueue[str | threading.Event] = SimpleQueue()
         self._lost = 0
         """How many texts were dropped."""
@@ -39,17 +39,17 @@ class BackgroundStream:
 
     def write(self, text: str) -> None:
         if os.getpid() != self._pid:
-            self._write(text)  # there is no such thread yet, or not in this forked child
+            self._write(text)  # before `begin`, or in a forked child, there is no writer thread
         elif self._given.qsize() < MAX_PENDING_TEXTS:
             self._given.put(text)
         else:
             self._lost += 1
 
     def flush(self) -> None:
-        """Does nothing: nobody waits for the stream."""
+        """Do nothing, because flushing could block."""
 
     def settle(self) -> None:
-        """At the end of the process, wait a short time until all is written."""
+        """Wait briefly for pending output to be written. Call this before the process exits."""
         if os.getpid() == self._pid:
             done = threading.Event()
             self._given.put(done)
@@ -64,7 +64,9 @@ class BackgroundStream:
             self._write(text)
             if self._lost and self._given.empty():
                 lost, self._lost = self._lost, 0
-                self._write(_said(f"palm: {lost} lines are lost, as nobody read those before them", logging.WARNING))
+                self._write(
+                    _said(f"palm: {lost} lines were dropped because the output was not being read", logging.WARNING)
+                )
 
     def _write(self, text: str) -> None:
         left = memoryview(text.encode(errors="backslashreplace"))
@@ -72,7 +74,7 @@ class BackgroundStream:
             while left:
                 left = left[os.write(self._fd, left) :]
         except OSError:
-            pass  # nobody reads it any more
+            pass  # the reader has gone
 
 
 _STDOUT, _STDERR = BackgroundStream(1), BackgroundStream(2)
@@ -82,7 +84,9 @@ _is_json = False
 
 
 def say(line: str, level: int = logging.INFO) -> None:
-    """Print a line for people on stderr, with control characters escaped. stdout is left to programs."""
+    """Print a status line on stderr, with control characters escaped. stdout is reserved for machine-readable
+    output.
+    """
     _STDERR.write(_said(line, level))
 
 
@@ -100,7 +104,7 @@ def print_json() -> None:
 
 
 def identify(server: str, instance: str = "") -> None:
-    """The server and instance that lines in JSON name."""
+    """Set the server and instance named in JSON log lines."""
     _JSON.server, _JSON.instance = server, instance
 
 

@@ -118,7 +118,7 @@ def test_slow_constructor_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("palm.process.blame.HINT_S", 0.0)
     monkeypatch.setattr("palm.process.blame.say", lambda line: (lines.append(line), told.set()))
     make_server(Model)
-    assert len(lines) == 1 and "Model() still runs" in lines[0]
+    assert len(lines) == 1 and "Model() is still running" in lines[0]
 
 
 def test_second_run_server_call_in_a_file_is_reported(tmp_path: Path) -> None:

@@ -27,7 +27,10 @@ CLASS = "import palm\nclass S(palm.RegisteredServer): "
         (f"{CLASS}pass\n", ["offers no function"]),
         (f"{CLASS}\n def f(self): pass\n", ["'f' of class S does not take one payload", "def f(self, payload)"]),
         (f"{CLASS}\n def f(self, x, y): pass\n", ["missing a required argument: 'y'", "a list, a dict or a dataclass"]),
-        (f"{CLASS}\n def __init__(self, x): pass\n f = print\n", ["class S is made without arguments", "'x'"]),
+        (
+            f"{CLASS}\n def __init__(self, x): pass\n f = print\n",
+            ["class S must be constructible without arguments", "'x'"],
+        ),
         (f"{CLASS}\n def __init__(self): {{}}['a']\n f = print\n", ["S() raised KeyError: 'a'", "server.py, line 3"]),
         (
             f"{CLASS}\n def __init__(self): __import__('json').loads('')\n f = print\n",
@@ -198,7 +201,7 @@ def test_what_had_its_time_does_not_keep_the_process(tmp_path: Path) -> None:
         made.start("call", "letters.nap", "600")
         _wait_in_flight(made, 1)
         server.interrupt()
-        assert server.wait() == 3 and "did not end in 0.5 s: asyncio_0" in server.said
+        assert server.wait() == 3 and "still running after 0.5 s: asyncio_0" in server.said
 
 
 HAS_A_THREAD = """

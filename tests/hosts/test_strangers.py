@@ -115,7 +115,7 @@ def test_a_stranger_gets_nothing_of_a_secure_cluster(net: Network) -> None:
     seen = net.folder / "seen"
     net.start("server", "capture", sys.executable, "-c", CAPTURE, str(seen), ready="ready")
     server = net.serve()
-    log, warning = net.folder / "letters.log", "letters is open: whoever reaches that port"
+    log, warning = net.folder / "letters.log", "letters is open: anyone who can reach that port"
     wait_until(lambda: warning in log.read_text(), START_S, log.read_text)
     words = [token_hex(16) for _ in range(2)]
 

@@ -362,7 +362,7 @@ async def _answers_nothing(_: worker.FunctionRequest) -> bytes:
     ("command", "says"),
     [
         ("exec:no-such-program", "no-such-program cannot be started: No such file or directory"),
-        ("exec:true", "true exited with code 0 before it said what it serves"),
+        ("exec:true", "true exited with code 0 before it listed its functions"),
         ("exec:", "'exec:' names no program"),
         ("no-such-file.js", "there is no file 'no-such-file.js'"),
     ],

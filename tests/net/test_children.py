@@ -78,7 +78,7 @@ def test_program_that_connects_but_stays_silent_is_rejected(monkeypatch: pytest.
         silent.connect(environment[SOCKET])
         return start_process(command, environment)
 
-    with socket.socket(socket.AF_UNIX) as silent, pytest.raises(BadRequest, match="sleep did not say what it serves"):
+    with socket.socket(socket.AF_UNIX) as silent, pytest.raises(BadRequest, match="sleep did not list its functions"):
         begun(["sleep", "60"], os.environ, start)
 
 

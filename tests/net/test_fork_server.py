@@ -71,7 +71,7 @@ def test_children_end_with_the_server(server: ForkServer) -> None:
 def test_server_that_fails_to_start_is_reported(capfd: pytest.CaptureFixture[str]) -> None:
     """The server's error output stays visible on stderr."""
     broken = ForkServer([sys.executable, "-c", "import nothing_of_that_name"])
-    with pytest.raises(ChildProcessError, match="fork server has ended"):
+    with pytest.raises(ChildProcessError, match="fork server has exited"):
         broken.start([])
     broken.close()
     assert "nothing_of_that_name" in capfd.readouterr().err

@@ -123,7 +123,7 @@ async def test_a_program_that_has_the_port_and_accepts_nothing_holds_up_nobody(s
                 waiting.enter_context(socket.create_connection(place, 0.2))
         part = DevRegistry(())
         part.stand_by()
-        await asyncio.sleep(3 * dev_registry.LOOK_S)
+        await asyncio.sleep(3 * dev_registry.POLL_INTERVAL_S)
         part.stand_down()
         part.close()
     assert said == []

@@ -1,4 +1,4 @@
-// A canvas that is as sharp as the screen, and a scale of time that all canvases share.
+// High-DPI canvas setup, and the time scale that all canvases share.
 
 function fit(canvas, height) {
   const ratio = window.devicePixelRatio || 1;
@@ -67,7 +67,7 @@ function drawTime(pen, scale, view, top, bottom) {
   }
 }
 
-// A name cut to what fits, measured in the pen's own font.
+// Truncates a name to fit, measuring it in the context's current font.
 function clipped(pen, text, width) {
   if (pen.measureText(text).width <= width) return text;
   let low = 0, high = text.length;
@@ -78,7 +78,7 @@ function clipped(pen, text, width) {
   return `${text.slice(0, low)}…`;
 }
 
-// The bands of faults that touch the window, as far as they lie in it.
+// The fault bands that overlap the visible window, clipped to it.
 function eachFault(data, view, scale, see) {
   for (const fault of data.raw.faults) {
     if (fault.to < view.from || fault.from > view.to) continue;

@@ -1,5 +1,5 @@
-// The run as typed columns: frames and events in order of time, and an index from each message to both.
-// Times are nanoseconds in doubles (exact up to 104 days). This file draws nothing.
+// Decodes the run into typed arrays: frames and events in time order, with an index from each message to both. Times
+// are nanoseconds stored as doubles, which is exact up to 104 days.
 
 function running(deltas) {
   const out = new Float64Array(deltas.length);
@@ -8,7 +8,7 @@ function running(deltas) {
   return out;
 }
 
-// The first index whose value is not below `value`, in ascending numbers `at(0)` to `at(length - 1)`.
+// Binary search: the first index at which the ascending sequence `at(0)` to `at(length - 1)` is at least `value`.
 function firstFrom(length, at, value) {
   let low = 0, high = length;
   while (low < high) {
@@ -34,8 +34,8 @@ function readData(raw) {
   for (let i = 0; i < frames.count; i++) frames.first[i + 1] = frames.first[i] + f.carries[i];
   frames.job = Uint16Array.from(f.job);
   frames.sequence = unfold(f.sequence);
-  // How long the longest of the next frames is under way: what began before a window may still cross it. In blocks, so
-  // that one frame that was held for a minute does not make every search begin a minute earlier.
+  // The longest transit time in each block of frames, since a frame sent before the window may still cross it. Blocks
+  // keep one frame that was held for a minute from making every search start a minute earlier.
   frames.longest = longestInBlocks(frames);
   const events = {
     count: e.at.length,
@@ -53,7 +53,7 @@ function readData(raw) {
   return data;
 }
 
-// Sequences come as differences to the one before: neighbours are close to each other.
+// Sequence numbers are delta-encoded, because consecutive values are close.
 function unfold(deltas) {
   const out = new Float64Array(deltas.length);
   let last = 0;
@@ -73,7 +73,7 @@ function longestInBlocks(frames) {
   return arrives;
 }
 
-// Rows by message, as one array of rows and where each message's begin (jobs one after the other).
+// Groups rows by message: one array of rows, and the offset at which each message starts. Jobs are concatenated.
 function indexMessages(data) {
   const jobs = data.raw.jobs.length;
   const sizes = new Float64Array(jobs);
@@ -123,11 +123,11 @@ function pathOf(data, job, sequence) {
     if (frame !== last) path.push({at: frames.at[frame], frame});
     last = frame;
   }
-  // At one moment: taken, then sent; a frame leaves after the work that made it.
+  // Order for equal times: read from the source, then sent. A frame follows the work that produced it.
   return path.sort((a, b) => a.at - b.at || (a.frame === undefined ? 0 : 1) - (b.frame === undefined ? 0 : 1));
 }
 
-// What the plots need: how many messages of the chosen jobs are in flight after each change, and each delivery's latency.
+// The data for the plots: messages in flight for the selected jobs after each change, and each delivery's latency.
 function measure(data, hasJob) {
   const {events, messages} = data;
   const {sent, ends, delivered} = data.raw.kinds;
@@ -150,7 +150,7 @@ function measure(data, hasJob) {
   };
 }
 
-// The job and the sequence of a message's number.
+// Converts a global message index to its job and sequence number.
 function messageOf(data, key) {
   let job = 0;
   while (key >= data.messages.base[job + 1]) job++;

@@ -1,8 +1,7 @@
-// Space and time: a line for each process, an arrow for each frame, a mark for each event, a band for each fault.
+// The space-time diagram: a line per process, an arrow per frame, a mark per event and a band per fault.
 //
-// Level of detail: where there are more frames than can be told apart, of all that go between the same two lines with the
-// same fate and leave in the same few pixels, one is drawn. So the work of a frame of the browser is bounded by
-// the width of the canvas, and only the walk over the window grows with the run.
+// When frames are too dense to distinguish, only one is drawn for each pair of lines, outcome and few pixels of start
+// time. Drawing is therefore bounded by the canvas width, and only the scan of the window grows with the run.
 
 const MOST_ARROWS = 6000;
 const MOST_HEADS = 900;
@@ -40,7 +39,7 @@ function laneRows(data, view) {
   return {row, count};
 }
 
-// Bars that overlap in time go below each other.
+// Bars that overlap in time are stacked.
 function packFaults(data) {
   const ends = [];
   for (const fault of data.raw.faults) {
@@ -114,7 +113,7 @@ function drawFrames(pen, data, view, scale, y, gap) {
   const dense = total > MOST_ARROWS;
   const column = dense ? Math.max(1, scale.span * view.pairs / MOST_ARROWS) : 0;
   const last = dense ? new Int32Array(lanes * lanes * fates).fill(-1) : null;
-  const chosen = new Map(); // a list of frames for each way of drawing them
+  const chosen = new Map(); // frames grouped by drawing style
   let drawn = 0;
   eachFrame(data, view, i => {
     if (dense) {
@@ -149,7 +148,7 @@ function drawFrames(pen, data, view, scale, y, gap) {
   return drawn;
 }
 
-// Where an arrow begins and ends; what is lost ends in a cross on its way, what is held at its own line.
+// The ends of an arrow. A lost frame ends in a cross partway, and a held frame ends on its sender's line.
 function ends(data, scale, y, i) {
   const {frames, raw} = data;
   const x1 = scale.x(frames.at[i]), y1 = y(frames.from[i]);
@@ -265,9 +264,9 @@ function rowPlace(data, view, row) {
     : {at: data.frames.at[row.frame], lane: data.frames.from[row.frame]};
 }
 
-const REACH = 9; // px from the pointer within which something is meant
+const REACH = 9; // hit-test radius in pixels
 
-// What lies nearest to a point of the canvas: {event} or {frame}, or null.
+// The item nearest to a point on the canvas: {event}, {frame} or null.
 function nearest(data, view, geometry, px, py) {
   const {scale, y} = geometry;
   let best = null, least = REACH;

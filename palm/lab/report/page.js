@@ -1,5 +1,4 @@
-// The page: what the reader can press, and what each press changes in the view. Everything that comes from the run is
-// set as text, never as markup.
+// The page's controls and event handlers. Data from the run is always inserted as text, never as markup.
 
 function make(tag, properties = {}, ...children) {
   const node = Object.assign(document.createElement(tag), properties);
@@ -33,7 +32,7 @@ function start() {
   describe(page);
   new ResizeObserver(() => view.changed()).observe(byId("picture"));
   view.changed();
-  // For those who script the page, and for its tests.
+  // Exposed for scripting and for tests.
   window.palmReport = {view, data, follow: page.follow, nearest: (x, y) => nearest(data, view, drawn.diagram, x, y)};
 }
 
@@ -91,7 +90,7 @@ function legend({data}) {
     entry("event", "event of a message", "mark-shape"), entry("bad", "crash, lost lease, failure", "mark-shape"), entry("accent", "followed"));
 }
 
-const LISTED = 400; // steps of one message that are listed
+const LISTED = 400; // maximum number of steps listed for one message
 
 function following(page) {
   const {data, view, say} = page;
@@ -153,7 +152,7 @@ function following(page) {
   byId("followed-before").onclick = () => page.neighbour(-1);
   byId("followed-after").onclick = () => page.neighbour(1);
 
-  // The message of a row: the followed one if it is in there, else the first.
+  // The message of a row: the followed message if the row contains it, otherwise the first.
   page.followRow = row => {
     const {frames, events} = data;
     view.cursor = row;
@@ -226,7 +225,7 @@ function pointing(page) {
   canvas.onpointerleave = () => { hint.hidden = true; };
   canvas.ondblclick = event => view.zoom(event.shiftKey ? 4 : 0.25, drawn.diagram.scale.at(place(event, canvas)[0]));
   canvas.addEventListener("wheel", event => {
-    if (!event.ctrlKey && !event.metaKey && document.activeElement !== canvas) return; // the page scrolls
+    if (!event.ctrlKey && !event.metaKey && document.activeElement !== canvas) return; // let the page scroll
     event.preventDefault();
     view.zoom(Math.exp(event.deltaY * 0.002), drawn.diagram.scale.at(place(event, canvas)[0]));
   }, {passive: false});
@@ -278,7 +277,7 @@ function keys(page) {
     action();
   });
 
-  // To the next or the previous thing shown: from the cursor if it is in the window, else from the window's edge.
+  // Moves to the next or previous visible item, from the cursor if it is in the window, else from the window's edge.
   function step(by) {
     const rows = [];
     eachEvent(data, view, event => rows.push({at: data.events.at[event], event}));
@@ -326,7 +325,7 @@ function theme({view}) {
   }
 }
 
-// What a reader who sees no canvas learns from them.
+// Text alternatives of the canvases, for screen readers.
 function describe({data, view}) {
   const {flight, latency} = view.measured;
   const most = flight.level.reduce((a, b) => Math.max(a, b), 0);

@@ -1,5 +1,5 @@
-// Curves over the window's time: messages in flight, latencies of what is delivered; and the whole run as an overview.
-// Each column of pixels shows the least and the most of what falls into it, so nothing that sticks out is lost.
+// Time plots of messages in flight and delivery latency, and an overview of the whole run. Each pixel column shows the
+// minimum and maximum of its values, so that outliers stay visible.
 
 const PLOT = {height: 132, top: 10, bottom: 22};
 
@@ -71,7 +71,7 @@ function drawFlight(canvas, data, view) {
   }};
 }
 
-const SAMPLES = 48; // of one column, for its median: enough to a few per cent
+const SAMPLES = 48; // samples per column, enough to estimate its median within a few per cent
 
 function drawLatency(canvas, data, view) {
   const {pen, scale, bottom} = plotFrame(canvas, data, view);

@@ -1,7 +1,7 @@
-// What is looked at: a window of time, the lanes, jobs and kinds that are shown, and one message that is followed.
-// Whoever changes it calls `changed()`, which has everything drawn once in the next frame of the browser.
+// The view state: a time window, the visible lanes, jobs and kinds, and the followed message. Call `changed()` after
+// modifying it, which schedules one redraw for the next animation frame.
 
-const SHORTEST = 1000; // ns: the narrowest window, three digits below the shortest delay of a link
+const SHORTEST = 1000; // narrowest window in ns, far below the shortest link delay
 
 function makeView(data, draw) {
   const view = {
@@ -12,7 +12,7 @@ function makeView(data, draw) {
     eventKinds: data.raw.kinds.events.map(() => true),
     job: -1,
     followed: null, // {job, sequence, path}
-    cursor: null, // {frame} or {event}: what the keyboard stands on
+    cursor: null, // the keyboard focus: {frame} or {event}
     stats: {draws: 0, last_ms: 0, worst_ms: 0, drawn: 0},
   };
   let due = false;
@@ -63,7 +63,7 @@ function makeView(data, draw) {
   return view;
 }
 
-// Which rows pass the filters: a byte each, so that drawing asks one array.
+// One byte per row that says whether it passes the filters, so that drawing needs a single lookup.
 function sift(data, view) {
   const {frames, events, raw} = data;
   const laneOfJob = raw.jobs.map(job => job.lane);
@@ -88,7 +88,7 @@ function sift(data, view) {
   view.measured = measure(data, job => view.job < 0 || job === view.job);
 }
 
-// Calls `see(i)` for each frame shown that touches the window, in order of time.
+// Calls `see(i)` for each visible frame that overlaps the window, in time order.
 function eachFrame(data, view, see) {
   const {frames} = data;
   const from = firstFrom(frames.count, i => frames.at[i], view.from);

@@ -1,4 +1,4 @@
-// What rows mean, in words: for lists, hints and screen readers. This file touches no document.
+// Text descriptions of frames and events, for lists, tooltips and screen readers. This file does not use the DOM.
 
 function seconds(ns, digits = 6) {
   return `${(ns / 1e9).toFixed(digits)} s`;
@@ -25,20 +25,20 @@ const EVENT_WORDS = {
   "delivered": () => "result handed to the caller",
   "failed": () => "ended as failed",
   "expired": () => "ended as expired: its deadline passed",
-  "dead-lettered": () => "ended as dead-lettered: it kept killing who handled it",
+  "dead-lettered": () => "ended as dead-lettered: it kept crashing the instances that ran it",
   "stale": () => "a late answer was dropped",
   "handling": row => `user code begins in ${row.lane}${row.attempt > 1 ? `, attempt ${row.attempt}` : ""}`,
-  "answered": row => `user code ended in ${row.lane}, and its result goes on`,
-  "remembered": row => `${row.lane} answered from memory, without running user code again`,
-  "busy": row => `${row.lane} refused it: over its bound`,
+  "answered": row => `user code ended in ${row.lane}, and its result was forwarded`,
+  "remembered": row => `${row.lane} answered from its deduplication table, without running user code again`,
+  "busy": row => `${row.lane} rejected it: overloaded`,
   "started": row => `${row.lane} starts`,
   "crashed": row => `${row.lane} dies`,
-  "stopped": row => `${row.lane} stops in good order`,
+  "stopped": row => `${row.lane} shuts down gracefully`,
   "registered": row => `${row.lane} is in the registry`,
   "deregistered": row => `${row.lane} left the registry`,
   "lease-expired": row => `the lease of ${row.lane} expired: it is gone from the registry`,
   "elected": row => `${row.lane} leads its server, term ${row.detail}`,
-  "deposed": row => `${row.lane} leads no more`,
+  "deposed": row => `${row.lane} is no longer the leader`,
   "led": row => `${row.lane} acts as leader, term ${row.detail}`,
 };
 
@@ -66,7 +66,7 @@ function frameWords(data, i, follows) {
     ? (others ? `with ${many(others, "other")} in one frame` : "in a frame of its own")
     : (carries ? `carrying ${many(carries, "message")}` : "");
   const fate = FATE_WORDS[raw.kinds.fates[frames.fate[i]]] || (() => `: ${raw.kinds.fates[frames.fate[i]]}`);
-  const arrives = frames.took[i] > 0 && raw.kinds.fates[frames.fate[i]] === "sent" ? `, there ${duration(frames.took[i])} later` : "";
+  const arrives = frames.took[i] > 0 && raw.kinds.fates[frames.fate[i]] === "sent" ? `, arriving ${duration(frames.took[i])} later` : "";
   const from = raw.lanes[frames.from[i]].name, to = raw.lanes[frames.to[i]].name;
   return `${raw.kinds.frames[frames.kind[i]]} ${from} → ${to}${load ? `, ${load}` : ""} (${bytes(frames.bytes[i])})${arrives}${fate()}`;
 }

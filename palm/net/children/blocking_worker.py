@@ -130,7 +130,7 @@ class BlockingWorker:
         self._violation = ""
 
     def begin(self, server: str, instance: Peer, max_payload_bytes: int) -> None:
-        """Have the process create its server. Raises WorkerDied or StartFailed."""
+        """Tell the process to create its server. Raises WorkerDied or StartFailed."""
         self._birth = worker.birth(server, instance, max_payload_bytes)
         self._driver.start()
         self._run_until(lambda: self._is_ready)

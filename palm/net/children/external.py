@@ -1,4 +1,4 @@
-"""Processes in other languages than Python that run functions of an instance, and what they serve."""
+"""Starts worker processes written in other languages, and adapts their protocol messages for the instance."""
 
 from __future__ import annotations
 
@@ -27,21 +27,23 @@ from palm.runtime.user_code.runner import Raised
 from palm.wire import worker
 
 SOCKET = "PALM_WORKER"
-"""The variable that names the socket to the process."""
+"""The environment variable that gives the process the path of its socket."""
 
 TURNS = ".turns"
 ENDED = ".ended"
 SHARED = ".shared"
-"""Behind the socket's name: the two FIFOs, and the memory that may take their place."""
+"""Suffixes of the socket's path, for the two FIFOs and for the shared memory that can replace them."""
 
 START_S = 30.0
 
 Answers = Callable[[worker.FunctionRequest], Awaitable[bytes]]
-"""Gives the word that answers what a function asks."""
+"""A function that executes a worker's request and returns the encoded reply."""
 
 
 class StartedWorker(NamedTuple):
-    """A process that has said what it serves, and waits for its birth. It ends where nobody holds `words` any more."""
+    """A process that has reported its functions and awaits initialization. It exits when its socket `words` is
+    closed.
+    """
 
     offers: worker.Offers
     process: Process
@@ -49,10 +51,10 @@ class StartedWorker(NamedTuple):
     listener: socket.socket
     words: socket.socket
     opened: ExitStack
-    """Closes all but `words`."""
+    """Closes everything except `words`."""
 
     def end(self) -> None:
-        """It is not needed."""
+        """Kill the unused process and release its resources."""
         self.process.kill()
         self.process.wait()
         self.words.close()
@@ -60,7 +62,7 @@ class StartedWorker(NamedTuple):
 
 
 Start = Callable[[Sequence[str], Mapping[str, str]], Process]
-"""Starts a command in that environment."""
+"""A function that starts a command with the given environment."""
 
 
 def start_process(command: Sequence[str], environment: Mapping[str, str]) -> Process:
@@ -68,7 +70,7 @@ def start_process(command: Sequence[str], environment: Mapping[str, str]) -> Pro
 
 
 def begun(command: Sequence[str], environment: Mapping[str, str], start: Start = start_process) -> StartedWorker:
-    """Start the program, to hear what it serves. `BadRequest` says why it serves nothing."""
+    """Start the program and read its list of functions. Raises BadRequest if it does not offer a server."""
     with ExitStack() as opened:
         try:
             path, listener = _listener(opened)
@@ -78,7 +80,7 @@ def begun(command: Sequence[str], environment: Mapping[str, str], start: Start =
             raise BadRequest(f"{command[0]} cannot be started: {error.strerror}") from error
         try:
             offers, words = _first_words(listener, process, command[0])
-        except BaseException:  # a Ctrl-C, too: nobody else would end the process
+        except BaseException:  # including Ctrl-C, which would otherwise leave the process running
             process.kill()
             process.wait()
             raise
@@ -86,7 +88,7 @@ def begun(command: Sequence[str], environment: Mapping[str, str], start: Start =
 
 
 def _listener(opened: ExitStack) -> tuple[str, socket.socket]:
-    """A socket in a folder of its own, and its path."""
+    """Create a listening socket in a private directory, and return its path and the socket."""
     path = os.path.join(opened.enter_context(own_folder()), "worker")
     listener = opened.enter_context(socket.socket(socket.AF_UNIX))
     listener.bind(path)
@@ -103,7 +105,7 @@ def _first_words(listener: socket.socket, process: Process, name: str) -> tuple[
         except TimeoutError:
             if code is not None:
                 raise BadRequest(
-                    f"{name} {cause(code)} before it said what it serves (a worker process connects to ${SOCKET})"
+                    f"{name} {cause(code)} before it listed its functions (a worker process connects to ${SOCKET})"
                 ) from None
             continue
         speaker.settimeout(START_S)
@@ -117,8 +119,8 @@ def _first_words(listener: socket.socket, process: Process, name: str) -> tuple[
                     if isinstance(word, worker.Failed):
                         raise BadRequest(f"{name} has no server: {word.why}")
         except TimeoutError:
-            raise BadRequest(f"{name} did not say what it serves within {START_S:g} s") from None
-        raise BadRequest(f"{name} closed its socket before it said what it serves")
+            raise BadRequest(f"{name} did not list its functions within {START_S:g} s") from None
+        raise BadRequest(f"{name} closed its socket before it listed its functions")
     raise BadRequest(f"{name} did not connect to ${SOCKET} within {START_S:g} s")
 
 
@@ -144,7 +146,7 @@ def connect(there: StartedWorker | None) -> ChildConnection:
         ended = os.open(path + ENDED, os.O_RDONLY | os.O_NONBLOCK)
         opened.callback(os.close, ended)
         memory = None
-        with suppress(OSError):  # the FIFOs do without it
+        with suppress(OSError):  # shared memory is optional, and the FIFOs are the fallback
             memory = opened.enter_context(closing(CallMemory(path + SHARED)))
         return ChildConnection(
             words=None if there is None else there.words,
@@ -164,13 +166,15 @@ class ExternalAdapter:
     """The `palm.net.children.connection.LanguageAdapter` for every language except Python."""
 
     def __init__(self, duty: ChildConfig, answer: Answers, db: str, begun: StartedWorker | None) -> None:
-        """`db`: the directory where the server may keep what it has; empty: none. `begun`: a process that is there."""
+        """Create the adapter. `db` is the server's data directory, or "". `begun` is an already started process, if
+        any.
+        """
         self._begun = begun
         self._duty = duty
         self._answer = answer
         self._db = db
         self._messages: Sequence[ChildMessages] = ()
-        """Those that it was given last."""
+        """The messages most recently given to the process."""
         self._asks: set[asyncio.Task[None]] = set()
         self._outcomes = Outcomes(duty, {}, time.monotonic_ns)
 
@@ -189,7 +193,7 @@ class ExternalAdapter:
     def judged(
         self, function: str, given: Sequence[ChildMessages], outcomes: Sequence[worker.Outcome]
     ) -> Sequence[Any]:
-        if set(map(type, outcomes)) == {bytes} and self._are_plain(given, outcomes):  # type: ignore[arg-type]  # so they are
+        if set(map(type, outcomes)) == {bytes} and self._are_plain(given, outcomes):  # type: ignore[arg-type]  # all are bytes
             return outcomes
         each = iter(outcomes)
         return [
@@ -199,7 +203,7 @@ class ExternalAdapter:
         ]
 
     def _are_plain(self, given: Sequence[ChildMessages], results: Sequence[bytes]) -> bool:
-        """Each result is the outcome as it is, as are most."""
+        """Return whether the results can be used as outcomes unchanged, which is the common case."""
         [header, *others] = {id(one.header): one.header for one in given}.values()
         if others or not self._outcomes.are_plain(header):
             return False
@@ -207,7 +211,7 @@ class ExternalAdapter:
 
     def heard(self, word: worker.Own, parent: Parent, say: Callable[[bytes], None]) -> None:
         if isinstance(word, worker.Native):
-            raise BadFrame("a worker process sent a word that only Python has")
+            raise BadFrame("a worker process sent a Python-only control message")
         if isinstance(word, worker.Logged):
             parent.logged(self._record(word))
             if word.mark:
@@ -222,7 +226,7 @@ class ExternalAdapter:
         task.add_done_callback(self._asks.discard)
 
     def _record(self, line: worker.Logged) -> logging.LogRecord:
-        """As `self.log` of a server in Python makes it."""
+        """Build the log record that `self.log` would produce in a Python server."""
         record = logging.LogRecord(self._duty.server, line.level, "", 0, line.text, None, None)
         if line.job:
             record.msg = f"[{line.job}:{line.sequence}{' ' * bool(line.trace)}{line.trace}] {line.text}"
@@ -238,12 +242,12 @@ class ExternalAdapter:
         parent.marked(line.mark, None, -1)
 
     def _leave(self) -> None:
-        """The process is gone, and nobody waits."""
+        """Cancel the pending requests of a process that has exited."""
         for task in self._asks:
             task.cancel()
 
     def _judged(self, name: str, given: ChildMessages, outcome: worker.Outcome) -> Any:
-        """`given` is one message."""
+        """Convert the outcome of the single message in `given`."""
         attempt = given.attempts[0] if given.attempts else 1
         if isinstance(outcome, worker.Threw):
             failure = self._outcomes.threw(name, outcome.kind, outcome.text, outcome.traceback, attempt)

@@ -1,7 +1,7 @@
-"""Starts processes quickly: a fork server imports what they need, and each process begins as a copy of it.
+"""A fork server, which imports PALM once so that new processes start quickly.
 
-A new Python process needs half a second of processor time to import PALM, which matters to tests that start many. The
-fork server must not start threads, as a copy would not have them. So it is only for PALM's own processes.
+Importing PALM takes half a second of CPU time, which adds up in tests that start many processes. The fork server must
+not start threads, because they would not survive a fork, so it is only used for PALM's own processes.
 """
 
 from __future__ import annotations
@@ -28,10 +28,12 @@ class Forked:
 
     def __init__(self, end: socket.socket) -> None:
         self._end = end
-        """A pipe that gives the child's pid, and then its exit code. The code stays there for all who wait."""
+        """A socket that delivers the child's pid and then its exit code. The code is only peeked, so it can be
+        reread.
+        """
         pid = end.recv(_NUMBER.size, socket.MSG_WAITALL)
         if not pid:
-            raise ChildProcessError("the fork server has ended: what it printed says why")
+            raise ChildProcessError("the fork server has exited: see its output for the reason")
         self.pid = _number(pid)
 
     @property
@@ -53,7 +55,7 @@ class Forked:
         return code
 
     def send_signal(self, number: int) -> None:
-        """Does nothing if the process has ended."""
+        """Send a signal. Does nothing if the process has exited."""
         if self.poll() is None:
             os.kill(self.pid, number)
 
@@ -62,8 +64,11 @@ class Forked:
 
 
 class ForkServer:
-    """`command` starts a program that calls `forked`; a descriptor is appended to its arguments. The fork server ends
-    with `close`, or with the process that started it, and its children end with it."""
+    """A handle on a fork server process.
+
+    `command` must start a program that calls `forked` with the descriptor appended to its arguments. The fork server
+    and its children exit on `close`, or when this process exits.
+    """
 
     def __init__(self, command: Sequence[str], inherited: Sequence[int] = ()) -> None:
         self._requests, theirs = socket.socketpair()
@@ -88,30 +93,30 @@ class ForkServer:
         return Forked(ours)
 
     def close(self) -> None:
-        """End it with its children. May be repeated."""
+        """Stop the fork server and its children. It is safe to call this repeatedly."""
         self._requests.close()
         self._process.wait()
 
 
 def importable() -> dict[str, str]:
-    """The environment for a child, with the path of the PALM that runs here, so that it need not be installed."""
+    """Return an environment in which a child imports this copy of PALM, even if it is not installed."""
     here = str(Path(__file__).resolve().parents[3])
     paths = [here, *filter(None, os.environ.get("PYTHONPATH", "").split(os.pathsep))]
-    # One by one: another thread may change the environment meanwhile.
+    # Read the variables one at a time, because another thread may be changing the environment.
     known = {name: value for name in os.environ if (value := os.environ.get(name)) is not None}
     return {**known, "PYTHONPATH": os.pathsep.join(dict.fromkeys(paths))}
 
 
 def forked(requests: int) -> list[int]:
-    """Serve the ForkServer at the other end. Only returns in each child, with the child's descriptors."""
+    """Run the fork server's loop on the socket `requests`. Returns only in a child, with that child's descriptors."""
     asked, (woken, wakes), running = socket.socket(fileno=requests), socket.socketpair(), dict[int, socket.socket]()
     for one in (woken, wakes):
         one.setblocking(False)
-    signal.signal(signal.SIGCHLD, lambda *_: None)  # without a handler it wakes nobody
+    signal.signal(signal.SIGCHLD, lambda *_: None)  # the wakeup fd needs a handler
     signal.set_wakeup_fd(wakes.fileno())
     us = os.getpid()
     gc.collect()
-    gc.freeze()  # a collection in a child, the last one too, would copy every page that it shares with us
+    gc.freeze()  # otherwise a collection in a child would copy every shared page
     while True:
         ready: list[Any] = wait([asked, woken])
         if woken in ready:
@@ -129,7 +134,7 @@ def forked(requests: int) -> list[int]:
                 for one in (asked, woken, wakes, asker, *running.values()):
                     one.close()
                 os.setsid()
-                end_with(us, signal.SIGKILL)  # also when it is stopped
+                end_with(us, signal.SIGKILL)  # SIGKILL also ends a stopped process
                 return fds[1:]
             for fd in fds[1:]:
                 os.close(fd)
@@ -138,7 +143,7 @@ def forked(requests: int) -> list[int]:
 
 
 def _bury(running: dict[int, socket.socket]) -> None:
-    """Tell who asked for them how children have ended."""
+    """Reap the children that have exited, and send each exit code to its requester."""
     while running:
         pid, status = os.waitpid(-1, os.WNOHANG)
         if not pid:
@@ -148,10 +153,10 @@ def _bury(running: dict[int, socket.socket]) -> None:
 
 
 def _say(asker: socket.socket, number: int) -> None:
-    with suppress(OSError):  # nobody wants to know any more
+    with suppress(OSError):  # the requester has gone
         asker.sendall(_NUMBER.pack(number))
 
 
 def _number(data: bytes) -> int:
-    """Read a number. If the fork server has ended, so have its children."""
+    """Decode a number. No data means that the fork server has exited, which kills its children."""
     return int(_NUMBER.unpack(data)[0]) if data else -signal.SIGKILL

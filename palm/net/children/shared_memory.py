@@ -1,9 +1,9 @@
-"""Memory that an instance shares with a process that runs its functions: see protos/worker.proto.
+"""Memory shared between an instance and a worker process. See protos/worker.proto for the layout.
 
-The process claims each call there, and writes there what became of it. The instance reads both whenever it likes, also
-when the process is dead or stopped. No call needs the kernel, which would take longer than most functions.
+The process claims each call and writes its outcome there. The instance can read both at any time, even if the process
+is dead or stopped. This avoids a system call per function call, which would take longer than most functions.
 
-It is a file without a name, which ends with the last process that has it, needs no disk, and is not in /dev/shm.
+The memory is an anonymous file, so it needs no disk or /dev/shm, and is freed when the last process closes it.
 """
 
 from __future__ import annotations
@@ -16,16 +16,16 @@ from palm.errors import BadFrame
 
 ALLOWED, BEGUN, WRITTEN = range(3)
 OUTCOMES = 24
-"""Where they begin, behind three numbers of 8 bytes."""
+"""The offset of the outcomes, which follow three 8-byte counters."""
 SIZE = 1 << 20
 
 DECIDING = -1
-"""In the place of the number of calls that may begin: the process waits for the next word."""
+"""A value of the ALLOWED counter that makes the process wait until the instance writes the new limit."""
 
 
 class CallMemory:
     def __init__(self, path: str) -> None:
-        """The process finds it by `path`. Raises OSError where the system has no such memory."""
+        """Create the memory, linked at `path` for the process. Raises OSError if the platform does not support it."""
         self._file = _file_without_a_name()
         try:
             os.ftruncate(self._file, SIZE)
@@ -39,7 +39,7 @@ class CallMemory:
         self._read = 0
 
     def allow(self, calls: int) -> None:
-        """For the next `Work`: the process has nothing to do."""
+        """Reset the counters and allow `calls` calls for the next `Work` message. The process must be idle."""
         self._read = self._numbers[BEGUN] = self._numbers[WRITTEN] = 0
         self._numbers[ALLOWED] = calls
 
@@ -47,25 +47,25 @@ class CallMemory:
         return self._numbers[BEGUN]
 
     def take_back(self) -> int:
-        """Let no more of them begin; how many more would have."""
+        """Withdraw the calls that have not begun, and return their number."""
         allowed = self._numbers[ALLOWED]
         self._numbers[ALLOWED] = DECIDING
-        # Either the process sees that, or we see its claim, as both write before they read. Processors may swap the two
-        # where no barrier is between them. Python has none, but Linux promises one wherever it may switch threads.
+        # Both sides write before they read, so either the process sees DECIDING or we see its claim. That needs a
+        # memory barrier. Python has none, but Linux guarantees one at every scheduling point.
         os.sched_yield()
-        begun = min(allowed, max(self._numbers[BEGUN], 0))  # it may have claimed one in vain
+        begun = min(allowed, max(self._numbers[BEGUN], 0))  # it may have claimed one call too many
         self._numbers[ALLOWED] = begun
         return allowed - begun
 
     def ended(self) -> bytes:
-        """What was written since the last time. Raises BadFrame where that cannot be."""
+        """Return the outcomes written since the last call. Raises BadFrame if their length is invalid."""
         first, end = self._read, self._numbers[WRITTEN]
         if not first <= end <= SIZE - OUTCOMES:
-            raise BadFrame(f"it says that it has written {end} bytes of outcomes, after {first}")
+            raise BadFrame(f"it claims to have written {end} bytes of outcomes, after {first}")
         if first == end:
             return b""
         self._read = end
-        # By a system call: from the mapping an ARM processor might read them before their number.
+        # Use a system call, because on ARM a read from the mapping could be reordered before the length.
         return os.pread(self._file, end - first, OUTCOMES + first)
 
     def close(self) -> None:
@@ -76,5 +76,5 @@ class CallMemory:
 
 def _file_without_a_name() -> int:
     if sys.platform != "linux":
-        raise OSError("only Linux has them")
+        raise OSError("anonymous files need Linux")
     return os.memfd_create("palm-calls")

@@ -1,6 +1,6 @@
-"""The event loop of a caller who never blocks it, and who therefore can have the engine there, too.
+"""Runs a client's engine on the caller's own event loop, for callers that never block it.
 
-A call then costs no hand-over between threads, which takes as long as a third of the call.
+This avoids the handoff between threads, which accounts for a third of a call's latency.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from typing import Callable
 
 
 class CallersLoop:
-    """To be made on that loop."""
+    """The caller's running event loop. Create this object on that loop."""
 
     def __init__(self) -> None:
         self.is_over = False
@@ -19,9 +19,9 @@ class CallersLoop:
         self._thread = get_ident()
 
     def submit(self, callback: Callable[[], None]) -> None:
-        """Call it soon on the loop. Raises RuntimeError once the engine, or the loop, is over."""
+        """Schedule a callback on the loop, from any thread. Raises RuntimeError if the engine or the loop is closed."""
         if self.is_over:
-            raise RuntimeError("the engine is over")
+            raise RuntimeError("the engine is closed")
         if get_ident() == self._thread:
             self.loop.call_soon(callback)
         else:

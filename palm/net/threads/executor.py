@@ -1,9 +1,11 @@
-"""Runs user code beside the event loop: plain functions in one thread, coroutines on a loop of their own.
+"""Runs user code off PALM's event loop: plain functions on a worker thread, and coroutines on a separate loop.
 
-What crosses threads crosses in batches, and the receiving side is woken only when it is not awake already: a hand-over
-for each message would cost more than the whole protocol. A kind of work that was measured to be fast runs inline, on
-the event loop, as long as the thread has nothing to do; three long items end that. Nor does what `waits`.
-Fast is what takes little processor time: what stood still because the machine was busy is no slower for it.
+Work and results cross threads in batches, and the receiver is woken only if it is asleep, because one handoff per
+message would cost more than the whole protocol.
+
+Work that has been measured as fast runs inline on the event loop while the worker thread is idle. Inlining stops after
+three long items, and never applies to labels passed to `waits`. Speed is measured in CPU time, so a busy machine does
+not make work look slow.
 """
 
 from __future__ import annotations
@@ -22,31 +24,33 @@ from palm.net.system import forks
 from palm.net.threads.main_thread import MainThread
 
 FLUSH_INTERVAL_NS = 1_000_000
-"""Outcomes wait at most this long (ns) for those behind them, where these end soon."""
+"""How long finished outcomes are held so that they can be sent with those of the next quick items."""
 
-LOOK_S = 0.02
-"""How often the loop looks after them itself: the next item may take an hour."""
+POLL_INTERVAL_S = 0.02
+"""How often the event loop polls for finished outcomes, in case the next item runs for a long time."""
 
 INLINE_MEAN = 20_000
 INLINE_SLOW = 200_000
 INLINE_AFTER = 256
 INLINE_STRIKES = 3
-"""Work is inline once INLINE_AFTER items took less than INLINE_MEAN (ns) on average, while of the last thousands fewer
-than INLINE_STRIKES were slow."""
+"""Work runs inline once INLINE_AFTER items have averaged less than INLINE_MEAN ns, provided that fewer than
+INLINE_STRIKES of the last few thousand took more than INLINE_SLOW ns.
+"""
 
 INLINE_BUDGET_NS = 1_000_000
-"""What runs inline at one time (ns) before the loop has its turn: heartbeats wait no longer than this."""
+"""How long inline work runs before it yields to the event loop. This bounds the delay of heartbeats."""
 
 INLINE_TOGETHER = 64
-"""Items that run inline between two looks at the clock."""
+"""The number of inline items run between two clock reads."""
 
 INLINE_NEVER_NS = 20_000_000
-"""INLINE_STRIKES inline items of this length (ns) end it for their kind of work. Not one: a garbage collection may fall
-into any."""
+"""INLINE_STRIKES inline runs of this length disable inlining for their label. One is not enough, because it could be a
+garbage collection.
+"""
 
 
 class _Pace:
-    """What was seen of one kind of work."""
+    """Timing statistics for one label of work."""
 
     __slots__ = ("items", "spent", "strikes", "long", "never")
 
@@ -61,7 +65,7 @@ class _Pace:
         self.items += items
         self.spent += spent
         self.strikes += spent > INLINE_SLOW * items
-        if self.items > 8 * INLINE_AFTER:  # the past counts less and less
+        if self.items > 8 * INLINE_AFTER:  # decay older measurements
             self.items //= 2
             self.spent //= 2
             self.strikes //= 2
@@ -77,7 +81,7 @@ class _Pace:
 
 
 class _Batch:
-    """What the thread is given together. It appends to `ended`, and the loop takes from there."""
+    """Items given to the worker thread together. The thread appends outcomes to `ended`, and the loop removes them."""
 
     __slots__ = ("pace", "run", "run_all", "items", "done", "ended")
 
@@ -97,19 +101,23 @@ class _Batch:
         self.ended: deque[Any] = deque()
 
     def tell(self) -> None:
-        """On the loop: hand over what has ended since."""
+        """Pass the outcomes finished so far to `done`. Runs on the event loop."""
         ended = self.ended
         if count := len(ended):
             self.done([ended.popleft() for _ in range(count)])
 
 
 class ThreadExecutor:
-    """Belongs to the thread of `loop`; `execute` and its `done` callbacks run there."""
+    """Runs user code without blocking the event loop that sends heartbeats and frames.
+
+    Plain functions run in order on one worker thread, concurrent ones on a growing thread pool, and coroutines on a
+    second event loop. Call its methods on the thread of `loop`, where the `done` callbacks also run.
+    """
 
     def __init__(
         self, loop: asyncio.AbstractEventLoop, name: str, *, inline: bool = True, main: MainThread | None = None
     ) -> None:
-        """`main` runs plain functions; None: a thread of their own does."""
+        """Create the executor. Plain functions run on `main`, or on a new thread if it is None."""
         self._loop = loop
         self._name = name
         self._inline = inline
@@ -119,12 +127,12 @@ class ThreadExecutor:
         self._current: _Batch | None = None
         self._looks = False
         self._works = False
-        self._beside = 0  # threads
+        self._beside = 0  # threads in the pool for concurrent functions
         self._beside_queue: SimpleQueue[tuple[Callable[[Any], Any], Any, Callable[[Any], None]] | None] = SimpleQueue()
         self._beside_given = 0
-        self._given = 0  # batches the thread has and is not done with
-        self._awaited = 0  # the same of the loop for coroutines
-        self._quick: deque[_Batch] = deque()  # batches that run inline, in turns
+        self._given = 0  # unfinished batches on the worker thread
+        self._awaited = 0  # unfinished batches on the coroutine loop
+        self._quick: deque[_Batch] = deque()  # batches waiting to run inline or be handed over
         self._quick_has_turn = False
         self._side: _SideLoop | None = None
         self._home: deque[Callable[[], None]] = deque()
@@ -149,8 +157,10 @@ class ThreadExecutor:
             self._run_quick()
 
     def _run_quick(self) -> None:
-        """Run what is quick on the loop, which has its turn in between, and leave the rest to the thread. Two threads
-        that are busy at once cost more than all that quick work takes."""
+        """Run fast batches inline, yielding to the loop between slices, and hand the others to the worker thread.
+
+        Inline work waits until that thread is idle, because two threads competing for the GIL cost more than it saves.
+        """
         quick = self._quick
         until = perf_counter_ns() + INLINE_BUDGET_NS
         self._quick_has_turn = True
@@ -159,7 +169,7 @@ class ThreadExecutor:
             if not self._inline or not batch.pace.is_fast:
                 self._hand_over(quick.popleft())
             elif self._given:
-                break  # in order: `_finish` goes on
+                break  # keep the order; `_finish` resumes this loop
             elif perf_counter_ns() < until:
                 self._run_inline(batch)
             else:
@@ -175,7 +185,7 @@ class ThreadExecutor:
         self._queue.put(batch)
         if not self._looks:
             self._looks = True
-            self._loop.call_later(LOOK_S, self._look)
+            self._loop.call_later(POLL_INTERVAL_S, self._look)
 
     def _look(self) -> None:
         current = self._current
@@ -183,18 +193,18 @@ class ThreadExecutor:
             current.tell()
         self._looks = self._given > 0
         if self._looks:
-            self._loop.call_later(LOOK_S, self._look)
+            self._loop.call_later(POLL_INTERVAL_S, self._look)
 
     def waits(self, label: str) -> None:
         self._paces.setdefault(label, _Pace()).never = True
 
     def _run_inline(self, batch: _Batch) -> None:
-        """Run items of the first batch for INLINE_BUDGET; then it is over, or has only the others left."""
+        """Run the batch's items for up to INLINE_BUDGET_NS, leaving the remaining ones in the batch."""
         pace, run_all, items = batch.pace, batch.run_all, batch.items
         outcomes: list[Any] = []
         begin = thread_time_ns()
-        # A busy machine takes the processor away at a call of the kernel's. A batch that was cut in two for that would
-        # cost every later stage one more frame.
+        # Start the budget after `thread_time_ns`, a system call at which a busy machine may preempt us. Splitting the
+        # batch because of that would cost every later stage an extra frame.
         until = perf_counter_ns() + INLINE_BUDGET_NS
         for start in range(0, len(items), INLINE_TOGETHER):
             outcomes += run_all(items[start : start + INLINE_TOGETHER])
@@ -211,7 +221,7 @@ class ThreadExecutor:
         batch.done(outcomes)
 
     def _work(self) -> None:
-        """The worker thread: batches in order, items one at a time, outcomes home in pieces."""
+        """The worker thread's loop. It runs items in order, and returns their outcomes in groups."""
         while True:
             batch = self._current = self._queue.get()
             if batch is None:
@@ -269,12 +279,12 @@ class ThreadExecutor:
             self._bring_home(lambda: finish(index, outcome))
 
         def ended(index: int, task: asyncio.Task[None]) -> None:
-            if task.cancelled():  # before it had begun: afterwards `run` makes an outcome of it
+            if task.cancelled():  # cancelled before it started; later, `run` returns an outcome
                 self._bring_home(lambda: finish(index, None))
 
         return side.start([one(index, item) for index, item in enumerate(items)], ended)
 
-    # -- beside each other --------------------------------------------------------------------------------------------
+    # -- concurrent functions -----------------------------------------------------------------------------------------
 
     def execute_beside(self, run: Callable[[Any], Any], items: Sequence[Any], done: Callable[[int, Any], None]) -> None:
         for index, item in enumerate(items):
@@ -304,13 +314,16 @@ class ThreadExecutor:
     # -- threads ------------------------------------------------------------------------------------------------------
 
     def _begin(self, work: Callable[[], None], name: str, main: MainThread | None = None) -> None:
-        """Run it in `main`, or in a thread of its own. What leaves it (a function's KeyboardInterrupt, a bug of ours)
-        is the host's end: what runs nothing any more must not look alive."""
+        """Run `work` on `main` or on a new thread.
+
+        An exception that escapes it (a KeyboardInterrupt from user code, or a bug in PALM) stops the host, so that an
+        instance that cannot run anything does not look alive.
+        """
 
         def run() -> None:
             try:
                 work()
-            except BaseException as error:  # as above
+            except BaseException as error:  # reported to the event loop
                 bug = RuntimeError(f"thread {name} ended with {error!r}")
                 bug.__cause__ = error
                 context = {"message": str(bug), "exception": bug}
@@ -321,21 +334,21 @@ class ThreadExecutor:
         else:
             threading.Thread(target=run, name=name, daemon=True).start()
 
-    # -- home ---------------------------------------------------------------------------------------------------------
+    # -- returning to the event loop ----------------------------------------------------------------------------------
 
     def _bring_home(self, callback: Callable[[], None]) -> None:
-        """From any thread: call it on the event loop. One wake-up serves all that gather until it is heard."""
+        """Schedule a callback on the event loop from any thread. One wakeup serves all callbacks queued before it."""
         self._home.append(callback)
         if not self._home_pending and not self._closed:
             self._home_pending = True
             try:
                 self._loop.call_soon_threadsafe(self._arrived)
-            except RuntimeError:  # the loop is closed: the process ends, nobody waits for outcomes
+            except RuntimeError:  # the loop is closed because the process is exiting
                 self._closed = True
 
     def _arrived(self) -> None:
-        self._home_pending = False  # before the drain: who appends from now on wakes us again
-        for _ in range(len(self._home)):  # what comes meanwhile is for the next time: others have their turn
+        self._home_pending = False  # cleared first, so that a later append wakes the loop again
+        for _ in range(len(self._home)):  # leave later callbacks for the next wakeup, to be fair to other work
             self._home.popleft()()
 
     def state(self) -> dict[str, int]:
@@ -363,7 +376,7 @@ class ThreadExecutor:
 
 
 class _SideLoop:
-    """An event loop in a thread, for handlers that are coroutines: one that blocks stops its like, not the protocol."""
+    """A separate event loop for async functions, so that one that blocks cannot stall the protocol."""
 
     def __init__(self) -> None:
         self._loop = asyncio.new_event_loop()
@@ -372,14 +385,14 @@ class _SideLoop:
         os.register_at_fork(after_in_child=self._part)
 
     def run(self) -> None:
-        """To be called by a thread of its own, until `stop`."""
+        """Run the loop until `stop`. Call this on a dedicated thread."""
         self._thread = threading.get_ident()
         asyncio.set_event_loop(self._loop)
         try:
             self._loop.run_forever()
         finally:
             if forks.is_child:
-                sys.stderr.write("palm: a forked child cannot await on its parent's event loop: it ends\n")
+                sys.stderr.write("palm: a forked child cannot await on its parent's event loop, so it exits\n")
                 forks.leave(1)
         for task in self._tasks:
             task.cancel()
@@ -387,7 +400,7 @@ class _SideLoop:
         self._loop.close()
 
     def start(self, coroutines: list[Any], ended: Callable[[int, asyncio.Task[None]], None]) -> Callable[[], None]:
-        """`ended` is told of each, on this loop. What is returned cancels them, from any thread."""
+        """Start the coroutines, and return a thread-safe function that cancels them. `ended` runs on this loop."""
         started: list[asyncio.Task[None]] = []
         self._loop.call_soon_threadsafe(self._start, coroutines, started, ended)
 
@@ -401,11 +414,12 @@ class _SideLoop:
         self._loop.call_soon_threadsafe(self._loop.stop)
 
     def _part(self) -> None:
-        """In a forked child. This loop waits where its parent's does, and has a copy of what other handlers are at,
-        which must not go on in both."""
+        """Stop this loop in a forked child. It shares its selector with the parent's, and its copies of the other tasks
+        must not run in both processes.
+        """
         if self._thread == threading.get_ident():
             self._loop.stop()
-            self._loop._ready.clear()  # type: ignore[attr-defined]  # asyncio has no other word for it
+            self._loop._ready.clear()  # type: ignore[attr-defined]  # asyncio has no public API for this
 
     def _start(
         self,
@@ -425,4 +439,4 @@ def _call_soon(loop: asyncio.AbstractEventLoop, callback: Callable[[], None]) ->
     try:
         loop.call_soon_threadsafe(callback)
     except RuntimeError:
-        pass  # the loop is closed: nothing of it runs any more
+        pass  # the loop is closed, so there is nothing to cancel

@@ -1,5 +1,7 @@
-"""Notices if gevent or eventlet have replaced Python's threads, as PALM's event loop would then never get its turn.
-Neither is imported for this."""
+"""Detects gevent or eventlet monkey-patching of threads, which would starve PALM's event loop.
+
+Neither library is imported here.
+"""
 
 from __future__ import annotations
 
@@ -10,11 +12,11 @@ from palm.errors import BadRequest
 
 
 def refusal() -> BadRequest | None:
-    """The error that says what to do instead. None if threads are real."""
-    gevent: Any = sys.modules.get("gevent.monkey")  # a user's library, of whichever version
+    """Return an error that explains the fix, or None if threads are not patched."""
+    gevent: Any = sys.modules.get("gevent.monkey")  # optional, and of any version
     if gevent is not None and (gevent.is_module_patched("threading") or gevent.is_module_patched("select")):
         return _instead("gevent", "gevent.monkey.patch_all(thread=False, select=False)")
-    eventlet: Any = sys.modules.get("eventlet.patcher")  # as above
+    eventlet: Any = sys.modules.get("eventlet.patcher")  # optional, and of any version
     if eventlet is not None and eventlet.is_monkey_patched("thread"):
         return _instead("eventlet", "eventlet.monkey_patch(thread=False)")
     return None

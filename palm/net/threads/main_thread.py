@@ -1,7 +1,8 @@
-"""Runs user code on the main thread, as in any program. PALM's event loop has a thread of its own.
+"""Runs user code on the main thread, and PALM's event loop on another thread.
 
-Some objects may only be used by the thread that has made them (database connections, windows, thread-local data), and
-signal handlers only work on the main thread. So the server object is made there, and its plain functions run there.
+Some objects can only be used by the thread that created them (database connections, windows, thread-local data), and
+signal handlers only work on the main thread. The server object is therefore created there, and its plain functions run
+there.
 """
 
 from __future__ import annotations
@@ -22,8 +23,7 @@ from typing import Any, Final, TypeVar
 T = TypeVar("T")
 
 FREE_S: Final = 0.5
-"""How long the end of the process waits for the main thread, which may be in a function that does not return, or may
-wait for a full pipe."""
+"""How long shutdown waits for the main thread, which may be stuck in a function or blocked on a full pipe."""
 
 
 class MainThread:
@@ -44,7 +44,7 @@ class MainThread:
         def call() -> None:
             try:
                 called.set_result(function())
-            except Exception as error:  # whatever it raises is for who awaits it
+            except Exception as error:  # passed to the awaiting coroutine
                 called.set_exception(error)
 
         self.begin(call)
@@ -55,9 +55,11 @@ class MainThread:
         serve: Callable[[], Coroutine[Any, Any, int]],
         make_loop: Callable[[], asyncio.AbstractEventLoop] | None = None,
     ) -> int:
-        """Call this on the main thread. It runs `serve` on an event loop in another thread, and user code here, until
-        `serve` has ended. Returns its exit code. The process then ends even if user code still runs here."""
-        code = 1  # of a bug, whose traceback is the thread's last word
+        """Run `serve` on an event loop in another thread, and run user code here until it returns its exit code.
+
+        Call this on the main thread. The process exits after `serve` even if user code is still running.
+        """
+        code = 1  # the exit code if `serve` raises; the thread prints the traceback
 
         def beside() -> None:
             nonlocal code
@@ -98,17 +100,17 @@ class Signals:
         return set(self._before)
 
     def tell(self, handle: Callable[[int], None]) -> None:
-        """Call this function on the running event loop, with the number of each signal."""
+        """Call `handle` on the running event loop with the number of each signal."""
 
         def read() -> None:
             for number in self._heard.recv(4096):
-                if number in self._before:  # others are user code's own
+                if number in self._before:  # other signals belong to user code
                     handle(number)
 
         asyncio.get_running_loop().add_reader(self._heard, read)
 
     def let_go(self) -> None:
-        """In a forked child, and once nobody serves: restore the former signal handlers."""
+        """Restore the previous signal handlers, in a forked child or after the server has stopped."""
         signal.set_wakeup_fd(-1)
         for number, before in self._before.items():
             if signal.getsignal(number) == self._pass_on:
@@ -131,7 +133,7 @@ def _end() -> None:
 
 
 def flush() -> None:
-    """Write what was printed, if anybody can read it."""
+    """Flush stdout and stderr, ignoring errors."""
     for stream in (sys.stdout, sys.stderr):
         try:
             stream.flush()

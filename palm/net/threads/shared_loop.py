@@ -1,8 +1,8 @@
-"""One event loop that two threads run in turn: its own, and a caller who waits for one answer and for nothing else.
+"""An event loop that is run in turns by its own thread and by a caller that is waiting for a single reply.
 
-A hand-over between threads costs as much as all the rest of a single call. So the caller runs the loop itself while it
-waits, and its own thread leaves the loop alone for a moment longer: the next call finds it free. Whoever else has
-something to do there brings that thread back at once. Knows nothing of clients and messages.
+A handoff between threads costs as much as all the rest of a call. The caller therefore runs the loop itself while it
+waits. Afterwards, the loop's thread stays away briefly so that the next call finds the loop free. Work submitted by any
+other thread wakes the loop's thread immediately.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ import os
 import signal
 import threading
 
-# What `signal.signal` calls: that one looks for an enum in each handler, a tenth of a call's processor time here.
+# The C function behind `signal.signal`, whose enum lookups would take a tenth of a call's CPU time.
 from _signal import signal as set_handler  # type: ignore[import-not-found]  # typeshed does not have it
 from contextvars import Context
 from threading import get_ident
@@ -24,18 +24,23 @@ from palm.errors import ClientClosed
 from palm.net.host import NetSignal
 
 GRACE_S: Final = 0.005
-"""How often the loop's thread looks whether callers still come. Timers and arrivals are late by at most twice that."""
+"""How often the loop's thread checks whether callers are still active. Timers and I/O are late by at most twice
+this.
+"""
 
 
 Arguments = TypeVarTuple("Arguments")
 
 
 class _Loop(asyncio.SelectorEventLoop):
-    """A child that was forked has its selector in common with the parent: what it took out there, the parent would
-    never hear of again. So the child leaves it as it is, also when it throws it away.
+    """An event loop with two workarounds.
 
-    gRPC has one queue of events for all loops of a process, and whichever loop reads it calls the others. It does not
-    expect that one of them is closed: the error would leave the events behind that one in the queue."""
+    A forked child shares its selector with the parent, so closing the loop there would unregister the parent's sockets.
+    `close` therefore does nothing in a child.
+
+    gRPC has one event queue per process, and the loop that reads it schedules callbacks on the others. If one of those
+    is closed, the error would strand the remaining events, so it is suppressed.
+    """
 
     def __init__(self) -> None:
         super().__init__()
@@ -57,19 +62,19 @@ class _Loop(asyncio.SelectorEventLoop):
 
 
 class SharedLoop:
-    """To be made and run by the thread that the loop belongs to."""
+    """An event loop that callers can borrow. Create and run it on the loop's own thread."""
 
     def __init__(self) -> None:
         self.is_over = False
         self.owner = 0
-        """The thread whose turn it is; 0 while it is nobody's or the loop's own thread's."""
+        """The id of the caller's thread that has borrowed the loop, or 0 if none has."""
         self.others: dict[int, None] = {}
-        """Callers who wait while somebody else runs the loop."""
+        """The callers that are waiting while another thread runs the loop."""
         self.slot = threading.Lock()
-        """Held by the one caller who has the turn, or asks for it."""
+        """Held by the one caller that has borrowed the loop or is about to."""
         self._runner = asyncio.Runner(loop_factory=_Loop)
         self.loop = self._runner.get_loop()
-        self._baton = threading.Lock()  # whoever holds it runs the loop, or may touch it as if it did
+        self._baton = threading.Lock()  # its holder may run or modify the loop
         self._bell = NetSignal()
         self._is_away = False
         self._is_asleep = False
@@ -81,7 +86,7 @@ class SharedLoop:
     # -- the loop's own thread ----------------------------------------------------------------------------------------
 
     def run(self, main: Coroutine[Any, Any, None]) -> None:
-        """Run `main` to its end, with pauses for the turns of callers. Raises what it raised."""
+        """Run `main` to completion, pausing while callers borrow the loop. Its exception is propagated."""
         with self._runner:
             task = self.loop.create_task(main)
             task.add_done_callback(self._end)
@@ -91,20 +96,20 @@ class SharedLoop:
                     self._rest()
             finally:
                 self.is_over = True
-                with self._baton:  # whoever gets it from now on sees that it is over, and touches nothing
+                with self._baton:  # later holders see `is_over` and leave the loop alone
                     pass
             task.result()
 
     def _run(self) -> None:
         with self._baton:
             self._is_away = self._is_needed = False
-            # A caller who has asked may still be on its way to the baton: nobody else can ask in its place.
+            # A caller that asked for the loop may not have acquired the baton yet, and no other caller can ask.
             if not (self.is_over or self._is_asked):
                 self.loop.run_forever()
             self._is_away = True
 
     def _rest(self) -> None:
-        """Until no caller came for a while, or somebody needs the loop to run."""
+        """Sleep until no caller has borrowed the loop for a while, or another thread needs it to run."""
         seen = -1
         while not (self.is_over or self._is_needed):
             self._bell.wait(GRACE_S)
@@ -114,7 +119,8 @@ class SharedLoop:
             elif not busy:
                 return
             else:
-                # A long turn. It looks at this once it has let go of the baton, and we at the baton once it is set.
+                # A long turn. The caller releases the baton and then reads this flag, while we set the flag and then
+                # check the baton, so the wakeup cannot be missed.
                 self._is_asleep = True
                 if self._baton.locked():
                     self._bell.wait(None)
@@ -132,10 +138,11 @@ class SharedLoop:
     # -- any thread ---------------------------------------------------------------------------------------------------
 
     def submit(self, callback: Callable[[], None]) -> None:
-        """Call it on the thread whose turn it is: before this returns where that is ours. Raises RuntimeError once the
-        loop is over."""
+        """Run a callback on the thread that has the loop, synchronously if the calling thread has borrowed it and it is
+        not running. Raises RuntimeError if the loop is closed.
+        """
         if self.is_over:
-            raise RuntimeError("the loop is over")
+            raise RuntimeError("the loop is closed")
         if self.owner == get_ident() and not self.loop.is_running():
             self._call(callback)
             return
@@ -147,19 +154,19 @@ class SharedLoop:
     def _call(self, callback: Callable[[], None]) -> None:
         try:
             callback()
-        except Exception as error:  # not the caller's: it goes where the loop would send it
+        except Exception as error:  # report it as the loop would, not to the caller
             self.loop.call_exception_handler({"message": f"exception in {callback!r}", "exception": error})
 
     # -- callers ------------------------------------------------------------------------------------------------------
 
     def take(self) -> bool:
-        """Have the loop, which its thread gives up at once; False when it is over. With `slot` held."""
+        """Borrow the loop from its thread. Returns False if it is closed. The caller must hold `slot`."""
         if not self._baton.acquire(blocking=False):
             self._is_asked = True
             try:
                 self.loop.call_soon_threadsafe(self._give_way)
             except RuntimeError:
-                return False  # closed in this moment
+                return False  # it has just been closed
             self._baton.acquire()
             self._is_asked = False
         if self.is_over:
@@ -176,9 +183,9 @@ class SharedLoop:
             self._bell.set()
 
     def run_until(self, until: float | None) -> None:
-        """Run it, in one's turn, until somebody stops it, at the latest then (loop time)."""
+        """Run the borrowed loop until it is stopped, or at most until the loop time `until`."""
         if until is not None and (self._alarm is None or until < self._alarm.when()):
-            # One that rings too early is cheap, and serves all calls of its time.
+            # Keep an earlier alarm: a spurious wakeup is cheap, and one timer then serves many calls.
             if self._alarm is not None:
                 self._alarm.cancel()
             self._alarm = self.loop.call_at(until, self._ring)
@@ -191,10 +198,10 @@ class SharedLoop:
 
 
 class Turn:
-    """A gate for one caller, in a `with` block: its wait runs the loop where nobody else has need of it.
+    """A signal for one caller, used in a `with` block. Waiting on it runs the loop if no other caller needs it.
 
-    On the main thread handlers of SIGINT are put off while it runs: KeyboardInterrupt comes out of `wait`, promptly,
-    and never out of the middle of a callback.
+    On the main thread, SIGINT is deferred while the loop runs, so KeyboardInterrupt is raised promptly from `wait` and
+    never in the middle of a callback.
     """
 
     __slots__ = ("_is_open", "_noted", "_gate", "_previous", "_shared")
@@ -203,7 +210,7 @@ class Turn:
         self._shared = shared
         self._is_open = False
         self._gate: NetSignal | None = None
-        self._previous: Any = None  # what `signal` knows as a handler
+        self._previous: Any = None  # the previous SIGINT handler
         self._noted: tuple[int, FrameType | None] | None = None
 
     def __enter__(self) -> Self:
