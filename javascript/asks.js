@@ -1,4 +1,4 @@
-/** What functions ask while they run: other servers, and the store of their own. */
+/** Requests that a running function makes: calls to other servers, and operations on its own store. */
 
 import { PalmError } from "./error.js";
 import { read, text, Writer } from "./wire.js";
@@ -69,7 +69,7 @@ function change(word) {
 
 const LEVELS = { debug: 10, info: 20, warning: 30, error: 40 };
 
-/** What a function works on, beside its payload. */
+/** Metadata of the message that a function is handling. */
 export class Message {
   #asks;
 

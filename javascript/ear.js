@@ -1,4 +1,4 @@
-/** A thread of a server that ends its process with the instance, whatever its functions are at. */
+/** A worker thread that kills this process when its instance exits, even if a function is blocking the main thread. */
 
 import { connect } from "node:net";
 import { parentPort, workerData } from "node:worker_threads";

@@ -2,7 +2,7 @@ import { read, text } from "./wire.js";
 
 const HANDLER = { 1: "kind", 2: "text", 3: "traceback", 4: "place", 5: "server", 6: "function", 7: "instance", 8: "attempt" };
 
-/** What PALM says on purpose. `name` is that of the error in Python: HandlerFailed, NoSuchServer, ... */
+/** An error from PALM. `name` is the same as in Python, such as HandlerFailed or NoSuchServer. */
 export class PalmError extends Error {
   constructor(name, message, definite) {
     super(message);

@@ -1,6 +1,6 @@
-/** What a worker process and its instance say over their Unix socket: 4 bytes of length, then a word of protos/worker.proto. */
+/** Framing on the socket between a worker and its instance: a 4-byte length, then a message of protos/worker.proto. */
 
-/** The variable that names the socket. */
+/** The environment variable with the socket's path. */
 export const WORKER = "PALM_WORKER";
 
 export function framed(word) {
@@ -10,7 +10,7 @@ export function framed(word) {
   return frame;
 }
 
-/** Takes bytes as they come, and tells each whole word. */
+/** Returns a function that accepts chunks of bytes and calls `tell` with each complete message. */
 export function words(tell) {
   let chunks = [];
   let size = 0;
@@ -19,7 +19,7 @@ export function words(tell) {
     chunks.push(chunk);
     size += chunk.length;
     if (size < wanted) {
-      return; // a large word is put together once
+      return; // concatenate a large message only once
     }
     let data = Buffer.concat(chunks);
     for (;;) {

@@ -1,4 +1,4 @@
-/** A connection to one of several gateways. When it is lost, all that is open goes on at the next. */
+/** A connection to one of several gateways. If it is lost, open jobs and calls fail over to the next gateway. */
 
 import { PalmError } from "./error.js";
 import { connect } from "./socket.js";
@@ -8,8 +8,8 @@ const PAUSE_MS = 100;
 const soon = globalThis.setImmediate ?? ((callback) => setTimeout(callback, 0));
 
 /**
- * What is open is a job or a call: `begin` (there is a connection, whose gateway knows nothing of it), `pause` (there is none), `say` (its
- * next message as bytes, or nothing), `hear` and `fail`.
+ * Multiplexes jobs and calls over the connection. Each of them implements `begin` (there is a new connection), `pause`
+ * (there is no connection), `say` (return the next message to send, if any), `hear` (handle a message) and `fail`.
  */
 export class Gateways {
   trouble = "none has answered yet";
@@ -41,7 +41,7 @@ export class Gateways {
     }
   }
 
-  /** It has something to say: with all that comes until others had their turn. */
+  /** Schedules a job or call to send. Everything queued in this turn of the event loop is batched. */
   speak(one) {
     this.#speaking.add(one);
     if (!this.#isComing) {
@@ -50,7 +50,7 @@ export class Gateways {
     }
   }
 
-  /** Nobody wants to hear of it any more; it may have a last word. */
+  /** Stops delivering messages to a job or call, and lets it send a final cancellation. */
   leave(one) {
     this.#open.delete(one.number);
     this.speak(one);
@@ -69,7 +69,7 @@ export class Gateways {
       const up = one.say();
       if (up) {
         this.#link.send(up);
-        this.#speaking.add(one); // behind the others
+        this.#speaking.add(one); // move to the back of the queue
       }
     }
   }
@@ -92,7 +92,7 @@ export class Gateways {
         this.#link = null;
         this.trouble = `${url}: ${reason || "it closed the connection"}`;
         if (code > 1001 && code < 1011 && code !== 1005 && code !== 1006) {
-          // It would not take at the next gateway either what it has not taken here.
+          // The next gateway would reject the same message.
           this.#failAll(new PalmError("BadRequest", `${url} closed the connection: ${reason}`, false));
         }
         this.#open.forEach((one) => one.pause());

@@ -2,9 +2,12 @@ import { PalmError } from "./error.js";
 import { Writer, read, text } from "./wire.js";
 
 const GATHERED_BYTES = 1 << 18;
-const PATIENCE_MS = 30_000;
+const DEFAULT_TIMEOUT_MS = 30_000;
 
-/** `sentBytes`: of payloads that were sent there; `readBytes`: with those in `#unsent`; `untilBytes`: how many are enough. */
+/**
+ * The state of one connection. `sentBytes` counts the payload bytes sent, `readBytes` also includes those in `#unsent`,
+ * and `untilBytes` is the gateway's limit.
+ */
 const newLink = () => ({
   hasBegun: false,
   hasEnded: false,
@@ -16,7 +19,7 @@ const newLink = () => ({
   untilBytes: 0,
 });
 
-/** What became of a message. A function with several results gives one for each. */
+/** One result or the failure of a message. A function with several results produces one of these for each. */
 class Result {
   constructor(message, value, error) {
     this.message = message;
@@ -24,7 +27,7 @@ class Result {
     this.error = error;
   }
 
-  /** The value; throws the error where there is none. */
+  /** Returns the value, or throws the error if the message failed. */
   get() {
     if (this.error) {
       throw this.error;
@@ -37,18 +40,18 @@ class Result {
   }
 }
 
-/** `for await (const result of job)`. To leave the loop cancels the job. */
+/** A stream of messages: `for await (const result of job)`. Breaking out of the loop cancels the job. */
 export class PalmJob {
-  /** How many messages have ended in which way. */
+  /** Message counts by outcome. */
   #ends = { delivered: 0, failed: 0, expired: 0, deadLettered: 0 };
   #gateways;
   #description;
   #patienceMs;
   #patience;
   #results;
-  /** Those that have not ended, by place: another gateway may need them. */
+  /** Unfinished messages by index, kept for failover to another gateway. */
   #messages = new Map();
-  /** The route has a reduction, and so many messages are in it: those are not kept. */
+  /** Whether the route has a reduction, and the number of messages in it. Their payloads are not kept. */
   #reduces = false;
   #folding = 0;
   #unsent = [];
@@ -61,13 +64,13 @@ export class PalmJob {
   #wanted = () => {};
   #came = () => {};
 
-  /** What the gateway at hand was told and has said. */
+  /** The state of the current connection. */
   #link = newLink();
 
   constructor(gateways, description, payloads, bytes, timeoutMs) {
     this.#gateways = gateways;
     this.#description = description.data();
-    this.#patienceMs = timeoutMs ?? PATIENCE_MS;
+    this.#patienceMs = timeoutMs ?? DEFAULT_TIMEOUT_MS;
     gateways.open(this);
     this.#results = this.#take();
     this.#pull(payloads, bytes);
@@ -82,7 +85,7 @@ export class PalmJob {
     return { sent: this.#read, ...this.#ends, inFlight: this.#read - ended };
   }
 
-  /** Nobody wants any more results. What has not begun is not run. */
+  /** Cancels the job. Messages that have not started are not run. */
   cancel() {
     if (!this.#isOver) {
       this.#isCancelled = true;
@@ -135,7 +138,7 @@ export class PalmJob {
         await source.return?.();
       }
     } catch (error) {
-      this.#failure ??= error; // it is the caller's
+      this.#failure ??= error; // rethrown to the caller
     }
     if (!this.#isOver) {
       this.#sourceEnded = true;
@@ -151,7 +154,7 @@ export class PalmJob {
     return !this.#isOver;
   }
 
-  // -- what is open at the gateways ------------------------------------------------------------------------------------------
+  // -- called by Gateways ---------------------------------------------------------------------------------------------
 
   begin() {
     clearTimeout(this.#patience);
@@ -162,7 +165,7 @@ export class PalmJob {
 
   pause() {
     const why = this.#reduces
-      ? new PalmError("FateUnknown", "the gateway was lost, and with it what was reduced: submit the job again", false)
+      ? new PalmError("FateUnknown", "the gateway was lost along with the reduction's partial results: submit the job again", false)
       : new PalmError("WaitTimeout", `no gateway answers: ${this.#gateways.trouble}`, false);
     const giveUp = () => {
       this.fail(why);
@@ -187,7 +190,7 @@ export class PalmJob {
     while (link.demand && link.sentBytes < link.untilBytes && this.#unsent.length && up.size < GATHERED_BYTES) {
       const message = this.#unsent.shift();
       if (this.#messages.has(message.place)) {
-        // else its fate is unknown
+        // otherwise it has already ended, with an unknown outcome
         message.wasSent = true;
         link.demand--;
         link.sentBytes += message.payload.length;
@@ -265,7 +268,7 @@ export class PalmJob {
     chunk.results.push(...values.map((value) => new Result(place, value)));
   }
 
-  /** It is over; why, where that is not its natural end. */
+  /** Ends the job. `error` is undefined if it finished normally or was cancelled. */
   fail(error) {
     clearTimeout(this.#patience);
     this.#isOver = true;

@@ -1,4 +1,4 @@
-/** A WebSocket for Node, whose own comes with Node 22 and cannot send a token. */
+/** A WebSocket client for Node. The built-in one requires Node 22 and cannot send a token. */
 
 import { createHash, randomBytes } from "node:crypto";
 import http from "node:http";
@@ -7,7 +7,7 @@ import https from "node:https";
 /** Gateways send a ping every 20 s. */
 const SILENCE_MS = 45_000;
 
-/** As `connect` in socket.js. */
+/** See `connect` in socket.js. */
 export function connect(url, token, onMessage, onClose) {
   const key = randomBytes(16).toString("base64");
   const accepted = createHash("sha1").update(`${key}258EAFA5-E914-47DA-95CA-C5AB0DC85B11`).digest("base64");
@@ -26,7 +26,7 @@ export function connect(url, token, onMessage, onClose) {
     request.on("upgrade", (response, socket, head) => {
       if (response.headers["sec-websocket-accept"] !== accepted) {
         socket.destroy();
-        reject(new Error("it speaks no WebSocket"));
+        reject(new Error("it does not speak WebSocket"));
         return;
       }
       const closed = { code: 1006, reason: "the connection is lost" };
@@ -72,7 +72,7 @@ function frame(opcode, data) {
   return framed;
 }
 
-/** Takes bytes as they come, and tells whole messages. */
+/** Returns a function that accepts chunks of bytes and calls `tell` with each complete message. */
 function reader(tell) {
   let chunks = [];
   let size = 0;
@@ -83,7 +83,7 @@ function reader(tell) {
     chunks.push(chunk);
     size += chunk.length;
     if (size < wanted) {
-      return; // a large message is put together once
+      return; // concatenate a large message only once
     }
     let data = chunks.length === 1 ? chunk : Buffer.concat(chunks);
     for (;;) {
@@ -101,7 +101,7 @@ function reader(tell) {
       const isLast = data[0] & 128;
       data = data.subarray(wanted);
       if (opcode > 7) {
-        tell(opcode, payload); // it may stand between the parts of a message
+        tell(opcode, payload); // control frames can arrive between the fragments of a message
         continue;
       }
       kind = opcode || kind;

@@ -1,42 +1,50 @@
 export type Payload = Uint8Array | string;
 
 export interface Options {
-  /** Results come in the order of the messages. */
+  /** Deliver results in the order of their messages. */
   ordered?: boolean;
-  /** A message whose fate is unknown fails with FateUnknown; it is never run twice. */
+  /** Never run a message twice. A message that may have run fails with FateUnknown. */
   atMostOnce?: boolean;
-  /** How long to wait for the result of a call, and for each next one of a job. */
+  /** How long to wait for the result of a call, or for each result of a job. */
   timeoutMs?: number;
-  /** What has not begun after this time is not run. */
+  /** The deadline. Messages that have not started by then are not run. */
   deadlineMs?: number;
-  /** The trace id (W3C Trace Context, 16 bytes) that functions and logs see. */
+  /** The trace id (W3C Trace Context, 16 bytes), which is visible to functions and in logs. */
   trace?: Uint8Array;
 }
 
 export interface JobOptions extends Options {
-  /** The session whose state functions see. */
+  /** The session whose stored state the functions can use. */
   session?: string;
 }
 
 export interface CallOptions extends Options {
-  /** Takes the call back. */
+  /** Cancels the call when aborted. */
   signal?: AbortSignal;
 }
 
 export class PalmClient {
-  /** `urls` of gateways, as `palm gateway` prints them; by default http://127.0.0.1:8080/. In browsers a token cannot be sent. */
+  /**
+   * Creates a client for the URLs that `palm gateway` prints, by default http://127.0.0.1:8080/. Browsers cannot send a
+   * token.
+   */
   constructor(urls?: string | string[], options?: { token?: string });
-  /** One message, and its result. `route` is "server.function", or several of them with commas between. */
+  /**
+   * Sends one message and resolves to its result. `route` is "server.function", or a comma-separated list of stages.
+   */
   call(route: string, payload: Payload, options?: CallOptions): Promise<Uint8Array>;
-  /** Sends each payload, and gives results as they come, a window ahead of who takes them. */
+  /**
+   * Starts a job that sends each payload and yields results as they arrive. It stays at most one window ahead of the
+   * reader.
+   */
   job(route: string, payloads: Iterable<Payload> | AsyncIterable<Payload>, options?: JobOptions): PalmJob;
-  /** What is open fails with ClientClosed. */
+  /** Closes the client. Open jobs and calls fail with ClientClosed. */
   close(): void;
 }
 
 export class PalmJob implements AsyncIterable<Result> {
   [Symbol.asyncIterator](): AsyncGenerator<Result, void, undefined>;
-  /** How many messages have ended in which way. Those are in flight that have not, or whose results were not taken. */
+  /** Message counts by outcome. A message is in flight until it has ended and its results have been read. */
   readonly ledger: {
     sent: number;
     delivered: number;
@@ -45,27 +53,27 @@ export class PalmJob implements AsyncIterable<Result> {
     deadLettered: number;
     inFlight: number;
   };
-  /** Nobody wants any more results. What has not begun is not run. */
+  /** Cancels the job. Messages that have not started are not run. */
   cancel(): void;
 }
 
 export interface Result {
-  /** The place of its message among the payloads, from 0. */
+  /** The index of its message in the job, from 0. */
   readonly message: number;
   readonly value?: Uint8Array;
   readonly error?: PalmError;
-  /** The value; throws the error where there is none. */
+  /** Returns the value, or throws the error if the message failed. */
   get(): Uint8Array;
-  /** The same as text. */
+  /** Like `get`, but decodes the value as UTF-8. */
   text(): string;
 }
 
 export class PalmError extends Error {
-  /** As in Python: "HandlerFailed", "NoSuchServer", ... */
+  /** The error's name, as in Python, such as "HandlerFailed" or "NoSuchServer". */
   readonly name: string;
-  /** Whether it did not happen, and will not; else it may have happened all the same. */
+  /** True if the operation definitely did not and will not take effect, and false if it may have. */
   readonly definite: boolean;
-  /** Of a HandlerFailed: the exception, and where it was raised. */
+  /** For HandlerFailed: the exception, and where it was raised. */
   readonly handler?: {
     kind?: string;
     text?: string;

@@ -1,4 +1,4 @@
-/** Calls the functions of a PALM cluster by its gateways (`palm gateway`). docs/languages.md explains it. */
+/** A client that calls a PALM cluster's functions through its gateways (`palm gateway`). See docs/languages.md. */
 
 import { PalmError } from "./error.js";
 import { Gateways } from "./gateways.js";
@@ -7,8 +7,8 @@ import { Writer } from "./wire.js";
 
 export { PalmError, PalmJob };
 
-const MOST_PAYLOAD_BYTES = 32 << 20;
-const PATIENCE_MS = 60_000;
+const MAX_PAYLOAD_BYTES = 32 << 20;
+const DEFAULT_TIMEOUT_MS = 60_000;
 
 export class PalmClient {
   #gateways;
@@ -27,11 +27,11 @@ export class PalmClient {
       };
       options.signal?.throwIfAborted();
       this.#gateways.open(call);
-      // The gateway's own time-out comes first, and says more.
+      // Let the gateway's timeout fire first, because its error is more informative.
       const patience = setTimeout(() => {
         call.fail(new PalmError("WaitTimeout", `no gateway answers: ${this.#gateways.trouble}`, false));
         this.#gateways.leave(call);
-      }, (options.timeoutMs ?? PATIENCE_MS) + 1_000);
+      }, (options.timeoutMs ?? DEFAULT_TIMEOUT_MS) + 1_000);
       options.signal?.addEventListener("abort", cancel);
       call.end = () => {
         clearTimeout(patience);
@@ -49,7 +49,7 @@ export class PalmClient {
   }
 }
 
-/** What `begin` has of every job and call. */
+/** Encodes the `begin` fields that jobs and calls have in common. */
 function described(route, options) {
   const begin = new Writer();
   for (const stage of route.split(",")) {
@@ -65,13 +65,13 @@ function bytes(payload) {
   if (!(data instanceof Uint8Array)) {
     throw new TypeError(`a payload is ${typeof payload}; a Uint8Array or a string is needed`);
   }
-  if (data.length > MOST_PAYLOAD_BYTES) {
-    throw new PalmError("PayloadTooLarge", `a payload of ${data.length} bytes exceeds ${MOST_PAYLOAD_BYTES}: split it`, true);
+  if (data.length > MAX_PAYLOAD_BYTES) {
+    throw new PalmError("PayloadTooLarge", `a payload of ${data.length} bytes exceeds ${MAX_PAYLOAD_BYTES}: split it`, true);
   }
   return data;
 }
 
-/** What is open at the gateways. */
+/** A single open call. It implements the interface that `Gateways` expects. */
 class Call {
   end = () => {};
   #begin;
@@ -114,7 +114,7 @@ class Call {
   }
 
   hear(down) {
-    this.#hasBegun = false; // it is over there, too
+    this.#hasBegun = false; // the gateway has finished it, so no cancellation is needed
     if (down.error) {
       this.fail(down.error);
     } else {

@@ -1,30 +1,30 @@
 import type { Payload } from "./palm.js";
 
-/** What a function works on, beside its payload. */
+/** Metadata of the message that a function is handling, and access to the cluster. */
 export interface Message {
-  /** The client that sent it, and the number of the client's job. */
+  /** The id of the client that sent the message. `job` is the number of that client's job. */
   readonly client: string;
   readonly job: number;
-  /** Its place in the job: the same when it runs again. */
+  /** The message's index in the job, which stays the same when it is redelivered. */
   readonly sequence: number;
-  /** Which part of that message it is: its number at each place where it was split so far; empty for a whole message. */
+  /** The message's part number at each split so far. Empty for a whole message. */
   readonly part: readonly number[];
-  /** Which stage of the route this is, from 0. */
+  /** The index of this stage on the route, from 0. */
   readonly stage: number;
-  /** 1, and one more each time that it was sent again. */
+  /** The number of times that the message has been sent, from 1. */
   readonly attempt: number;
-  /** Which try of the function at this instance it is, from 1. */
+  /** The number of times that the function has been tried for this message, from 1. */
   readonly tries: number;
-  /** The time until its deadline when the call began; undefined where it has none. */
+  /** The time left until the deadline when the call began, or undefined if there is no deadline. */
   readonly leftMs?: number;
-  /** What the client gave to `trace` and `session`. */
+  /** The client's `trace` and `session` options. */
   readonly trace: Uint8Array;
   readonly session: string;
-  /** Sends one message to another server, and gives its result. It inherits the deadline and the trace of this one. */
+  /** Calls another server and resolves to its result. The call inherits this message's deadline and trace id. */
   call(route: string, payload: Payload, options?: { timeoutMs?: number }): Promise<Buffer>;
-  /** A line for the log of the instance, which says of which message it is. */
+  /** Writes a line to the instance's log, tagged with this message. */
   log(line: string, level?: "debug" | "info" | "warning" | "error"): void;
-  /** Says that the code has come to a place of that name: a line of the log. */
+  /** Logs that the code has reached a named point. */
   mark(name: string): void;
   /** The store of this server. */
   readonly store: Store;
@@ -33,40 +33,41 @@ export interface Message {
 /** The key-value store of a server, which all its instances share. */
 export interface Store {
   get(key: string): Promise<Buffer | undefined>;
-  /** Gives the key; without one the store makes one. */
+  /** Stores a value and resolves to its key, which is generated if omitted. */
   set(value: Payload, key?: string): Promise<string>;
-  /** Gives the length of it all. */
+  /** Appends to a key's value and resolves to the new length. */
   append(value: Payload, key: string): Promise<number>;
-  /** Whether there was such a key. */
+  /** Deletes a key and resolves to whether it existed. */
   delete(key: string): Promise<boolean>;
-  /** The keys that begin so, in order. */
+  /** Lists the keys that start with `prefix`, in sorted order. */
   list(prefix?: string): Promise<string[]>;
-  /** The keys of one session, apart from all others. */
+  /** Returns a view of the store with the separate keys of one session. */
   session(name: string): Store;
-  /** Deletes all keys of a session at once; how many there were. */
+  /** Atomically deletes all keys of a session and resolves to their number. */
   drop(): Promise<number>;
-  /** Where the store is: a watch can go on from there. */
+  /** Resolves to the store's current version, from which a watch can start. */
   now(): Promise<Version>;
   /**
-   * The changes of keys that begin so: each once, in order and without end, after a version or from the first look on. Throws
-   * `WatchGap` rather than leave one out, and `WaitTimeout` after that time without a change.
+   * Yields each change to keys that start with `prefix`, once and in order. It starts after the version `after`, or
+   * when iteration begins. Throws `WatchGap` if changes were missed, and `WaitTimeout` if there is no change for
+   * `timeoutMs`.
    */
   watch(prefix?: string, options?: { after?: Version; timeoutMs?: number }): AsyncGenerator<Change, never>;
 }
 
-/** A moment of a store: `number` counts its writes; a new `epoch` begins where the store had to begin anew. */
+/** A version of a store. `number` counts its writes, and `epoch` changes when the store starts afresh. */
 export interface Version {
   readonly epoch: number;
   readonly number: number;
 }
 
-/** `drop`: every key that begins with `key` is gone. */
+/** One change to a store. A `drop` deletes all keys that start with `key`. */
 export interface Change {
   readonly kind: "set" | "delete" | "drop";
   readonly key: string;
-  /** The whole new one; empty where there is none. */
+  /** The complete new value. Empty if there is none. */
   readonly value: Uint8Array;
-  /** Where a watch goes on from after it. */
+  /** The version from which a watch can resume after this change. */
   readonly version: Version;
 }
 
@@ -84,57 +85,57 @@ export type Results = One | null | undefined | void | Iterable<One> | AsyncItera
 
 export type Run = (payload: Buffer, message: Message) => Results | Promise<Results>;
 
-/** In a ReduceServer: makes one payload of two. */
+/** A function of a ReduceServer, which combines two payloads into one. */
 export type Fold = (one: Buffer, other: Buffer, message: Message) => Payload | Promise<Payload>;
 
-/** For `gather`, and in a SinkServer that zips: all parts of a message, in order; undefined where one gave nothing. */
+/** A `gather` or zip function. It takes all parts of a message in order, with undefined for a part without a result. */
 export type Join<Part = Buffer | undefined> = (parts: Part[], message: Message) => Results | Promise<Results>;
 
-/** With `batch`: gives the result of each payload, or the error that it fails with. */
+/** A batch function, which returns a result or an error for each payload. */
 export type Batch = (payloads: Buffer[], messages: Message[]) => (Results | Error)[] | Promise<(Results | Error)[]>;
 
 export interface FunctionOptions {
-  /** How often it runs again at the same instance when it throws. */
+  /** How many times to retry a message when the function throws. */
   retries?: number;
-  /** Before the first retry; each later pause is twice as long. */
+  /** The delay before the first retry. It doubles for each further retry. */
   backoffMs?: number;
-  /** Whether `retries` is for that error; by default it is for all. */
+  /** Returns whether to retry after this error. By default, all errors are retried. */
   retryOn?: (error: unknown) => boolean;
-  /** For one call; a process that takes longer is ended. */
+  /** The time limit for one call. A process that exceeds it is killed. */
   timeoutMs?: number;
-  /** A message fails rather than run twice when its process is lost. */
+  /** Fail a message instead of running it again when its process is lost. */
   atMostOnce?: boolean;
-  /** How many processes of one instance run it at the same time. */
+  /** The number of processes per instance that run the function concurrently. */
   concurrency?: number;
-  /** Who may call it in a secure cluster; by default all members. */
+  /** The servers and clients that may call the function in a secure cluster. By default, all members may. */
   callers?: readonly string[];
-  /** The branches that its results name: a route with others is refused at once. */
+  /** The branch names that its results use. A route with other branches is rejected immediately. */
   outputs?: readonly string[];
 }
 
-/** With `batch`, its calls are for several messages: as many as are ready, and at most so many. */
+/** A function, optionally with options. With `batch`, each call takes up to that many waiting messages. */
 export type ServerFunction<Its = Run> =
   | (Its & { batch?: undefined })
   | (FunctionOptions & { run: Its; batch?: undefined })
   | (FunctionOptions & { run: Batch; batch: number });
 
-/** In the place of a part that failed. */
+/** Passed to `gather` in place of the result of a failed part. */
 export class PartFailed {
   private constructor();
-  /** Its number among the parts, from 0. */
+  /** The part's index, from 0. */
   readonly part: number;
-  /** What kind of failure it is, such as HANDLER_RAISED. */
+  /** The category of the failure, such as HANDLER_RAISED. */
   readonly reason: string;
-  /** The exception's type, and what it says. */
+  /** The exception's type. `text` is its message. */
   readonly kind: string;
   readonly text: string;
 }
 
 export interface Plain {
   kind?: "RegisteredServer" | "ButterflyServer" | "SourceServer" | "SinkServer";
-  /** Of a SinkServer: how branches meet; "arrival" is the default. */
+  /** For a SinkServer: how the results of several branches are joined. The default is "arrival". */
   join?: "arrival" | "order";
-  /** Of a SinkServer: messages end here, whatever its functions return. */
+  /** For a SinkServer: whether messages end here, with the functions' results discarded. */
   consume?: boolean;
 }
 
@@ -143,30 +144,32 @@ export interface Sink {
   consume?: boolean;
 }
 
-/** It has also `scatter`, which gives the parts of a message, and `gather`, which makes one answer of all results. */
+/**
+ * Options of a server whose `scatter` function splits each message, and whose `gather` function combines the results.
+ */
 export interface ScatterGather {
   kind: "ScatterGatherServer";
-  /** What becomes of a message when a part fails: by default it fails, too. */
+  /** What happens to a message when one of its parts fails. By default, the whole message fails. */
   partial?: "fail" | "skip" | "show";
-  /** A part that has not come so long after `scatter` counts as failed. */
+  /** The time after `scatter` at which unfinished parts fail. */
   partDeadlineMs?: number;
 }
 
-/** It may have a function `key`, which gives the key of a payload. */
+/** Options of a reducing server. Its optional `key` function returns the key by which a payload is grouped. */
 export interface Reduce {
   kind: "ReduceServer";
-  /** There are results for each so many messages; by default at the end of the job. */
+  /** Emit results after this many messages. By default, results are emitted at the end of the job. */
   every?: number;
 }
 
 export interface ServerOptions {
-  /** How large a result may be; by default 32 MiB. */
+  /** The maximum size of a result in bytes. The default is 32 MiB. */
   maxPayloadBytes?: number;
-  /** Called in each process before it takes messages; `db` is the directory of `palm run --db`. */
+  /** Called in each process before it accepts messages. `db` is the directory given to `palm run --db`. */
   start?: (place: { db?: string }) => void | Promise<void>;
-  /** Called in the instance that has become the leader of its name; terms only grow. The place to fill a store. */
+  /** Called when the instance becomes its server's leader. Terms only increase. Use this to initialize the store. */
   term?: (term: number, message: Message) => unknown;
-  /** Called when the process ends in good order. */
+  /** Called on a graceful shutdown. */
   close?: () => void | Promise<void>;
 }
 
@@ -174,7 +177,7 @@ type Functions<Name extends string, Its, Special extends string = never, Other =
   [One in Name]: One extends Special ? ServerFunction<Other> : ServerFunction<Its>;
 };
 
-/** Serves functions until the cluster ends this process. A process calls one at a time. */
+/** Serves functions until PALM ends this process. Each process runs one call at a time. */
 export function serve<Name extends string>(name: string, functions: Functions<Name, Run>, options?: ServerOptions & Plain): void;
 export function serve<Name extends string>(
   name: string,

@@ -1,4 +1,4 @@
-/** Functions in JavaScript for a PALM cluster: `palm run words.js`. docs/languages.md explains it. */
+/** Serves JavaScript functions in a PALM cluster, as in `palm run words.js`. See docs/languages.md. */
 
 import { openSync, readSync, writeSync } from "node:fs";
 import { connect } from "node:net";
@@ -9,9 +9,9 @@ import { numbers, read, text, varint, Writer } from "./wire.js";
 
 const VERSION = 1;
 const [RESULT, FAILED, NONE, SEVERAL, EXPIRED] = [0, 1, 2, 3, 4];
-/** What may be written before the instance is rung for, and for how long. */
-const MOST_BYTES = 32 << 10;
-const MOST_MS = 1;
+/** The most bytes and time for which outcomes accumulate before the instance is notified. */
+const MAX_PENDING_BYTES = 32 << 10;
+const NOTIFY_INTERVAL_MS = 1;
 const EMPTY = new Uint8Array();
 
 /** A result of a SourceServer for one branch of the route. */
@@ -22,7 +22,7 @@ export class Output {
   }
 }
 
-/** In the place of a part that failed, where `gather` is to see such. */
+/** Passed to `gather` in place of the result of a failed part. */
 export class PartFailed {
   constructor(known) {
     Object.assign(this, known);
@@ -31,7 +31,7 @@ export class PartFailed {
 
 export function serve(name, functions, options = {}) {
   if (!process.env[WORKER]) {
-    console.error("palm: this program is started by PALM: palm run words.js, or palm run 'exec: node words.js'");
+    console.error("palm: start this program with PALM: palm run words.js, or palm run 'exec: node words.js'");
     process.exit(2);
   }
   // Service managers signal every process of a unit. The instance drains, and then tells this process to end.
@@ -70,10 +70,10 @@ class Server {
   #path = process.env[WORKER];
   #socket = connect(this.#path);
   #asks = new Asks((field, word) => this.say(field, word));
-  /** Where a byte is read before each call. */
+  /** The FIFO from which one byte is read before each call, to claim it. */
   #turns;
   #turn = new Uint8Array(1);
-  /** Where outcomes are written, how much was since the last ring, and when that was, or the work began. */
+  /** The FIFO for outcomes, the bytes written since the last notification, and the time of that notification. */
   #ended;
   #written = 0;
   #rung = 0;
@@ -124,7 +124,7 @@ class Server {
     this.#rung = performance.now();
     while (this.#hasTurn()) {
       this.#tell((await this.#call(work)).data());
-      if (performance.now() - this.#rung > MOST_MS) {
+      if (performance.now() - this.#rung > NOTIFY_INTERVAL_MS) {
         this.#ring();
       }
     }
@@ -136,11 +136,11 @@ class Server {
     return this.#turn[0] === 1;
   }
 
-  /** At once: the next call may end this process. */
+  /** Writes an outcome synchronously, because the next call may crash this process. */
   #tell(outcome) {
     const frame = framed(outcome);
-    if (this.#written + frame.length > MOST_BYTES) {
-      this.#ring({ more: frame.length > MOST_BYTES });
+    if (this.#written + frame.length > MAX_PENDING_BYTES) {
+      this.#ring({ more: frame.length > MAX_PENDING_BYTES });
     }
     this.#written += frame.length;
     for (let at = 0; at < frame.length; ) {
@@ -192,7 +192,7 @@ class Server {
     try {
       await this.#options.close?.();
     } catch (error) {
-      console.error(error); // one that throws stops nothing
+      console.error(error); // an exception must not prevent the exit
     }
     process.exit(0);
   }
@@ -206,7 +206,7 @@ async function fold(run, [first, ...rest], message) {
   return folded;
 }
 
-/** Calls of one function. */
+/** A series of calls to one function. */
 class Work {
   function = "";
   #payloads = [];
@@ -219,7 +219,7 @@ class Work {
   #tries = [];
   #places = [];
   #arrived = performance.now();
-  /** The next call, and its first message. */
+  /** The index of the next call, and of its first message. */
   #at = 0;
   #first = 0;
   /** The job of the next message, and how many of its messages were taken. */
@@ -242,7 +242,7 @@ class Work {
     }
   }
 
-  /** The payloads of the next call, and what the function may know of each. */
+  /** Returns the payloads of the next call, and the metadata of each. */
   next() {
     const first = this.#first;
     this.#first += this.#sizes[this.#at++] ?? 1;
@@ -267,7 +267,7 @@ class Work {
   }
 }
 
-/** Several payloads that are one; undefined in the place of what gave nothing. */
+/** Decodes a payload that consists of several parts. A part without a result is undefined. */
 function joined(word) {
   return [...read(word)].map(([, part]) => {
     const [[field, value] = []] = read(part);

@@ -1,8 +1,8 @@
-/** The connection to a gateway: Node's or the browser's. */
+/** Opens a WebSocket to a gateway, in Node or in a browser. */
 
 /**
- * `onClose` hears the code and the reason. Rejects with the HTTP `status`, where there is one. Pages cannot send a token: they reach a
- * gateway of their own origin, behind a proxy that adds it.
+ * Connects to a gateway. `onClose` receives the close code and reason. If the handshake fails, the error has the HTTP
+ * `status` when it is known. Browsers cannot send a token, so pages use a same-origin proxy that adds it.
  */
 export async function connect(url, token, onMessage, onClose) {
   const stream = `${url.replace(/\/*$/, "")}/stream`;

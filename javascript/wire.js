@@ -1,9 +1,9 @@
-/** As much of the protobuf format as protos/gateway.proto and protos/worker.proto need. Numbers are below 2^53. */
+/** The subset of protobuf that protos/gateway.proto and protos/worker.proto use. Numbers must be below 2^53. */
 
 const encoder = new TextEncoder();
 const decoder = new TextDecoder();
 
-/** One message that is being written. Numbers and texts that are 0 or empty are left out. */
+/** Encodes one message. Zero numbers and empty strings are omitted. */
 export class Writer {
   #parts = [];
   size = 0;
@@ -12,7 +12,7 @@ export class Writer {
     return value ? this.entry(field, value) : this;
   }
 
-  /** One of several numbers, which may be 0. */
+  /** Writes one element of a repeated field, even if it is 0. */
   entry(field, value) {
     return this.#add(varint(field * 8)).#add(varint(value));
   }
@@ -25,7 +25,7 @@ export class Writer {
     return this.#add(varint(field * 8 + 2)).#add(varint(value.length)).#add(value);
   }
 
-  /** Fields that were written elsewhere. */
+  /** Appends fields that are already encoded. */
   raw(data) {
     return this.#add(data);
   }
@@ -55,7 +55,7 @@ export function varint(value) {
   return [...bytes, value];
 }
 
-/** Field by field: its number, and a number or bytes. */
+/** Yields each field of a message as its field number and its value, which is a number or bytes. */
 export function* read(data) {
   const at = { at: 0 };
   while (at.at < data.length) {
@@ -72,7 +72,7 @@ export function* read(data) {
   }
 }
 
-/** Packed ones. */
+/** Decodes a packed repeated field. */
 export function numbers(data) {
   const all = [];
   for (const at = { at: 0 }; at.at < data.length; ) {

@@ -5,7 +5,7 @@ import java.nio.charset.StandardCharsets;
 import java.util.List;
 import java.util.stream.Stream;
 
-/** Asks the server of examples/single/shout.py, which is in Python: {@code java -cp classes ShoutClient http://127.0.0.1:8080/}. */
+/** Calls the Python server in examples/single/shout.py: {@code java -cp classes ShoutClient http://127.0.0.1:8080/}. */
 public class ShoutClient {
     public static void main(String[] gateways) {
         try (PalmClient client = new PalmClient(gateways)) {

@@ -1,4 +1,4 @@
-/** Asks the server of examples/single/shout.py, which is in Python: `node javascript/examples/shout.js http://127.0.0.1:8080/`. */
+/** Calls the Python server in examples/single/shout.py: `node javascript/examples/shout.js http://127.0.0.1:8080/`. */
 
 import { PalmClient } from "../palm.js";
 

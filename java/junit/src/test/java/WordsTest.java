@@ -8,7 +8,7 @@ import java.nio.charset.StandardCharsets;
 import java.util.Collections;
 import java.util.List;
 
-/** Servers as people test them: real functions, simulated processes, network and time. */
+/** An example server test, with real functions and simulated processes, network and time. */
 class WordsTest {
     static class Words {
         @PalmFunction

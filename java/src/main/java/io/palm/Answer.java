@@ -4,7 +4,7 @@ import io.palm.Wire.Reader;
 import java.util.ArrayList;
 import java.util.List;
 
-/** To what a function has asked. */
+/** The instance's reply to a call or store request from a function. */
 record Answer(long number, List<byte[]> values, long count, PalmException error, Version version, List<Change> changes) {
     static Answer read(Reader word) {
         long number = 0;
@@ -21,7 +21,7 @@ record Answer(long number, List<byte[]> values, long count, PalmException error,
                 case 4 -> error = PalmException.read(word.part());
                 case 5 -> version = Version.read(word.part());
                 case 6 -> changes.add(Change.read(word.part()));
-                default -> { } // of a later release
+                default -> { } // added by a later release
             }
         }
         return new Answer(number, values, count, error, version, changes);

@@ -3,11 +3,11 @@ package io.palm;
 import io.palm.Wire.Reader;
 
 /**
- * One change of a {@link PalmStore}.
+ * One change to a {@link PalmStore}.
  *
- * @param kind whether the key has a new value, or is gone, or every key is that begins with {@code key}
- * @param value the whole new value; empty where there is none
- * @param version where a watch goes on from after it
+ * @param kind whether the key was set or deleted, or all keys that start with {@code key} were dropped
+ * @param value the complete new value, or an empty array if there is none
+ * @param version the version from which a watch can resume after this change
  */
 public record Change(Kind kind, String key, byte[] value, Version version) {
     public enum Kind {
@@ -27,7 +27,7 @@ public record Change(Kind kind, String key, byte[] value, Version version) {
                 case 2 -> key = word.text();
                 case 3 -> value = word.bytes();
                 case 4 -> version = Version.read(word.part());
-                default -> { } // of a later release
+                default -> { } // added by a later release
             }
         }
         return new Change(kind, key, value, version);

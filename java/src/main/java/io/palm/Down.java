@@ -4,7 +4,7 @@ import io.palm.Wire.Reader;
 import java.util.ArrayList;
 import java.util.List;
 
-/** What a gateway says: see protos/gateway.proto. */
+/** A message from a gateway to this client. See protos/gateway.proto. */
 final class Down {
     static final int RESULT = 0;
     static final int SEVERAL = 1;
@@ -13,12 +13,12 @@ final class Down {
     int demand;
     long[] places = {};
     final List<byte[]> payloads = new ArrayList<>();
-    /** Empty: all are RESULT. */
+    /** The kind of each outcome. Empty if all are RESULT. */
     long[] outcomes = {};
     boolean over;
     PalmException error;
     boolean reduces;
-    /** 0: there is no such limit. */
+    /** The byte limit of the demand, or 0 for none. */
     long untilBytes;
 
     Down(byte[] data) {
@@ -34,12 +34,12 @@ final class Down {
                 case 7 -> error = PalmException.read(down.part());
                 case 8 -> reduces = down.number() != 0;
                 case 9 -> untilBytes = down.number();
-                default -> { } // of a later release
+                default -> { } // added by a later release
             }
         }
     }
 
-    /** What became of one message: its results, none or several too, or why it failed. */
+    /** Returns the outcome of the i-th message: any number of results, or one failure. */
     List<Result> results(int i) {
         long place = places[i];
         byte[] payload = payloads.get(i);

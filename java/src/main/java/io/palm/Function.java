@@ -12,7 +12,7 @@ import java.util.ArrayList;
 import java.util.Arrays;
 import java.util.List;
 
-/** A function of a server: what it takes, and what its results are on the wire. */
+/** One function of a server. Decodes its arguments, calls it, and encodes its results. */
 final class Function {
     private static final byte[] NOTHING = {};
     static final int RESULT = 0;
@@ -25,10 +25,10 @@ final class Function {
     final String name;
     private final Object server;
     private final Method method;
-    /** It takes two payloads. */
+    /** Whether it is a reducer that takes two payloads. */
     private final boolean folds;
     private final boolean takesTerm;
-    /** It takes {@link Part}s, and not their results alone. */
+    /** Whether it takes {@link Part} objects instead of plain results. */
     private final boolean showsParts;
 
     Function(Object server, PalmServer said, Method method, PalmFunction options) {
@@ -48,7 +48,7 @@ final class Function {
             String wanted = showsParts ? "List<Part>" : one.getSimpleName() + (folds ? ", byte[]" : "");
             throw new IllegalArgumentException(method + " does not take (" + wanted + ")");
         }
-        method.setAccessible(true); // a public method of a class that is not
+        method.setAccessible(true); // the class may not be public
     }
 
     private boolean takesParts() {
@@ -56,7 +56,7 @@ final class Function {
             && list.getActualTypeArguments()[0] == Part.class;
     }
 
-    /** Makes one call, and writes what became of each of its payloads. */
+    /** Calls the function once, and writes an outcome for each payload. */
     void call(List<byte[]> payloads, boolean areJoined, Writer ended) {
         try {
             if (options.batch() == 0) {
@@ -95,7 +95,7 @@ final class Function {
         return folded;
     }
 
-    /** Several payloads that are one; null in the place of what gave nothing. */
+    /** Decodes a payload that consists of several parts. A part without a result is null. */
     private List<Object> joined(byte[] payload) {
         List<Object> results = new ArrayList<>();
         for (Reader parts = new Reader(payload, 0, payload.length); parts.next(); ) {
@@ -105,7 +105,7 @@ final class Function {
         return results;
     }
 
-    /** One of a batch. */
+    /** Writes the outcome of one message in a batch. */
     private void each(Writer ended, Object result) {
         try {
             if (result instanceof Throwable error) {

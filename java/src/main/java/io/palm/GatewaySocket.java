@@ -19,11 +19,11 @@ import javax.net.ssl.SSLSocket;
 import javax.net.ssl.SSLSocketFactory;
 
 /**
- * A WebSocket to a gateway: as much of RFC 6455 as its binary messages need. One thread reads and another one sends, where Java's own
- * hands each message through several.
+ * A minimal WebSocket client (RFC 6455) for a gateway's binary messages. One thread reads and another sends, which is
+ * faster than the JDK's client, where each message passes through several threads.
  */
 final class GatewaySocket implements AutoCloseable {
-    /** The other end closed the connection, and said why. */
+    /** The peer closed the connection with a status code and reason. */
     static final class Closed extends IOException {
         private static final long serialVersionUID = 1;
         final int code;
@@ -34,7 +34,7 @@ final class GatewaySocket implements AutoCloseable {
         }
     }
 
-    /** Instead of opening a WebSocket, it answered with this HTTP status. */
+    /** The server answered the handshake with this HTTP status instead of opening a WebSocket. */
     static final class Refused extends IOException {
         private static final long serialVersionUID = 1;
         final int status;
@@ -60,11 +60,11 @@ final class GatewaySocket implements AutoCloseable {
 
     private final SecureRandom random = new SecureRandom();
     private final Socket tcp;
-    /** The same, or TLS above it. */
+    /** The TCP socket, or the TLS socket on top of it. */
     private final Socket socket;
     private final DataInputStream in;
 
-    /** {@code url}: as a gateway prints it. Throws IllegalArgumentException if it is none. */
+    /** Connects to a URL as printed by {@code palm gateway}. Throws IllegalArgumentException if it is malformed. */
     GatewaySocket(String url, String token) throws IOException {
         URI at = URI.create(url.replaceFirst("^ws", "http").replaceFirst("/*$", "/stream"));
         if (at.getHost() == null) {
@@ -118,7 +118,9 @@ final class GatewaySocket implements AutoCloseable {
         }
     }
 
-    /** The next message. Throws {@link Closed} after the last, and another IOException when the connection is lost. */
+    /**
+     * Reads the next message. Throws {@link Closed} on a clean close, or another IOException if the connection is lost.
+     */
     byte[] read() throws IOException {
         byte[] message = {};
         while (true) {
@@ -152,7 +154,7 @@ final class GatewaySocket implements AutoCloseable {
         }
     }
 
-    /** Returns once the message is on its way: that may take as long as the other end reads nothing. */
+    /** Sends a message. Blocks for as long as the peer is not reading. */
     void send(Writer message) throws IOException {
         send(BINARY, message.data(), message.size());
     }
@@ -179,13 +181,13 @@ final class GatewaySocket implements AutoCloseable {
         socket.getOutputStream().write(frame.array(), 0, frame.position());
     }
 
-    /** Who reads or sends gets an IOException. */
+    /** Closes the connection. Threads that are reading or sending get an IOException. */
     @Override
     public void close() {
         try {
-            tcp.close(); // not that of TLS, which would wait for who sends
+            tcp.close(); // closing the TLS socket would wait for a blocked sender
         } catch (IOException gone) {
-            // Then it is closed, too.
+            // The socket is already closed.
         }
     }
 }

@@ -12,21 +12,21 @@ import java.util.concurrent.TimeUnit;
 import java.util.concurrent.locks.Condition;
 import java.util.concurrent.locks.ReentrantLock;
 
-/** A connection to one of several gateways. When it is lost, all that is open goes on at the next. */
+/** A connection to one of several gateways. If it is lost, open jobs and calls fail over to the next gateway. */
 final class Gateways {
-    /** A job or a call. Its methods are called with the lock. */
+    /** An open job or call. Its methods are called with the lock held. */
     abstract static class Open {
         long number;
-        /** In {@link System#nanoTime}: when it no longer waits for a gateway. */
+        /** The {@link System#nanoTime} at which it stops waiting for a gateway. */
         long givesUpAt;
 
-        /** There is a connection, whose gateway knows nothing of it. */
+        /** Called on a new connection, whose gateway does not know this job or call yet. */
         abstract void begin();
 
-        /** There is no connection. */
+        /** Called when there is no connection. */
         abstract void pause();
 
-        /** The next message to the gateway; null: nothing is to be said now. */
+        /** Returns the next message for the gateway, or null if there is nothing to send. */
         abstract Writer say();
 
         abstract void hear(Down down);
@@ -34,12 +34,12 @@ final class Gateways {
         abstract void fail(PalmException error);
     }
 
-    /** What comes within this time may go together. */
+    /** Payloads that arrive within this time may be batched. */
     static final long GATHER_NS = TimeUnit.MILLISECONDS.toNanos(1);
 
-    private static final long LOOK_NS = TimeUnit.MILLISECONDS.toNanos(100);
+    private static final long POLL_INTERVAL_NS = TimeUnit.MILLISECONDS.toNanos(100);
 
-    /** Guards all that is here and in what is open. No code of the user's runs under it. */
+    /** Guards this object and all open jobs and calls. User code never runs while it is held. */
     final ReentrantLock lock = new ReentrantLock();
 
     private final Condition changed = lock.newCondition();
@@ -47,13 +47,13 @@ final class Gateways {
     private final String token;
     private final Map<Long, Open> open = new LinkedHashMap<>();
     private final Set<Open> speaking = new LinkedHashSet<>();
-    /** Those that gather more before they speak, and when the first of them has had its time. */
+    /** The jobs that are collecting a batch, and the time at which the first of them must send. */
     private final Set<Open> gathering = new LinkedHashSet<>();
     private long gathersUntil;
     private long numbers;
     private Connection connection;
     private boolean isClosed;
-    /** Why there is no connection. */
+    /** The reason why there is no connection. */
     private String trouble = "none has answered yet";
 
     Gateways(List<String> urls, String token) {
@@ -84,14 +84,14 @@ final class Gateways {
         });
     }
 
-    /** It has something to say. With the lock. */
+    /** Schedules a job or call to send its next message. The caller must hold the lock. */
     void speak(Open one) {
         if (speaking.add(one)) {
             changed.signal();
         }
     }
 
-    /** The same once it has had time to gather more. With the lock. */
+    /** Like {@link #speak}, but after a short delay for batching. The caller must hold the lock. */
     void speakLater(Open one) {
         if (gathering.isEmpty()) {
             gathersUntil = System.nanoTime() + GATHER_NS;
@@ -100,7 +100,7 @@ final class Gateways {
         gathering.add(one);
     }
 
-    /** Nobody wants to hear of it any more; it may have a last word. */
+    /** Stops delivering messages to a job or call, and lets it send a final cancellation. */
     void leave(Open one) {
         withLock(() -> {
             open.remove(one.number);
@@ -117,13 +117,13 @@ final class Gateways {
         });
     }
 
-    /** Sends one message at a time: what comes meanwhile goes together with the next. Also looks whose time is up. */
+    /** The sender thread's loop. Payloads that arrive during a send are batched into the next. Also checks timeouts. */
     private void send() {
         withLock(() -> {
             for (long look = System.nanoTime(); !isClosed; ) {
                 long now = System.nanoTime();
                 if (now - look >= 0) {
-                    look = now + LOOK_NS;
+                    look = now + POLL_INTERVAL_NS;
                     giveUp();
                 }
                 if (!gathering.isEmpty() && now - gathersUntil >= 0) {
@@ -147,14 +147,14 @@ final class Gateways {
             speaking.remove(one);
             Writer up = one.say();
             if (up != null) {
-                speaking.add(one); // behind the others
+                speaking.add(one); // move to the back of the queue
                 return up;
             }
         }
         return null;
     }
 
-    /** With the lock, which others have meanwhile. */
+    /** Sends a message. The caller must hold the lock, which is released while sending. */
     private void send(Writer up, Connection to) {
         String trouble = null;
         lock.unlock();
@@ -170,7 +170,7 @@ final class Gateways {
         }
     }
 
-    /** Connects to one gateway after the other, and hears what it says. */
+    /** The reader thread's loop: connects to each gateway in turn, and reads its messages. */
     private void read() {
         int refusals = 0;
         for (int at = 0; !isClosed(); at++) {
@@ -184,31 +184,31 @@ final class Gateways {
                     withLock(() -> failAll(error));
                 }
                 pause(error == null ? url + ": " + refused : error.getMessage());
-            } catch (IOException | IllegalArgumentException failed) { // the last: a malformed URL
+            } catch (IOException | IllegalArgumentException failed) { // the latter means a malformed URL
                 pause(url + ": " + failed);
             }
         }
     }
 
-    /** Why this is no gateway for us; null if it may become one. */
+    /** Returns the permanent error for an HTTP status, or null if a retry may succeed. */
     private static PalmException objection(String url, int status) {
         if (status == 401 || status == 403) {
             return new PalmException.AuthRefused(url + ": the token is missing or wrong (HTTP " + status + ")", true);
         }
-        return status >= 500 ? null : new PalmException.BadRequest(url + " is no gateway that clients can use (HTTP " + status + ")", true);
+        return status >= 500 ? null : new PalmException.BadRequest(url + " is not a gateway that clients can use (HTTP " + status + ")", true);
     }
 
-    /** There is no connection, and it is not time for the next try. */
+    /** Records why there is no connection, and waits before the next attempt. */
     private void pause(String why) {
         withLock(() -> trouble = why);
         try {
-            TimeUnit.NANOSECONDS.sleep(LOOK_NS);
+            TimeUnit.NANOSECONDS.sleep(POLL_INTERVAL_NS);
         } catch (InterruptedException nobody) {
-            throw new IllegalStateException("the thread is ours", nobody);
+            throw new IllegalStateException("a PALM thread was interrupted", nobody);
         }
     }
 
-    /** All that is open goes on there. Returns when the connection is lost. */
+    /** Resumes all open jobs and calls on a new connection, and reads from it until it is lost. */
     private void listen(Connection made) {
         withLock(() -> {
             connection = made;
@@ -227,7 +227,7 @@ final class Gateways {
         } catch (GatewaySocket.Closed closed) {
             withLock(() -> {
                 if (connection == made && !List.of(1000, 1001, 1012).contains(closed.code)) {
-                    // It would not take at the next gateway either what it has not taken here.
+                    // The next gateway would reject the same message.
                     failAll(new PalmException.BadRequest(made.url + " closed the connection: " + closed.getMessage(), false));
                 }
                 lose(made, "it closed the connection");
@@ -293,7 +293,7 @@ final class Gateways {
         try {
             step.run();
         } catch (InterruptedException nobody) {
-            throw new IllegalStateException("the thread is ours", nobody);
+            throw new IllegalStateException("a PALM thread was interrupted", nobody);
         } finally {
             lock.unlock();
         }

@@ -1,11 +1,14 @@
 package io.palm;
 
-/** What a server class may implement to be told of its life; one that is {@link AutoCloseable} is closed at the end. */
+/** Optional lifecycle hooks for a server class. For a shutdown hook, implement {@link AutoCloseable}. */
 public interface Lifecycle {
-    /** Called in each process before it takes messages. What it throws is why the server does not start. */
+    /** Called in each process before it accepts messages. An exception prevents the server from starting. */
     default void onStart() throws Exception {}
 
-    /** Called in one process of the instance that has become the leader of its name; terms only grow. The place to fill a store. */
+    /**
+     * Called in one process of an instance when it becomes its server's leader. Terms only increase. Use this to
+     * initialize the store.
+     */
     @PalmFunction(name = "on_term")
     default void onTerm(long term) throws Exception {}
 }

@@ -3,18 +3,18 @@ package io.palm;
 import java.util.List;
 
 /**
- * What a function works on, beside its payload.
+ * Metadata of the message that a function is handling.
  *
- * @param client the client that sent it
+ * @param client the id of the client that sent it
  * @param job the number of the client's job
- * @param sequence its place in the job: the same when it runs again
- * @param part which part of that message it is: its number at each place where it was split so far; empty for a whole message
- * @param stage which stage of the route this is, from 0
- * @param attempt 1, and one more each time that it was sent again
- * @param tries which try of the function at this instance it is, from 1
- * @param leftNanos the time until its deadline when the call began, or -1
- * @param trace what the client gave to `trace`
- * @param session what the client gave to `session`
+ * @param sequence its index in the job, which stays the same when it is redelivered
+ * @param part its part number at each split so far, or an empty list for a whole message
+ * @param stage the index of this stage on the route, from 0
+ * @param attempt the number of times that it has been sent, from 1
+ * @param tries the number of times that the function has been tried for it, from 1
+ * @param leftNanos the time left until its deadline when the call began, or -1 if it has none
+ * @param trace the trace id that the client set with {@link Options#trace}
+ * @param session the session that the client set with {@link Options#session}
  */
 public record Message(
         String client,
@@ -29,13 +29,13 @@ public record Message(
         String session) {
     static final ThreadLocal<Work> CURRENT = new ThreadLocal<>();
 
-    /** The message of the function that is running in this thread; null where there is none. */
+    /** Returns the message that this thread is handling, or null outside a function. */
     public static Message current() {
         List<Message> all = all();
         return all.isEmpty() ? null : all.get(0);
     }
 
-    /** Those of a function that takes batches, in the order of its payloads. */
+    /** Returns all messages of the current batch, in the order of their payloads. */
     public static List<Message> all() {
         Work work = CURRENT.get();
         return work == null ? List.of() : work.messages();

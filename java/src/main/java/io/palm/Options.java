@@ -2,7 +2,7 @@ package io.palm;
 
 import java.time.Duration;
 
-/** What a job or a call may be told beside its payloads: {@code new Options().ordered().timeout(Duration.ofSeconds(2))}. */
+/** Options for a job or call, such as {@code new Options().ordered().timeout(Duration.ofSeconds(2))}. */
 public final class Options {
     boolean ordered;
     boolean atMostOnce;
@@ -11,37 +11,37 @@ public final class Options {
     byte[] trace = {};
     String session = "";
 
-    /** Results come in the order of the messages. */
+    /** Delivers results in the order of their messages. */
     public Options ordered() {
         ordered = true;
         return this;
     }
 
-    /** A message whose fate is unknown fails with {@link PalmException.FateUnknown}; it is never run twice. */
+    /** Never runs a message twice. A message that may have run fails with {@link PalmException.FateUnknown}. */
     public Options atMostOnce() {
         atMostOnce = true;
         return this;
     }
 
-    /** How long to wait for the result of a call, and for each next one of a job. */
+    /** Sets how long to wait for the result of a call, or for each result of a job. */
     public Options timeout(Duration time) {
         timeout = time;
         return this;
     }
 
-    /** What has not begun after this time is not run, and each message fails that has no result by then. */
+    /** Sets a deadline. Messages without a result by then fail, and those that have not started are not run. */
     public Options deadline(Duration time) {
         deadline = time;
         return this;
     }
 
-    /** The trace id (W3C Trace Context, 16 bytes) that functions and logs see. */
+    /** Sets the trace id (W3C Trace Context, 16 bytes), which is visible to functions and in logs. */
     public Options trace(byte[] id) {
         trace = id.clone();
         return this;
     }
 
-    /** The session whose state functions see. Jobs only. */
+    /** Sets the session whose stored state the functions can use. Applies only to jobs. */
     public Options session(String name) {
         session = name;
         return this;

@@ -27,15 +27,17 @@ import java.util.concurrent.atomic.AtomicLong;
 import java.util.function.Supplier;
 
 /**
- * Serves the functions of a class: {@code main} calls {@code Palm.serve(Words::new)}, and {@code palm run words.jar} starts it.
+ * Serves the functions of a class. Call {@code Palm.serve(Words::new)} from {@code main}, and start the program with
+ * {@code palm run words.jar}.
  *
- * <p>A server that is {@link AutoCloseable} is closed when its process ends in good order. Functions run one at a time in a process.
+ * <p>Each process runs one function call at a time. A server that is {@link AutoCloseable} is closed on a graceful
+ * shutdown.
  */
 public final class Palm {
     private static final int VERSION = 1;
-    /** What may be written before the instance is rung for, and for how long. */
-    private static final int MOST_BYTES = 32 << 10;
-    private static final long MOST_NANOS = 1_000_000;
+    /** The most bytes and time for which outcomes accumulate before the instance is notified. */
+    private static final int MAX_PENDING_BYTES = 32 << 10;
+    private static final long NOTIFY_INTERVAL_NS = 1_000_000;
 
     static final int CALL = 0;
     static final int GET = 1;
@@ -47,12 +49,12 @@ public final class Palm {
     static final int NOW = 7;
     static final int CHANGES = 8;
 
-    /** That of this process. */
+    /** The server of this process. */
     private static volatile Palm serving;
-    /** This program runs in the process of another one, which goes on without it: see {@link #visit}. */
+    /** Whether the server runs inside a test JVM, which must outlive it. See {@link #visit}. */
     private static volatile boolean isGuest;
 
-    /** Ends the threads of a guest. */
+    /** Thrown instead of exiting the JVM, to stop the threads of a server inside a test JVM. */
     private static final class Left extends Error {
         private static final long serialVersionUID = 1;
 
@@ -63,7 +65,7 @@ public final class Palm {
 
     private final Map<Long, CompletableFuture<Answer>> asked = new ConcurrentHashMap<>();
     private final AtomicLong asks = new AtomicLong();
-    /** When the call at hand began. */
+    /** When the current call began. */
     private volatile long began;
     private volatile Path db;
     private final String path;
@@ -72,7 +74,7 @@ public final class Palm {
     private final BlockingQueue<Work> given = new LinkedBlockingQueue<>();
     private final Object server;
     private final Thread runs = new Thread(this::run, "palm-functions");
-    /** How much was written since the last ring, and when that was, or the work began. */
+    /** The bytes written since the last notification, and the time of that notification or of the start of the work. */
     private int written;
     private long rung;
 
@@ -93,11 +95,13 @@ public final class Palm {
         }
     }
 
-    /** Serve what {@code make} makes until the cluster ends this process. Returns only where it cannot serve. */
+    /**
+     * Serves the object created by {@code make} until PALM ends this process. Returns only if the server cannot start.
+     */
     public static void serve(Supplier<?> make) {
         String path = System.getenv("PALM_WORKER");
         if (path == null) {
-            System.err.println("palm: this program is started by PALM: palm run words.jar, or palm run 'exec: java ...'");
+            System.err.println("palm: start this program with PALM: palm run words.jar, or palm run 'exec: java ...'");
             System.exit(2);
         }
         ignoreStopSignals();
@@ -124,7 +128,7 @@ public final class Palm {
         }
     }
 
-    /** For tests: serves in a process that is not its own, with classes that nobody else there has. Returns once that is over. */
+    /** Serves inside a test JVM, in a separate class loader. Returns when the simulated process ends. */
     static void visit(String path, Supplier<?> make) {
         isGuest = true;
         try {
@@ -138,7 +142,7 @@ public final class Palm {
         }
     }
 
-    /** Has this process end at once, whatever user code is at: the instance is gone. */
+    /** Halts this process, even during a function call, because its instance has gone. */
     private static void leave() {
         if (isGuest) {
             throw new Left();
@@ -163,27 +167,30 @@ public final class Palm {
         }
     }
 
-    /** Sends one message to another server, from a function, and waits for its result. It inherits the deadline and trace of the message at hand. */
+    /**
+     * Calls another server from a function, and waits for the result. The call inherits the current message's deadline
+     * and trace id.
+     */
     public static byte[] call(String route, byte[] payload) {
         return call(route, payload, Duration.ZERO);
     }
 
-    /** The same; throws {@link PalmException.WaitTimeout} after that time, and not after a minute. */
+    /** Calls another server with a timeout other than the default minute. Throws {@link PalmException.WaitTimeout}. */
     public static byte[] call(String route, byte[] payload, Duration timeout) {
         return ask(CALL, route, payload, "", timeout, null).values().get(0);
     }
 
-    /** A line for the log of the instance, which says of which message it is. */
+    /** Writes a line to the instance's log, tagged with the current message. */
     public static void log(System.Logger.Level level, String line) {
         log(level, line, "");
     }
 
-    /** Says that the code has come to a place of that name: a line in the log, and an event of a recording. */
+    /** Records that the code has reached a named point, as a log line and as an event in recordings. */
     public static void mark(String name) {
         log(System.Logger.Level.INFO, "mark " + name, name);
     }
 
-    /** Where this server may keep files: the directory of {@code palm run --db}, or null. */
+    /** Returns the directory given to {@code palm run --db}, where the server can keep files, or null. */
     public static Path db() {
         return serving.db;
     }
@@ -207,16 +214,16 @@ public final class Palm {
         }
     }
 
-    /** The store of this server, for functions. */
+    /** Returns this server's key-value store, for use in functions. */
     public static PalmStore store() {
         return new PalmStore("");
     }
 
-    /** The keys of the session that the message at hand was sent in. */
+    /** Returns the part of the store that belongs to the current message's session. */
     public static PalmStore session() {
         Message at = Message.current();
         if (at == null || at.session().isEmpty()) {
-            throw new IllegalStateException("this message belongs to no session: its caller names one, as in new Options().session(\"cart-7\")");
+            throw new IllegalStateException("this message has no session: the caller must set one, as in new Options().session(\"cart-7\")");
         }
         return new PalmStore(at.session());
     }
@@ -228,7 +235,7 @@ public final class Palm {
     static Answer ask(int op, String key, byte[] value, String session, Duration timeout, Version after) {
         Palm palm = serving;
         if (palm == null) {
-            throw new IllegalStateException("only functions can ask: this program is not served");
+            throw new IllegalStateException("calls and the store are only available while PALM serves this program");
         }
         Message at = Message.current();
         Writer ask = new Writer().number(2, op).text(3, key).bytes(4, value).text(5, session).number(6, timeout.toNanos() / 1000);
@@ -249,7 +256,7 @@ public final class Palm {
         }
         Answer heard = answer.join();
         if (heard.error() != null) {
-            throw (PalmException) heard.error().fillInStackTrace(); // it was made where answers are read
+            throw (PalmException) heard.error().fillInStackTrace(); // it was created on the reader thread
         }
         return heard;
     }
@@ -301,7 +308,7 @@ public final class Palm {
         send(channel, offers());
         DataInputStream heard = new DataInputStream(new BufferedInputStream(Channels.newInputStream(channel)));
         while (true) {
-            byte[] word = new byte[heard.readInt()]; // at its end `serve` ends this process
+            byte[] word = new byte[heard.readInt()]; // on EOF, `serve` ends this process
             heard.readFully(word);
             hear(new Reader(word, 0, word.length));
         }
@@ -334,7 +341,7 @@ public final class Palm {
                 Answer answer = Answer.read(word.part());
                 asked.remove(answer.number()).complete(answer);
             }
-            default -> { } // of a later release
+            default -> { } // added by a later release
         }
     }
 
@@ -342,7 +349,7 @@ public final class Palm {
         if (server instanceof AutoCloseable closes) {
             try {
                 closes.close();
-            } catch (Exception error) { // one that raises stops nothing
+            } catch (Exception error) { // an exception must not prevent the exit
                 error.printStackTrace();
             }
         }
@@ -368,11 +375,11 @@ public final class Palm {
                 }
                 while (calls == null ? turns.read() == 1 : calls.begin()) {
                     work.call(function, began, frame.frame());
-                    if (calls == null || !calls.end(frame)) { // at once: the next call may end this process
+                    if (calls == null || !calls.end(frame)) { // written now, because the next call may crash this process
                         write(ended, frame.framed());
                     }
                     began = System.nanoTime();
-                    if (began - rung > MOST_NANOS) {
+                    if (began - rung > NOTIFY_INTERVAL_NS) {
                         ring(false, false);
                     }
                 }
@@ -384,8 +391,8 @@ public final class Palm {
     }
 
     private void write(FileOutputStream ended, Writer frame) throws IOException {
-        if (written + frame.size() > MOST_BYTES) {
-            ring(false, frame.size() > MOST_BYTES);
+        if (written + frame.size() > MAX_PENDING_BYTES) {
+            ring(false, frame.size() > MAX_PENDING_BYTES);
         }
         written += frame.size();
         ended.write(frame.data(), 0, frame.size());

@@ -10,28 +10,31 @@ import java.util.concurrent.ForkJoinPool;
 import java.util.concurrent.TimeUnit;
 
 /**
- * Calls the functions of a cluster, by its gateways ({@code palm gateway}).
+ * A thread-safe client that calls a cluster's functions through its gateways ({@code palm gateway}).
  *
- * <p>It is connected to one of them. When that is lost, calls and jobs go on at the next, or at the same one when it is back. Messages
- * that may have run there run again, except where the function or the caller says that they run at most once: these fail with
- * {@link PalmException.FateUnknown}. Any number of threads may use it.
+ * <p>It connects to one gateway at a time. If the connection is lost, calls and jobs resume on the next gateway, or on
+ * the same one when it is back. Messages that may already have run are run again, unless the function or the caller
+ * asks for at-most-once execution. Those fail with {@link PalmException.FateUnknown}.
  */
 public final class PalmClient implements AutoCloseable {
-    private static final int MOST_PAYLOAD_BYTES = 32 << 20;
+    private static final int MAX_PAYLOAD_BYTES = 32 << 20;
 
     private final Gateways gateways;
 
-    /** {@code urls} as {@code palm gateway} prints them; the default is http://127.0.0.1:8080/. */
+    /** Creates a client for the URLs that {@code palm gateway} prints. The default is http://127.0.0.1:8080/. */
     public PalmClient(String... urls) {
         this("", List.of(urls));
     }
 
-    /** For gateways that ask for a token. */
+    /** Creates a client for gateways that require a bearer token. */
     public PalmClient(String token, List<String> urls) {
         gateways = new Gateways(urls.isEmpty() ? List.of("http://127.0.0.1:8080/") : List.copyOf(urls), token);
     }
 
-    /** One message, and its result. {@code route} is {@code "server.function"}, or several of them with commas between. */
+    /**
+     * Sends one message and waits for its result. {@code route} is {@code "server.function"}, or a comma-separated list
+     * of such stages.
+     */
     public byte[] call(String route, byte[] payload) {
         return call(route, payload, new Options());
     }
@@ -49,7 +52,7 @@ public final class PalmClient implements AutoCloseable {
         }
     }
 
-    /** The same without waiting. To cancel the future takes the call back. */
+    /** Sends one message without waiting. Cancelling the future cancels the call. */
     public CompletableFuture<byte[]> callAsync(String route, byte[] payload) {
         return callAsync(route, payload, new Options());
     }
@@ -58,7 +61,7 @@ public final class PalmClient implements AutoCloseable {
         return new Call(route, payload, options, ForkJoinPool.commonPool()).answer;
     }
 
-    /** Sends each payload, and gives the results as they come. Close it, or take all of them. */
+    /** Starts a job that sends each payload and yields results as they arrive. Read all of them, or close the job. */
     public PalmJob job(String route, Iterable<byte[]> payloads) {
         return job(route, payloads.iterator(), new Options());
     }
@@ -67,16 +70,16 @@ public final class PalmClient implements AutoCloseable {
         return new PalmJob(gateways, described(route, options), options, payloads);
     }
 
-    /** What is open fails with {@link PalmException.ClientClosed}. */
+    /** Closes the client. Open jobs and calls fail with {@link PalmException.ClientClosed}. */
     @Override
     public void close() {
         gateways.close();
     }
 
     static void check(byte[] payload) {
-        if (payload.length > MOST_PAYLOAD_BYTES) {
+        if (payload.length > MAX_PAYLOAD_BYTES) {
             throw new PalmException.PayloadTooLarge(
-                "a payload of " + payload.length + " bytes exceeds " + MOST_PAYLOAD_BYTES + ": split it", true);
+                "a payload of " + payload.length + " bytes exceeds " + MAX_PAYLOAD_BYTES + ": split it", true);
         }
     }
 
@@ -98,7 +101,7 @@ public final class PalmClient implements AutoCloseable {
         final CompletableFuture<byte[]> answer = new CompletableFuture<>();
         private final Writer begin;
         private final byte[] payload;
-        /** Where what the caller does with the answer runs. */
+        /** Completes the future, and therefore runs the caller's callbacks. */
         private final Executor executor;
         private boolean hasBegun;
         private boolean wasSent;
@@ -108,7 +111,7 @@ public final class PalmClient implements AutoCloseable {
             this.begin = described(route, options).number(2, 1);
             this.payload = payload;
             this.executor = executor;
-            // The gateway's own time-out comes first, and says more.
+            // Let the gateway's timeout fire first, because its error is more informative.
             long patience = options.timeout.isZero() ? TimeUnit.SECONDS.toNanos(60) : options.timeout.toNanos();
             givesUpAt = System.nanoTime() + patience + TimeUnit.SECONDS.toNanos(1);
             gateways.open(this);
@@ -126,7 +129,7 @@ public final class PalmClient implements AutoCloseable {
 
         @Override
         void pause() {
-            // It has its time, with a gateway or without.
+            // The timeout keeps running, with or without a gateway.
         }
 
         @Override

@@ -3,9 +3,10 @@ package io.palm;
 import io.palm.Wire.Reader;
 
 /**
- * What PALM says on purpose. Each error has a class in here, with its name in Python: {@code catch (PalmException.NoSuchServer error)}.
+ * The base class of PALM's errors. Each error is a nested class with the same name as in Python, as in {@code catch
+ * (PalmException.NoSuchServer error)}.
  */
-@SuppressWarnings("serial") // they are not kept
+@SuppressWarnings("serial") // never serialized
 public class PalmException extends RuntimeException {
     private final boolean definite;
 
@@ -14,7 +15,7 @@ public class PalmException extends RuntimeException {
         this.definite = definite;
     }
 
-    /** Whether it did not happen, and will not; else it may have happened all the same. */
+    /** Returns true if the operation definitely did not and will not take effect, and false if it may have. */
     public boolean isDefinite() {
         return definite;
     }
@@ -30,7 +31,7 @@ public class PalmException extends RuntimeException {
                 case 2 -> text = error.text();
                 case 3 -> definite = error.number() != 0;
                 case 4 -> handler = error.part();
-                default -> { } // of a later release
+                default -> { } // added by a later release
             }
         }
         return switch (name) {
@@ -60,28 +61,28 @@ public class PalmException extends RuntimeException {
         };
     }
 
-    /** An argument is not of the form that PALM takes. */
+    /** An argument is invalid. */
     public static class BadRequest extends PalmException {
         BadRequest(String text, boolean definite) {
             super(text, definite);
         }
     }
 
-    /** A name has other characters than letters, digits, {@code _} and {@code -}. */
+    /** A name contains characters other than letters, digits, {@code _} and {@code -}. */
     public static class BadName extends BadRequest {
         BadName(String text, boolean definite) {
             super(text, definite);
         }
     }
 
-    /** No instance of that server lives. */
+    /** No instance of that server is running. */
     public static class NoSuchServer extends PalmException {
         NoSuchServer(String text, boolean definite) {
             super(text, definite);
         }
     }
 
-    /** The server lives, and has no such function. */
+    /** The server is running, but has no such function. */
     public static class NoSuchFunction extends PalmException {
         NoSuchFunction(String text, boolean definite) {
             super(text, definite);
@@ -95,7 +96,7 @@ public class PalmException extends RuntimeException {
         }
     }
 
-    /** The time to wait is over. */
+    /** The timeout expired. */
     public static class WaitTimeout extends PalmException {
         WaitTimeout(String text, boolean definite) {
             super(text, definite);
@@ -109,7 +110,7 @@ public class PalmException extends RuntimeException {
         }
     }
 
-    /** The store cannot serve now; a write may have been done. */
+    /** The store is temporarily unavailable. A write may still have been applied. */
     public static class StoreUnavailable extends PalmException {
         StoreUnavailable(String text, boolean definite) {
             super(text, definite);
@@ -130,7 +131,7 @@ public class PalmException extends RuntimeException {
         }
     }
 
-    /** The cluster's registry did not do what the gateway asked of it. */
+    /** A request from the gateway to the cluster's registry failed. */
     public static class RegistryError extends PalmException {
         RegistryError(String text, boolean definite) {
             super(text, definite);
@@ -151,7 +152,7 @@ public class PalmException extends RuntimeException {
         }
     }
 
-    /** The registry refused. */
+    /** The registry rejected the request. */
     public static class RegistryRefused extends RegistryError {
         RegistryRefused(String text, boolean definite) {
             super(text, definite);
@@ -172,21 +173,21 @@ public class PalmException extends RuntimeException {
         }
     }
 
-    /** Its deadline passed. */
+    /** The message's deadline passed. */
     public static class DeadlineExpired extends MessageFailed {
         DeadlineExpired(String text, boolean definite) {
             super(text, definite);
         }
     }
 
-    /** The instances that took it died, or none answered. */
+    /** The message was dead-lettered, because the instances that received it crashed or never replied. */
     public static class DeadLettered extends MessageFailed {
         DeadLettered(String text, boolean definite) {
             super(text, definite);
         }
     }
 
-    /** It may or may not have run, and must not run twice. */
+    /** An at-most-once message may or may not have run. */
     public static class FateUnknown extends MessageFailed {
         FateUnknown(String text, boolean definite) {
             super(text, definite);
@@ -200,7 +201,7 @@ public class PalmException extends RuntimeException {
         }
     }
 
-    /** Its job was cancelled. */
+    /** The message's job was cancelled. */
     public static class JobCancelled extends MessageFailed {
         JobCancelled(String text, boolean definite) {
             super(text, definite);
@@ -235,12 +236,12 @@ public class PalmException extends RuntimeException {
             }
         }
 
-        /** The exception's type. */
+        /** Returns the name of the exception's type. */
         public String kind() {
             return kind;
         }
 
-        /** The exception's own text. */
+        /** Returns the exception's message. */
         public String remoteText() {
             return remoteText;
         }
@@ -249,7 +250,7 @@ public class PalmException extends RuntimeException {
             return remoteTraceback;
         }
 
-        /** File and line in the function's code. */
+        /** Returns the file and line at which the exception was raised. */
         public String place() {
             return place;
         }
@@ -266,7 +267,7 @@ public class PalmException extends RuntimeException {
             return instance;
         }
 
-        /** At which try. */
+        /** Returns the number of the attempt that failed. */
         public int attempt() {
             return attempt;
         }

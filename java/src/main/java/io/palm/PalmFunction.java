@@ -6,45 +6,46 @@ import java.lang.annotation.RetentionPolicy;
 import java.lang.annotation.Target;
 
 /**
- * A public method that clients may call as {@code "server.name"}. It takes a {@code byte[]} and returns a {@code byte[]}, null for no
- * result, an {@link Output}, or an {@link Iterable} of them for several results.
+ * Marks a public method that clients can call as {@code "server.name"}. The method takes a {@code byte[]}. It returns a
+ * {@code byte[]} or an {@link Output}, an {@link Iterable} of either for several results, or null for no result.
  */
 @Retention(RetentionPolicy.RUNTIME)
 @Target(ElementType.METHOD)
 public @interface PalmFunction {
-    /** For {@link #callers}: every member. */
+    /** The value of {@link #callers} that allows every member. */
     String ALL = "*";
 
-    /** Its name; the method's own where this is empty. */
+    /** The function's name. Defaults to the method's name. */
     String name() default "";
 
-    /** How often it runs again at the same instance when it throws one of {@link #retryOn}. */
+    /** How many times to retry a message when the function throws one of {@link #retryOn}. */
     int retries() default 0;
 
-    /** Seconds before the first retry; each later pause is twice as long. */
+    /** Seconds before the first retry. The delay doubles for each further retry. */
     double backoff() default 0.1;
 
-    /** What {@link #retries} is for. */
+    /** The exception types that are retried. */
     Class<? extends Throwable>[] retryOn() default {Exception.class};
 
-    /** Seconds that one call may take; a process that takes longer is ended. 0: no limit. */
+    /** The time limit for one call in seconds, or 0 for none. A process that exceeds it is killed. */
     double timeout() default 0;
 
-    /** Whether a message fails rather than run twice when its process is lost. */
+    /** Whether to fail a message instead of running it again when its process is lost. */
     boolean atMostOnce() default false;
 
-    /** How many processes of one instance run it at the same time. */
+    /** The number of processes per instance that run the function concurrently. */
     int concurrency() default 1;
 
     /**
-     * Above 0 it takes a {@code List<byte[]>} of the payloads that are ready, at most so many, and returns a {@code List} with the result of
-     * each. A {@link Throwable} in it fails its message; one that is thrown fails all.
+     * The maximum batch size, or 0 for no batching. A batch function takes a {@code List<byte[]>} of the waiting
+     * payloads, and returns a {@code List} with one result for each. A {@link Throwable} in that list fails its
+     * message, and a thrown exception fails the whole batch.
      */
     int batch() default 0;
 
-    /** Who may call it in a secure cluster. */
+    /** The servers and clients that may call the function in a secure cluster. */
     String[] callers() default {ALL};
 
-    /** The branches that its results name: a route with others is refused at once. */
+    /** The branch names that its results use. A route with other branches is rejected immediately. */
     String[] outputs() default {};
 }

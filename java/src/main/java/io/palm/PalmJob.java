@@ -16,16 +16,17 @@ import java.util.stream.Stream;
 import java.util.stream.StreamSupport;
 
 /**
- * A stream of messages through a cluster, and what becomes of each: {@code for (Result result : job)}.
+ * A stream of messages through a cluster. Iterate over it for the results: {@code for (Result result : job)}.
  *
- * <p>The source is read on a thread of its own, a window ahead of the results that were taken: it may be endless. Results are for one
- * thread. Where the job as a whole fails, {@link #hasNext} throws why, after the last result. To close it before its end cancels it.
+ * <p>A background thread reads the source and stays at most one window ahead of the results that you have read, so the
+ * source can be infinite. Read results from one thread only. If the whole job fails, {@link #hasNext} throws the error
+ * after the last result. Closing an unfinished job cancels it.
  */
 public final class PalmJob extends Gateways.Open implements Iterator<Result>, Iterable<Result>, AutoCloseable {
-    /** How many messages have ended in which way. Those are in flight that have not, or whose results were not taken. */
+    /** Message counts by outcome. A message is in flight until it has ended and its results have been read. */
     public record Ledger(long sent, long delivered, long failed, long expired, long deadLettered, long inFlight) {}
 
-    /** Results that came together, of so many messages, over which connection. */
+    /** Results that arrived together, the number of their messages, and the connection that carried them. */
     private record Chunk(List<Result> results, int messages, int connection) {}
 
     private static final int GATHERED_BYTES = 1 << 18;
@@ -36,19 +37,19 @@ public final class PalmJob extends Gateways.Open implements Iterator<Result>, It
     private final Iterator<byte[]> source;
     private final Thread reader = new Thread(this::read, "palm-source");
 
-    /** For the caller's thread. */
+    /** Used only by the caller's thread. */
     private Chunk taking;
     private Iterator<Result> rest = Collections.emptyIterator();
 
-    // All else is guarded by the lock of the gateways.
+    // The remaining fields are guarded by the lock of the gateways.
     private final Condition wanted;
     private final Condition came;
-    /** Another gateway may need them. */
+    /** The payloads of unfinished messages, kept for failover to another gateway. */
     private final Payloads payloads = new Payloads();
-    /** Messages before this place were sent to some gateway. */
+    /** Messages before this index have been sent to some gateway. */
     private long everSent;
     private final Deque<Chunk> coming = new ArrayDeque<>();
-    /** The route has a reduction, and so many messages are in it: those are not kept. */
+    /** Whether the route has a reduction, and the number of messages in it. Their payloads are not kept. */
     private boolean reduces;
     private long folding;
     private long delivered;
@@ -60,22 +61,22 @@ public final class PalmJob extends Gateways.Open implements Iterator<Result>, It
     private boolean isCancelled;
     private Throwable failure;
 
-    /** What the gateway at hand was told and has said. */
+    /** The state of the current connection. */
     private int connection;
     private boolean hasBegun;
     private boolean hasEnded;
     private boolean wasDemanded;
     private int demand;
     private int taken;
-    /** The place of the next message for it, and how many there are from there on. */
+    /** The index of the next message to send on this connection, and the number of unsent messages. */
     private long next;
     private int unsent;
-    /** The source gave all that was demanded last at once. So it will again, most likely: that goes together. */
+    /** Whether the source met the last demand immediately. It probably will again, so batching is worthwhile. */
     private boolean isQuick;
-    /** When that was demanded, and when the first of the unsent ones came. */
+    /** The time of the last demand, and the time at which the first unsent payload was read. */
     private long demandedAt;
     private long firstAt;
-    /** Bytes of payloads: of those that were sent there, of these and the unsent ones together, and how many are enough. */
+    /** Payload bytes on this connection: those sent, those sent or waiting, and the gateway's limit. */
     private long sentBytes;
     private long readBytes;
     private long untilBytes;
@@ -119,13 +120,13 @@ public final class PalmJob extends Gateways.Open implements Iterator<Result>, It
         return this;
     }
 
-    /** The same results. To close the stream closes the job. */
+    /** Returns the results as a stream. Closing the stream closes the job. */
     public Stream<Result> stream() {
         int is = Spliterator.ORDERED | Spliterator.NONNULL;
         return StreamSupport.stream(Spliterators.spliteratorUnknownSize(this, is), false).onClose(this::close);
     }
 
-    /** The counts at this moment. */
+    /** Returns the current message counts. */
     public Ledger ledger() {
         gateways.lock.lock();
         try {
@@ -136,7 +137,7 @@ public final class PalmJob extends Gateways.Open implements Iterator<Result>, It
         }
     }
 
-    /** Nobody wants any more results. What has not begun is not run. */
+    /** Cancels the job if it is unfinished. Messages that have not started are not run. */
     @Override
     public void close() {
         gateways.lock.lock();
@@ -195,7 +196,7 @@ public final class PalmJob extends Gateways.Open implements Iterator<Result>, It
                 PalmClient.check(payload);
                 hasRoom = offer(payload);
             }
-        } catch (RuntimeException | Error error) { // it is the caller's
+        } catch (RuntimeException | Error error) { // rethrown to the caller
             thrown = error;
         }
         gateways.lock.lock();
@@ -228,7 +229,7 @@ public final class PalmJob extends Gateways.Open implements Iterator<Result>, It
         return demand > unsent && readBytes < untilBytes;
     }
 
-    /** Whether another one is wanted at once. */
+    /** Queues a payload, and returns whether there is room for another. */
     private boolean offer(byte[] payload) {
         gateways.lock.lock();
         try {
@@ -254,7 +255,7 @@ public final class PalmJob extends Gateways.Open implements Iterator<Result>, It
 
     @Override
     void begin() {
-        givesUpAt = System.nanoTime() + Long.MAX_VALUE / 2; // the gateway says when it is time
+        givesUpAt = System.nanoTime() + Long.MAX_VALUE / 2; // the gateway enforces the timeout
         connection++;
         hasBegun = hasEnded = wasDemanded = false;
         demand = taken = 0;
@@ -271,7 +272,7 @@ public final class PalmJob extends Gateways.Open implements Iterator<Result>, It
     void pause() {
         givesUpAt = System.nanoTime() + patienceNanos;
         if (reduces && !isOver) {
-            end(new PalmException.FateUnknown("the gateway was lost, and with it what was reduced: submit the job again", false));
+            end(new PalmException.FateUnknown("the gateway was lost along with the reduction's partial results: submit the job again", false));
         }
     }
 
@@ -297,7 +298,7 @@ public final class PalmJob extends Gateways.Open implements Iterator<Result>, It
         while (!gathers && demand > 0 && sentBytes < untilBytes && unsent > 0 && up.size() < GATHERED_BYTES) {
             byte[] payload = payloads.get(next++);
             if (payload == null) {
-                continue; // its fate is unknown
+                continue; // it has already ended, with an unknown outcome
             }
             unsent--;
             demand--;
@@ -370,10 +371,10 @@ public final class PalmJob extends Gateways.Open implements Iterator<Result>, It
         }
     }
 
-    /** Whether it had not before. */
+    /** Marks a message as ended. Returns false if it had already ended. */
     private boolean hasEnded(long place) {
         byte[] payload = payloads.remove(place);
-        if (payload != null && place >= next) { // it was sent to another gateway only
+        if (payload != null && place >= next) { // it was only sent to an earlier gateway
             unsent--;
             readBytes -= payload.length;
             wanted.signal();
@@ -381,7 +382,7 @@ public final class PalmJob extends Gateways.Open implements Iterator<Result>, It
         return payload != null;
     }
 
-    /** 1 for a message that has not failed: it is delivered once its results were taken. */
+    /** Counts a failure and returns 0, or returns 1 for a success, which is counted once its results have been read. */
     private int count(PalmException error) {
         if (error == null) {
             return 1;

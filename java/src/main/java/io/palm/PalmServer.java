@@ -5,53 +5,56 @@ import java.lang.annotation.Retention;
 import java.lang.annotation.RetentionPolicy;
 import java.lang.annotation.Target;
 
-/** Name and kind of a server class, and what its kind lets it choose; all of it has defaults. */
+/** Sets the name, kind and options of a server class. Every element is optional. */
 @Retention(RetentionPolicy.RUNTIME)
 @Target(ElementType.TYPE)
 public @interface PalmServer {
-    /** The name in routes, where {@code palm run --name} gives none; by default the class's, in lower case. */
+    /** The server's name in routes. Defaults to the class name in lower case. {@code palm run --name} overrides it. */
     String name() default "";
 
-    /** What becomes of its messages. */
+    /** The kind of server, which determines how messages are distributed. */
     Kind kind() default Kind.REGISTERED;
 
-    /** Of a {@link Kind#SCATTER_GATHER}: what becomes of a message when a part fails. */
+    /** For {@link Kind#SCATTER_GATHER}: what happens to a message when one of its parts fails. */
     Partial partial() default Partial.FAIL;
 
-    /** Of a {@link Kind#SCATTER_GATHER}: a part that has not come so many seconds after {@code scatter} counts as failed. 0: no limit. */
+    /**
+     * For {@link Kind#SCATTER_GATHER}: seconds after {@code scatter} at which unfinished parts fail, or 0 for no limit.
+     */
     double partDeadline() default 0;
 
-    /** Of a {@link Kind#REDUCE}: there are results for each so many messages. 0: at the end of the job. */
+    /** For {@link Kind#REDUCE}: emit results after this many messages, or with 0 only at the end of the job. */
     int every() default 0;
 
-    /** Of a {@link Kind#SINK}: how branches meet. */
+    /** For {@link Kind#SINK}: how the results of several branches are joined. */
     Join join() default Join.ARRIVAL;
 
-    /** Of a {@link Kind#SINK}: messages end here, whatever its functions return. */
+    /** For {@link Kind#SINK}: whether messages end here, with the functions' results discarded. */
     boolean consume() default false;
 
-    /** How large a result may be; 0: 32 MiB. */
+    /** The maximum size of a result in bytes, or 0 for the default of 32 MiB. */
     int maxPayloadBytes() default 0;
 
     /** The kinds of servers. */
     enum Kind {
-        /** Clients spread messages over all instances. */
+        /** Clients load-balance messages across all instances. */
         REGISTERED("RegisteredServer"),
-        /** A leader hands messages to the other instances. */
+        /** A leader dispatches messages to the other instances. */
         BUTTERFLY("ButterflyServer"),
         /**
-         * Its leader takes each message apart, by the function {@code scatter}, and has the parts done at the same time; {@code gather},
-         * which takes a {@code List<byte[]>} with null for what gave nothing, makes one answer of all results.
+         * The leader splits each message with the function {@code scatter}, and the parts run in parallel. The function
+         * {@code gather} combines their results. It takes a {@code List<byte[]>}, with null for a part without a
+         * result.
          */
         SCATTER_GATHER("ScatterGatherServer"),
         /**
-         * Functions take two payloads and return one: all messages of a job become one result, or one for each key that the function
-         * {@code key} gives them. They have to be associative.
+         * Functions combine two payloads into one, and must be associative. A job's messages are reduced to one result,
+         * or to one per key if the class has a function {@code key}.
          */
         REDUCE("ReduceServer"),
-        /** The route branches behind this server. */
+        /** The route splits into branches after this server. */
         SOURCE("SourceServer"),
-        /** Branches meet here. */
+        /** Branches of the route join at this server. */
         SINK("SinkServer");
 
         final String word;
@@ -61,23 +64,23 @@ public @interface PalmServer {
         }
     }
 
-    /** What becomes of a message when a part fails. */
+    /** What happens to a message when one of its parts fails. */
     enum Partial {
-        /** It fails, too. */
+        /** The whole message fails. */
         FAIL,
-        /** {@code gather} gets the results of the others. */
+        /** {@code gather} receives only the results of the other parts. */
         SKIP,
-        /** {@code gather} takes a {@code List<Part>}, which says what failed. */
+        /** {@code gather} receives a {@code List<Part>}, which includes the failures. */
         SHOW
     }
 
-    /** How branches meet. */
+    /** How the results of several branches are joined. */
     enum Join {
-        /** One call for each result, as it comes. */
+        /** One call per result, in order of arrival. */
         ARRIVAL,
         /** One call at a time, in the order in which the client sent the messages. */
         ORDER,
-        /** One call for each message: functions take a {@code List<byte[]>} with all its parts. */
+        /** One call per message, with a {@code List<byte[]>} of all its parts. */
         ZIP
     }
 }

@@ -5,7 +5,7 @@ import java.time.Duration;
 import java.util.List;
 import java.util.Optional;
 
-/** The key-value store of a function's own server, which all instances share: see {@link Palm#store()}. Each operation waits for its end. */
+/** The key-value store that all instances of a server share. Get it from {@link Palm#store()}. Operations block. */
 public final class PalmStore {
     private static final byte[] NOTHING = {};
 
@@ -15,7 +15,7 @@ public final class PalmStore {
         this.session = session;
     }
 
-    /** The keys of one session, apart from all others. */
+    /** Returns a view of the store with the separate keys of one session. */
     public PalmStore session(String name) {
         return new PalmStore(name);
     }
@@ -28,42 +28,45 @@ public final class PalmStore {
         Palm.ask(Palm.SET, key, value, session);
     }
 
-    /** Under a key that the store makes. */
+    /** Stores a value under a generated key, and returns the key. */
     public String set(byte[] value) {
         return text(Palm.ask(Palm.SET, "", value, session).values().get(0));
     }
 
-    /** The length of it all. */
+    /** Appends to a key's value, and returns the new length. */
     public long append(byte[] value, String key) {
         return Palm.ask(Palm.APPEND, key, value, session).count();
     }
 
-    /** Whether there was such a key. */
+    /** Deletes a key, and returns whether it existed. */
     public boolean delete(String key) {
         return Palm.ask(Palm.DELETE, key, NOTHING, session).count() > 0;
     }
 
-    /** The keys that begin so, in order. */
+    /** Returns the keys that start with {@code prefix}, in sorted order. */
     public List<String> list(String prefix) {
         return Palm.ask(Palm.LIST, prefix, NOTHING, session).values().stream().map(PalmStore::text).toList();
     }
 
-    /** Where the store is: a watch can go on from there. */
+    /** Returns the store's current version, from which a watch can start. */
     public Version now() {
         return Palm.ask(Palm.NOW, "", NOTHING, session).version();
     }
 
-    /** The changes of keys that begin so, from now on: each once, and in order. */
+    /** Watches for future changes to keys that start with {@code prefix}. Each change is delivered once, in order. */
     public Watch watch(String prefix) {
         return watch(prefix, now(), Duration.ZERO);
     }
 
-    /** The same after a version. Throws {@link PalmException.WaitTimeout} after that time without a change; 0: never. It may be iterated on. */
+    /**
+     * Watches for changes after a version. The watch throws {@link PalmException.WaitTimeout} if there is no change
+     * within {@code timeout}, and remains usable afterwards. A zero timeout waits forever.
+     */
     public Watch watch(String prefix, Version after, Duration timeout) {
         return new Watch(session, prefix, after, timeout);
     }
 
-    /** Deletes all keys of a session at once; how many there were. */
+    /** Atomically deletes all keys of a session, and returns their number. */
     public long drop() {
         return Palm.ask(Palm.DROP, "", NOTHING, session).count();
     }

@@ -1,10 +1,10 @@
 package io.palm;
 
 /**
- * What came of one part of a message.
+ * The outcome of one part of a scattered message.
  *
- * @param result null where there is none
- * @param failed null where it did not fail
+ * @param result the part's result, or null if it has none
+ * @param failed the failure, or null if the part succeeded
  */
 public record Part(byte[] result, PartFailed failed) {
     static Part read(Wire.Reader word) {

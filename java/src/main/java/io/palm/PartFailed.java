@@ -1,12 +1,12 @@
 package io.palm;
 
 /**
- * A part of a message that failed, where a {@code gather} is to see such.
+ * The failure of one part of a message, as passed to {@code gather} with {@link PalmServer.Partial#SHOW}.
  *
- * @param part its number among the parts, from 0
- * @param reason what kind of failure it is, such as HANDLER_RAISED
+ * @param part the part's index, from 0
+ * @param reason the category of the failure, such as HANDLER_RAISED
  * @param kind the exception's type
- * @param text what it says
+ * @param text the exception's message
  */
 public record PartFailed(int part, String reason, String kind, String text) {
     static PartFailed read(Wire.Reader word) {

@@ -2,11 +2,11 @@ package io.palm;
 
 import java.util.Arrays;
 
-/** Payloads of messages that have not ended, by their places in the job: those follow each other, and end nearly in order. */
+/** A ring buffer of the payloads of unfinished messages, by index in the job. Messages end roughly in order. */
 final class Payloads {
-    /** As many places as a power of two: each payload is at the last bits of its own. */
+    /** The length is a power of two, so the low bits of an index select its slot. */
     private byte[][] ring = new byte[1 << 10][];
-    /** No message before the first has not ended; the next one that is added has the place `end`. */
+    /** All messages before `first` have ended. The next one added gets the index `end`. */
     private long first;
     private long end;
     private int count;
@@ -23,12 +23,12 @@ final class Payloads {
         count++;
     }
 
-    /** Null: it has ended, or there is none. */
+    /** Returns the payload, or null if the message has ended or does not exist. */
     byte[] get(long place) {
         return place < first || place >= end ? null : ring[at(place)];
     }
 
-    /** The message has ended. Returns what {@link #get} did. */
+    /** Removes and returns the payload of a message that has ended, or returns null if it is not present. */
     byte[] remove(long place) {
         byte[] payload = get(place);
         if (payload != null) {
@@ -51,7 +51,7 @@ final class Payloads {
         return first;
     }
 
-    /** Also the number of all that were ever added. */
+    /** Returns the next index, which is also the number of payloads ever added. */
     long end() {
         return end;
     }

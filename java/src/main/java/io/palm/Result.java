@@ -1,14 +1,14 @@
 package io.palm;
 
 /**
- * What became of a message. A function with several results gives one for each.
+ * One result or the failure of a message. A function with several results produces one of these for each.
  *
- * @param message its place in the job, from 0
- * @param value what the function returned; null where the message failed
- * @param error why it failed; null where it did not
+ * @param message the message's index in the job, from 0
+ * @param value the function's result, or null if the message failed
+ * @param error the failure, or null if the message succeeded
  */
 public record Result(long message, byte[] value, PalmException error) {
-    /** The value; throws the error where there is none. */
+    /** Returns the value, or throws the error if the message failed. */
     public byte[] get() {
         if (error != null) {
             throw error;

@@ -13,26 +13,29 @@ import java.nio.file.StandardOpenOption;
 import java.util.Arrays;
 import java.util.concurrent.locks.LockSupport;
 
-/** By this memory the instance knows which calls have begun and what became of them, whatever this process is at: see protos/worker.proto. */
+/**
+ * Shared memory in which this process claims calls and writes their outcomes. The instance can read it even while this
+ * process is busy or dead. See protos/worker.proto.
+ */
 final class SharedCalls {
     private static final VarHandle NUMBER = MethodHandles.byteBufferViewVarHandle(long[].class, ByteOrder.nativeOrder());
     private static final int ALLOWED = 0;
     private static final int BEGUN = 8;
     private static final int WRITTEN = 16;
     private static final int OUTCOMES = 24;
-    /** While the instance takes calls back. */
+    /** The polling interval while the instance is withdrawing calls. */
     private static final long PAUSE_NANOS = 50_000;
 
     private final MappedByteBuffer memory;
     private long begun;
-    /** Where the next outcome goes. */
+    /** The offset of the next outcome. */
     private int at;
 
     private SharedCalls(MappedByteBuffer memory) {
         this.memory = memory;
     }
 
-    /** Null where this process cannot have it. */
+    /** Maps the memory, or returns null if this process cannot access it. */
     static SharedCalls of(String path) {
         byte[] name = path.getBytes(StandardCharsets.UTF_8);
         byte[] found = new byte[name.length];
@@ -45,13 +48,13 @@ final class SharedCalls {
         }
     }
 
-    /** There is new work. */
+    /** Resets the counters for a new batch of work. */
     void reset() {
         begun = 0;
         at = OUTCOMES;
     }
 
-    /** Whether there is a next call, which begins then. */
+    /** Claims the next call. Returns false if there is none. */
     boolean begin() {
         if (begun >= allowed()) {
             return false;
@@ -70,7 +73,7 @@ final class SharedCalls {
         }
     }
 
-    /** Keeps what became of the call. False: there is no room, for this one nor for those behind it. */
+    /** Stores a call's outcome. Returns false if the memory is full, and then also for all later calls. */
     boolean end(Writer frame) {
         int size = frame.size() - Writer.LENGTH;
         if (size > memory.capacity() - at) {

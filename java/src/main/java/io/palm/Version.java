@@ -3,7 +3,10 @@ package io.palm;
 import io.palm.Wire.Reader;
 import io.palm.Wire.Writer;
 
-/** A moment of a {@link PalmStore}: {@code number} counts its writes; a new {@code epoch} begins where the store had to begin anew. */
+/**
+ * A version of a {@link PalmStore}. {@code number} counts its writes, and {@code epoch} changes when the store starts
+ * afresh.
+ */
 public record Version(long epoch, long number) {
     static Version read(Reader word) {
         long epoch = 0;
@@ -12,7 +15,7 @@ public record Version(long epoch, long number) {
             switch (word.field) {
                 case 1 -> epoch = word.number();
                 case 2 -> number = word.number();
-                default -> { } // of a later release
+                default -> { } // added by a later release
             }
         }
         return new Version(epoch, number);

@@ -5,7 +5,7 @@ import java.util.ArrayDeque;
 import java.util.Deque;
 import java.util.Iterator;
 
-/** The changes of a {@link PalmStore}, without end: {@code for (Change change : store.watch("guest/"))}. */
+/** An endless stream of changes to a {@link PalmStore}: {@code for (Change change : store.watch("guest/"))}. */
 public final class Watch implements Iterator<Change>, Iterable<Change> {
     private static final byte[] NOTHING = {};
 
@@ -13,7 +13,7 @@ public final class Watch implements Iterator<Change>, Iterable<Change> {
     private final String prefix;
     private final Duration timeout;
     private final Deque<Change> ready = new ArrayDeque<>();
-    /** What was handed out, and what was read. */
+    /** The versions of the last change returned to the caller and of the last one fetched. */
     private Version handed;
     private Version read;
 
@@ -24,7 +24,7 @@ public final class Watch implements Iterator<Change>, Iterable<Change> {
         handed = read = after;
     }
 
-    /** Everything up to here was seen: another watch can go on from it. */
+    /** Returns the version up to which all changes have been returned. Another watch can resume from it. */
     public Version version() {
         return ready.isEmpty() ? read : handed;
     }
@@ -39,7 +39,10 @@ public final class Watch implements Iterator<Change>, Iterable<Change> {
         return true;
     }
 
-    /** Waits for the next change. Throws {@link PalmException.WatchGap} rather than leave one out. */
+    /**
+     * Waits for the next change. If changes were missed, throws a {@link PalmException} whose message starts with
+     * "WatchGap" instead of skipping them.
+     */
     @Override
     public Change next() {
         long began = System.nanoTime();

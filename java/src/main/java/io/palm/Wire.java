@@ -4,21 +4,21 @@ import java.nio.ByteBuffer;
 import java.nio.charset.StandardCharsets;
 import java.util.Arrays;
 
-/** As much of the protobuf format as protos/worker.proto and protos/gateway.proto need: that saves every user a dependency of 2 MB. */
+/** The subset of protobuf that protos/worker.proto and protos/gateway.proto use. It avoids a 2 MB dependency. */
 final class Wire {
     private static final int LARGE = 1 << 16;
 
     private Wire() {}
 
-    /** One message that is being written. Numbers and texts that are 0 or empty are left out, as protobuf does. */
+    /** Encodes one message. Zero numbers and empty strings are omitted, as in protobuf. */
     static final class Writer {
-        /** What a frame has before its word. */
+        /** The size of a frame's length prefix. */
         static final int LENGTH = 4;
 
         private byte[] data = new byte[256];
         private int size;
 
-        /** An empty frame: {@link #framed} puts its length before what is written from now on. */
+        /** Starts an empty frame. {@link #framed} fills in its length prefix. */
         Writer frame() {
             if (data.length > LARGE) {
                 data = new byte[256];
@@ -36,7 +36,7 @@ final class Wire {
             return value == 0 ? this : entry(field, value);
         }
 
-        /** One of several numbers, which may be 0. */
+        /** Writes one element of a repeated field, even if it is 0. */
         Writer entry(int field, long value) {
             varint(field << 3);
             varint(value);
@@ -51,7 +51,7 @@ final class Wire {
             return bytes(field, value, value.length);
         }
 
-        /** All that was written there. */
+        /** Appends all fields of another message. */
         Writer fields(Writer other) {
             room(other.size);
             System.arraycopy(other.data, 0, data, size, other.size);
@@ -96,7 +96,7 @@ final class Wire {
         }
     }
 
-    /** One message that is being read: {@code while (next()) switch (field) ...}; what is not asked for is skipped. */
+    /** Decodes one message: {@code while (next()) switch (field) ...}. Fields that are not read are skipped. */
     static final class Reader {
         private final byte[] data;
         private final int end;
@@ -142,7 +142,7 @@ final class Wire {
             return Arrays.copyOfRange(data, at - length, at);
         }
 
-        /** Packed numbers. */
+        /** Reads a packed repeated field. */
         long[] numbers() {
             Reader packed = part();
             long[] all = new long[packed.end - packed.at];
@@ -153,7 +153,7 @@ final class Wire {
             return Arrays.copyOf(all, count);
         }
 
-        /** A message in this one. */
+        /** Reads a nested message. */
         Reader part() {
             int length = length();
             at += length;

@@ -7,7 +7,7 @@ import java.util.Arrays;
 import java.util.List;
 import java.util.stream.IntStream;
 
-/** Calls of one function, which are made one after another. */
+/** A series of calls to one function, which run one after another. */
 final class Work {
     private static final long[] NONE = {};
     private static final byte[] EMPTY = {};
@@ -24,14 +24,14 @@ final class Work {
     private long[] sizes = NONE;
     private boolean areJoined;
     private final long arrived = System.nanoTime();
-    /** The next call, and its first message. */
+    /** The index of the next call, and of its first message. */
     private int at;
     private int next;
-    /** The call at hand: when it began, its first message, and all of them, once somebody has asked. */
+    /** The current call's start time, first message index and lazily created messages. */
     private long began;
     private int first;
     private List<Message> messages;
-    /** The job of the last message that was asked for, and the first message of the next job. */
+    /** The job of the most recently created message, and the index of the next job's first message. */
     private int job = -1;
     private long ofNextJob;
 
@@ -54,7 +54,7 @@ final class Work {
         }
     }
 
-    /** Makes the next call, and writes what became of each of its messages. */
+    /** Makes the next call, and writes an outcome for each of its messages. */
     void call(Function function, long now, Writer ended) {
         int size = sizes.length == 0 ? 1 : (int) sizes[at++];
         began = now;
@@ -75,7 +75,7 @@ final class Work {
         }
     }
 
-    /** Those of the call at hand: most functions do not ask. */
+    /** Returns the messages of the current call. They are created lazily, because most functions never ask. */
     List<Message> messages() {
         if (messages == null) {
             messages = IntStream.range(first, next).mapToObj(this::message).toList();

@@ -21,11 +21,12 @@ import java.util.List;
 import java.util.function.Supplier;
 
 /**
- * Runs servers of tests in the JVM of the tests, so that breakpoints and coverage reach them. Each simulated process has classes of its
- * own, as its static fields are not shared.
+ * Runs the servers under test inside the test JVM, so that breakpoints and coverage work. Each simulated process gets
+ * its own class loader, so static fields are not shared.
  *
- * <p>The simulator connects for each, and says where its worker socket is and what the command would be: 4 bytes of length, then words with a
- * 0 between. It is answered 1, or 0 where it is to start the command itself. The process ends with the connection.
+ * <p>The simulator opens one connection per process. It sends a 4-byte length, followed by the worker socket's path and
+ * the command, separated by null bytes. The reply is 1 if this host runs the server, or 0 if the simulator should start
+ * the command itself. The server stops when the connection closes.
  */
 final class ProgramHost implements AutoCloseable {
     final Path path;
@@ -54,7 +55,7 @@ final class ProgramHost implements AutoCloseable {
                 begin("palm-process", () -> answer(asked));
             }
         } catch (IOException closed) {
-            // The tests are over.
+            // The listener was closed because the tests have finished.
         }
     }
 
@@ -68,7 +69,7 @@ final class ProgramHost implements AutoCloseable {
                 serve(words.get(0), words.get(words.size() - 1));
             }
         } catch (IOException gone) {
-            // So is the simulated process.
+            // The simulated process has ended.
         }
     }
 

@@ -4,7 +4,7 @@ import io.palm.Palm;
 import java.lang.reflect.Constructor;
 import java.lang.reflect.InvocationTargetException;
 
-/** Serves the class that it is given, for those that have no {@code main}. */
+/** An entry point that serves the class named by its argument, so that server classes need no {@code main}. */
 final class ServerMain {
     private ServerMain() {}
 

@@ -8,7 +8,7 @@ import org.junit.jupiter.api.TestTemplate;
 import org.junit.jupiter.api.extension.ExtendWith;
 
 /**
- * A test that runs servers in PALM's simulator, once for each seed. It takes a {@link Simulation}.
+ * A test that runs servers in PALM's simulator, once per seed. The method takes a {@link Simulation}.
  *
  * <pre>{@code
  * @Simulated(server = Words.class, seeds = {1, 2, 3}, faults = "- {id: die, at: 500ms, do: crash, who: 'words[1]'}")
@@ -17,28 +17,31 @@ import org.junit.jupiter.api.extension.ExtendWith;
  * }
  * }</pre>
  *
- * <p>{@code -Dpalm.seed=7} runs that seed only, {@code -Dpalm.command=venv/bin/palm} names a simulator that is not on the PATH.
+ * <p>{@code -Dpalm.seed=7} runs only that seed. Use {@code -Dpalm.command=venv/bin/palm} if palm is not on the PATH.
  */
 @Target(ElementType.METHOD)
 @Retention(RetentionPolicy.RUNTIME)
 @TestTemplate
 @ExtendWith(SimulatedExtension.class)
 public @interface Simulated {
-    /** A server class with a constructor without arguments. */
+    /** The server class, which must have a no-argument constructor. */
     Class<?> server() default Object.class;
 
-    /** So many of it run: number 0 on the host {@code host-0}, and so on. The job's client is on {@code edge}. */
+    /** The number of instances. Instance n runs on the host {@code host-n}, and the client runs on {@code edge}. */
     int instances() default 2;
 
-    /** How long a message takes, in simulated time: what Java code computes takes none. */
+    /** The simulated time that each message takes. The Java code itself takes no simulated time. */
     String service() default "10ms";
 
-    /** Steps of a scenario's {@code script}, in YAML; docs/scenarios.md has them all. */
+    /** The faults to inject, as YAML steps of a scenario's {@code script}. See docs/scenarios.md. */
     String faults() default "";
 
-    /** A scenario file, in place of all that. {@code run: "exec: java com.example.Words"} finds classes as the test does. */
+    /**
+     * A scenario file to use instead of the settings above. In it, {@code run: "exec: java com.example.Words"} uses the
+     * test's class path.
+     */
     String scenario() default "";
 
-    /** Each gives another course of events, and always the same one. */
+    /** The seeds to run. Each one gives a different, reproducible order of events. */
     long[] seeds() default {1};
 }

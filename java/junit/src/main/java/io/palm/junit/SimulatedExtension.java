@@ -14,7 +14,7 @@ import org.junit.jupiter.api.extension.TestTemplateInvocationContextProvider;
 import org.opentest4j.AssertionFailedError;
 import org.opentest4j.TestAbortedException;
 
-/** Has a {@link Simulated} test run once for each seed, and a failed one say what had happened. */
+/** Runs a {@link Simulated} test once per seed, and adds the run's history to its failure message. */
 final class SimulatedExtension implements TestTemplateInvocationContextProvider {
     @Override
     public boolean supportsTestTemplate(ExtensionContext context) {

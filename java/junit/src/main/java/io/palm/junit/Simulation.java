@@ -12,7 +12,7 @@ import java.util.stream.IntStream;
 import java.util.stream.Stream;
 import org.opentest4j.AssertionFailedError;
 
-/** A simulated cluster of a {@link Simulated} test. Each call is a run of its own, from the beginning. */
+/** The simulated cluster of a {@link Simulated} test. Each method call starts a new run from the beginning. */
 public final class Simulation {
     static final String JOB = "main";
 
@@ -21,7 +21,7 @@ public final class Simulation {
     private final Simulator simulator;
     private final Path folder;
     private final String name;
-    /** The last run, for those who want to know why their test failed. */
+    /** The most recent run, kept for the failure message. */
     private Path scenario;
     private Run run;
 
@@ -30,14 +30,14 @@ public final class Simulation {
         this.seed = seed;
         this.simulator = simulator;
         this.name = name;
-        // Where Maven and Gradle keep what they make.
+        // Use Maven's or Gradle's output directory.
         this.folder = Stream.of("target", "build").map(Path::of).filter(Files::isDirectory).findFirst()
             .orElse(Path.of(System.getProperty("java.io.tmpdir"))).resolve("palm").toAbsolutePath();
     }
 
     /**
-     * Sends all messages to a function, as {@code "words.count"}, while the faults happen. Fails the test unless each message is
-     * delivered once, and each fault touches something.
+     * Sends the payloads to a function, such as {@code "words.count"}, while the faults are injected. Fails the test
+     * unless each message is delivered exactly once and each fault has an effect.
      */
     public Run job(String function, Iterable<byte[]> payloads) {
         if (settings.server() == Object.class) {
@@ -60,7 +60,7 @@ public final class Simulation {
         return run(file);
     }
 
-    /** Runs the test's scenario file. Fails the test unless all that it expects holds. */
+    /** Runs the test's scenario file. Fails the test unless all its checks hold. */
     public Run run() {
         if (settings.scenario().isEmpty()) {
             throw new IllegalArgumentException("@Simulated names no scenario, as in @Simulated(scenario = \"dies.yaml\")");
@@ -111,7 +111,7 @@ public final class Simulation {
             + (settings.faults().isBlank() ? "" : "script:\n" + settings.faults().stripIndent().indent(2));
     }
 
-    /** As Python writes bytes. */
+    /** Escapes a payload for a Python bytes literal. */
     private static String literal(byte[] payload) {
         StringBuilder text = new StringBuilder();
         for (byte one : payload) {
@@ -121,7 +121,7 @@ public final class Simulation {
         return text.toString();
     }
 
-    /** What a failed test says beside its reason. */
+    /** Returns the seed, history and replay commands to append to a failure message. */
     String told(String test) {
         StringBuilder text = new StringBuilder("\n\nseed " + seed);
         if (run != null) {

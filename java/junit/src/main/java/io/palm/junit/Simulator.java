@@ -15,7 +15,7 @@ import java.util.List;
 import java.util.Map;
 import org.junit.jupiter.api.extension.ExtensionContext.Store.CloseableResource;
 
-/** {@code palm simulate -}: one process for all tests. */
+/** The {@code palm simulate -} process, which all tests share. */
 final class Simulator implements CloseableResource {
     private final ProgramHost host = new ProgramHost();
     private final Process process;
@@ -25,7 +25,7 @@ final class Simulator implements CloseableResource {
     Simulator() {
         String command = System.getProperty("palm.command", "palm");
         ProcessBuilder palm = new ProcessBuilder(command, "simulate", "-").redirectError(ProcessBuilder.Redirect.INHERIT);
-        palm.environment().put("CLASSPATH", System.getProperty("java.class.path")); // for servers of scenario files
+        palm.environment().put("CLASSPATH", System.getProperty("java.class.path")); // for the servers in scenario files
         palm.environment().put("PALM_PROGRAM_HOST", host.path.toString());
         try {
             process = palm.start();
@@ -37,7 +37,7 @@ final class Simulator implements CloseableResource {
         answers = new BufferedReader(new InputStreamReader(process.getInputStream(), StandardCharsets.UTF_8));
     }
 
-    /** What came of it, and whether all that was expected holds. */
+    /** A run and its verdict. */
     record Answer(Run run, String verdict) {}
 
     synchronized Answer run(long seed, Path scenario) {
@@ -52,7 +52,7 @@ final class Simulator implements CloseableResource {
             while (true) {
                 String line = answers.readLine();
                 if (line == null) {
-                    throw new IllegalStateException("the simulator has ended; what it said is on standard error");
+                    throw new IllegalStateException("the simulator has exited; see its standard error");
                 }
                 String[] values = line.split("\t", -1);
                 switch (values[0]) {
@@ -69,17 +69,17 @@ final class Simulator implements CloseableResource {
                         }
                         return new Answer(new Run(trace, history, results), verdict);
                     }
-                    default -> { } // of a later release
+                    default -> { } // added by a later release
                 }
             }
         } catch (IOException error) {
-            throw new UncheckedIOException("the simulator has ended; what it said is on standard error", error);
+            throw new UncheckedIOException("the simulator has exited; see its standard error", error);
         }
     }
 
     @Override
     public void close() throws IOException, InterruptedException {
-        asks.close(); // then it ends by itself
+        asks.close(); // the simulator exits at end of input
         process.waitFor();
         host.close();
     }
