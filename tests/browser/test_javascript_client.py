@@ -1,4 +1,4 @@
-"""The client for JavaScript in a page of the gateway's own origin, as a proxy before both makes it."""
+"""The JavaScript client in a page with the gateway's origin, as it would be behind a shared proxy."""
 
 from __future__ import annotations
 
@@ -21,14 +21,13 @@ def served() -> Iterator[Served]:
         yield gateway(made)
 
 
-def test_a_page_calls_and_streams(browser: Browser, served: Served) -> None:
-    """Over the browser's own WebSocket."""
+def test_page_calls_and_streams_over_the_browser_websocket(browser: Browser, served: Served) -> None:
 
     def give(route: Route) -> None:
         name = route.request.url.rpartition("/")[2]
         route.fulfill(content_type="text/javascript", body=(CLIENT / name).read_text())
 
-    # The gateway's own page runs no script but its own.
+    # The gateway's page has a content security policy that blocks other scripts.
     with browser.new_context(bypass_csp=True) as context:
         page = context.new_page()
         page.route("**/app/*", give)

@@ -1,4 +1,4 @@
-"""The report in a browser: what its reader sees, presses and types."""
+"""The simulator's HTML report in a browser: what it shows, and its mouse and keyboard controls."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ def recorded(scenario: Scenario) -> tuple[Result, FrameLog]:
 
 @pytest.fixture
 def opened(browser: Browser, tmp_path: Path) -> Iterator[Open]:
-    """Opens a report; fails at the end if its script raised or if it asked for anything but its own file."""
+    """Opens a report. The test fails if its script raised, or if it requested anything but its own file."""
     wrong: list[str] = []
     contexts = []
 
@@ -87,18 +87,18 @@ def shown(opened: Open, scenario: Scenario, recorded: tuple[Result, FrameLog]) -
 
 
 def window(shown: Page) -> float:
-    """How much time the diagram shows, in ns."""
+    """Return the time span that the diagram shows, in ns."""
     span: float = shown.evaluate("palmReport.view.to - palmReport.view.from")
     return span
 
 
 def settled(shown: Page) -> None:
-    """Wait until everything that was asked for is drawn."""
+    """Wait until all pending drawing is done."""
     shown.evaluate("() => new Promise(done => requestAnimationFrame(() => requestAnimationFrame(done)))")
 
 
-def test_the_first_line_is_the_replay_command(shown: Page) -> None:
-    """Then the verdict, the checks, the ledger, and the story."""
+def test_page_starts_with_the_replay_command(shown: Page) -> None:
+    """The verdict, checks, ledger and story follow."""
     assert shown.inner_text("body").splitlines()[0] == REPLAY
     expect(shown.get_by_role("heading", level=1)).to_contain_text("troubled holds")
     expect(shown.get_by_role("table").first).to_contain_text("conserved")
@@ -106,8 +106,8 @@ def test_the_first_line_is_the_replay_command(shown: Page) -> None:
     expect(shown.get_by_text("At 2.000 s one -> two was cut for 1.000 s (gone)")).to_be_visible()
 
 
-def test_a_click_on_an_arrow_follows_its_message(shown: Page, recorded: tuple[Result, FrameLog]) -> None:
-    """Its steps are listed in words: all that the history has of it, and every frame that carried it."""
+def test_clicking_an_arrow_follows_its_message(shown: Page, recorded: tuple[Result, FrameLog]) -> None:
+    """The page lists all of the message's history entries, and every frame that carried it."""
     at = shown.evaluate(
         """() => {
             const {data, view} = palmReport, {frames, events} = data;
@@ -138,8 +138,8 @@ def test_a_click_on_an_arrow_follows_its_message(shown: Page, recorded: tuple[Re
     expect(shown.locator("#says")).to_contain_text("Following message 30")
 
 
-def test_everything_can_be_done_with_keys(shown: Page) -> None:
-    """Zoom, move, step to an event, follow it, on to the next message, and stop."""
+def test_keyboard_can_do_everything(shown: Page) -> None:
+    """This covers zooming, panning, stepping to an event, following it, moving to the next message, and stopping."""
     shown.locator("#diagram").focus()
     whole = window(shown)
     shown.keyboard.press("+")
@@ -168,8 +168,8 @@ def test_everything_can_be_done_with_keys(shown: Page) -> None:
     assert {"Whole run", "Zoom in", "follow-number", "diagram"} <= set(reached)
 
 
-def test_a_number_that_is_none_says_what_there_is(shown: Page) -> None:
-    """The box for a message's number follows it, or says which numbers there are."""
+def test_unknown_message_number_shows_the_valid_range(shown: Page) -> None:
+    """A valid number follows that message."""
     shown.fill("#follow-number", "12")
     shown.press("#follow-number", "Enter")
     expect(shown.locator("#followed-title")).to_contain_text("Message 12 of main")
@@ -178,8 +178,8 @@ def test_a_number_that_is_none_says_what_there_is(shown: Page) -> None:
     expect(shown.locator("#follow-error")).to_contain_text("numbered from 0 to 99")
 
 
-def test_filters_take_away_what_is_not_wanted(shown: Page) -> None:
-    """By server, by kind of frame, by kind of event; and give it back."""
+def test_filters_hide_and_restore_items(shown: Page) -> None:
+    """Filters select by server, frame kind and event kind."""
 
     def arrows() -> int:
         settled(shown)
@@ -199,8 +199,8 @@ def test_filters_take_away_what_is_not_wanted(shown: Page) -> None:
     assert arrows() > before, "heartbeats are shown now as well"
 
 
-def test_the_story_leads_to_its_place(shown: Page) -> None:
-    """`Show` beside a sentence shows that time; `Follow it` follows that message."""
+def test_story_links_to_the_diagram(shown: Page) -> None:
+    """`Show` jumps to a sentence's time, and `Follow it` follows its message."""
     shown.get_by_role("button", name="Show: At 2.000 s one -> two").click()
     assert shown.evaluate("palmReport.view.from") == pytest.approx(1.85e9) and window(shown) == pytest.approx(1.3e9)
     shown.get_by_role("button", name="Follow it: The slowest of main").click()
@@ -208,8 +208,7 @@ def test_the_story_leads_to_its_place(shown: Page) -> None:
     assert shown.evaluate("document.activeElement.id") == "diagram"
 
 
-def test_dragging_moves_and_shift_dragging_chooses(shown: Page) -> None:
-    """With the mouse on the diagram."""
+def test_dragging_pans_and_shift_dragging_selects(shown: Page) -> None:
     shown.evaluate("palmReport.view.show(1e9, 2e9)")
     settled(shown)
     shown.locator("#diagram").scroll_into_view_if_needed()
@@ -232,7 +231,7 @@ def test_dragging_moves_and_shift_dragging_chooses(shown: Page) -> None:
 def test_tags_in_names_and_reasons_are_text(
     opened: Open, scenario: Scenario, recorded: tuple[Result, FrameLog]
 ) -> None:
-    """Nothing of a run is ever run."""
+    """Text from a run is never executed."""
     result, frame_log = recorded
     checks = (CheckResult(check=EVIL, verdict=Verdict.BROKEN, why=EVIL),)
     entries = tuple(one._replace(instance=EVIL) if one.instance else one for one in result.history.entries)
@@ -247,10 +246,10 @@ def test_tags_in_names_and_reasons_are_text(
 
 @pytest.mark.parametrize("scheme", ["light", "dark"])
 @pytest.mark.parametrize("width", [390, 1280, 1920])
-def test_it_fits_and_reads_at_every_width(
+def test_page_is_readable_at_every_width(
     opened: Open, scenario: Scenario, recorded: tuple[Result, FrameLog], width: int, scheme: str
 ) -> None:
-    """Nothing is cut off to the side; text stands out by 4.5 to 1 or more; the canvases are not empty."""
+    """Nothing overflows sideways, text has a contrast of at least 4.5:1, and the canvases are not empty."""
     shown = opened(page(scenario, *recorded, REPLAY), width=width, scheme=scheme)
     assert shown.evaluate("document.documentElement.scrollWidth") <= width
     if width > 1000:
@@ -288,7 +287,7 @@ MESSAGES = 25_000
 
 
 def large(scenario: Scenario) -> tuple[Result, FrameLog]:
-    """100,000 events and 50,000 frames, made by hand: a message each 2 ms, on two instances in turn."""
+    """Build a synthetic run of 100,000 events and 50,000 frames, with a message every 2 ms on alternating instances."""
     frame_log = FrameLog()
     job = JobId(Peer("c" * 16), 1, 1)
     frame_log.jobs = {job: "main"}
@@ -324,15 +323,14 @@ def large(scenario: Scenario) -> tuple[Result, FrameLog]:
 
 
 def script_s(processor: CDPSession) -> float:
-    """What the page's script has computed for."""
+    """Return the CPU time that the page's script has used."""
     metrics = processor.send("Performance.getMetrics")["metrics"]
     return next(float(metric["value"]) for metric in metrics if metric["name"] == "ScriptDuration")
 
 
 @pytest.mark.long
-def test_a_hundred_thousand_events_move_smoothly(opened: Open, scenario: Scenario) -> None:
-    """Zooming from the whole run down, a drawing takes less than a thirtieth of a second of processor time; none has
-    more arrows than the canvas can show."""
+def test_hundred_thousand_events_draw_smoothly(opened: Open, scenario: Scenario) -> None:
+    """At each zoom level, drawing takes under 1/30 s of CPU time, and draws no more arrows than the canvas can show."""
     shown = opened(page(scenario, *large(scenario), REPLAY))
     assert shown.evaluate("palmReport.data.events.count") == 4 * MESSAGES
     processor = shown.context.new_cdp_session(shown)

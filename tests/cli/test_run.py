@@ -1,4 +1,4 @@
-"""`palm run` as real processes: start, drain, stop at once, workers, and what does not start."""
+"""`palm run` as real processes: startup, draining, forced stops, workers and startup errors."""
 
 from __future__ import annotations
 
@@ -40,8 +40,10 @@ CLASS = "import palm\nclass S(palm.RegisteredServer): "
         (f"{CLASS}f = print\npalm.run_server(S, 'my server')\n", ["server 'my server' is not a name"]),
     ],
 )
-def test_a_file_that_holds_no_server_is_said_in_one_line(tmp_path: Path, text: str, words: list[str]) -> None:
-    """A server.py that does not import, or serves nothing: file, line and cause, and no traceback."""
+def test_invalid_server_file_is_one_line(tmp_path: Path, text: str, words: list[str]) -> None:
+    """If the file fails to import or defines no server, the error gives the file, line and cause without a
+    traceback.
+    """
     path = tmp_path / "server.py"
     path.write_text(text)
     done = palm("run", str(path), "--etcd", "127.0.0.1:1")
@@ -51,15 +53,15 @@ def test_a_file_that_holds_no_server_is_said_in_one_line(tmp_path: Path, text: s
 
 
 @pytest.mark.parametrize("name", ["no_such_server", "no_such.server", "server.txt"])
-def test_what_is_neither_file_nor_module_is_named(name: str) -> None:
-    """Without a line of the standard library, where nothing is wrong."""
+def test_unknown_file_or_module_is_reported(name: str) -> None:
+    """The error must not point to a line in the standard library."""
     done = palm("run", name, "--etcd", "127.0.0.1:1")
     said = done.stderr.decode()
     assert (done.returncode, said.count("\n")) == (2, 1)
     assert f"there is no module '{name}' (a file is named with its .py" in said
 
 
-def test_a_script_runs_as_palm_run_does() -> None:
+def test_script_and_palm_run_start_the_same_server() -> None:
     """`python server.py run` and `palm run server.py` are two instances of one server, with the same functions."""
     with cluster() as made:
         made.serve()
@@ -105,9 +107,10 @@ palm.run_server(Shop, "shop")
 """
 
 
-def test_a_file_is_served_as_itself(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """`palm run` gives its code what `python` does: in the server, in a child of it, and in one that the code starts.
-    It is called like a module of Python's, and goes to another directory."""
+def test_palm_run_gives_a_file_the_same_environment_as_python(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """This holds in the server, in its children, and in processes that user code starts. The file shadows a standard
+    module and changes directory.
+    """
     (tmp_path / "my shop").mkdir()
     (tmp_path / "my shop" / "queue.py").write_text(ITSELF)
     monkeypatch.chdir(tmp_path)
@@ -125,7 +128,7 @@ def test_a_file_is_served_as_itself(tmp_path: Path, monkeypatch: pytest.MonkeyPa
 
 
 def test_ctrl_c_drains() -> None:
-    """What was taken is finished and handed over, the instance takes leave of the registry, and the exit code is 0."""
+    """The instance finishes and delivers accepted messages, deregisters, and exits with 0."""
     with cluster() as made:
         server = made.serve()
         call = made.start("call", "letters.nap", "2")
@@ -138,16 +141,16 @@ def test_ctrl_c_drains() -> None:
             assert client.instances() == []
 
 
-def test_a_server_of_the_same_name_with_other_functions_is_named() -> None:
-    """Two projects on one machine share its registry: each would get messages of the other, without a word."""
+def test_same_name_with_different_functions_logs_a_warning() -> None:
+    """Two projects on one machine share a registry, and would silently get each other's messages."""
     with cluster() as made:
         first, like = made.serve("--functions", "shout"), made.serve("--functions", "shout")
         made.serve("--functions", "echo").wait_for("has other functions (shout), and both get messages")
         assert "other functions" not in first.said + like.said
 
 
-def test_ctrl_c_before_it_serves_is_no_traceback(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Half of a start is imports."""
+def test_ctrl_c_during_startup_prints_no_traceback(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Imports take half of the startup time."""
 
     def interrupted(name: str) -> None:
         raise KeyboardInterrupt
@@ -156,8 +159,7 @@ def test_ctrl_c_before_it_serves_is_no_traceback(monkeypatch: pytest.MonkeyPatch
     assert main(["run", LETTERS]) == 130
 
 
-def test_a_second_ctrl_c_stops_at_once() -> None:
-    """Who does not want to wait for a long call need not."""
+def test_second_ctrl_c_stops_immediately() -> None:
     with cluster() as made:
         server = made.serve()
         made.start("call", "letters.nap", "60")
@@ -168,8 +170,8 @@ def test_a_second_ctrl_c_stops_at_once() -> None:
         assert server.wait() == 130 and "stopped at once" in server.said
 
 
-def test_a_drain_that_takes_too_long_is_given_up() -> None:
-    """After --drain seconds the process ends with code 3 and says so."""
+def test_drain_gives_up_after_its_timeout() -> None:
+    """After `--drain` seconds, the process reports the timeout and exits with 3."""
     with cluster() as made:
         server = made.serve("--drain", "1")
         made.start("call", "letters.nap", "60")
@@ -192,8 +194,8 @@ class Letters(RegisteredServer):
 """
 
 
-def test_what_had_its_time_does_not_keep_the_process(tmp_path: Path) -> None:
-    """Python would wait for that thread."""
+def test_thread_that_outlasts_the_drain_does_not_block_exit(tmp_path: Path) -> None:
+    """Python would normally wait for that thread."""
     script = tmp_path / "letters.py"
     script.write_text(NEVER_ENDS)
     with cluster() as made:
@@ -230,7 +232,7 @@ class Letters(RegisteredServer):
 """
 
 
-def test_user_code_has_the_time_that_it_needs_to_end(tmp_path: Path) -> None:
+def test_user_threads_can_finish_before_exit(tmp_path: Path) -> None:
     script = tmp_path / "letters.py"
     script.write_text(HAS_A_THREAD)
     with cluster() as made:
@@ -241,8 +243,8 @@ def test_user_code_has_the_time_that_it_needs_to_end(tmp_path: Path) -> None:
         assert "the last page is written" in server.said and "the book is closed" in server.said
 
 
-def test_a_dead_worker_is_started_again() -> None:
-    """--workers 2: the supervisor says why one ended and after which pause another starts; Ctrl-C drains them all."""
+def test_dead_worker_is_restarted() -> None:
+    """The supervisor reports the cause and the delay before the restart. Ctrl-C drains all workers."""
     with cluster() as made:
         supervisor = made.start("run", LETTERS, "--workers", "2")
         supervisor.wait_for("serves at", times=2)
@@ -275,8 +277,8 @@ class Second(RegisteredServer):
 """
 
 
-def test_several_servers_run_by_one_command(tmp_path: Path) -> None:
-    """Each in a process of its own, or in several; one that dies is started again, and Ctrl-C drains them all."""
+def test_one_command_runs_several_servers(tmp_path: Path) -> None:
+    """Each server has its own processes. A dead one is restarted, and Ctrl-C drains them all."""
     path = tmp_path / "two servers.py"
     path.write_text(TWO)
     with cluster() as made:
@@ -295,8 +297,8 @@ def test_several_servers_run_by_one_command(tmp_path: Path) -> None:
         assert (wrong.returncode, wrong.stderr.count(b"\n")) == (2, 1) and b"--name is for one server" in wrong.stderr
 
 
-def test_a_class_that_cannot_be_served_ends_the_supervisor(tmp_path: Path) -> None:
-    """Another start would change nothing; one whose constructor raises is started again, as what it needs may come."""
+def test_invalid_server_class_stops_the_supervisor(tmp_path: Path) -> None:
+    """A restart would not help. A constructor that raises is retried, because its dependencies may become available."""
     path = tmp_path / "server.py"
     path.write_text(f"{CLASS}pass\n")
     with cluster() as made:
@@ -307,8 +309,8 @@ def test_a_class_that_cannot_be_served_ends_the_supervisor(tmp_path: Path) -> No
         made.start("run", str(path), "--workers", "2").wait_for("a new one starts")
 
 
-def test_a_worker_that_keeps_dying_is_started_less_and_less_often(tmp_path: Path) -> None:
-    """The pause doubles from one death to the next."""
+def test_crash_looping_worker_is_restarted_with_backoff(tmp_path: Path) -> None:
+    """The delay doubles after each crash."""
     path = tmp_path / "server.py"
     path.write_text(
         "import os, threading\nfrom palm import RegisteredServer, run_server\n"
@@ -325,8 +327,8 @@ def test_a_worker_that_keeps_dying_is_started_less_and_less_often(tmp_path: Path
         supervisor.wait()
 
 
-def test_a_killed_supervisor_takes_its_workers_along() -> None:
-    """SIGKILL runs no code of ours: the kernel tells the workers, who drain."""
+def test_workers_exit_when_the_supervisor_is_killed() -> None:
+    """SIGKILL runs none of our code, so the kernel signals the workers, which drain."""
     with cluster() as made:
         supervisor = made.start("run", LETTERS, "--workers", "2")
         supervisor.wait_for("serves at", times=2)
@@ -336,21 +338,20 @@ def test_a_killed_supervisor_takes_its_workers_along() -> None:
         wait_gone(workers)
 
 
-def test_an_option_that_makes_no_sense_ends_with_2() -> None:
-    """One line of usage, no traceback."""
+def test_invalid_option_exits_with_2() -> None:
     done = palm("run", LETTERS, "--workers", "0")
     assert done.returncode == 2 and b"not a number from 1 to 1024" in done.stderr
 
 
-def test_a_registry_that_is_not_there_is_said() -> None:
-    """A server does not start without one; it names what it tried."""
+def test_missing_registry_is_reported() -> None:
+    """The server does not start, and the error names the endpoint."""
     done = palm("run", LETTERS, "--etcd", "127.0.0.1:1")
     assert done.returncode == 1 and done.stderr.count(b"\n") == 1
     assert b"127.0.0.1:1" in done.stderr
 
 
 def _wait_in_flight(made: Cluster, count: int) -> None:
-    """Until the instances say that they have taken that many."""
+    """Wait until the instances report `count` messages in flight."""
     with Client(made.endpoint) as client:
         wait_until(
             lambda: sum(standing.pong.in_flight for standing in client.survey() if standing.pong) == count,

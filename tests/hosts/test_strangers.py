@@ -1,4 +1,4 @@
-"""What a stranger without an etcd user gets of an open cluster by an ordinary client, and of a secure one."""
+"""What an outsider without an etcd account can do to an open and a secure cluster, using an ordinary client."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ with socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.ntohs(3)) as link, 
 
 
 class Network:
-    """etcd with users on `registry`, letters on `server`, a member and a stranger."""
+    """An etcd with authentication on `registry`, the letters server on `server`, a member and a stranger."""
 
     def __init__(self, hosts: dict[str, Host], folder: Path) -> None:
         self.hosts = hosts
@@ -36,7 +36,7 @@ class Network:
         self.etcd = f"{hosts['registry'].ip}:2379"
 
     def start(self, host: str, name: str, *words: str, ready: str) -> Process:
-        """Until it says `ready`. Words that begin with `palm` are its command."""
+        """Start a process and wait until it prints `ready`. A command that starts with `palm` runs PALM's CLI."""
         log = self.folder / f"{name}.log"
         at = self.hosts[host]
         with open(log, "wb") as file:
@@ -50,7 +50,7 @@ class Network:
         return subprocess.run(inside, capture_output=True, text=True, timeout=60, check=False)
 
     def palm(self, host: str, *words: str) -> subprocess.CompletedProcess[str]:
-        """As the member's user, by its registry; or as the stranger, which has one of its own."""
+        """Run `palm` as the member, with the cluster's registry, or as the stranger, with its own."""
         if host == "member":
             return self.hosts[host].palm(*words, "--etcd", self.etcd)
         with pytest.MonkeyPatch.context() as patch:
@@ -68,7 +68,7 @@ class Network:
         return self.start("server", "letters", *words, ready="serves at")
 
     def tell_stranger(self) -> None:
-        """All that the registry knows of the server: address, ids and public key."""
+        """Copy the server's address, ids and public key into the stranger's registry."""
         key, value, *_ = self.etcdctl("get", "--prefix", "/palm/palm/instances/").splitlines()
         put = [wheel_program("etcdctl"), "--endpoints=127.0.0.1:2379"]
         assert self.run("stranger", *put, "del", "--prefix", "/palm/").returncode == 0
@@ -85,7 +85,7 @@ def until(condition: Callable[[], bool]) -> None:
 @pytest.fixture
 def net(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Network]:
     monkeypatch.setenv("PATH", f"{Path(wheel_program('etcdctl')).parent}:{os.environ['PATH']}")
-    monkeypatch.setenv("PALM_ETCD_PASSWORD", ROOT_PASSWORD)  # of all users
+    monkeypatch.setenv("PALM_ETCD_PASSWORD", ROOT_PASSWORD)  # all users share this password
     with network("registry", "server", "member", "stranger") as hosts:
         made = Network(hosts, tmp_path)
         url = f"http://{made.etcd}"
@@ -110,8 +110,8 @@ def net(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Network]:
         yield made
 
 
-def test_a_stranger_gets_nothing_of_a_secure_cluster(net: Network) -> None:
-    """In an open one it calls, reads the store, has the server leave, and sees what others send."""
+def test_stranger_has_no_access_to_a_secure_cluster(net: Network) -> None:
+    """In an open cluster, the stranger can call, read the store, drain the server and see others' traffic."""
     seen = net.folder / "seen"
     net.start("server", "capture", sys.executable, "-c", CAPTURE, str(seen), ready="ready")
     server = net.serve()

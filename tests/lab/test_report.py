@@ -1,4 +1,4 @@
-"""The report of a run, before any browser sees it: its columns, its story, and that nothing of a run becomes markup."""
+"""The HTML report of a run, without a browser: its data columns, its story and its escaping."""
 
 from __future__ import annotations
 
@@ -61,13 +61,12 @@ def told(scenario: Scenario, recorded: tuple[Result, FrameLog]) -> dict[str, Any
     return table
 
 
-def test_a_film_changes_nothing(scenario: Scenario, recorded: tuple[Result, FrameLog]) -> None:
-    """The trace is the same as without it."""
+def test_frame_log_does_not_change_the_trace(scenario: Scenario, recorded: tuple[Result, FrameLog]) -> None:
     assert run(scenario, 7).trace_hash == recorded[0].trace_hash
 
 
-def test_the_columns_say_what_the_history_says(recorded: tuple[Result, FrameLog], told: dict[str, Any]) -> None:
-    """Every entry, in order, by its time, kind, job and sequence."""
+def test_columns_match_the_history(recorded: tuple[Result, FrameLog], told: dict[str, Any]) -> None:
+    """Every entry appears in order, with its time, kind, job and sequence number."""
     events = told["events"]
     rows = zip(accumulate(events["at"]), events["kind"], events["job"], accumulate(events["sequence"]), strict=True)
     kinds, jobs = told["kinds"]["events"], [job["name"] for job in told["jobs"]]
@@ -76,8 +75,8 @@ def test_the_columns_say_what_the_history_says(recorded: tuple[Result, FrameLog]
     ]
 
 
-def test_every_message_is_found_in_the_frames_that_carried_it(told: dict[str, Any]) -> None:
-    """From the client to the first stage, on to the second, and back as a result."""
+def test_every_message_appears_in_the_frames_that_carried_it(told: dict[str, Any]) -> None:
+    """A message goes from the client through both stages, and returns as a result."""
     frames = told["frames"]
     lanes = [lane["server"] for lane in told["lanes"]]
     kinds = told["kinds"]["frames"]
@@ -93,22 +92,22 @@ def test_every_message_is_found_in_the_frames_that_carried_it(told: dict[str, An
     assert [seen for seen in hops.values() if seen == way], "most messages went their way once"
 
 
-def test_lost_held_and_broken_frames_are_shown_as_such(told: dict[str, Any]) -> None:
-    """A cut loses, a hold holds, and what was on its way to an instance that died has not arrived."""
+def test_lost_held_and_broken_frames_are_marked(told: dict[str, Any]) -> None:
+    """A frame is broken if its destination died while it was in transit."""
     fates = {told["kinds"]["fates"][fate] for fate in told["frames"]["fate"]}
     assert {"sent", "cut", "held", "broken"} <= fates
 
 
-def test_faults_name_the_processes_that_they_are_about(told: dict[str, Any], recorded: tuple[Result, FrameLog]) -> None:
-    """A link's fault both ends; a crash who died."""
+def test_faults_name_the_affected_processes(told: dict[str, Any], recorded: tuple[Result, FrameLog]) -> None:
+    """A link fault names both ends, and a crash names the victim."""
     lanes = [lane["name"] for lane in told["lanes"]]
     about = {fault["title"]: [lanes[lane] for lane in fault["lanes"]] for fault in told["faults"]}
     assert about["gone: cut"] == ["clean[0]", "count[0]"] and about["waits: hold"] == ["clean[0]", "count[1]"]
     assert about["die: crash"] == list(recorded[1].subjects["die"]) and len(about["die: crash"]) == 1
 
 
-def test_the_story_is_told_in_order_with_figures(scenario: Scenario, recorded: tuple[Result, FrameLog]) -> None:
-    """Who, what, when, for how long, what it touched, and how it ended."""
+def test_story_is_chronological_and_has_figures(scenario: Scenario, recorded: tuple[Result, FrameLog]) -> None:
+    """Each line gives the subject, fault, time, duration and effect, and the last gives the verdict."""
     result, frame_log = recorded
     lines = story(scenario, result, frame_log)
     texts = [line.text for line in lines]
@@ -126,8 +125,8 @@ def test_the_story_is_told_in_order_with_figures(scenario: Scenario, recorded: t
     assert texts[-1].endswith("checks hold.") or "inconclusive" in texts[-1] or "broken" in texts[-1]
 
 
-def test_what_befalls_the_registry_is_told_as_such() -> None:
-    """It is no instance, and no less somebody for that."""
+def test_story_describes_registry_faults() -> None:
+    """The registry is named as a subject, although it is not an instance."""
     script = """script:
   - {id: die, at: 1s, do: crash, who: registry}
   - {id: back, at: 3s, do: restart, who: registry}
@@ -141,8 +140,8 @@ def test_what_befalls_the_registry_is_told_as_such() -> None:
     assert re.search(r"the registry compacted its history \(short\): [1-9]\d* changes\.", texts)
 
 
-def test_the_story_says_why_an_instance_is_gone_that_nobody_killed() -> None:
-    """Started while its host has no registry, it gives up, and is started again."""
+def test_story_explains_an_instance_that_exited_by_itself() -> None:
+    """The instance starts while the registry is unreachable, gives up, and is restarted."""
     lost = """script:
   - {id: apart, at: 1s, do: cut, link: "three <-> registry", for: 9s}
   - {id: again, at: 2s, do: restart, who: "count[1]"}
@@ -153,8 +152,7 @@ def test_the_story_says_why_an_instance_is_gone_that_nobody_killed() -> None:
     assert "At 7.000 s count[1] exited without serving because it could not register." in texts
 
 
-def test_the_slowest_message_can_be_followed(scenario: Scenario, recorded: tuple[Result, FrameLog]) -> None:
-    """The story names it, and it is the slowest by the history."""
+def test_story_links_to_the_slowest_message(scenario: Scenario, recorded: tuple[Result, FrameLog]) -> None:
     result, frame_log = recorded
     sent = {entry.sequence: entry.at for entry in result.history.entries if entry.kind is EntryKind.SENT}
     done = {entry.sequence: entry.at for entry in result.history.entries if entry.kind is EntryKind.DELIVERED}
@@ -163,8 +161,8 @@ def test_the_slowest_message_can_be_followed(scenario: Scenario, recorded: tuple
     assert done[line.message[1]] - sent[line.message[1]] == max(done[one] - sent[one] for one in done)
 
 
-def test_nothing_of_a_run_becomes_markup(scenario: Scenario, recorded: tuple[Result, FrameLog]) -> None:
-    """Names and reasons that hold tags are text, in the page and in its data."""
+def test_text_from_a_run_is_escaped(scenario: Scenario, recorded: tuple[Result, FrameLog]) -> None:
+    """Names and reasons that contain tags stay text, in the page and in its data."""
     evil = "</script><script>alert(1)</script><img src=x onerror=alert(2)>"
     result, frame_log = recorded
     hostile = replace(result, scenario=evil, checks=tuple(replace(one, why=evil) for one in result.checks))
@@ -174,21 +172,21 @@ def test_nothing_of_a_run_becomes_markup(scenario: Scenario, recorded: tuple[Res
     assert json.loads(in_script({evil: evil})) == {evil: evil} and "<" not in in_script({evil: evil})
 
 
-def test_the_page_needs_no_network(scenario: Scenario, recorded: tuple[Result, FrameLog]) -> None:
-    """No address of anything outside in it, and a policy that forbids what is not in it."""
+def test_page_needs_no_network(scenario: Scenario, recorded: tuple[Result, FrameLog]) -> None:
+    """It has no external URLs, and its content security policy forbids loading any."""
     text = page(scenario, *recorded, "palm simulate troubled.yaml --seed 7")
     assert not re.search(r"""(?:src|href|url)\s*[=(]|@import|https?:|fetch\(|XMLHttpRequest|import\(""", text)
     assert "default-src 'none'" in text
 
 
-def test_the_page_has_no_hole_left(scenario: Scenario, recorded: tuple[Result, FrameLog]) -> None:
-    """Every place of the template is filled, and what is filled in is not looked at again."""
+def test_template_is_filled_in_one_pass(scenario: Scenario, recorded: tuple[Result, FrameLog]) -> None:
+    """Every placeholder is replaced, and inserted text is not expanded again."""
     text = page(scenario, *recorded, "palm simulate {{data}}")
     assert text.count("{{") == text.count("{{data}}") == 1
 
 
-def test_frames_beyond_the_bound_are_counted(scenario: Scenario) -> None:
-    """The report says how many it leaves out."""
+def test_frames_beyond_the_limit_are_counted(scenario: Scenario) -> None:
+    """The report says how many it omits."""
     frame_log = FrameLog(frames_max=10)
     result = run(scenario, 7, frame_log=frame_log)
     assert len(frame_log.frames) == 10 and frame_log.left_out > 100
@@ -196,7 +194,7 @@ def test_frames_beyond_the_bound_are_counted(scenario: Scenario) -> None:
 
 
 def written(folder: Path) -> Path:
-    """The scenario as a file, with its servers beside it."""
+    """Write the scenario and its servers into `folder`."""
     for name in ("clean.py", "count.py"):
         copy(ROOT / "examples" / "text" / name, folder)
     path = folder / "troubled.yaml"
@@ -204,8 +202,8 @@ def written(folder: Path) -> Path:
     return path
 
 
-def test_the_command_writes_it(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """`--html FILE` beside the usual output; its first line of text is the replay command."""
+def test_html_option_writes_the_report(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    """The usual output is still printed, and the page starts with the replay command."""
     path = written(tmp_path)
     out = tmp_path / "report.html"
     assert main(["simulate", str(path), "--seed", "7", "--html", str(out)]) == 0
@@ -214,8 +212,7 @@ def test_the_command_writes_it(tmp_path: Path, capsys: pytest.CaptureFixture[str
     assert re.sub(r"<[^>]+>", "", body).strip().splitlines()[0].startswith(f"palm simulate {path} --seed 7")
 
 
-def test_a_report_shows_one_run(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """Several seeds are refused with the way out, and a path that cannot be written is one line."""
+def test_html_option_requires_one_seed_and_a_writable_path(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     path = written(tmp_path)
     assert main(["simulate", str(path), "--seeds", "1..3", "--html", str(tmp_path / "x.html")]) == 3
     assert "--seed N" in capsys.readouterr().err and not (tmp_path / "x.html").exists()

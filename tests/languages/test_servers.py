@@ -1,4 +1,4 @@
-"""What a function in a process of its own can be and do, in each language: one suite for all of them."""
+"""One suite for functions that run in worker processes, in every supported language."""
 
 from __future__ import annotations
 
@@ -35,13 +35,13 @@ ROOT = HERE.parents[1]
 
 class Language(NamedTuple):
     odd: str
-    """What `palm run` is given for the server `odd`."""
+    """The `palm run` argument for the server `odd`."""
     kinds: str
-    """The same for a server of `kinds`, whose name is left open."""
+    """The `palm run` argument for a server of `kinds`, with a placeholder for its name."""
     file: Path
     process: str
     raised: str
-    """The exception's type."""
+    """The type of exception that the functions raise."""
 
 
 @pytest.fixture(scope="module", params=["python", "java", "node"])
@@ -51,7 +51,7 @@ def language(request: pytest.FixtureRequest) -> Language:
     if request.param == "java":
         classes = request.getfixturevalue("classes")
         kind = "java.lang.IllegalArgumentException"
-        java = f"exec: java -XX:TieredStopAtLevel=1 -XX:+UseSerialGC -cp {classes}"  # quick to start
+        java = f"exec: java -XX:TieredStopAtLevel=1 -XX:+UseSerialGC -cp {classes}"  # these flags speed up startup
         return Language(f"{java} Odd", f"{java} Kinds {{}}", HERE / "Odd.java", "java", kind)
     if shutil.which("node") is None and not os.environ.get("CI"):
         pytest.skip("no Node on this machine (`node`)")
@@ -61,7 +61,7 @@ def language(request: pytest.FixtureRequest) -> Language:
 
 
 IN_TWO = pytest.mark.parametrize("language", ["python", "node"], indirect=True, scope="module")
-"""Each server in Java takes two processes: those of all kinds run in the simulator, by test_simulated.py."""
+"""Each Java server takes two processes, so test_simulated.py covers Java's server kinds in the simulator."""
 
 
 class Served(NamedTuple):
@@ -84,7 +84,7 @@ def served(language: Language, tmp_path_factory: pytest.TempPathFactory) -> Iter
 
 @pytest.fixture(scope="module")
 def kinds(served: Served, language: Language) -> None:
-    """A server of each kind that is more than functions."""
+    """Start one server of each kind that is more than plain functions."""
     names = ("parts", "fork", "meet", "total")
     started = [served.cluster.start("run", _named(language, name), "--name", name) for name in names]
     for running in started:
@@ -105,24 +105,24 @@ def workers(running: Running, language: Language) -> list[psutil.Process]:
     return [one for one in psutil.Process(running.pid).children() if one.name().startswith(language.process)]
 
 
-def test_results_one_several_and_none(client: Client) -> None:
+def test_function_can_return_one_several_or_no_results(client: Client) -> None:
     assert client.call("odd.echo", "añil".encode()) == "añil".encode()
     assert list(client.map([b"two boats", b"", b"one"], "odd.words", ordered=True)) == [b"two", b"boats", b"one"]
 
 
-def test_a_stream_comes_back_whole_and_each_knows_its_message(client: Client) -> None:
+def test_job_is_complete_and_each_call_sees_its_sequence_number(client: Client) -> None:
     messages = [b"%d" % number for number in range(2_000)]
     assert sorted(client.map(messages, "odd.echo")) == sorted(messages)
     assert sorted(client.map(messages, "odd.number"), key=int) == messages
 
 
 def test_large_payloads_pass(client: Client) -> None:
-    """More than a socket takes at one time, both ways."""
+    """The payloads exceed the socket buffer in both directions."""
     messages = [bytes([number]) * 3_000_000 for number in range(8)]
     assert list(client.map(messages, "odd.echo", ordered=True)) == messages
 
 
-def test_what_is_thrown_reaches_the_caller_with_its_place(client: Client, language: Language) -> None:
+def test_exception_reaches_the_caller_with_its_source_location(client: Client, language: Language) -> None:
     with pytest.raises(HandlerFailed, match="no such word: tar") as caught:
         client.call("odd.throws", b"tar")
     lines = language.file.read_text().split("\n")
@@ -131,18 +131,18 @@ def test_what_is_thrown_reaches_the_caller_with_its_place(client: Client, langua
     assert caught.value.place.endswith(f"{language.file.name}, line {line}")
 
 
-def test_a_function_asks_other_servers_and_the_store(client: Client) -> None:
-    """Also its own server, which has another process for that."""
+def test_function_can_call_servers_and_the_store(client: Client) -> None:
+    """It can also call its own server, which uses another process for that."""
     assert client.call("odd.asks", b"tar") == b"tar HandlerFailed tar 4 a x 1 None 1"
 
 
-def test_a_function_watches_the_store(client: Client) -> None:
-    """Each change once and in order, after a version, until nothing comes any more."""
+def test_function_can_watch_the_store(client: Client) -> None:
+    """The watch starts after a version, and delivers each change once and in order until it goes quiet."""
     assert client.call("odd.watches", b"tar") == b"set a=tar, set a=tar!, set b=, delete a=, drop =, True, a"
 
 
-def test_its_lines_are_in_the_instances_log(client: Client) -> None:
-    """With the message that they were written for."""
+def test_log_lines_reach_the_instance_log(client: Client) -> None:
+    """Each line names the message that it was logged for."""
     assert list(client.map([b"one", b"two"], "odd.says", ordered=True)) == [b"one", b"two"]
     lines = json.loads(client.call("odd._log_query", b'{"text": "] "}'))
     assert [(line["level"], line["sequence"], line["text"].partition("] ")[2]) for line in lines] == [
@@ -153,7 +153,7 @@ def test_its_lines_are_in_the_instances_log(client: Client) -> None:
     ]
 
 
-def test_a_batch_is_one_call_and_each_message_has_its_own_end(client: Client) -> None:
+def test_batch_is_one_call_with_an_outcome_per_message(client: Client) -> None:
     job = client.job([b"twice", b"fails", b"none"], "odd.many", ordered=True, errors="yield")
     first, second, error = client.submit(job)
     assert (first, second) == (b"1", b"2") and isinstance(error, HandlerFailed) and error.text == "not many"
@@ -161,30 +161,30 @@ def test_a_batch_is_one_call_and_each_message_has_its_own_end(client: Client) ->
     assert max(together) in range(2, 9), "how many messages a call was for"
 
 
-def test_hooks_run_at_the_start_and_in_the_leader(client: Client) -> None:
+def test_hooks_run_at_startup_and_on_the_leader(client: Client) -> None:
     wait_until(lambda: client.store("odd").get("led") == b"1", 60, lambda: "nobody was told that it leads")
 
 
 @IN_TWO
 @pytest.mark.usefixtures("kinds")
-def test_a_function_knows_its_message_and_where_it_runs(client: Client) -> None:
-    """Stage, part, try, session, the folder for its files, and that its hook has run."""
+def test_function_can_inspect_its_message_and_environment(client: Client) -> None:
+    """It sees the stage, part, attempt, session and data folder, and that its hook has run."""
     job = client.job([b"x"], ["fork.sides", {"left": ["odd.knows"], "right": ["odd.words"]}], session="mine")
     assert sorted(client.submit(job)) == [b"(1, [0], 1, 'mine', 'kept', True)", b"x"]
 
 
 @IN_TWO
 @pytest.mark.usefixtures("kinds")
-def test_a_message_is_taken_apart_and_gathered(client: Client, language: Language) -> None:
-    """What gave nothing has its place, and so has what failed, or did not come in time."""
+def test_message_is_scattered_and_gathered(client: Client, language: Language) -> None:
+    """Empty, failed and timed-out parts all keep their positions."""
     assert client.call("parts.letters", b"a harbour") == b"a-harbour"
     assert client.call("parts.letters", b"a!b~").decode() == f"a(1 {language.raised})b(3 PartTimedOut)"
 
 
 @IN_TWO
 @pytest.mark.usefixtures("kinds")
-def test_a_route_branches_meets_and_is_reduced(client: Client, language: Language) -> None:
-    """In order. One that cannot be added fails alone."""
+def test_route_can_branch_join_and_reduce(client: Client, language: Language) -> None:
+    """Order is kept, and a message that cannot be added fails alone."""
     route = ["fork.sides", {"left": ["odd.echo"], "right": ["odd.words"]}, "meet.show", "total.add"]
     assert sorted(client.map([b"two boats", b"tar", b" ", b"a"], route)) == [
         b" +-",
@@ -198,15 +198,15 @@ def test_a_route_branches_meets_and_is_reduced(client: Client, language: Languag
     assert isinstance(error, HandlerFailed) and (error.kind, error.text) == (language.raised, "it cannot be added")
 
 
-def test_options_of_a_function_hold(client: Client) -> None:
-    """Retries, and a time limit that ends the process."""
+def test_retry_and_timeout_options_apply(client: Client) -> None:
+    """The timeout kills the process."""
     assert client.call("odd.shaky", b"x") == b"x"
     assert client.call("odd.sleepy", b"10") == b"10"
     with pytest.raises(HandlerFailed, match="longer than its timeout of 0.5 s"):
         client.call("odd.sleepy", b"60000")
 
 
-def test_a_message_that_ends_its_process_is_dead_lettered_and_nothing_else(client: Client) -> None:
+def test_only_the_message_that_kills_its_process_is_dead_lettered(client: Client) -> None:
     messages = [b"%d" % number for number in range(200)]
     job = client.job([*messages[:100], b"die", *messages[100:]], "odd.poison", errors="yield")
     results = list(client.submit(job))
@@ -215,15 +215,15 @@ def test_a_message_that_ends_its_process_is_dead_lettered_and_nothing_else(clien
     assert [type(one) for one in errors] == [DeadLettered] and "exited with code 7" in str(errors[0])
 
 
-def test_what_must_not_run_twice_has_an_unknown_fate(client: Client) -> None:
-    """Where its process dies; the others of its job are delivered."""
+def test_at_most_once_message_has_unknown_fate_if_its_process_dies(client: Client) -> None:
+    """The job's other messages are delivered."""
     job = client.job([b"1", b"die", b"2"], "odd.once", ordered=True, errors="yield")
     first, error, last = list(client.submit(job))
     assert (first, last) == (b"1", b"2") and isinstance(error, FateUnknown)
 
 
-def test_a_function_that_keeps_its_processor_holds_up_nothing_else(client: Client) -> None:
-    """What its process was given together with it runs in another one."""
+def test_cpu_bound_function_does_not_block_other_messages(client: Client) -> None:
+    """Messages handed to the same process move to another one."""
     quick = [b"0"] * 300
     assert list(client.map(quick, "odd.busy")) == quick
     results = list(client.map([*quick[:40], b"3000", *quick], "odd.busy"))
@@ -231,7 +231,7 @@ def test_a_function_that_keeps_its_processor_holds_up_nothing_else(client: Clien
 
 
 def test_results_are_exact_while_processes_are_killed(served: Served, client: Client, language: Language) -> None:
-    """The program's twice, and then the whole instance, under one job."""
+    """The worker processes are killed twice, and then the whole instance, during one job."""
     instance, _ = served.others
     messages = [b"%d" % number for number in range(2_000)]
     results = []
@@ -245,8 +245,8 @@ def test_results_are_exact_while_processes_are_killed(served: Served, client: Cl
     assert sorted(results) == sorted(messages)
 
 
-def test_an_instance_that_is_killed_leaves_no_process(served: Served, client: Client, language: Language) -> None:
-    """Whatever its function is at."""
+def test_killed_instance_leaves_no_process(served: Served, client: Client, language: Language) -> None:
+    """This holds even while a function is running."""
     killed, instance = served.others
     killed.kill()
     job = client.job([b"3600000"], "other.busy", deadline=3600)
@@ -258,7 +258,7 @@ def test_an_instance_that_is_killed_leaves_no_process(served: Served, client: Cl
     job.cancel()
 
 
-def test_a_drain_closes_the_server_and_leaves_no_process(served: Served, client: Client, language: Language) -> None:
+def test_drain_closes_the_server_and_leaves_no_process(served: Served, client: Client, language: Language) -> None:
     assert client.call("odd.echo", b"x") == b"x"
     processes = workers(served.odd, language)
     assert processes
@@ -271,8 +271,8 @@ def test_a_drain_closes_the_server_and_leaves_no_process(served: Served, client:
     wait_gone(processes)
 
 
-def test_the_examples_answer_a_client_in_python(classes: str, tmp_path: Path) -> None:
-    """A jar, as Maven packages it, and a file for Node, each by its name."""
+def test_examples_answer_a_python_client(classes: str, tmp_path: Path) -> None:
+    """`palm run` is given a jar, as Maven packages it, and a JavaScript file."""
     jar = tmp_path / "words.jar"
     subprocess.run(["jar", "--create", "--file", jar, "--main-class", "Words", "-C", classes, "."], check=True)
     with cluster() as made:
@@ -284,8 +284,8 @@ def test_the_examples_answer_a_client_in_python(classes: str, tmp_path: Path) ->
                 assert list(client.map([b"two boats"], f"{name}.split")) == [b"two", b"boats"]
 
 
-def test_a_process_that_is_slow_to_begin_is_given_its_time() -> None:
-    """What it has not begun is for others, but not for ever, where there are none."""
+def test_slow_starting_process_eventually_gets_its_work() -> None:
+    """Unstarted calls are taken back for other processes, but not endlessly if there are none."""
     with cluster() as made:
         made.serve(script=f"exec: {sys.executable} {HERE / 'slow.py'}")
         with Client(made.endpoint, timeout=60) as client:
@@ -305,8 +305,8 @@ ChildLife(ChildPipes(*map(int, sys.argv[1:]))).serve(Odd)
 """
 
 
-def test_small_results_are_read_many_at_a_time(language: Language) -> None:
-    """Also where they are more than the pipe holds: only a large one is read while it is written."""
+def test_small_results_are_read_in_bulk(language: Language) -> None:
+    """This holds even if they overflow the pipe. Only a large result is read while it is being written."""
     duty = ChildConfig("odd", Peer("odd"), ("echo",), False, 1 << 20, 1 << 20, False)
     adapter: LanguageAdapter
     if language.process == "python":
@@ -367,7 +367,7 @@ async def _answers_nothing(_: worker.FunctionRequest) -> bytes:
         ("no-such-file.js", "there is no file 'no-such-file.js'"),
     ],
 )
-def test_a_program_that_serves_nothing_is_refused_with_the_reason(command: str, says: str) -> None:
+def test_program_that_serves_nothing_is_rejected_with_the_reason(command: str, says: str) -> None:
     begin = time.monotonic()
     ended = palm("run", command, "--etcd", "127.0.0.1:1")
     took_s = time.monotonic() - begin

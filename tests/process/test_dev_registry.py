@@ -1,4 +1,4 @@
-"""The registry that `palm run`s serve in turn: each of these parts would be one `palm run`."""
+"""The development registry that `palm run` processes host in turn. Each `DevRegistry` here stands for one process."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ Parts = Callable[[int], Awaitable[list[DevRegistry]]]
 
 @pytest.fixture
 def said(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[str]]:
-    """What is said on terminals, of a registry on a port of the test's own."""
+    """Capture the terminal output, and move the default registry to a private port."""
     lines: list[str] = []
     monkeypatch.setattr(dev_registry, "DEFAULT_ENDPOINT", f"127.0.0.1:{free_ports(1)[0]}")
     monkeypatch.setattr(dev_registry, "say", lines.append)
@@ -38,7 +38,7 @@ async def wait_for(said: list[str], count: int) -> None:
 
 @pytest.fixture
 def parts(monkeypatch: pytest.MonkeyPatch) -> Iterator[Parts]:
-    """Starts so many, which then know for whom they stand by."""
+    """A function that starts the given number of `DevRegistry` objects, each watching the current registry."""
     until_dropped, watched, made = dev_registry.until_dropped, list[str](), list[DevRegistry]()
 
     async def watch(endpoint: str) -> None:
@@ -68,8 +68,8 @@ def end(part: DevRegistry) -> None:
 
 
 @in_loop
-async def test_one_takes_over_and_all_say_so(said: list[str], parts: Parts) -> None:
-    """As often as the one that serves ends; who serves says that it does, and who does not, that another one does."""
+async def test_one_process_takes_over_and_all_report_it(said: list[str], parts: Parts) -> None:
+    """Each process says whether it or another one now hosts the registry."""
     first, *others = await parts(3)
     assert "this process serves one, for development" in said.pop()
     end(first)
@@ -82,7 +82,7 @@ async def test_one_takes_over_and_all_say_so(said: list[str], parts: Parts) -> N
 
 
 @in_loop
-async def test_a_registry_that_was_killed_has_a_successor(said: list[str], parts: Parts) -> None:
+async def test_killed_registry_is_replaced(said: list[str], parts: Parts) -> None:
     [part] = await parts(1)
     assert part._child is not None
     part._child.kill()
@@ -92,10 +92,10 @@ async def test_a_registry_that_was_killed_has_a_successor(said: list[str], parts
 
 
 @in_loop
-async def test_who_does_not_get_the_port_tries_again(
+async def test_process_retries_if_the_port_is_briefly_taken(
     said: list[str], parts: Parts, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Any connection of the machine may have its number for a moment."""
+    """Any outgoing connection on the machine may use that port number for a moment."""
     [part] = await parts(1)
     has_port, tried = dev_registry._has_port, list[bool]()
 
@@ -114,8 +114,8 @@ async def test_who_does_not_get_the_port_tries_again(
 
 
 @in_loop
-async def test_a_program_that_has_the_port_and_accepts_nothing_holds_up_nobody(said: list[str]) -> None:
-    """The event loop goes on: it ends the wait for the registry, and hears signals."""
+async def test_unresponsive_listener_on_the_port_does_not_block_the_loop(said: list[str]) -> None:
+    """The loop must still be able to end the wait for the registry, and handle signals."""
     place = split(dev_registry.DEFAULT_ENDPOINT)
     with socket.create_server(place, backlog=0), ExitStack() as waiting:
         with suppress(TimeoutError):
@@ -130,7 +130,7 @@ async def test_a_program_that_has_the_port_and_accepts_nothing_holds_up_nobody(s
 
 
 @in_loop
-async def test_who_is_about_to_end_takes_nothing_over(said: list[str], parts: Parts) -> None:
+async def test_stopping_process_does_not_take_over(said: list[str], parts: Parts) -> None:
     first, second = await parts(2)
     second.stand_down()
     end(first)
@@ -141,8 +141,8 @@ async def test_who_is_about_to_end_takes_nothing_over(said: list[str], parts: Pa
 
 
 @in_loop
-async def test_the_port_of_palm_registry_is_left_to_it(said: list[str], parts: Parts) -> None:
-    """Who started it may start it again, and finds the port free; until then all say what to do."""
+async def test_port_of_a_standalone_registry_is_not_taken_over(said: list[str], parts: Parts) -> None:
+    """The user can restart `palm registry` on the same port, and the processes say so meanwhile."""
     host, port = split(dev_registry.DEFAULT_ENDPOINT)
     standing = EmbeddedRegistry()
     await standing.start(host, port)
@@ -158,7 +158,7 @@ async def test_the_port_of_palm_registry_is_left_to_it(said: list[str], parts: P
 
 
 @in_loop
-async def test_who_names_an_etcd_has_no_part_in_it(said: list[str]) -> None:
+async def test_process_with_an_explicit_etcd_hosts_no_registry(said: list[str]) -> None:
     with DevRegistry(("etcd-1:2379",)) as part:
         part.stand_by()
         assert said == []

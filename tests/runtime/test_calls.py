@@ -1,4 +1,4 @@
-"""Single calls: a lone one goes at once, many of one moment go together, and no more than servers take."""
+"""Single calls: a lone call is sent at once, and simultaneous calls are batched up to what servers accept."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ FAR = 60_000_000_000
 
 
 class Engine:
-    """Notes what is offered; `turn` is the next one of its host."""
+    """A fake engine that records offered payloads. `turn` runs its host's next loop iteration."""
 
     def __init__(self) -> None:
         self.offered: list[tuple[list[bytes], int]] = []
@@ -51,35 +51,35 @@ class Engine:
 
 def calling() -> tuple[Engine, CallJob]:
     engine = Engine()
-    calls = CallJob(engine, parse_route("letters.echo"))  # type: ignore[arg-type]  # as much of one as it needs
+    calls = CallJob(engine, parse_route("letters.echo"))  # type: ignore[arg-type] a partial fake
     engine.turn()
     return engine, calls
 
 
-def test_a_lone_call_goes_at_once_and_those_behind_it_together() -> None:
-    """One frame for the first, one for all others of that turn, in their order."""
+def test_first_call_is_sent_at_once_and_the_rest_are_batched() -> None:
+    """The other calls of that loop iteration share one frame, in order."""
     engine, calls = calling()
     for number in range(100):
-        calls.call(b"%d" % number, lambda value, number=number: None, FAR + number)  # type: ignore[misc]  # default
+        calls.call(b"%d" % number, lambda value, number=number: None, FAR + number)  # type: ignore[misc] lambda with a default
     assert engine.offered == [([b"0"], FAR)]
     engine.turn()
     assert engine.offered[1:] == [([b"%d" % number for number in range(1, 100)], FAR + 99)]
 
 
-def test_calls_of_unlike_patience_keep_their_own_deadlines() -> None:
-    """None ends before its time, and none much later."""
+def test_calls_with_different_timeouts_keep_their_deadlines() -> None:
+    """No call expires early, and none much later."""
     engine, calls = calling()
     for number in range(5):
-        calls.call(b"", lambda value, number=number: None, FAR if number % 2 else 2 * FAR)  # type: ignore[misc]  # default
+        calls.call(b"", lambda value, number=number: None, FAR if number % 2 else 2 * FAR)  # type: ignore[misc] lambda with a default
     engine.turn()
     sizes = [(len(payloads), deadline) for payloads, deadline in engine.offered]
     assert sizes == [(1, 2 * FAR), (2, FAR), (2, 2 * FAR)]
 
 
-def test_what_no_instance_would_take_waits_for_answers() -> None:
-    """As many as an instance takes are under way; the next go when some are answered, but for who has given up."""
+def test_calls_beyond_the_in_flight_limit_wait_for_answers() -> None:
+    """Waiting calls are sent as answers arrive, unless their caller has given up."""
     engine, calls = calling()
-    answers = [[].append for _ in range(MAX_IN_FLIGHT + 10)]  # type: ignore[var-annotated]  # one for each
+    answers = [[].append for _ in range(MAX_IN_FLIGHT + 10)]  # type: ignore[var-annotated] a distinct callback per call
     for answer in answers:
         calls.call(b"", answer, FAR)
     engine.turn()

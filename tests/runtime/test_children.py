@@ -1,4 +1,4 @@
-"""What child processes are given, and when they are ended. The tests decide what the processes do."""
+"""How work is assigned to child processes, and when they are killed. The tests play the part of the children."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ MS = 1_000_000
 
 
 class Process:
-    """A `palm.ports.child.Child`."""
+    """A fake `palm.ports.child.Child`."""
 
     def __init__(self, scene: Scene, parent: Parent) -> None:
         self.name = f"process {len(scene.children)}"
@@ -34,7 +34,7 @@ class Process:
         self.messages: Sequence[ChildMessages] = ()
         self.sizes: Sequence[int] | None = None
         self.told: list[tuple[str, float]] = []
-        """What it was told beside its work, and when (s)."""
+        """The commands that it received other than work, with their times in seconds."""
         self._scene = scene
 
     @property
@@ -59,7 +59,7 @@ class Process:
         self.told.append(("end", self._scene.now_s))
 
     def ends(self, took: int = 0, outcome: object = None) -> None:
-        """All that it has, in so many ns; with the payloads for results."""
+        """Finish all current work after `took` ns, using the payloads as results."""
         given, self.messages = self.given, ()
         self.parent.ended(given if outcome is None else [outcome] * len(given), took, over=True)
 
@@ -115,7 +115,7 @@ class Scene:
             self.run(0)
 
     def begin(self, *payloads: bytes, within_s: float | None = None) -> Process:
-        """The child that has them, or what was invoked before."""
+        """Invoke the payloads, if any, and return the newest child once it is ready."""
         if payloads:
             self.invoke(*payloads, within_s=within_s)
         self.children[-1].parent.ready()
@@ -125,8 +125,10 @@ class Scene:
         self.world.kernel.run(self.world.kernel.now + round(seconds * NANOSECONDS))
 
 
-def test_a_child_gets_two_milliseconds_of_work_at_a_time() -> None:
-    """One call at first, and never more than 2048. One that waited for a processor says little of the next."""
+def test_child_gets_two_milliseconds_of_work_at_a_time() -> None:
+    """It gets one call at first, and never more than 2048. One call that was delayed by scheduling has little effect on
+    the estimate.
+    """
     child = Scene().begin(*[b"x"] * 3000)
     given: list[int] = []
     for each in (MS // 100, MS, MS // 2000, MS):
@@ -135,22 +137,22 @@ def test_a_child_gets_two_milliseconds_of_work_at_a_time() -> None:
     assert given == [1, 200, 177, 2048]
 
 
-def test_a_child_gets_one_call_at_a_time_where_calls_have_a_timeout() -> None:
-    """As it is ended for the call that takes too long."""
+def test_child_gets_one_call_at_a_time_if_calls_have_a_timeout() -> None:
+    """A timeout kills the child, which would lose its other calls."""
     child = Scene(timeout=1).begin(b"a", b"b", b"c")
     child.ends(1000)
     assert child.given == [b"b"]
 
 
-def test_messages_are_divided_among_calls_of_a_batch() -> None:
+def test_messages_are_divided_into_batch_calls() -> None:
     child = Scene(batch=4).begin(*[b"x"] * 9)
     assert child.sizes == [4]
     child.ends(1000)
     assert child.sizes == [4, 1]
 
 
-def test_a_child_knows_how_much_time_is_left() -> None:
-    """By its own clock. It does not get what has no time left."""
+def test_child_is_told_the_remaining_time() -> None:
+    """The time is relative, so that the child can use its own clock. Expired messages are not sent."""
     scene = Scene()
     scene.invoke(b"a", within_s=1)
     scene.run(0.2)
@@ -163,8 +165,8 @@ def test_a_child_knows_how_much_time_is_left() -> None:
     assert child.given == [] and [one.statuses for one in scene.finished] == [None, [Status.EXPIRED]]
 
 
-def test_what_may_have_killed_a_child_takes_no_other_message_with_it() -> None:
-    """Though others are before it in the queue: it had to pause after an exception."""
+def test_suspected_poison_message_runs_alone() -> None:
+    """This holds even when a retry delay has put other messages ahead of it in the queue."""
     scene = Scene(batch=10, retries=1, backoff=1.0)
     scene.begin(b"bad").parent.died("crashed")
     child = scene.begin(b"long")
@@ -179,8 +181,8 @@ def test_what_may_have_killed_a_child_takes_no_other_message_with_it() -> None:
     assert child.given == [b"bad"]
 
 
-def test_what_a_child_has_not_begun_is_asked_back_after_a_tenth_of_a_second() -> None:
-    """Who is at one call for a second is told of, as others may wait for that."""
+def test_unstarted_calls_are_taken_back_after_a_tenth_of_a_second() -> None:
+    """A call that runs for a second is reported, because other messages may be waiting for it."""
     scene, occupied = Scene(), list[tuple[str, float]]()
     assert scene.invoker.children is not None
     scene.invoker.children.occupied = lambda function, since: occupied.append((function, scene.now_s))
@@ -194,10 +196,10 @@ def test_what_a_child_has_not_begun_is_asked_back_after_a_tenth_of_a_second() ->
 @pytest.mark.parametrize(
     ("within_s", "gives_up", "killed_s"), [(None, True, 1.0), (0.5, False, 1.5), (None, False, None)]
 )
-def test_a_child_is_ended_when_nobody_has_waited_for_its_call_for_a_second(
+def test_child_is_killed_a_second_after_its_call_is_abandoned(
     within_s: float | None, gives_up: bool, killed_s: float | None
 ) -> None:
-    """Not before it has been at it for as long."""
+    """The call must also have run for at least a second."""
     scene = Scene()
     child = scene.begin(b"a", within_s=within_s)
     scene.run(0)
@@ -208,8 +210,8 @@ def test_a_child_is_ended_when_nobody_has_waited_for_its_call_for_a_second(
     assert [line.endswith(": nobody waits for that any more") for line in scene.warned] == [True] * bool(killed_s)
 
 
-def test_a_child_that_is_through_as_it_is_ended_gets_nothing_more() -> None:
-    """What waits behind it would be lost with it, and may not be allowed to run twice."""
+def test_child_that_finishes_while_being_killed_gets_no_more_work() -> None:
+    """That work would be lost with the child, and might be at-most-once."""
     scene = Scene(timeout=0.5)
     scene.invoke(b"slow")
     scene.invoke(b"next", at_most_once=True)
@@ -220,8 +222,10 @@ def test_a_child_that_is_through_as_it_is_ended_gets_nothing_more() -> None:
     assert child.given == [] and scene.begin().given == [b"next"]
 
 
-def test_a_child_may_take_three_times_as_long_to_start_as_the_slowest_did() -> None:
-    """The next one twice that time, as the machine may have become slower. Each end and the pause are told."""
+def test_startup_timeout_is_three_times_the_slowest_start() -> None:
+    """The timeout doubles after each failure, because the machine may have slowed down. Each kill and delay is
+    logged.
+    """
     scene = Scene()
     scene.invoke(b"a")
     for takes_s in (20, 10):
@@ -238,8 +242,8 @@ def test_a_child_may_take_three_times_as_long_to_start_as_the_slowest_did() -> N
 @pytest.mark.parametrize(
     ("leg", "in_order", "goes"), [(Leg.NONE, False, True), (Leg.NONE, True, False), (Leg.TO_WORKER, False, False)]
 )
-def test_what_no_child_can_run_goes_to_another_instance(leg: Leg, in_order: bool, goes: bool) -> None:
-    """What has had its turn stays, and a leader's hook; a worker's messages are taken back by their leader."""
+def test_work_that_no_child_can_run_goes_to_another_instance(leg: Leg, in_order: bool, goes: bool) -> None:
+    """Ordered messages and a leader's hook stay. A worker's messages are taken back by its leader."""
     scene, said = Scene(in_order=in_order), list[str]()
     scene.invoke(b"a", leg=leg)
     scene.invoker.lead(print, 7, said.append)
@@ -252,7 +256,7 @@ def test_what_no_child_can_run_goes_to_another_instance(leg: Leg, in_order: bool
 
 
 def test_children_end_with_their_instance() -> None:
-    """Who has nothing to do may run `on_stop` first, for ten seconds."""
+    """An idle child first gets ten seconds to run `on_stop`."""
     scene = Scene(concurrency=2)
     scene.invoke(b"a")
     scene.invoke(b"b")
@@ -270,8 +274,8 @@ async def _closed(invoker: Invoker) -> None:
     await invoker.aclose(0)
 
 
-def test_what_children_log_is_in_the_log_of_their_instance(caplog: pytest.LogCaptureFixture) -> None:
-    """As far as its level lets it. What others log is not."""
+def test_child_logs_reach_the_instance_log(caplog: pytest.LogCaptureFixture) -> None:
+    """The instance's level applies, and other loggers' records are not included."""
     scene = Scene()
     parent = scene.begin(b"a").parent
     for level in (logging.DEBUG, logging.ERROR):
@@ -288,10 +292,10 @@ def test_what_children_log_is_in_the_log_of_their_instance(caplog: pytest.LogCap
         (True, 1, Status.UNKNOWN_FATE, "it must not run twice, and process 0 crashed while it had it: it may "),
     ],
 )
-def test_the_death_of_a_child_is_told_and_ends_a_message(
+def test_child_crash_is_logged_and_eventually_ends_the_message(
     at_most_once: bool, deaths: int, status: int, said: str
 ) -> None:
-    """With what it did. Only what may run again does so, up to the third death."""
+    """The log names the function. A message is retried until the third crash, unless it is at-most-once."""
     scene = Scene()
     scene.invoke(b"a", at_most_once=at_most_once)
     for _ in range(deaths):
@@ -303,8 +307,7 @@ def test_the_death_of_a_child_is_told_and_ends_a_message(
     assert finished.statuses == [status] and isinstance(evidence, Failure) and evidence.text.startswith(said)
 
 
-def test_a_new_leader_hears_why_its_hook_did_not_end() -> None:
-    """Where that ran in a child process, and killed it."""
+def test_leader_is_told_when_its_hook_kills_the_child() -> None:
     scene, said = Scene(), list[str]()
     scene.invoker.lead(print, 7, said.append)
     for _ in range(3):
@@ -314,6 +317,6 @@ def test_a_new_leader_hears_why_its_hook_did_not_end() -> None:
     assert said[0].startswith("WorkerLost: 3 child processes died")
 
 
-def test_functions_that_want_a_child_process_need_somebody_who_starts_one() -> None:
+def test_process_option_requires_a_host_that_starts_children() -> None:
     with pytest.raises(BadRequest, match="'f' has process=True, and nothing here starts one: `palm run` it"):
         Scene(starts=False)

@@ -1,4 +1,4 @@
-"""What a node hears of an instance whose host refuses connections while the registry still shows it."""
+"""The events that a node gets for an instance that refuses connections while it is still in the registry."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.runtime.test_driver import Told
 
 
 class Scene:
-    """An instance of server `one`, and another one that it may believe dead."""
+    """An instance of the server `one`, and another instance that it may presume dead."""
 
     def __init__(self, server: str = "one") -> None:
         self.world = World(7)
@@ -33,7 +33,7 @@ class Scene:
         )
 
     def hears(self, *events: Event, ns: int = 0) -> list[Event]:
-        """What the node hears once these have come from the directory."""
+        """Feed events from the directory, and return those that reach the node."""
         for event in events:
             self.deaths.post(event)
         self.world.kernel.complete(self.world.kernel.sleep(ns))
@@ -45,8 +45,8 @@ class Scene:
         return self.hears()
 
 
-def test_a_dead_instance_is_gone_until_the_registry_has_shown_it_for_too_long() -> None:
-    """Then its host was wrong. Changes of its record meanwhile are no news."""
+def test_dead_instance_is_presumed_gone_until_its_record_outlives_the_limit() -> None:
+    """After that, the refusal is considered a false alarm. Changes to its record in the meantime are ignored."""
     scene = Scene()
     up, gone = InstanceUp(scene.other), InstanceDown("one", scene.other.peer)
     assert scene.refuses() == [] and scene.hears(up, Listed("one")) == [up, Listed("one")]
@@ -60,8 +60,8 @@ def test_a_dead_instance_is_gone_until_the_registry_has_shown_it_for_too_long() 
 
 
 @pytest.mark.parametrize(("server", "held"), [("one", 0), ("two", 1)])
-def test_a_dead_leader_has_a_successor_at_once(server: str, held: int) -> None:
-    """One of its own server sees to that."""
+def test_dead_leader_is_replaced_at_once(server: str, held: int) -> None:
+    """Only an instance of the same server deletes the leader's key."""
     scene = Scene(server)
     complete, registry = scene.world.kernel.complete, scene.host.registry
     key = leader_key("palm", server)
@@ -73,8 +73,8 @@ def test_a_dead_leader_has_a_successor_at_once(server: str, held: int) -> None:
 
 
 @pytest.mark.parametrize(("role", "server"), [("leader", "one"), ("leader", "two"), ("worker", "one")])
-def test_a_leader_notices_the_death_of_a_worker_that_it_has_not_dialed(role: str, server: str) -> None:
-    """Others need not know."""
+def test_leader_detects_the_death_of_a_worker_that_it_has_not_dialed(role: str, server: str) -> None:
+    """Instances that do not lead that server do not watch it."""
     scene = Scene(server)
     me = InstanceUp(replace(scene.me, role=role))
     scene.hears(me, InstanceUp(scene.other), me, ns=10**9)

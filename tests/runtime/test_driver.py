@@ -1,4 +1,4 @@
-"""The driver: what goes to one peer at one moment goes together, and everything that happens becomes an event."""
+"""The driver batches simultaneous sends to a peer, and turns everything that happens into events."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ OTHER = HEADER.at(1)
 
 
 class Told:
-    """A node that does as the test says: `then` is asked for the effects of each event. Time is what it is given."""
+    """A scripted node that calls `then` for the effects of each event, and records the times that it is given."""
 
     def __init__(self, then: Callable[[Event], list[Effect]]) -> None:
         self.deadline: int | None = None
@@ -60,7 +60,7 @@ class Told:
 
 
 class Scene:
-    """A node under its driver, with links to `near` and `far`, whose frames are kept as they come."""
+    """A node and its driver, linked to `near` and `far`, whose received frames are recorded."""
 
     def __init__(self) -> None:
         self.world = World(7)
@@ -98,7 +98,7 @@ class Scene:
         self.kernel.run(self.kernel.now + round(seconds * S))
 
     def do(self, *effects: Effect) -> None:
-        """Have the node ask for these, and let them happen."""
+        """Make the node return these effects, and run the world."""
         self.answers.append(list(effects))
         self.driver.post(DrainAsked())
         self.run(0.1)
@@ -114,16 +114,15 @@ class Scene:
         return [item for said in self.heard if isinstance(said, Batch) for item in items(said)]
 
 
-def test_what_goes_to_one_peer_at_one_moment_is_one_frame() -> None:
-    """Batches of one step, of two jobs' stages, merged in order under their headers."""
+def test_simultaneous_sends_to_one_peer_share_a_frame() -> None:
+    """Batches for two stages are merged in order under their headers."""
     scene = Scene()
     scene.do(scene.send(0), scene.send(5, header=OTHER), scene.send(1, 2), scene.send(6, header=OTHER))
     assert scene.got(scene.near) == 1
     assert [batch.sequences for batch in scene.heard if isinstance(batch, Batch)] == [[0, 1, 2], [5, 6]]
 
 
-def test_events_of_one_moment_share_a_frame() -> None:
-    """Three events were ready: the effects of all go together, also those that the first brought about."""
+def test_simultaneous_events_share_a_frame() -> None:
     scene = Scene()
     scene.answers = [[scene.send(0)], [scene.send(1)], [scene.send(2)]]
     for number in range(3):
@@ -132,24 +131,22 @@ def test_events_of_one_moment_share_a_frame() -> None:
     assert scene.got(scene.near) == 1 and [item.sequence for item in scene.rows()] == [0, 1, 2]
 
 
-def test_moments_do_not_wait_for_each_other() -> None:
-    """What is posted later goes later: nothing is held back to make a fuller frame."""
+def test_sends_are_not_delayed_to_fill_a_frame() -> None:
     scene = Scene()
     scene.do(scene.send(0))
     scene.do(scene.send(1))
     assert scene.got(scene.near) == 2
 
 
-def test_each_peer_gets_its_own() -> None:
-    """Gathering is by peer."""
+def test_frames_are_gathered_per_peer() -> None:
     scene = Scene()
     scene.do(scene.send(0), scene.send(1, to=scene.far), scene.send(2))
     assert scene.got(scene.near) == scene.got(scene.far) == 1
     assert sorted(item.sequence for item in scene.rows()) == [0, 1, 2]
 
 
-def test_merged_batches_keep_their_columns_apart() -> None:
-    """Attempts and statuses that only some have are filled in; the highest watermark counts."""
+def test_merged_batches_keep_their_own_columns() -> None:
+    """Missing attempts and statuses are filled in, and the highest watermark wins."""
     scene = Scene()
     retried, busy = scene.send(1, attempts=[4]), scene.send(2, statuses=[Status.BUSY])
     retried.batch.watermark = 9
@@ -159,8 +156,8 @@ def test_merged_batches_keep_their_columns_apart() -> None:
     assert isinstance(batch, Batch) and batch.watermark == 9
 
 
-def test_batches_of_different_deadlines_are_not_merged() -> None:
-    """Each message keeps the time it has, and their order holds."""
+def test_batches_with_different_deadlines_are_not_merged() -> None:
+    """Each message keeps its remaining time and its order."""
     scene = Scene()
     scene.do(scene.send(0, remaining=5 * S), scene.send(1, remaining=2 * S), scene.send(2))
     found = [(batch.sequences, batch.remaining) for batch in scene.heard if isinstance(batch, Batch)]
@@ -168,7 +165,7 @@ def test_batches_of_different_deadlines_are_not_merged() -> None:
 
 
 def test_merged_batches_keep_their_sequences() -> None:
-    """Also where they came as ranges, and one is missing between them."""
+    """This includes ranges with a gap between them."""
     scene = Scene()
     for ranges in ((range(2), range(2, 4)), (range(2), range(3, 5))):
         scene.heard.clear()
@@ -176,8 +173,8 @@ def test_merged_batches_keep_their_sequences() -> None:
         assert [item.sequence for item in scene.rows()] == [*ranges[0], *ranges[1]]
 
 
-def test_a_full_frame_does_not_wait_for_the_end_of_the_step() -> None:
-    """A full frame goes while the node is still at work; nothing is lost or overtaken."""
+def test_full_frame_is_sent_before_the_step_ends() -> None:
+    """Nothing is lost or reordered."""
     scene, size = Scene(), MAX_ITEMS // 8
     counters, sent = scene.host.transport.counters, list[int]()
     batches = [scene.send(*range(start, start + size)) for start in range(0, 12 * size, size)]
@@ -194,9 +191,10 @@ def test_a_full_frame_does_not_wait_for_the_end_of_the_step() -> None:
     assert [item.sequence for item in scene.rows()] == list(range(12 * size))
 
 
-def test_heartbeats_go_on_while_much_is_sent() -> None:
-    """256 MiB of results are sent in many turns: what else the node does comes in between. Nothing overtakes
-    them on their link, and what is left when the driver is closed goes at once."""
+def test_heartbeats_continue_during_large_sends() -> None:
+    """256 MiB of results are sent over many loop iterations, and nothing overtakes them on their link. Closing the
+    driver flushes the rest.
+    """
     scene = Scene()
     count, size = 40, TURN_BYTES // 10
     payloads = [b"%0*d" % (size, number) for number in range(count)]
@@ -220,23 +218,23 @@ def test_heartbeats_go_on_while_much_is_sent() -> None:
     assert [type(heard) for heard in scene.heard[-3:]] == [Ping] * 3
 
 
-def test_control_words_keep_their_order_and_go_before_batches() -> None:
-    """A greeting must come before what it introduces."""
+def test_control_messages_keep_their_order_and_precede_batches() -> None:
+    """A handshake must arrive before the messages that depend on it."""
     scene = Scene()
     peer = scene.near.transport.peer
     scene.do(scene.send(0), SendControl(peer, Welcome(1)), SendControl(peer, Over(7, 1)), scene.send(1))
     assert scene.heard[:2] == [Welcome(1), Over(7, 1)] and len(scene.heard) == 3
 
 
-def test_a_ping_goes_behind_what_was_sent_before_it() -> None:
-    """Its answer says that that has arrived."""
+def test_ping_follows_earlier_sends() -> None:
+    """Its answer therefore confirms that they have arrived."""
     scene = Scene()
     scene.do(scene.send(0), SendControl(scene.near.transport.peer, Ping(1)), scene.send(1))
     assert [type(heard) for heard in scene.heard] == [Batch, Ping, Batch]
 
 
-def test_a_hung_up_peer_gets_nothing_more() -> None:
-    """What was gathered for it in this step goes with the link."""
+def test_hang_up_discards_pending_frames() -> None:
+    """This includes frames gathered earlier in the same step."""
     scene = Scene()
     scene.do(scene.send(0), HangUp(scene.near.transport.peer), scene.send(1, to=scene.far))
     assert scene.got(scene.near) == 0 and scene.got(scene.far) == 1
@@ -245,8 +243,8 @@ def test_a_hung_up_peer_gets_nothing_more() -> None:
     assert scene.got(scene.near) == 0
 
 
-def test_what_arrives_becomes_events() -> None:
-    """Batches and control words of one frame or many, from whom they came, at the host's time."""
+def test_received_frames_become_events() -> None:
+    """Each batch and control message carries its sender and the host's time."""
     scene = Scene()
     me = scene.host.transport.peer
     scene.do(SendControl(scene.near.transport.peer, Ping(1)))
@@ -261,8 +259,8 @@ def test_what_arrives_becomes_events() -> None:
     assert [now for now, event in scene.node.seen if isinstance(event, BatchReceived)] == [sent_at + 1_000_000] * 2
 
 
-def test_what_comes_of_a_large_payload_does_not_wait_for_the_next_one() -> None:
-    """It goes while that is read; what comes of small ones goes together."""
+def test_effects_of_a_large_payload_are_sent_before_the_next_is_read() -> None:
+    """The effects of small payloads are still batched."""
     scene = Scene()
     scene.do(SendControl(scene.near.transport.peer, Ping(1)))
     for size, frames in ((1, 1), (MAX_TABLE_BYTES + 1, 2)):
@@ -276,7 +274,7 @@ def test_what_comes_of_a_large_payload_does_not_wait_for_the_next_one() -> None:
 
 
 def test_bad_bytes_become_malformed_and_the_next_frame_is_read() -> None:
-    """Counted by the node, never raised; the link goes on."""
+    """The node counts them, nothing is raised, and the link stays up."""
     scene = Scene()
     scene.do(SendControl(scene.near.transport.peer, Ping(1)))
     me, transport = scene.host.transport.peer, scene.near.transport
@@ -290,8 +288,8 @@ def test_bad_bytes_become_malformed_and_the_next_frame_is_read() -> None:
     )
 
 
-def test_what_a_peer_may_not_say_is_malformed() -> None:
-    """A control word, or a frame with a batch that is not to be believed."""
+def test_unauthorized_message_is_malformed() -> None:
+    """This applies to a control message, and to a frame with any unauthorized batch."""
     scene = Scene()
     scene.do(*(SendControl(host.transport.peer, Ping(1)) for host in (scene.near, scene.far)))
     near, me = scene.near.transport, scene.host.transport.peer
@@ -307,8 +305,8 @@ def test_what_a_peer_may_not_say_is_malformed() -> None:
     assert len(scene.node.events(BatchReceived)) == 1 + 3
 
 
-def test_what_is_given_back_becomes_bounced_with_the_batch() -> None:
-    """Each batch of the frame, with its reason; a failure is then in its wire form. A control word is just gone."""
+def test_returned_frame_becomes_bounced_events() -> None:
+    """Each batch is returned with the reason, and failures stay encoded. Control messages are dropped."""
     scene = Scene()
     nobody = Peer("nobody-000000000")
     failure = Failure("HANDLER_RAISED", "ValueError", "no")
@@ -324,8 +322,7 @@ def test_what_is_given_back_becomes_bounced_with_the_batch() -> None:
     assert scene.node.events(ControlReceived) == []
 
 
-def test_a_tick_comes_at_the_deadline_and_not_before() -> None:
-    """At the host's time, once, whatever happens until then."""
+def test_tick_fires_once_at_the_deadline() -> None:
     scene = Scene()
     scene.node.deadline = scene.host.now() + 2 * S
     due = scene.node.deadline
@@ -337,8 +334,8 @@ def test_a_tick_comes_at_the_deadline_and_not_before() -> None:
     assert [now for now, event in scene.node.seen if isinstance(event, Tick)] == [due]
 
 
-def test_a_deadline_that_moves_nearer_is_kept() -> None:
-    """The timer follows it; one that moves away may fire early, never late."""
+def test_timer_follows_a_deadline_that_moves_earlier() -> None:
+    """If the deadline moves later, the timer may fire early but never late."""
     scene = Scene()
     begin = scene.host.now()
     scene.node.deadline = begin + 60 * S
@@ -349,16 +346,15 @@ def test_a_deadline_that_moves_nearer_is_kept() -> None:
     assert [now for now, event in scene.node.seen if isinstance(event, Tick)] == [begin + 1 * S]
 
 
-def test_a_deadline_in_the_past_ticks_at_once() -> None:
-    """A node that was kept waiting hears of it now."""
+def test_past_deadline_ticks_at_once() -> None:
     scene = Scene()
     scene.node.deadline = 0
     scene.do()
     assert len(scene.node.events(Tick)) == 1
 
 
-def test_what_an_owner_posts_while_a_step_runs_is_handled_in_it() -> None:
-    """In the order posted, after the event at hand, without a step within a step; sends of both go together."""
+def test_event_posted_during_a_step_is_handled_in_that_step() -> None:
+    """Events are handled in order without nesting, and their sends share a frame."""
     scene = Scene()
     seen: list[str] = []
 
@@ -381,8 +377,8 @@ def test_what_an_owner_posts_while_a_step_runs_is_handled_in_it() -> None:
     assert scene.got(scene.near) == 1 and [item.sequence for item in scene.rows()] == [0, 1, 2]
 
 
-def test_effects_that_are_not_about_links_go_to_the_owner_in_order() -> None:
-    """The driver does not know what they mean."""
+def test_non_link_effects_go_to_the_owner_in_order() -> None:
+    """The driver does not interpret them."""
     scene = Scene()
     invoke = Invoke(0, Batch(HEADER, 0, [0], [b"a"]), None)
     scene.do(Follow("two"), invoke, Follow("three"))
@@ -390,7 +386,7 @@ def test_effects_that_are_not_about_links_go_to_the_owner_in_order() -> None:
 
 
 def test_after_close_nothing_reaches_the_node() -> None:
-    """Neither events, nor frames, nor ticks."""
+    """This covers events, frames and ticks."""
     scene = Scene()
     scene.do(SendControl(scene.near.transport.peer, Ping(1)))
     scene.node.deadline = scene.host.now() + S
@@ -404,7 +400,7 @@ def test_after_close_nothing_reaches_the_node() -> None:
 
 
 def test_instruments_see_every_step() -> None:
-    """The same events and effects that the node had, at the same times."""
+    """They get the same events, effects and times as the node."""
     scene = Scene()
     steps: list[tuple[int, Event, list[Effect]]] = []
 
@@ -413,10 +409,10 @@ def test_instruments_see_every_step() -> None:
             steps.append((now, event, list(effects)))
 
         def begins(self, header: Header, sequence: int, attempt: int) -> None:
-            """No user code runs here."""
+            """Do nothing, as no user code runs here."""
 
         def marks(self, name: str, header: Header | None, sequence: int) -> None:
-            """Nor does it mark anything."""
+            """Do nothing, as there are no marks here."""
 
     effects: list[Effect] = [Follow("two")]
     node = Told(lambda event: list(effects))
@@ -428,15 +424,15 @@ def test_instruments_see_every_step() -> None:
 
 
 def test_without_gathering_every_batch_is_a_frame() -> None:
-    """The first test of this file needs the line that gathers."""
+    """This planted bug shows that the first test of this file can fail."""
     scene = Scene()
     with planted("frames-not-gathered"):
         scene.do(scene.send(0), scene.send(5, header=OTHER), scene.send(1, 2), scene.send(6, header=OTHER))
     assert scene.got(scene.near) == 4
 
 
-def test_a_link_without_a_descriptor_is_opened_later(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A process that has none left goes on, and tries again each second until it is told to hang up."""
+def test_link_is_retried_when_descriptors_run_out(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The process keeps running, and retries every second until told to hang up."""
     scene, connect, fails = Scene(), SimTransport.connect, [True, True]
 
     def without_descriptors(self: SimTransport, peer: Peer, address: str) -> None:

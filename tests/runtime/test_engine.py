@@ -1,4 +1,4 @@
-"""A client's engine on a simulated network and registry, without any caller: what it says where, and whom it warns."""
+"""A client's engine on a simulated network and registry, without a caller: its notifications and warnings."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.runtime.test_view_and_record import ONE, S, Scene, instance_of
 
 
 class Sink:
-    """Gives one message, and closes its job at the first word that is `last`."""
+    """A sink that offers one message, and closes its job at the first notification named `last`."""
 
     def __init__(self, engine: ClientEngine, last: str = "") -> None:
         self.engine, self.last = engine, last
@@ -50,8 +50,8 @@ def start(scene: Scene, **how: Any) -> ClientEngine:
     return engine
 
 
-def test_who_waits_for_a_server_is_told_that_its_last_instance_has_left() -> None:
-    """Not where another one comes at once, nor for which no message waits, nor who leaves as well."""
+def test_waiting_client_is_warned_when_the_last_instance_leaves() -> None:
+    """There is no warning if a replacement starts at once, no message is waiting, or the client is closing."""
     scene, said = Scene(), list[str]()
     engine = start(scene, warn=said.append)
     scene.put(ONE)
@@ -80,8 +80,8 @@ def test_who_waits_for_a_server_is_told_that_its_last_instance_has_left() -> Non
     assert not any("is left" in line for line in said)
 
 
-def test_a_caller_may_close_its_job_at_any_word() -> None:
-    """What comes behind that word is for nobody, and nothing of the job is kept."""
+def test_caller_can_close_its_job_from_any_notification() -> None:
+    """Later notifications are dropped, and no state of the job remains."""
     scene = Scene()
     engine = start(scene)
     scene.put(ONE)
@@ -92,8 +92,8 @@ def test_a_caller_may_close_its_job_at_any_word() -> None:
     assert not engine.forbids_repeats(sink.number) and not engine.reduces(sink.number)
 
 
-def test_who_closes_does_not_wait_for_a_server_that_was_never_there() -> None:
-    """What is held for it would be sent to nobody."""
+def test_close_does_not_wait_for_a_server_that_was_never_reached() -> None:
+    """The held frames could never be delivered."""
     scene = Scene()
     engine = start(scene)
     scene.put(ONE)
@@ -105,8 +105,8 @@ def test_who_closes_does_not_wait_for_a_server_that_was_never_there() -> None:
     assert sink.heard == ["ready", "demand", "deliver", "ended"] and scene.kernel.now - began < S
 
 
-def test_a_client_in_a_secure_cluster_passes_over_instances_that_anybody_can_listen_to() -> None:
-    """As soon as the cluster is one. A client that is closed follows it no more."""
+def test_client_in_a_secure_cluster_ignores_unencrypted_instances() -> None:
+    """This starts as soon as the cluster becomes secure. A closed client stops following the state."""
     scene, said = Scene(), list[str]()
     engine = start(scene, warn=said.append, membership=Membership(scene.near, "palm", said.append))
     scene.put(ONE)
@@ -122,8 +122,10 @@ def test_a_client_in_a_secure_cluster_passes_over_instances_that_anybody_can_lis
     assert said == []
 
 
-def test_a_function_calls_in_the_name_of_its_server() -> None:
-    """Where a secure cluster lets it, be it older or younger than that. Whose record is deleted, is heard no more."""
+def test_function_calls_with_the_identity_of_its_server() -> None:
+    """This works in a secure cluster, whether it was secured before or after the server started. Deleting the record
+    revokes access.
+    """
     scene = Scene()
     scene.registry.want_password(300 * S)
     assert (auth := scene.registry.auth) is not None

@@ -1,4 +1,4 @@
-"""What user code raises names its file and line, wherever it ran, and is in the server's log without flooding it."""
+"""Exceptions in user code name their file and line, and reach the server's log without flooding it."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from palm.testing import simulate
 
 
 def sell(payload: object) -> Any:
-    raise KeyError(payload)  # the line
+    raise KeyError(payload)  # the line that `LINE` refers to
 
 
 LINE = sell.__code__.co_firstlineno + 1
@@ -81,8 +81,8 @@ RAISES += [(Folded, "add", [b"7"]), (Folded, "add", [b"1", b"2"])]
 
 
 @pytest.mark.parametrize(("kind", "function", "payloads"), RAISES)
-def test_an_error_names_the_users_own_file_and_line(kind: type[Any], function: str, payloads: list[bytes]) -> None:
-    """Where it was raised, and not where it went through PALM on its way."""
+def test_error_names_the_users_file_and_line(kind: type[Any], function: str, payloads: list[bytes]) -> None:
+    """The location is where it was raised, and PALM's own frames are omitted."""
     with simulate(kind, name="work", seed=1) as sim:
         results = list(sim.client().map(payloads, f"work.{function}", errors="yield"))
         [error] = [one for one in results if isinstance(one, HandlerFailed)]
@@ -102,8 +102,8 @@ class Slow(RegisteredServer):
 
 
 @pytest.mark.parametrize("function", ["later", "plain"])
-def test_the_log_says_which_function_overran_its_timeout(function: str, caplog: pytest.LogCaptureFixture) -> None:
-    """What the caller hears, and not that a coroutine was cancelled for it."""
+def test_log_names_the_function_that_timed_out(function: str, caplog: pytest.LogCaptureFixture) -> None:
+    """The log has the same error as the caller, and not the coroutine's cancellation."""
     with simulate(Slow, name="slow", seed=1) as sim:
         with pytest.raises(HandlerFailed, match="ran longer than its timeout of 0.5 s"):
             sim.client().call(f"slow.{function}", b"x")
@@ -113,8 +113,8 @@ def test_the_log_says_which_function_overran_its_timeout(function: str, caplog: 
     assert "ran longer than its timeout of 0.5 s" in record.getMessage()
 
 
-def test_one_place_is_said_once_in_ten_seconds(caplog: pytest.LogCaptureFixture) -> None:
-    """With how often it was meanwhile; another place at once."""
+def test_each_location_is_logged_once_in_ten_seconds(caplog: pytest.LogCaptureFixture) -> None:
+    """The next line gives the number of repeats. A new location is logged at once."""
     clock = iter((0, 0, 1, 2, 10_000_000_000, 10_000_000_001))
     raised = ErrorLog(lambda: next(clock))
     failure = Failure("HANDLER_RAISED", "KeyError", "'x'", "Traceback:\nKeyError: 'x\x1b[2J'", "shop", "price")
@@ -129,8 +129,8 @@ def test_one_place_is_said_once_in_ten_seconds(caplog: pytest.LogCaptureFixture)
     assert "Traceback:" in caplog.text and vars(caplog.records[0])["palm_thrown"].kind == "KeyError"
 
 
-def test_of_many_places_only_the_latest_are_remembered(monkeypatch: pytest.MonkeyPatch) -> None:
-    """User code may raise at as many as it likes."""
+def test_only_recent_locations_are_remembered(monkeypatch: pytest.MonkeyPatch) -> None:
+    """User code may raise at any number of locations."""
     monkeypatch.setattr("palm.runtime.user_code.error_log.MAX_LOCATIONS", 2)
     raised = ErrorLog(lambda: 0)
     for line in range(10):
@@ -138,16 +138,16 @@ def test_of_many_places_only_the_latest_are_remembered(monkeypatch: pytest.Monke
         assert 1 <= len(raised._said) <= 2
 
 
-def test_what_a_sender_did_wrong_is_not_in_the_log(caplog: pytest.LogCaptureFixture) -> None:
-    """Whoever may send could fill it."""
+def test_sender_errors_are_not_logged(caplog: pytest.LogCaptureFixture) -> None:
+    """Any sender could otherwise flood the log."""
     with simulate(Work, name="work", seed=1) as sim:
         with pytest.raises(palm.MessageFailed, match="cannot read its payload as int"):
             sim.client().call("work.typed", b"x")
     assert not caplog.records
 
 
-def test_the_log_says_which_message_it_was(caplog: pytest.LogCaptureFixture) -> None:
-    """Or which job, where a function had several at once; and whether it runs again. The last try is always there."""
+def test_log_names_the_message_and_the_try(caplog: pytest.LogCaptureFixture) -> None:
+    """For a batch it names the job instead. The last try is always logged."""
     with simulate(Work, name="work", seed=1) as sim:
         for function, payloads in (("plain", [b"1"]), ("together", [b"1"]), ("together", [b"1", b"2"])):
             assert len(list(sim.client().map(payloads, f"work.{function}", errors="yield"))) == len(payloads)

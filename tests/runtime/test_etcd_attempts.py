@@ -43,19 +43,19 @@ def attempts_of(members: int, total_s: float) -> list[tuple[str, float, float]]:
 
 
 @pytest.mark.parametrize(("members", "total_s", "share_s"), [(3, 0.5, 0.25), (2, 0.75, 0.375), (3, 1.25, 0.5)])
-def test_one_member_is_given_half_a_call_at_most(members: int, total_s: float, share_s: float) -> None:
+def test_one_member_gets_at_most_half_of_the_timeout(members: int, total_s: float, share_s: float) -> None:
     """A silent member must not use up the time of a lease renewal, however short that is."""
     tried = attempts_of(members, total_s)
     assert tried[0][1] == pytest.approx(share_s)
     assert len({endpoint for endpoint, _, _ in tried}) == members
 
 
-def test_a_single_member_has_the_whole_call() -> None:
+def test_single_member_gets_the_whole_timeout() -> None:
     assert attempts_of(1, 0.75)[0][1] == pytest.approx(0.75)
 
 
-def test_no_pause_is_longer_than_a_fifth_of_the_call() -> None:
-    """A renewal that has 1.25 s does not sleep for one of them while a leader is elected."""
+def test_no_pause_exceeds_a_fifth_of_the_timeout() -> None:
+    """A renewal with 1.25 s must not sleep for a second during an election."""
     rounds = [moment for _, _, moment in attempts_of(3, 1.25)][::3]
     assert len(rounds) >= 5, f"{len(rounds)} rounds in 1.25 s: {rounds}"
 

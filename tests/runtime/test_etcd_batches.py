@@ -1,4 +1,6 @@
-"""Whole revisions, and the place to resume from: rule 2 of docs/internals/registry.md, without a server."""
+"""Assembling whole revisions and tracking the resume position, without a server: rule 2 of
+docs/internals/registry.md.
+"""
 
 from __future__ import annotations
 
@@ -17,8 +19,8 @@ def revisions(changes: tuple[object, ...]) -> list[int]:
     return [change.record.mod_revision for change in changes]  # type: ignore[attr-defined]  # Change
 
 
-def test_rule_02_a_revision_is_handed_on_after_its_last_fragment_only() -> None:
-    """What may go on in the next fragment is held back; what a later event has closed is not."""
+def test_rule_02_revision_is_delivered_only_after_its_last_fragment() -> None:
+    """A revision is held back until a later event or the final fragment shows that it is complete."""
     batches = Batches(after=4)
     assert revisions(batches.feed([event(5, b"a"), event(6, b"a")], more=True)) == [5]
     assert batches.resume_at == 6
@@ -27,8 +29,8 @@ def test_rule_02_a_revision_is_handed_on_after_its_last_fragment_only() -> None:
     assert batches.resume_at == 7
 
 
-def test_rule_02_a_break_within_a_revision_takes_all_of_it_again() -> None:
-    """The held part is dropped with its stream, and the revision is asked for anew, whole."""
+def test_rule_02_break_within_a_revision_requests_it_again() -> None:
+    """The partial revision is dropped with its stream."""
     batches = Batches(after=4)
     batches.feed([event(5, b"a"), event(5, b"b")], more=True)
     batches.drop_incomplete()
@@ -36,15 +38,15 @@ def test_rule_02_a_break_within_a_revision_takes_all_of_it_again() -> None:
     assert revisions(batches.feed([event(5, b"a"), event(5, b"b"), event(5, b"c")], more=False)) == [5, 5, 5]
 
 
-def test_rule_02_answers_without_events_move_nothing() -> None:
-    """A progress answer, whatever its header says, is no place to resume from."""
+def test_rule_02_empty_responses_do_not_move_the_resume_position() -> None:
+    """A progress response's header is not a safe position to resume from."""
     batches = Batches(after=4)
     assert batches.feed([], more=False) == ()
     assert batches.resume_at == 5
 
 
 def test_repeated_events_are_dropped() -> None:
-    """Servers before 3.4.24 are known to send events twice, and older ones after newer."""
+    """etcd before 3.4.24 can send events twice or out of order."""
     batches = Batches(after=4)
     assert revisions(batches.feed([event(4), event(5), event(5), event(6)], more=False)) == [5, 6]
     assert batches.feed([event(5), event(6)], more=False) == ()
@@ -55,10 +57,9 @@ def test_repeated_events_are_dropped() -> None:
     cuts=st.lists(st.integers(1, 4), max_size=40),
     breaks=st.sets(st.integers(0, 40)),
 )
-def test_any_fragments_and_breaks_give_every_revision_once_and_whole(
+def test_every_revision_is_delivered_whole_and_once_for_any_fragments_and_breaks(
     sizes: list[int], cuts: list[int], breaks: set[int]
 ) -> None:
-    """However the history is cut and wherever streams break, the reader gets it whole, in order, once."""
     history = [event(revision, bytes([n])) for revision, size in enumerate(sizes, 1) for n in range(size)]
     batches, got, step = Batches(after=0), [], 0
     while batches.resume_at <= len(sizes):

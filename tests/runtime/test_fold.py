@@ -1,4 +1,4 @@
-"""What a reducer makes of its messages, whether its functions run in its own process or in a child process."""
+"""How a reducer folds its messages, in its own process or in a child process."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ class JoinsApart(Joins):
 
 
 class Process:
-    """A `palm.ports.child.Child` that does its work in a nanosecond."""
+    """A fake `palm.ports.child.Child` that does its work in a nanosecond."""
 
     name = "process"
 
@@ -81,7 +81,7 @@ class Process:
         if any(b"die" in b"".join(payload) for payload in payloads if isinstance(payload, tuple)):
             self._scene.host.call_soon(lambda: self._parent.died("crashed"))
             return
-        apart = copy_context()  # of another process
+        apart = copy_context()  # a separate context, as in another process
         outcomes = [apart.run(self._server.run, function, [item])[0] for item in items]
         self._scene.host.call_at(self._scene.host.now() + 1, lambda: self._parent.ended(outcomes, 0, over=True))
 
@@ -101,10 +101,10 @@ class Scene:
         self.server = kind()
         self.host = World(7).host("me")
         self.ticket = 0
-        """Of the last messages."""
+        """The ticket of the latest messages."""
         self.finished: list[Finished] = []
         self.failures: list[Failure] = []
-        """Of the last messages."""
+        """The failures of the latest messages."""
         self.begun: list[tuple[int, int]] = []
         traits = traits_of(self.server)
         self.invoker = Invoker(
@@ -136,7 +136,7 @@ class Scene:
         self.invoker.invoke(Invoke(self.ticket, batch, expires))
 
     def ends(self, *messages: Any, **how: Any) -> dict[int, object]:
-        """By sequence: the table that begins with a message, or how it ended."""
+        """Return each sequence number's outcome: the table that starts there, or how the message ended."""
         if messages:
             self.invoke(*messages, **how)
         self.host.kernel.run(self.host.kernel.now + NANOSECONDS)
@@ -151,7 +151,7 @@ class Scene:
 
 def _readable(payload: Payload, status: int) -> object:
     if isinstance(payload, Failure):
-        text, _, _ = payload.text.partition(" (")  # and its place in this file
+        text, _, _ = payload.text.partition(" (")  # drop the source location
         return f"{payload.function}: {text}" if status == Status.FAILED else Status(status)
     if status != Status.FOLDED:
         return Status(status)
@@ -166,8 +166,8 @@ both = pytest.mark.parametrize("kind", [Joins, JoinsApart])
 
 
 @both
-def test_messages_are_folded_by_key_in_their_order(kind: Callable[[], ReduceServer]) -> None:
-    """Not in that in which they came. A gap begins a new table. What has no key has the empty one."""
+def test_messages_are_folded_by_key_in_sequence_order(kind: Callable[[], ReduceServer]) -> None:
+    """Arrival order does not matter. A gap starts a new table, and a missing key counts as the empty key."""
     ends = Scene(kind).ends({4: b"?", 2: b"a2", 0: b"a0", 1: b"b1", 5: b"t5"})
     assert ends == {
         0: {b"a": (b"a0a2", 0), b"b": (b"b1", 1)},
@@ -184,8 +184,8 @@ def test_without_a_key_all_messages_are_folded_together(kind: Callable[[], Reduc
 
 
 @both
-def test_a_message_that_cannot_be_folded_fails_alone(kind: Callable[[], ReduceServer]) -> None:
-    """With the function that is to blame. The next message begins a new table."""
+def test_message_that_cannot_be_folded_fails_alone(kind: Callable[[], ReduceServer]) -> None:
+    """The error names the responsible function, and the next message starts a new table."""
     scene = Scene(kind)
     ends = scene.ends({0: b"a0", 1: b"no key", 2: b"7", 3: b"a3", 4: b"a!", 5: b"a5", 6: b"a odd"})
     assert "'key' of server 'one' returned int, bytes " in str(ends.pop(2))
@@ -203,8 +203,8 @@ def test_a_message_that_cannot_be_folded_fails_alone(kind: Callable[[], ReduceSe
 
 
 @both
-def test_a_message_without_a_key_is_named(kind: Callable[[], ReduceServer], caplog: pytest.LogCaptureFixture) -> None:
-    """In the log, and to its caller with the attempt."""
+def test_key_error_names_the_message(kind: Callable[[], ReduceServer], caplog: pytest.LogCaptureFixture) -> None:
+    """The log gives the message, and the caller's error gives the attempt."""
     scene = Scene(kind)
     assert scene.ends({3: b"a", 4: b"no key"}, attempts=[1, 5])[4] == "key: no key"
     assert [failure.attempt for failure in scene.failures] == [5]
@@ -225,8 +225,8 @@ def test_all_parts_of_a_message_are_folded_or_none(kind: Callable[[], ReduceServ
 
 
 @both
-def test_tables_become_one_in_which_only_bad_keys_have_failed(kind: Callable[[], ReduceServer]) -> None:
-    """A key keeps its first message, and why it failed."""
+def test_merging_tables_fails_only_the_bad_keys(kind: Callable[[], ReduceServer]) -> None:
+    """Each key keeps its first message and its failure."""
     bad = encode_failure(Failure("HANDLER_RAISED", "ValueError", "long ago"))
     first = [FoldEntry(b"a", b"a5", 5), FoldEntry(b"b", b"b5", 5), FoldEntry(b"c", b"c6", 6), FoldEntry(b"d", b"d", 7)]
     second = [FoldEntry(b"a", b"a2", 2), FoldEntry(b"b", b"b!", 2), FoldEntry(b"c", bad, 3, True)]
@@ -238,8 +238,8 @@ def test_tables_become_one_in_which_only_bad_keys_have_failed(kind: Callable[[],
 
 
 @both
-def test_a_table_has_no_more_than_the_limits(kind: Callable[[], ReduceServer], monkeypatch: pytest.MonkeyPatch) -> None:
-    """Neither of messages nor of tables, and it may have as much."""
+def test_table_respects_its_size_limits(kind: Callable[[], ReduceServer], monkeypatch: pytest.MonkeyPatch) -> None:
+    """This holds for tables built from messages and from other tables. A table exactly at the limit is allowed."""
     monkeypatch.setattr("palm.runtime.user_code.fold.MAX_KEYS", 2)
     scene, most = Scene(kind), Joins.max_payload_bytes
     fits = b"a" * (most + 150 - len(encode_table([FoldEntry(b"a", b"a" * 150, 1)])))
@@ -253,13 +253,12 @@ def test_a_table_has_no_more_than_the_limits(kind: Callable[[], ReduceServer], m
         assert isinstance(end, dict) if has_room else end == said.format(len(table), len(those))
     few = encode_table([FoldEntry(key, b"", 1) for key in (b"a", b"b", b"c")])
     assert scene.ends({1: few}, form=PayloadForm.TABLES) == {1: said.format(len(few), 3)}
-    if kind is Joins:  # else they are not put together
+    if kind is Joins:  # otherwise they are not combined
         assert all("gave a table of" in str(end) for end in scene.ends({1: b"a", 2: fits}).values())
 
 
 @both
-def test_what_nobody_waits_for_is_not_folded(kind: Callable[[], ReduceServer]) -> None:
-    """It has expired, or its job was given up."""
+def test_expired_or_abandoned_messages_are_not_folded(kind: Callable[[], ReduceServer]) -> None:
     scene = Scene(kind)
     assert scene.ends({0: b"a", 1: b"a"}, expires=0) == {0: Status.EXPIRED, 1: Status.EXPIRED} and scene.begun == []
     scene.invoke({0: b"a", 1: b"a"}, job=JOB._replace(number=2))
@@ -268,14 +267,13 @@ def test_what_nobody_waits_for_is_not_folded(kind: Callable[[], ReduceServer]) -
     assert scene.ends() == {0: Status.CANCELLED, 1: Status.CANCELLED}
 
 
-def test_what_expires_before_a_child_has_time_for_it_is_not_folded() -> None:
+def test_messages_that_expire_while_waiting_for_a_child_are_not_folded() -> None:
     scene = Scene(JoinsApart)
     scene.invoke({0: b"a", 1: b"a"}, job=JOB._replace(number=2))
     assert scene.ends({0: b"a", 1: b"a"}, expires=scene.host.now() + 1) == {0: Status.EXPIRED, 1: Status.EXPIRED}
 
 
-def test_a_function_in_a_child_process_gives_one_result() -> None:
-    """Not none, and not several."""
+def test_function_in_a_child_must_return_exactly_one_result() -> None:
     scene = Scene(JoinsApart)
     ends = scene.ends({0: b"a", 1: b"a none", 2: b"a", 3: b"a two", 4: b"two keys"})
     assert [str(ends[sequence]).partition(" returned ")[2].partition(" (")[0] for sequence in (1, 3, 4)] == [
@@ -285,8 +283,8 @@ def test_a_function_in_a_child_process_gives_one_result() -> None:
     ]
 
 
-def test_what_kills_its_child_process_fails_alone() -> None:
-    """After three deaths; of tables it is a key."""
+def test_message_that_kills_its_child_fails_alone() -> None:
+    """It fails after three crashes. When tables are merged, only its key fails."""
     scene, said = Scene(JoinsApart), "3 child processes died while they had this message"
     ends = scene.ends({0: b"a", 1: b"a die", 2: b"a"})
     assert ends == {0: {b"a": (b"a", 0)}, 1: Status.DEAD_LETTERED, 2: {b"a": (b"a", 2)}}

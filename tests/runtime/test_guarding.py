@@ -1,4 +1,4 @@
-"""How a process that listens follows its cluster's word: to members only, or to anybody. On a simulated network."""
+"""A listener follows the cluster's security state, accepting only members or anyone. The network is simulated."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from palm.wire.secure_record import State, encode_state, secure_key
 S = 1_000_000_000
 
 
-def test_a_former_address_lasts_until_all_have_left_it_or_the_change_is_complete() -> None:
-    """Who dials anew gets the latest one. A process that starts in a secure cluster has never had another."""
+def test_old_address_stays_open_until_unused_or_the_transition_completes() -> None:
+    """New dialers get the latest address. A process that starts in a secure cluster never has an open one."""
     world = World(7)
     me, far, late = (world.host(name) for name in ("me", "far", "late"))
     complete, registry = world.kernel.complete, far.registry
@@ -26,7 +26,7 @@ def test_a_former_address_lasts_until_all_have_left_it_or_the_change_is_complete
         return moved()
 
     def moved() -> list[bool]:
-        """Whether peers still used the former address, each time that the latest one was shown."""
+        """Return, for each announcement of the latest address, whether peers still used the old one."""
         complete(world.kernel.sleep(5 * S))
         assert {address for address, _ in moves} <= {me.transport.bind()}
         shown = [moving for _, moving in moves]

@@ -1,4 +1,4 @@
-"""What a scatter-gather's class must have and may say, and what it is told where that cannot be."""
+"""Validation of server classes and their hooks, especially for scatter-gather servers."""
 
 from __future__ import annotations
 
@@ -37,8 +37,8 @@ class Half(ScatterGatherServer):
         yield payload
 
 
-def test_a_scatter_gather_has_a_policy_and_two_hooks() -> None:
-    """The hooks are no functions: nobody may call them, nor name them as such."""
+def test_scatter_gather_server_has_a_policy_and_two_hooks() -> None:
+    """Hooks cannot be called remotely or listed as functions."""
     server = Words()
     assert traits_of(server).scatter == Policy(partial="skip", part_deadline=1_500_000_000)
     assert sorted(hooks_of(server)) == ["gather", "scatter"]
@@ -47,8 +47,7 @@ def test_a_scatter_gather_has_a_policy_and_two_hooks() -> None:
         functions_of(server, ["count", "gather"])
 
 
-def test_other_servers_may_have_functions_of_these_names() -> None:
-    """They mean something to one kind only."""
+def test_other_server_kinds_can_use_these_names_for_functions() -> None:
 
     class Plain:
         kind = "RegisteredServer"
@@ -60,8 +59,7 @@ def test_other_servers_may_have_functions_of_these_names() -> None:
     assert lifecycle_of(Plain()) == Lifecycle(), "nor need it be a subclass of PALM's"
 
 
-def test_what_is_missing_is_named() -> None:
-    """Before the server serves."""
+def test_missing_hook_is_reported_at_startup() -> None:
     with pytest.raises(BadRequest, match="class Half has no 'gather': a ScatterGatherServer needs one"):
         hooks_of(Half())
 
@@ -75,16 +73,16 @@ def test_what_is_missing_is_named() -> None:
         ("part_deadline", True, "part_deadline = True"),
     ],
 )
-def test_a_policy_that_is_none_says_what_there_is(name: str, value: object, said: str) -> None:
-    """With the class and the attribute."""
+def test_invalid_policy_lists_the_valid_ones(name: str, value: object, said: str) -> None:
+    """The error names the class and the attribute."""
     server = Words()
     setattr(server, name, value)
     with pytest.raises(BadRequest, match=said):
         traits_of(server)
 
 
-def test_methods_that_take_no_message_are_no_functions_unless_there_are_no_others() -> None:
-    """A helper with parameters of its own needs no underscore; one that is alone is a mistake that is named."""
+def test_methods_with_other_signatures_are_not_served_by_default() -> None:
+    """A helper with its own parameters needs no underscore. If it is the only method, that is reported as a mistake."""
 
     class Helped:
         kind = "RegisteredServer"
@@ -115,15 +113,15 @@ def test_methods_that_take_no_message_are_no_functions_unless_there_are_no_other
     assert listed_by_default(Sums()) == ["add"], "a reduction is of two payloads"
 
 
-def test_a_place_in_user_code_that_no_message_leads_to_is_marked_all_the_same() -> None:
-    """As in `on_start`."""
+def test_mark_works_outside_a_message() -> None:
+    """`on_start` is an example."""
     marks: list[tuple[object, ...]] = []
     at_hand(lambda *mark: marks.append(mark))("loaded")
     assert marks == [("loaded", None, -1)]
 
 
-def test_hooks_log_as_functions_do_and_what_they_raise_is_told() -> None:
-    """Plain ones and coroutines; PALM's own frames are left out."""
+def test_hooks_log_like_functions_and_their_errors_are_reported() -> None:
+    """This holds for plain and async hooks. PALM's own frames are omitted."""
     world, ring, told = World(7), LogRing(), list[str]()
     log = logging.getLogger("of a hook")
 
@@ -146,8 +144,8 @@ def test_hooks_log_as_functions_do_and_what_they_raise_is_told() -> None:
     assert f" ({__file__}, line " in told[0].rpartition("\n")[2]
 
 
-def test_what_functions_share_is_closed_with_the_instance_within_two_seconds() -> None:
-    """So a client of their own leaves the registry, and one that hangs holds up nobody."""
+def test_shared_resources_are_closed_with_the_instance_within_two_seconds() -> None:
+    """The functions' client thus leaves the registry, and a resource that hangs does not block shutdown."""
     world = World(7)
     host = world.host("me")
 
@@ -155,7 +153,7 @@ def test_what_functions_share_is_closed_with_the_instance_within_two_seconds() -
         after = CLOSE_NS // 4
 
         def __init__(self, of: ProcessContext) -> None:
-            """One for all functions."""
+            """Create the single object that all functions share."""
 
         def stop(self, stopped: Callable[[], None]) -> None:
             world.kernel.call_at(host.now() + self.after, stopped)

@@ -1,4 +1,4 @@
-"""User code, whatever it does, becomes outcomes."""
+"""The invoker turns anything that user code does into outcomes."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ class Promise:
 
 
 class Stop(BaseException):
-    """User code may raise what is no Exception."""
+    """User code may raise something that is not an `Exception`."""
 
 
 class Scene:
@@ -101,7 +101,7 @@ def items_of(event: Finished) -> list[Item]:
 
 
 def outcome_of(function: Callable[[bytes], Any], **how: Any) -> Item:
-    """What comes of one call."""
+    """Run one call and return its outcome."""
     scene = Scene({"f": function}, **how)
     scene.invoke(b"x", attempts=[3])
     scene.run(1)
@@ -141,7 +141,9 @@ async def upper_with_options(payload: bytes) -> bytes:
 
 @pytest.mark.parametrize("function", [bytes.upper, upper, upper_with_options])
 def test_results_come_in_the_order_of_the_messages(function: Callable[[bytes], Any]) -> None:
-    """One Finished for what was ready together, with its ticket, and no statuses where all went well."""
+    """Results that are ready together form one `Finished` with its ticket, and statuses are omitted if all
+    succeeded.
+    """
     scene = Scene({"f": function})
     ticket = scene.invoke(b"a", b"b", b"c")
     scene.run(1)
@@ -150,7 +152,7 @@ def test_results_come_in_the_order_of_the_messages(function: Callable[[bytes], A
 
 
 def test_thousands_of_coroutines_start_a_few_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The host does other things in between; each runs once, and all beside each other."""
+    """The host can do other work in between. Each coroutine runs once, and all run concurrently."""
     monkeypatch.setattr("palm.runtime.user_code.function_queue.MAX_STARTS_AT_ONCE", 2)
 
     @palm.function(timeout=5)
@@ -172,8 +174,7 @@ def test_thousands_of_coroutines_start_a_few_at_a_time(monkeypatch: pytest.Monke
     assert [item.sequence for item in scene.outcomes()] == list(range(7))
 
 
-def test_what_is_ready_does_not_wait_for_the_rest() -> None:
-    """Each message takes a second: its outcome comes after it, not after all."""
+def test_finished_results_do_not_wait_for_the_rest() -> None:
     scene = Scene({"f": bytes.upper}, service_s=1.0)
     scene.invoke(b"a", b"b")
     scene.run(1.5)
@@ -188,10 +189,8 @@ def async_raiser_with_options(error: BaseException) -> Callable[[bytes], Any]:
 
 @pytest.mark.parametrize("make", [raiser, async_raiser, async_raiser_with_options])
 @pytest.mark.parametrize("kind", [ValueError, SystemExit, asyncio.CancelledError, GeneratorExit, Stop])
-def test_whatever_is_raised_is_the_messages_end(
-    make: Callable[[BaseException], Any], kind: type[BaseException]
-) -> None:
-    """Type, text, traceback and place; nothing that user code raises stops the instance."""
+def test_any_exception_fails_only_its_message(make: Callable[[BaseException], Any], kind: type[BaseException]) -> None:
+    """The failure has the type, text, traceback and location, and the instance keeps running."""
     failure = failure_of(make(kind("no such word")))
     assert (failure.reason, failure.kind, failure.text) == ("HANDLER_RAISED", kind.__name__, "no such word")
     assert (failure.server, failure.function, failure.instance, failure.attempt) == ("one", "f", PEER, 3)
@@ -199,8 +198,7 @@ def test_whatever_is_raised_is_the_messages_end(
 
 
 @pytest.mark.parametrize("make", [raiser, async_raiser])
-def test_the_others_of_a_batch_are_run_when_one_raises(make: Callable[[BaseException], Any]) -> None:
-    """Before it and after it."""
+def test_other_messages_run_when_one_raises(make: Callable[[BaseException], Any]) -> None:
     bad = make(KeyError("b"))
 
     def plain(payload: bytes) -> bytes:
@@ -216,8 +214,7 @@ def test_the_others_of_a_batch_are_run_when_one_raises(make: Callable[[BaseExcep
     assert found[0] == (b"A", Status.OK) and found[2] == (b"C", Status.OK) and found[1][1] == Status.FAILED
 
 
-def test_an_error_without_a_text_is_still_an_error() -> None:
-    """Its __str__ raises: the type says what can be said."""
+def test_exception_whose_str_raises_is_described_by_its_type() -> None:
     assert failure_of(raiser(Unprintable())).text == "<Unprintable whose text cannot be made>"
 
 
@@ -232,38 +229,37 @@ def test_an_error_without_a_text_is_still_an_error() -> None:
         ([b"x"], "for several results, yield each; for JSON, give the function the type hint -> list"),
     ],
 )
-def test_a_result_that_is_not_bytes_is_a_definite_failure(result: object, said: str) -> None:
-    """Says which function, what it returned, what is needed, and the line."""
+def test_result_that_is_not_bytes_is_a_definite_failure(result: object, said: str) -> None:
+    """The error gives the function, the returned and expected types, and the line."""
     failure = failure_of(lambda payload: result)
     assert failure.reason == "BAD_RESULT" and said in failure.text
     assert "function 'f' of server 'one'" in failure.text and "test_invoker.py, line" in failure.text
 
 
-def test_a_subclass_of_bytes_is_no_result() -> None:
-    """The wire takes bytes; what else an object may be, nobody knows."""
+def test_subclass_of_bytes_is_not_a_valid_result() -> None:
+    """The wire carries only bytes, so anything else about the object would be lost."""
     kind = type("Mine", (bytes,), {})
     assert "returned Mine" in failure_of(lambda payload: kind(b"x")).text
 
 
-def test_a_function_that_is_written_in_c_fails_as_any_other() -> None:
-    """It only has no place."""
+def test_builtin_function_fails_like_any_other() -> None:
+    """It just has no source location."""
     assert failure_of(len).text.endswith("give the function the type hint -> int")
 
 
-def test_a_result_over_the_limit_is_refused_with_both_figures() -> None:
-    """And one at the limit passes."""
+def test_result_over_the_limit_fails_with_both_sizes() -> None:
+    """A result exactly at the limit passes."""
     failure = failure_of(lambda payload: b"x" * 11, max_payload_bytes=10)
     assert failure.reason == "TOO_LARGE" and "11 bytes, over the limit of 10" in failure.text
     assert outcome_of(lambda payload: b"x" * 10, max_payload_bytes=10).status == Status.OK
 
 
-def test_no_result_is_an_empty_end() -> None:
-    """None filters the message out."""
+def test_none_result_ends_the_message_as_empty() -> None:
     assert outcome_of(lambda payload: None).status == Status.EMPTY
 
 
-def test_a_generator_that_raises_in_the_middle_is_a_failure() -> None:
-    """What it had yielded goes nowhere."""
+def test_generator_that_raises_midway_fails_its_message() -> None:
+    """Results that it had already yielded are discarded."""
 
     def handler(payload: bytes) -> Any:
         yield b"first"
@@ -274,8 +270,8 @@ def test_a_generator_that_raises_in_the_middle_is_a_failure() -> None:
 
 
 @pytest.mark.parametrize("kind", ["plain", "batched", "async"])
-def test_what_has_expired_is_not_run(kind: str) -> None:
-    """Three messages of a second each, with a second and a half: the third has no time left when its turn comes."""
+def test_expired_message_is_not_run(kind: str) -> None:
+    """Three one-second messages have 1.5 s in total, so the third has expired when its turn comes."""
     ran: list[bytes] = []
 
     def plain(payload: bytes) -> bytes:
@@ -299,8 +295,8 @@ def test_what_has_expired_is_not_run(kind: str) -> None:
     assert [(item.sequence, item.status) for item in scene.outcomes()] == [(0, 0), (1, 0), (2, Status.EXPIRED)]
 
 
-def test_a_coroutine_whose_time_is_over_goes_no_further(caplog: pytest.LogCaptureFixture) -> None:
-    """It is not only that nobody waits for it. The log tells of the time alone, and not of its end."""
+def test_timed_out_coroutine_is_cancelled(caplog: pytest.LogCaptureFixture) -> None:
+    """The log reports only the timeout, and not the cancellation."""
     reached = list[bytes]()
 
     @palm.function(timeout=1)
@@ -317,8 +313,8 @@ def test_a_coroutine_whose_time_is_over_goes_no_further(caplog: pytest.LogCaptur
     assert [message.partition("\n")[0] for message in caplog.messages] == ["one.f raised TimeoutError"]
 
 
-def test_a_plain_function_whose_time_is_over_fails_at_once_and_its_result_is_dropped() -> None:
-    """Its time begins with it, and not while it waits."""
+def test_timed_out_plain_function_fails_at_once_and_its_result_is_dropped() -> None:
+    """The timeout starts when the call does, and excludes queue time."""
 
     @palm.function(timeout=1)
     def slow(payload: bytes) -> bytes:
@@ -353,8 +349,7 @@ def test_retry_is_reported_with_its_backoff(caplog: pytest.LogCaptureFixture) ->
     assert not scene.invoker._queues["f"]._given, "of calls that are over"  # type: ignore[union-attr]
 
 
-def test_a_batch_has_all_that_is_ready_when_its_turn_comes() -> None:
-    """And not when it came."""
+def test_batch_takes_all_messages_that_are_ready_when_it_starts() -> None:
     sizes = list[int]()
 
     @palm.function(batch=8)
@@ -377,8 +372,8 @@ def test_a_batch_has_all_that_is_ready_when_its_turn_comes() -> None:
         ({}, "TypeError", "returned dict for a batch of 2"),
     ],
 )
-def test_a_batch_wants_one_result_for_each_of_its_messages(result: object, kind: str, said: str) -> None:
-    """Else nobody knows whose they are, and all fail. One of them may have several results."""
+def test_batch_must_return_one_entry_per_message(result: object, kind: str, said: str) -> None:
+    """Otherwise results cannot be matched to messages, and all fail. An entry may hold several results."""
     answers = [result, [[b"1", b"2"], None]]
 
     @palm.function(batch=8)
@@ -397,8 +392,8 @@ def test_a_batch_wants_one_result_for_each_of_its_messages(result: object, kind:
 
 
 @pytest.mark.parametrize("kind", ["plain", "retried", "batched", "async"])
-def test_what_was_abandoned_is_not_run_and_said_to_be_so(kind: str) -> None:
-    """What had not begun is CANCELLED at once, whatever still runs. Another job's messages are run."""
+def test_abandoned_messages_are_cancelled_without_running(kind: str) -> None:
+    """Unstarted messages end as CANCELLED at once, even while others run. Another job is unaffected."""
     ran: list[bytes] = []
 
     def plain(payload: bytes) -> bytes:
@@ -435,10 +430,10 @@ def test_what_was_abandoned_is_not_run_and_said_to_be_so(kind: str) -> None:
 
 
 @pytest.mark.parametrize(("given_up", "left"), [({0}, [[b"b", b"c"]]), ({1}, [[b"a", b"c"]]), (None, [])])
-def test_what_is_given_up_is_left_out_of_a_batch_that_has_not_begun(
+def test_abandoned_messages_are_removed_from_an_unstarted_batch(
     given_up: set[int] | None, left: list[list[bytes]]
 ) -> None:
-    """The others run. There is no call without any message."""
+    """The other messages run, and an empty batch is not called."""
     ran = list[list[bytes]]()
 
     @palm.function(batch=8)
@@ -457,7 +452,7 @@ def test_what_is_given_up_is_left_out_of_a_batch_that_has_not_begun(
     assert ran == left and ends == {place: Status.CANCELLED if place in gone else Status.OK for place in range(3)}
 
 
-def test_a_coroutine_is_not_called_for_a_batch_that_nobody_wants() -> None:
+def test_coroutine_is_not_called_for_an_abandoned_batch() -> None:
     """It would get an empty list."""
     ran = list[list[bytes]]()
 
@@ -474,8 +469,8 @@ def test_a_coroutine_is_not_called_for_a_batch_that_nobody_wants() -> None:
 
 
 @pytest.mark.parametrize("options", [{}, {"retries": 1}])
-def test_only_what_nobody_waits_for_is_cancelled_while_it_runs(options: dict[str, int]) -> None:
-    """A client that is away comes back for the results of what has begun."""
+def test_running_message_is_cancelled_only_when_its_job_is_over(options: dict[str, int]) -> None:
+    """A temporarily unreachable client may return for the results of calls that have started."""
     seen: list[bool] = []
 
     @palm.function(**options)
@@ -494,8 +489,8 @@ def test_only_what_nobody_waits_for_is_cancelled_while_it_runs(options: dict[str
     assert seen == [False, False, True]
 
 
-def test_a_client_that_comes_back_is_run_again() -> None:
-    """What is invoked after the abandoning is not abandoned, while the old calls are still queued."""
+def test_returning_client_gets_its_messages_run_again() -> None:
+    """New invocations are not abandoned, even while the old calls are still queued."""
     scene = Scene({"f": bytes.upper}, service_s=1.0)
     scene.invoke(b"a", b"b")
     scene.run(0.5)
@@ -506,8 +501,8 @@ def test_a_client_that_comes_back_is_run_again() -> None:
     assert scene.outcomes(again) == [Item(0, b"A"), Item(1, b"B")]
 
 
-def test_coroutines_run_beside_each_other() -> None:
-    """Ten that wait a second are done in one, and each is handed over as it ends."""
+def test_coroutines_run_concurrently() -> None:
+    """Each result is delivered as soon as its coroutine ends."""
 
     async def handler(payload: bytes) -> bytes:
         await asyncio.sleep(int(payload) / 10)
@@ -520,8 +515,8 @@ def test_coroutines_run_beside_each_other() -> None:
     assert [round(at / S, 1) for at, _ in scene.finished] == [0.1, 0.5, 1.0]
 
 
-def test_coroutines_of_a_sink_that_keeps_the_order_run_one_after_another() -> None:
-    """Else a later message would overtake an earlier one that takes longer."""
+def test_coroutines_of_an_ordered_sink_run_sequentially() -> None:
+    """Otherwise a later message could overtake a slower one."""
 
     async def handler(payload: bytes) -> bytes:
         await asyncio.sleep(int(payload) / 10)
@@ -537,8 +532,8 @@ def test_coroutines_of_a_sink_that_keeps_the_order_run_one_after_another() -> No
 
 
 @pytest.mark.parametrize("options", [{}, {"concurrency": 2}])
-def test_a_coroutine_works_on_a_part_no_longer_than_its_leader_waits(options: dict[str, Any]) -> None:
-    """Whatever it does when it is cancelled."""
+def test_coroutine_for_a_part_is_cancelled_at_the_part_deadline(options: dict[str, Any]) -> None:
+    """The part expires however the coroutine handles the cancellation."""
     reached = list[bytes]()
 
     async def slow(payload: bytes) -> bytes:
@@ -560,8 +555,8 @@ def test_a_coroutine_works_on_a_part_no_longer_than_its_leader_waits(options: di
 
 @pytest.mark.parametrize("options", [{}, {"retries": 1}, {"batch": 2}, {"concurrency": 2}, {"reducing": Reducing()}])
 @pytest.mark.parametrize("awaits", [False, True])
-def test_what_functions_log_is_in_the_log_of_their_instance(options: dict[str, Any], awaits: bool) -> None:
-    """They know their message: of a batch the first one, of a reduction the second payload's."""
+def test_function_logs_reach_the_instance_log(options: dict[str, Any], awaits: bool) -> None:
+    """The current message is the first of a batch, or the second operand of a reduction."""
 
     def plain(payload: Any, *more: bytes) -> Any:
         logging.getLogger("of a function").warning("message %d", current().sequence)
@@ -582,8 +577,8 @@ def test_what_functions_log_is_in_the_log_of_their_instance(options: dict[str, A
     assert [line.text for line in ring.query()] == said
 
 
-def test_functions_that_may_take_long_do_not_run_on_the_hosts_thread(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The executor is told of them. Coroutines do not block it."""
+def test_possibly_slow_functions_do_not_run_on_the_host_thread(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The executor is told about them. Coroutines do not block the thread."""
     waits = list[str]()
     monkeypatch.setattr(SimExecutor, "waits", lambda self, label: waits.append(label))
 
@@ -600,8 +595,8 @@ def test_functions_that_may_take_long_do_not_run_on_the_hosts_thread(monkeypatch
 
 
 @pytest.mark.parametrize("kind", ["plain", "async", "async with options", "retried", "batched"])
-def test_instruments_hear_what_begins(kind: str) -> None:
-    """Each message that is run, with its attempt; not those that are skipped."""
+def test_instruments_are_notified_when_a_message_starts(kind: str) -> None:
+    """They get the attempt number, and nothing for skipped messages."""
 
     @palm.function(retries=1)
     def retried(payload: bytes) -> bytes:
@@ -625,8 +620,8 @@ def test_instruments_hear_what_begins(kind: str) -> None:
     assert scene.begun == [(0, 1), (1, 4)]
 
 
-def test_an_exception_in_the_results_of_a_batch_fails_its_message() -> None:
-    """As if the function had raised it for that one."""
+def test_exception_in_batch_results_fails_its_message() -> None:
+    """The effect is the same as if the function had raised it for that message."""
 
     @palm.function(batch=8)
     def together(payloads: list[bytes]) -> list[Any]:
@@ -640,8 +635,8 @@ def test_an_exception_in_the_results_of_a_batch_fails_its_message() -> None:
     assert isinstance(failed.payload, Failure) and (failed.payload.kind, failed.payload.text) == ("KeyError", "'gone'")
 
 
-def test_what_was_in_a_batch_that_raised_runs_again_alone() -> None:
-    """So that one bad message fails no others for good."""
+def test_messages_of_a_failed_batch_are_retried_alone() -> None:
+    """One bad message then does not permanently fail the others."""
     sizes = list[int]()
 
     @palm.function(batch=8, retries=1)
@@ -662,8 +657,8 @@ def test_what_was_in_a_batch_that_raised_runs_again_alone() -> None:
     assert [(item.sequence, item.status) for item in scene.outcomes(again) if item.status] == [(1, Status.FAILED)]
 
 
-def test_a_coroutine_that_yields_gives_several_results() -> None:
-    """With options as without."""
+def test_async_generator_gives_several_results() -> None:
+    """This holds with and without function options."""
 
     async def twice(payload: bytes) -> Any:
         yield payload
@@ -673,13 +668,12 @@ def test_a_coroutine_that_yields_gives_several_results() -> None:
         assert outcome_of(function).status == Status.MANY
 
 
-def test_outside_of_a_function_there_is_no_message() -> None:
+def test_current_message_is_unavailable_outside_a_function() -> None:
     with pytest.raises(LookupError, match="there is no message here"):
         current()
 
 
-def test_every_item_has_one_end() -> None:
-    """A mix of all: as many outcomes as items, each sequence once."""
+def test_every_item_has_exactly_one_outcome() -> None:
 
     def handler(payload: bytes) -> Any:
         return {b"a": payload, b"b": None, b"c": "text"}.get(payload) if payload != b"d" else raiser(Stop())(payload)
@@ -706,8 +700,8 @@ def test_every_item_has_one_end() -> None:
         (b"x" * 101, "returned 101 bytes, over the limit of 100 (keep less for each key)"),
     ],
 )
-def test_a_reducer_runs_as_other_functions_do(result: Any, said: str) -> None:
-    """It knows its message, its result is checked, and what has expired is not folded."""
+def test_reducer_runs_like_other_functions(result: Any, said: str) -> None:
+    """It can see its message, its result is validated, and expired messages are not folded."""
     at = list[int]()
 
     def fold(left: bytes, right: bytes) -> Any:

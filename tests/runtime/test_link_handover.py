@@ -1,4 +1,4 @@
-"""What becomes of links to a peer that has a new address."""
+"""Handing over the link to a peer whose address has changed."""
 
 from __future__ import annotations
 
@@ -20,8 +20,8 @@ class Link:
         self.is_open = False
 
 
-def test_a_link_is_replaced_once_the_new_one_is_up_and_read_for_a_little_longer() -> None:
-    """One that never comes up, as there is a newer address, replaces nothing."""
+def test_old_link_is_replaced_once_the_new_one_is_up() -> None:
+    """The old link is still read for a short time. A link that is superseded before it comes up replaces nothing."""
     present, farewells = {PEER: Link("a", is_up=True)}, list[Callable[[], None]]()
 
     def moved(peer: Peer, link: Link) -> Link:

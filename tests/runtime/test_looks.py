@@ -144,7 +144,7 @@ def test_a_store_resumes_from_disk_after_its_last_instance_drains(durable: bool)
             assert len(store.list()) == durable and sim.now - began < 5
 
 
-def test_two_kinds_of_server_do_not_share_a_name() -> None:
+def test_two_kinds_of_server_cannot_share_a_name() -> None:
     """The second one exits with an error that names the first one's kind."""
 
     class Shared(ButterflyServer):

@@ -1,4 +1,4 @@
-"""What a process knows of its cluster: whether it is secure, and who belongs to it. On a simulated registry."""
+"""A process's view of whether its cluster is secure and who its members are, on a simulated registry."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from palm.wire.secure_record import MemberRecord, State, encode_state, secure_ke
 S = 1_000_000_000
 
 
-def test_a_cluster_is_secure_until_somebody_says_that_it_is_not() -> None:
-    """A registry that has forgotten it is not believed, and people are told."""
+def test_cluster_stays_secure_until_explicitly_opened() -> None:
+    """If the registry loses the setting, the process keeps it and logs a warning."""
     world, states, warned, heard = World(7), list[State](), list[str](), list[Event]()
     host, complete = world.host("me"), world.kernel.complete
     membership = Membership(host, "palm", warn=warned.append)
@@ -43,8 +43,8 @@ def test_a_cluster_is_secure_until_somebody_says_that_it_is_not() -> None:
     assert becomes(None) == "open" and len(warned) == 1 and states == ["securing", "on", "open"]
 
 
-def test_who_came_while_the_registry_lost_its_data_is_a_member() -> None:
-    """Though the watch goes on behind that, where there are as many revisions again."""
+def test_member_that_joined_during_data_loss_is_found_by_a_reload() -> None:
+    """The watch misses it if the registry has reached the same revision again."""
     world = World(7)
     host, complete = world.host("me"), world.kernel.complete
     membership, peer = Membership(host, "palm"), Peer("somebody-0000000")
@@ -66,8 +66,8 @@ def test_who_came_while_the_registry_lost_its_data_is_a_member() -> None:
     assert membership.may_join(peer)
 
 
-def test_a_member_is_who_has_a_record_and_what_its_place_says() -> None:
-    """One that moves from one place to another is a member all the time."""
+def test_membership_and_role_follow_the_registry_key() -> None:
+    """A peer whose record moves between keys stays a member throughout."""
     world = World(7)
     host, complete = world.host("me"), world.kernel.complete
     membership, peer = Membership(host, "palm"), Peer("somebody-0000000")

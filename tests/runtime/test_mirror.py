@@ -1,4 +1,4 @@
-"""Keys that a process keeps in memory, while the registry is in trouble."""
+"""An in-memory mirror of registry keys under registry faults."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ from palm.sim.world import World
 S = 1_000_000_000
 
 
-def test_a_mirror_is_right_again_after_an_outage_and_after_an_event_that_never_came(
+def test_mirror_recovers_from_an_outage_and_a_missed_event(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """It stays as it was meanwhile, and says why. A comparison that fails is not the last one."""
+    """It keeps its contents meanwhile and logs the cause. A failed resync is retried."""
     world, changes, said = World(7), list[tuple[str, bytes | None]](), list[str]()
     near, writer, registry = world.host("near"), world.host("writer").registry, world.registry
 
@@ -28,7 +28,7 @@ def test_a_mirror_is_right_again_after_an_outage_and_after_an_event_that_never_c
     do(mirror.start())
     do(near.sleep(RESYNC_INTERVAL_NS - S))
     registry.lose_data()
-    for number in range(50):  # as many revisions as before: nothing but a list tells of the loss
+    for number in range(50):  # reach the old revision again, so that only a listing reveals the loss
         registry.etcd.put(v.PutRequest(key=b"/b/%d" % number, value=b""), world.kernel.now)
     mirror.reload()
     do(near.sleep(20 * S))

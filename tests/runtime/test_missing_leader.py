@@ -1,4 +1,4 @@
-"""Whoever runs a server is told that it has no leader, since when, and why: on a simulated registry."""
+"""Operators are warned when a server has no leader, for how long and why. The registry is simulated."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.runtime.test_terms import KEY, Candidate, Scene
 from tests.runtime.test_view_and_record import Forgetful
 
 
-def test_it_is_said_once_that_nobody_can_be_elected_and_that_somebody_leads_again() -> None:
+def test_missing_leader_and_recovery_are_each_logged_once() -> None:
     scene = Scene("a", "b")
     scene.world.registry.down()
     scene.run(20)
@@ -30,8 +30,8 @@ def test_it_is_said_once_that_nobody_can_be_elected_and_that_somebody_leads_agai
         assert re.fullmatch(r"one has an elected leader again after 1\d s", one.said[1])
 
 
-def test_it_is_said_after_three_seconds_and_how_long_it_lasted() -> None:
-    """Once; and that it is over only to who heard of it."""
+def test_warning_comes_after_three_seconds_and_recovery_gives_the_duration() -> None:
+    """The recovery is logged only if the warning was."""
     world, said = World(1), list[str]()
     missing = MissingLeader(world.host("me"), "one", said.append)
     world.kernel.complete(world.kernel.sleep(WARN_AFTER_NS))
@@ -48,7 +48,7 @@ def test_it_is_said_after_three_seconds_and_how_long_it_lasted() -> None:
     ]
 
 
-def test_a_short_outage_and_an_ordinary_election_are_not_worth_a_word() -> None:
+def test_short_outage_and_ordinary_election_log_nothing() -> None:
     scene = Scene("a", "b")
     scene.world.registry.down()
     scene.run(3)
@@ -60,8 +60,8 @@ def test_a_short_outage_and_an_ordinary_election_are_not_worth_a_word() -> None:
     assert [line for one in scene.all for line in one.said] == []
 
 
-def test_a_registry_that_turns_everybody_away_is_away(monkeypatch: pytest.MonkeyPatch) -> None:
-    """As one whose certificate they do not trust: nobody can be elected there, so whoever leads goes on."""
+def test_registry_that_rejects_everyone_counts_as_unavailable(monkeypatch: pytest.MonkeyPatch) -> None:
+    """An untrusted certificate is an example. No election is possible, so the current leader continues."""
     scene = Scene("a")
     [one] = scene.all
 
@@ -73,8 +73,8 @@ def test_a_registry_that_turns_everybody_away_is_away(monkeypatch: pytest.Monkey
     assert one.events[-1] == InTouch(0)
 
 
-def test_a_leader_whose_end_the_watch_has_missed_has_a_successor() -> None:
-    """Some releases of etcd forget events."""
+def test_leader_is_replaced_even_if_the_watch_misses_its_end() -> None:
+    """Some etcd releases drop events."""
     scene = Scene()
     scene.world.registry.etcd = etcd = Forgetful()
     etcd.hidden.add(KEY.encode())

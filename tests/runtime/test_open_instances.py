@@ -1,4 +1,4 @@
-"""Which instances of a cluster that becomes secure a node still hears of."""
+"""Which instances stay visible to a node when the cluster becomes secure."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from palm.runtime.security.open_instances import OpenInstances
 
 
 def test_instances_without_a_key_are_hidden_while_the_cluster_is_secure() -> None:
-    """They come back with their key, or when it is open again; of each it is said once."""
+    """They reappear once they have a key or the cluster is open again. Each is logged once."""
     heard, said = list[Event](), list[str]()
     instances = OpenInstances(heard.append, said.append)
     open_, other, keyed = (

@@ -1,4 +1,4 @@
-"""Options of functions, and what is refused before anything is served."""
+"""Function options, and their validation at startup."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ from palm.runtime.user_code.functions import functions_of
 from palm.runtime.user_code.options import NONE, Options, options_of
 
 
-def test_the_decorator_leaves_the_function_alone() -> None:
-    """It is the same object, with and without options; without the decorator there are none."""
+def test_decorator_returns_the_same_function() -> None:
+    """An undecorated function has no options."""
 
     def plain(self: object, payload: bytes) -> bytes:
         return payload
@@ -45,8 +45,8 @@ REFUSED: list[tuple[dict[str, Any], str]] = [
 
 
 @pytest.mark.parametrize(("how", "said"), REFUSED, ids=[str(how) for how, _ in REFUSED])
-def test_options_out_of_range_are_refused_where_they_are_written(how: dict[str, Any], said: str) -> None:
-    """Naming function, option, value and range."""
+def test_out_of_range_options_are_rejected_at_decoration(how: dict[str, Any], said: str) -> None:
+    """The error names the function, option, value and range."""
 
     def f(self: object, payload: bytes) -> bytes:
         return payload
@@ -56,8 +56,8 @@ def test_options_out_of_range_are_refused_where_they_are_written(how: dict[str, 
     assert said in str(caught.value)
 
 
-def test_a_generator_takes_no_batches() -> None:
-    """How its results belong to messages would be anybody's guess."""
+def test_generator_cannot_take_batches() -> None:
+    """Its results could not be matched to messages."""
 
     def f(self: object, payloads: list[bytes]) -> Any:
         yield b""
@@ -70,8 +70,8 @@ def test_a_generator_takes_no_batches() -> None:
             palm.function(batch=2)(many)
 
 
-def test_a_coroutine_gets_no_process() -> None:
-    """It waits for others, where a process is for what keeps the processor; the error says what to write."""
+def test_coroutine_cannot_use_the_process_option() -> None:
+    """Coroutines are for waiting, and child processes are for CPU-bound work. The error suggests `def`."""
 
     async def f(self: object, payload: bytes) -> bytes:
         return payload
@@ -108,8 +108,7 @@ class Odd(RegisteredServer):
         ("unread", "function 'unread': its type hints cannot be read .*Nowhere"),
     ],
 )
-def test_hints_without_a_codec_are_refused_at_the_start(name: str, said: str) -> None:
-    """Before the first message finds out."""
+def test_hints_without_a_codec_are_rejected_at_startup(name: str, said: str) -> None:
     with pytest.raises(BadRequest, match=said):
         functions_of(Odd(), [name])
 
@@ -129,10 +128,10 @@ class Meet(SinkServer):
         return "/".join(part or "-" for part in parts)
 
 
-def test_named_outputs_and_joined_parts_have_their_types() -> None:
-    """The codec is for the payload beside the name, and for each part."""
+def test_named_outputs_and_joined_parts_are_typed() -> None:
+    """The codec applies to the payload of a named output, and to each part."""
     assert functions_of(Split(), ["sort"])["sort"](b"3") == ("odd", b"4")
-    assert functions_of(Meet(), ["all"])["all"]((b"a", None)) == b"a/-"  # type: ignore[arg-type]  # what a zip gets
+    assert functions_of(Meet(), ["all"])["all"]((b"a", None)) == b"a/-"  # type: ignore[arg-type] a zip passes a tuple
 
 
 class Lined(SinkServer):
@@ -158,8 +157,10 @@ class Lined(SinkServer):
         ("beside", "'beside' of class Lined has concurrency=4, which runs several messages beside each other.*arrival"),
     ],
 )
-def test_what_would_break_the_order_of_a_sink_is_refused_at_the_start(name: str, said: str) -> None:
-    """With what to do instead; options that keep the order are welcome, and a sink by arrival may have any."""
+def test_options_that_break_sink_order_are_rejected_at_startup(name: str, said: str) -> None:
+    """The error suggests an alternative. Order-preserving options are allowed, and a sink that joins by arrival allows
+    all.
+    """
     with pytest.raises(BadRequest, match=said):
         functions_of(Lined(), [name])
     assert functions_of(Lined(), ["kept"])
@@ -170,8 +171,7 @@ def test_what_would_break_the_order_of_a_sink_is_refused_at_the_start(name: str,
     assert functions_of(AsTheyCome(), [name])
 
 
-def test_bytes_have_nothing_in_between() -> None:
-    """A function of bytes is served as it is."""
+def test_bytes_function_is_served_without_a_wrapper() -> None:
     caller = Caller()
     assert functions_of(caller, ["asks"])["asks"] == caller.asks
 

@@ -1,4 +1,4 @@
-"""What becomes of a function's result, and of an exception that another language threw, without an instance around."""
+"""Turning results, and exceptions from other languages, into outcomes, without an instance."""
 
 from __future__ import annotations
 
@@ -38,20 +38,20 @@ def invoke(task: TaskKind = TaskKind.RUN, route: Any = "one.f") -> Invoke:
     ],
     ids=["run", "part", "scatter", "consume", "branches"],
 )
-def test_only_where_nothing_is_done_to_it_a_result_goes_on_as_it_is(does: Invoke, of: Outcomes, limit: int) -> None:
-    """Elsewhere it becomes several, or none."""
+def test_result_is_passed_through_only_if_it_needs_no_processing(does: Invoke, of: Outcomes, limit: int) -> None:
+    """In other cases it may become several results or none."""
     assert Invocation(does, of).max_plain_bytes == limit
 
 
-def test_the_leader_gets_what_its_workers_make_of_parts() -> None:
-    """Whatever is behind this stage; and the next stage what a function makes of a message."""
+def test_scatter_and_part_results_go_to_the_leader() -> None:
+    """This holds whatever follows the stage. Results of whole messages go to the next stage."""
     route = ["one.f", "two.f"]
     for task, stage in ((TaskKind.SCATTER, 0), (TaskKind.PART, 0), (TaskKind.RUN, 1), (TaskKind.GATHER, 1)):
         assert outcomes().outlets(invoke(task, route)).of(b"x") == [(stage, b"x")]
 
 
-def test_each_kind_of_task_has_outcomes_of_its_own() -> None:
-    """What consumes gives nothing, and one part one result."""
+def test_each_task_kind_has_its_own_outcome_rules() -> None:
+    """A consuming function gives nothing, and a part gives one result."""
     of = outcomes()
     outlets = of.outlets(invoke(TaskKind.SCATTER))
     assert of.judged(invoke(), TWO, outlets) == TWO and of.judged(invoke(TaskKind.PART), b"a", outlets) == b"a"
@@ -64,8 +64,8 @@ def test_each_kind_of_task_has_outcomes_of_its_own() -> None:
     assert not outcomes(now=4).has_gone_on(invoke(TaskKind.PART))
 
 
-def test_what_another_language_threw_is_told_in_its_own_words(caplog: pytest.LogCaptureFixture) -> None:
-    """With its trace, as to the caller so in the log."""
+def test_foreign_exception_keeps_its_type_text_and_trace(caplog: pytest.LogCaptureFixture) -> None:
+    """This holds for both the caller and the log."""
     failure = outcomes().raised("f", ForeignError("IllegalState", "no more", "at Shop.java:7"), 2)
     assert failure[:4] == ("HANDLER_RAISED", "IllegalState", "no more", "at Shop.java:7")
     assert failure[4:] == ("one", "f", peer_of("one"), 2)

@@ -1,4 +1,4 @@
-"""A file that is run by its name has the relative imports of its package."""
+"""A file that is run by its path can use its package's relative imports."""
 
 from __future__ import annotations
 
@@ -21,8 +21,8 @@ def file_in(folder: Path, *packages: str) -> str:
     return str(folder / "server.py")
 
 
-def test_a_file_has_a_name_in_a_package_where_it_asks_for_it(tmp_path: Path) -> None:
-    """Else it is a script, as before there were packages around it."""
+def test_file_gets_a_package_name_only_if_it_uses_relative_imports(tmp_path: Path) -> None:
+    """Otherwise it runs as a plain script, even inside a package."""
     inner = file_in(tmp_path, "shop", "books")
     assert name_in_package(inner, RELATIVE) == (str(tmp_path), "shop.books.server")
     assert name_in_package(inner, b"import shop.prices\n") == ("", "")
@@ -30,8 +30,8 @@ def test_a_file_has_a_name_in_a_package_where_it_asks_for_it(tmp_path: Path) -> 
     assert name_in_package(file_in(tmp_path, "my-shop"), RELATIVE) == ("", ""), "nobody could import that"
 
 
-def test_a_file_finds_its_package_before_all_else(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """And its own folder last, as that may have modules named as Python's own."""
+def test_package_root_is_first_on_sys_path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The file's own folder goes last, because its modules could shadow the standard library."""
     path, main = file_in(tmp_path, "shop_of_a_test"), ModuleType("__main__")
     Path(path).write_bytes(RELATIVE)
     monkeypatch.setattr(sys, "path", [str(Path(path).parent), *sys.path[1:]])

@@ -1,4 +1,4 @@
-"""What one message may have for results: each of them, and all in all."""
+"""The limits on a message's results, individually and in total."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from palm.core.route import branches_after, parse_route
 from palm.runtime.user_code.results import RefusedResult, ResultRouter
 
 
-def test_a_message_has_no_more_results_than_the_next_stage_can_count(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_number_of_results_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("palm.runtime.user_code.results.MAX_PARTS", 2)
     outlets = ResultRouter([1], (), limit=10, fork=9, most_bytes=20)
     assert isinstance(outlets.collect(iter([b"a", b"b"])), Split)
@@ -17,7 +17,7 @@ def test_a_message_has_no_more_results_than_the_next_stage_can_count(monkeypatch
         outlets.collect(iter([b"a", b"b", b"c"]))
 
 
-def test_a_named_result_goes_into_its_branch_and_others_into_all() -> None:
+def test_named_result_goes_to_its_branch_and_others_to_all() -> None:
     route = parse_route(["one.sort", {"even": ["two.f", "two.g"], "odd": ["three.f"]}])
     outlets = ResultRouter([1, 3], branches_after(route, 0), limit=10, fork=9, most_bytes=20)
     assert outlets.of(("odd", b"x")) == [(3, b"x")] and outlets.of(b"x") == [(1, b"x"), (3, b"x")]
@@ -28,8 +28,8 @@ def test_a_named_result_goes_into_its_branch_and_others_into_all() -> None:
         plain.of(("odd", b"x"))
 
 
-def test_all_results_of_a_message_have_a_limit_together() -> None:
-    """Whoever yields without end is stopped before memory is full."""
+def test_total_size_of_results_is_limited() -> None:
+    """An endless generator is stopped before it fills the memory."""
     outlets = ResultRouter([1], (), limit=10, fork=9, most_bytes=20)
     two = outlets.collect(iter([b"x" * 10] * 2))
     assert isinstance(two, Split) and len(two.results) == 2

@@ -1,4 +1,4 @@
-"""When a function that raised runs again, and what its caller hears when it does not. To the moment."""
+"""The exact timing of retries, and the caller's error when there is no retry."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ FAILURE = Failure("HANDLER_RAISED", "KeyError", "'x'", "", "one", "f")
 
 
 def pause(backoff_ns: int, tries: int, *, expires: int | None = None) -> int | str:
-    """How long the next try is put off, or how the message ends."""
+    """Return the delay before the next try, or the text with which the message fails."""
     world, stats = World(7), FunctionStats()
     host = world.host("one")
     world.kernel.complete(world.kernel.sleep(S))
@@ -25,14 +25,14 @@ def pause(backoff_ns: int, tries: int, *, expires: int | None = None) -> int | s
 
 
 @pytest.mark.parametrize(("tries", "longest"), [(1, S), (2, 2 * S), (3, 4 * S), (9, MAX_BACKOFF_NS)])
-def test_each_pause_is_twice_as_long_up_to_a_minute(tries: int, longest: int) -> None:
-    """And up to a quarter shorter, so that not all come back together."""
+def test_backoff_doubles_up_to_a_minute(tries: int, longest: int) -> None:
+    """Jitter shortens it by up to a quarter, so that retries do not coincide."""
     waited = pause(S, tries)
     assert isinstance(waited, int) and 0.75 * longest <= waited < longest
 
 
-def test_a_message_without_a_next_try_says_why() -> None:
-    """All were made, or its deadline comes before the next one."""
+def test_final_error_says_why_there_is_no_retry() -> None:
+    """Either all tries are used up, or the deadline comes before the next one."""
     assert pause(S, 10) == "'x' (10 tries)"
     waited = pause(S, 1)
     assert isinstance(waited, int)

@@ -1,4 +1,4 @@
-"""Who may ask what of a server in a secure cluster, and whom it may_send."""
+"""Who may ask what of a server in a secure cluster, and whose messages it accepts."""
 
 from __future__ import annotations
 
@@ -46,8 +46,8 @@ def header(client: str, function: str) -> Header:
     return Header(JobId(Peer(client), 7, 1), parse_route(f"bank.{function}"), 0)
 
 
-def test_a_function_that_names_its_callers_is_for_them_and_operators(rights: Rights) -> None:
-    """A store and the log are the server's own; copies of the store ask each other, and nobody else."""
+def test_restricted_function_allows_only_named_callers_and_operators(rights: Rights) -> None:
+    """The store and log are private to the server, and only its replicas may send replication messages."""
     everybody = {*STANDINGS, Peer("stranger")}
     allowed = {
         function: {peer for peer in everybody if not rights.denial_reason(header(peer, function))}
@@ -66,8 +66,8 @@ def test_a_function_that_names_its_callers_is_for_them_and_operators(rights: Rig
         assert "this client may not call bank.pay: it is restricted to operators and shop, bank" in why
 
 
-def test_what_is_refused_fails_as_a_whole() -> None:
-    """And says why, and where."""
+def test_denied_invocation_fails_every_message() -> None:
+    """The failure gives the reason and the instance."""
     refused = refusal(Invoke(3, batch_of(4, 5), None), "not for you", "bank", Peer("me"))
     failure = Failure("BAD_REQUEST", "Forbidden", "not for you", "", "bank", "f", "me")
     assert refused == Finished(3, [4, 5], [failure] * 2, [Status.FAILED] * 2)
@@ -83,8 +83,8 @@ def test_what_is_refused_fails_as_a_whole() -> None:
     ],
     ids=["message", "cancel", "ping", "leave"],
 )
-def test_only_instances_speak_for_others(rights: Rights, said: Header | Control, who: set[str]) -> None:
-    """And only operators have one leave; a stranger is not heard at all, as long as the cluster is secure."""
+def test_only_instances_can_send_on_behalf_of_others(rights: Rights, said: Header | Control, who: set[str]) -> None:
+    """Only operators can request a drain. Strangers are ignored while the cluster is secure."""
     WARNED.clear()
     assert {peer for peer in (*STANDINGS, Peer("stranger")) if rights.may_send(peer, said)} == who
     assert {text.split(":")[0].split()[-1] for text in WARNED} == (
@@ -95,8 +95,8 @@ def test_only_instances_speak_for_others(rights: Rights, said: Header | Control,
     assert rights.may_send(Peer("stranger"), said) and not rights.denial_reason(header("stranger", "pay"))
 
 
-def test_instances_without_a_key_are_passed_over_while_the_cluster_is_secure() -> None:
-    """They are there again once it is open; one that has got a key is no such instance."""
+def test_instances_without_a_key_are_hidden_while_the_cluster_is_secure() -> None:
+    """They reappear once it is open, and an instance that gets a key is visible."""
     events, said = list[Event](), list[str]()
     membership = Membership(World(1).host("caller"), "palm")
     post = membership.hide_open_instances(events.append, said.append)

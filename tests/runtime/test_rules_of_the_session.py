@@ -1,4 +1,4 @@
-"""Rules 3, 9 and 12 of docs/internals/registry.md, the runtime's own, on the simulated registry in trouble."""
+"""Rules 3, 9 and 12 of docs/internals/registry.md, which the runtime implements, on a faulty simulated registry."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ S = NANOSECONDS
 
 
 class Scene:
-    """A registry, somebody who writes records by hand, and a process under test."""
+    """A registry, a writer of records, and the process under test."""
 
     def __init__(self, seed: int = 7) -> None:
         self.world = World(seed)
@@ -52,7 +52,7 @@ class Scene:
         self.do(self.writer.registry.delete(instance_key("palm", "one", instance_of(number).peer)))
 
     def alive(self) -> list[str]:
-        """Who lives, by the events that came."""
+        """Return the live instances according to the events so far."""
         there: dict[str, None] = {}
         for event in self.events:
             if isinstance(event, InstanceUp):
@@ -71,8 +71,8 @@ def peers(*numbers: int) -> list[str]:
     return [instance_of(number).peer for number in numbers]
 
 
-def test_rule_03_a_list_comes_first_and_changes_after_it() -> None:
-    """Who was there before, that this is all, and then each change once."""
+def test_rule_03_listing_precedes_changes() -> None:
+    """Existing instances come first, then `Listed`, and then each change once."""
     scene = Scene()
     scene.put(1)
     scene.follow()
@@ -86,8 +86,8 @@ def test_rule_03_a_list_comes_first_and_changes_after_it() -> None:
     assert scene.alive() == peers(2) and scene.events[1] == Listed("one")
 
 
-def test_rule_03_after_a_compaction_the_difference_is_handed_over_deletes_included() -> None:
-    """Cut off while one leaves, one comes and the history goes: both changes arrive, and none twice."""
+def test_rule_03_differences_including_deletes_are_delivered_after_compaction() -> None:
+    """One instance leaves and one joins while the watcher is cut off. Both changes arrive once."""
     scene = Scene()
     scene.put(1)
     scene.put(2)
@@ -106,8 +106,8 @@ def test_rule_03_after_a_compaction_the_difference_is_handed_over_deletes_includ
     assert sum(isinstance(event, InstanceUp) for event in scene.events) == 3
 
 
-def test_a_registry_that_lost_its_data_is_believed_all_the_same() -> None:
-    """Revisions begin anew: who is not there any more is gone, and what is new of the others is taken."""
+def test_view_follows_a_registry_that_lost_its_data() -> None:
+    """Revisions restart, so missing instances are removed and changed records are applied."""
     scene = Scene()
     for number in (1, 2, 2, 2, 2):
         scene.put(number, pid=1)
@@ -124,21 +124,22 @@ def test_a_registry_that_lost_its_data_is_believed_all_the_same() -> None:
 
 
 def hide(scene: Scene, change: Callable[[], None]) -> None:
-    """Make a change that a faulty registry does not tell its watchers of."""
+    """Make a change that the registry hides from its watchers."""
     etcd = scene.registry.etcd
     take = etcd.watch_take
 
     def hiding(stream: int) -> list[Any]:
         return [answer for answer in take(stream) if not answer.events]
 
-    etcd.watch_take = hiding  # type: ignore[method-assign]  # the fault of these tests
+    etcd.watch_take = hiding  # type: ignore[method-assign] the injected fault
     change()
     etcd.watch_take = take  # type: ignore[method-assign]
 
 
-def test_rule_12_an_event_that_never_came_is_found_counted_and_repaired() -> None:
-    """A faulty registry hides a delete from the watch; a list set against the table finds it, also where the registry
-    was away when the last one was due."""
+def test_rule_12_missed_event_is_detected_counted_and_repaired() -> None:
+    """A periodic listing finds a delete that the watch missed, even if the registry was down when the previous listing
+    was due.
+    """
     scene = Scene()
     scene.put(1)
     directory = scene.follow(resync_ns=30 * S)
@@ -155,8 +156,8 @@ def test_rule_12_an_event_that_never_came_is_found_counted_and_repaired() -> Non
     assert any("missed 1 changes" in line for line in scene.said)
 
 
-def test_a_list_that_comes_late_undoes_nothing_that_the_watch_has_told_since(monkeypatch: pytest.MonkeyPatch) -> None:
-    """While a hidden event is repaired, another instance leaves and one comes."""
+def test_late_listing_does_not_undo_newer_watch_events(monkeypatch: pytest.MonkeyPatch) -> None:
+    """While a hidden event is being repaired, one instance leaves and another joins."""
     scene = Scene()
     scene.put(1)
     scene.follow(resync_ns=30 * S)
@@ -177,8 +178,7 @@ def test_a_list_that_comes_late_undoes_nothing_that_the_watch_has_told_since(mon
     assert scene.alive() == peers(2, 3)
 
 
-def test_a_record_that_is_garbage_is_counted_and_passed_over() -> None:
-    """The table goes on with what is sound."""
+def test_invalid_record_is_counted_and_skipped() -> None:
     scene = Scene()
     scene.do(scene.writer.registry.put("/palm/palm/instances/one/x", b"garbage"))
     scene.put(1)
@@ -196,8 +196,8 @@ def records(scene: Scene) -> int:
     return len(scene.do(scene.writer.registry.get("/palm/palm/instances/one/")).records)
 
 
-def test_rule_09_a_record_stays_while_its_owner_lives() -> None:
-    """A minute of renewals keeps one registration, and the registry hears of it every second and a half."""
+def test_rule_09_record_stays_while_its_owner_lives() -> None:
+    """A minute of renewals, one every 1.5 s, needs only one registration."""
     scene = Scene()
     registration, renewals = register(scene), list[int]()
     registration.on_renewed = lambda: renewals.append(scene.near.now())
@@ -205,8 +205,8 @@ def test_rule_09_a_record_stays_while_its_owner_lives() -> None:
     assert records(scene) == 1 and registration.registrations == 1 and 35 < len(renewals) <= 40
 
 
-def test_rule_09_validity_is_counted_from_the_sending_of_the_last_answered_renewal() -> None:
-    """Cut off, the local clock alone says when the lease may have ended, and it is before the registry ends it."""
+def test_rule_09_validity_counts_from_when_the_last_successful_renewal_was_sent() -> None:
+    """During a partition, the local estimate of the expiry comes before the real one."""
     scene = Scene()
     registration = register(scene)
     scene.run(10)
@@ -217,8 +217,8 @@ def test_rule_09_validity_is_counted_from_the_sending_of_the_last_answered_renew
     assert scene.near.now() - 2 * S < valid_until <= scene.near.now()
 
 
-def test_rule_09_a_slow_answer_does_not_put_off_the_next_renewal() -> None:
-    """It is due by the time at which the last one was sent."""
+def test_rule_09_slow_response_does_not_delay_the_next_renewal() -> None:
+    """Renewals are scheduled from the time that the previous one was sent."""
     scene = Scene()
     scene.world.network.link(Ends("near", "registry", True), Link(Fixed(S // 10)))
     registration = register(scene)
@@ -229,8 +229,8 @@ def test_rule_09_a_slow_answer_does_not_put_off_the_next_renewal() -> None:
     assert {later - earlier for earlier, later in zip(ends, ends[1:], strict=False)} == {RENEW_INTERVAL_NS}
 
 
-def test_rule_09_a_lost_lease_is_one_new_registration_with_jitter() -> None:
-    """However long the registry was away: one record, one more registration, spread over the jitter."""
+def test_rule_09_lost_lease_causes_one_new_registration_with_jitter() -> None:
+    """The length of the outage does not matter."""
     returned = []
     for seed in range(8):
         scene = Scene(seed)
@@ -249,8 +249,8 @@ def test_rule_09_a_lost_lease_is_one_new_registration_with_jitter() -> None:
     assert max(returned) < 5 + 2 * RECONNECT_JITTER_NS / S
 
 
-def test_rule_09_a_crash_revokes_nothing() -> None:
-    """The record of the dead stays until its lease ends: nothing polite happens on the way down."""
+def test_rule_09_crash_revokes_nothing() -> None:
+    """The record stays until its lease expires."""
     scene = Scene()
     register(scene)
     scene.near.crash()
@@ -260,16 +260,15 @@ def test_rule_09_a_crash_revokes_nothing() -> None:
     assert records(scene) == 0
 
 
-def test_a_clean_end_takes_the_record_away_at_once() -> None:
-    """Who leaves by itself does not linger."""
+def test_clean_shutdown_deletes_the_record_at_once() -> None:
     scene = Scene()
     registration = register(scene)
     scene.do(registration.aclose())
     assert records(scene) == 0
 
 
-def test_an_update_while_the_registry_is_away_goes_out_with_its_return() -> None:
-    """The newest value wins, whenever it can be written."""
+def test_update_during_an_outage_is_written_after_recovery() -> None:
+    """The newest value wins."""
     scene = Scene()
     registration = register(scene)
     scene.registry.down()

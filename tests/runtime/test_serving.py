@@ -1,4 +1,4 @@
-"""One instance from its start to its end, as its registry and its operators see it."""
+"""The lifecycle of one instance, as seen by the registry and by operators."""
 
 from __future__ import annotations
 
@@ -89,7 +89,7 @@ class Crew(ButterflyServer):
 
 
 class Scene:
-    """Its registry is 20 ms away."""
+    """A world whose registry is 20 ms away."""
 
     def __init__(self) -> None:
         self.world = World(7)
@@ -107,7 +107,7 @@ class Scene:
             self.world.kernel.run(self.world.kernel.now + round(seconds * NANOSECONDS))
 
     def write(self, key: str, value: bytes) -> None:
-        """Even while the registry is away."""
+        """Write a key directly, which works even while the registry is down."""
         self.world.registry.etcd.put(PutRequest(key=key.encode(), value=value), self.world.kernel.now)
 
     @property
@@ -117,7 +117,7 @@ class Scene:
 
 
 class One:
-    """An instance, and what it says to its operators."""
+    """An instance and its log output."""
 
     def __init__(self, scene: Scene, server: object, name: str) -> None:
         self.logged, self.warned = list[str](), list[str]()
@@ -147,8 +147,8 @@ class One:
         (Crew, ("alone", "", (), ())),
     ],
 )
-def test_its_record_says_what_clients_need_to_know(kind: Callable[[], object], said: tuple[object, ...]) -> None:
-    """Its role, how it joins, what must not run twice, and the names that its functions give results."""
+def test_record_has_what_clients_need(kind: Callable[[], object], said: tuple[object, ...]) -> None:
+    """It lists the role, join mode, at-most-once functions and named outputs."""
     scene = Scene()
     scene.serve(kind())
     [record] = scene.records
@@ -159,8 +159,8 @@ def test_its_record_says_what_clients_need_to_know(kind: Callable[[], object], s
     ("takes_s", "warns"),
     [(0, []), (5, ["on_stop raised: "]), (1000, ["on_stop still runs after 10 s: one stops without it"])],
 )
-def test_on_stop_runs_last_and_holds_nobody_up(takes_s: int, warns: list[str]) -> None:
-    """Its errors are told, also to who asks for the instance's log."""
+def test_on_stop_runs_last_and_does_not_block_shutdown(takes_s: int, warns: list[str]) -> None:
+    """Its errors are printed, and also appear in the instance's log."""
 
     class Stops(Echo):
         def on_stop(self) -> None:
@@ -187,7 +187,7 @@ def test_on_stop_runs_last_and_holds_nobody_up(takes_s: int, warns: list[str]) -
 
 
 class Shared:
-    """A `palm.runtime.user_code.process_context.SharedResources`."""
+    """A fake `palm.runtime.user_code.process_context.SharedResources`."""
 
     def __init__(self, inside: ProcessContext) -> None:
         self.is_stopped = False
@@ -197,8 +197,8 @@ class Shared:
         stopped()
 
 
-def test_who_is_closed_leaves_nothing_behind() -> None:
-    """Though it did not drain: no record, nothing that its functions share, and no task."""
+def test_closed_instance_leaves_nothing_behind() -> None:
+    """Even without a drain, no record, shared resource or task remains."""
     scene = Scene()
     scene.write(secure_key("palm"), encode_state("on"))
     one = scene.serve(Crew())
@@ -209,7 +209,7 @@ def test_who_is_closed_leaves_nothing_behind() -> None:
     assert scene.records == [] and shared.is_stopped and one.logged == one.warned == [] and not one.host._tasks
 
 
-def test_who_cannot_start_says_why() -> None:
+def test_instance_that_cannot_start_reports_why() -> None:
     class Stumbles(Echo):
         def on_start(self) -> None:
             raise ValueError("no model")
@@ -220,8 +220,8 @@ def test_who_cannot_start_says_why() -> None:
     assert one.logged[0].startswith("on_start raised: ") and scene.records == []
 
 
-def test_a_leader_whom_the_others_do_not_hear_makes_way() -> None:
-    """Though the registry hears it."""
+def test_leader_that_workers_cannot_reach_steps_down() -> None:
+    """It can still reach the registry."""
     with simulate(Crew, name="crew", instances=3, seed=1) as sim:
         client = sim.client()
         sim.run(3)
@@ -234,8 +234,8 @@ def test_a_leader_whom_the_others_do_not_hear_makes_way() -> None:
         assert [one.peer for one in client.instances() if one.role == "leader"] != [leader.peer]
 
 
-def test_a_leader_hears_of_each_term_once() -> None:
-    """Whoever comes and goes meanwhile; its operators read of it."""
+def test_leader_is_notified_of_each_term_once() -> None:
+    """Other instances joining do not repeat the notification. Each term is logged."""
     scene, server = Scene(), Crew()
     leader = scene.serve(server)
     scene.serve(Crew(), "b")
@@ -246,8 +246,10 @@ def test_a_leader_hears_of_each_term_once() -> None:
     assert {one.role for one in scene.records if one is not None} == {"leader", "worker"}
 
 
-def test_who_leads_hears_of_newcomers_after_the_registry_has_lost_its_data() -> None:
-    """Its watch would go on behind them where there are as many revisions again. A secure cluster lets them in."""
+def test_leader_finds_new_instances_after_the_registry_loses_its_data() -> None:
+    """Its watch would miss them if the registry has reached the same revision again. A secure cluster also admits
+    them.
+    """
     scene = Scene()
     scene.write(secure_key("palm"), encode_state("securing"))
     leader, caller = scene.serve(Crew()), Peer("2" * 32)
@@ -265,8 +267,8 @@ def test_who_leads_hears_of_newcomers_after_the_registry_has_lost_its_data() -> 
     assert leader.guarding.membership.may_join(caller)
 
 
-def test_a_store_on_disk_outlives_the_data_of_the_registry() -> None:
-    """Though nobody else remembers its last term, the next one is later."""
+def test_store_on_disk_survives_loss_of_registry_data() -> None:
+    """The next term is higher, although only the disk remembers the last one."""
     with simulate(Echo, name="one", durable=True, seed=1) as sim:
         for _ in range(50):
             sim.cluster.registry.etcd.put(PutRequest(key=b"/other", value=b""), sim.cluster.world.kernel.now)
@@ -284,8 +286,8 @@ def test_a_store_on_disk_outlives_the_data_of_the_registry() -> None:
 
 
 @pytest.mark.parametrize(("function", "most_s"), [("alone", 4), ("awaits", 2), ("threads", 2), ("together", 2)])
-def test_a_busy_worker_takes_more_where_its_function_handles_several_at_once(function: str, most_s: int) -> None:
-    """As a coroutine, in threads, or in batches. Else what waits is for the other worker, too."""
+def test_busy_worker_accepts_more_if_its_function_is_concurrent(function: str, most_s: int) -> None:
+    """This applies to coroutines, threads and batches. Otherwise queued messages stay available to the other worker."""
     with simulate(Busy, name="busy", functions=[function], instances=3, seed=1) as sim:
         sim.run(3)
         began = sim.now
@@ -293,8 +295,8 @@ def test_a_busy_worker_takes_more_where_its_function_handles_several_at_once(fun
         assert sim.now - began < most_s + 0.5
 
 
-def test_no_write_is_answered_once_the_registry_says_that_the_store_has_ended() -> None:
-    """It waits for the next server: here it would be lost."""
+def test_no_write_is_acknowledged_after_the_store_is_marked_closed() -> None:
+    """The write waits for the next server, because it would be lost here."""
     with simulate(Echo, name="one", seed=1) as sim:
         sim.link("* <-> registry", Link(Fixed(20_000_000)))
         etcd, store = sim.cluster.registry.etcd, sim.client(timeout=60).store("one")
@@ -309,16 +311,16 @@ def test_no_write_is_answered_once_the_registry_says_that_the_store_has_ended() 
             assert said is not None and not said.closed
 
 
-def test_all_results_of_a_workers_message_fit_into_one_frame() -> None:
-    """As they travel to its leader together."""
+def test_results_of_a_worker_message_must_fit_one_frame() -> None:
+    """They travel to the leader together."""
     with simulate(Crew, name="crew", seed=1) as sim:
         assert len(list(sim.client().map([b"2"], "crew.many"))) == 2
         with pytest.raises(MessageFailed, match="gave more than 1000 bytes in all for one message"):
             sim.client().call("crew.many", b"3")
 
 
-def test_a_leader_that_leaves_gives_its_workers_half_a_second() -> None:
-    """Then another one leads that does not leave, whatever the workers still do."""
+def test_draining_leader_gives_its_workers_half_a_second() -> None:
+    """A non-draining instance then takes over, even if workers are still busy."""
     with simulate(Crew, name="crew", instances=3, seed=1) as sim:
         client = sim.client()
         sim.run(3)

@@ -1,4 +1,4 @@
-"""What may run on the thread that keeps an instance alive: only what cannot take long."""
+"""Only functions that cannot take long may run on the thread that keeps an instance alive."""
 
 from __future__ import annotations
 
@@ -64,16 +64,16 @@ class Some(RegisteredServer):
 
 
 @pytest.mark.parametrize("name", ["echo", "shout", "needs_no_self"])
-def test_a_few_methods_of_bytes_are_brief(name: str) -> None:
+def test_function_of_a_few_bytes_methods_is_short(name: str) -> None:
     assert is_short(getattr(Some(), name))
 
 
 @pytest.mark.parametrize("name", ["sleeps", "asks", "finds", "loops", "hides", "has_a_default", "decorated"])
-def test_what_could_wait_or_loop_is_not(name: str) -> None:
-    """Also where it does so for one payload in a million, or in code that the function's own does not show."""
+def test_function_that_could_wait_or_loop_is_not_short(name: str) -> None:
+    """This holds even if it does so for one payload in a million, or in code that it calls."""
     assert not is_short(getattr(Some(), name))
 
 
-def test_what_has_no_code_to_look_at_is_not() -> None:
+def test_function_without_inspectable_code_is_not_short() -> None:
     assert not is_short(lru_cache(Some().echo))
     assert not is_short(time.sleep)

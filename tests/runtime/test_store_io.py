@@ -1,4 +1,4 @@
-"""The record of a store's valid copies, on a simulated registry: who may write it."""
+"""Who may write the record of a store's replica set, on a simulated registry."""
 
 from __future__ import annotations
 
@@ -41,8 +41,8 @@ class Keeper:
         return self.said.pop()
 
 
-def test_only_who_leads_says_which_copies_count_and_only_of_the_record_that_it_has_seen() -> None:
-    """Else two leaders, the former one without knowing of its end, would both answer writes."""
+def test_only_the_leader_can_update_the_replica_set_and_only_from_the_revision_it_read() -> None:
+    """Otherwise a deposed leader that is unaware of it could acknowledge writes alongside the new one."""
     scene = Scene("a", "b")
     [leader] = [one for one in scene.all if one.term]
     [other] = [one for one in scene.all if not one.term]
@@ -61,8 +61,8 @@ def test_only_who_leads_says_which_copies_count_and_only_of_the_record_that_it_h
     assert keeper.does(WriteReplicaSet(term, RECORD, written.revision)) == Enlisted(term, RECORD, None)
 
 
-def test_a_disk_gives_back_its_name_and_what_it_was_given() -> None:
-    """Whoever has it next, and in however many pieces. Its name it got at the first start."""
+def test_disk_keeps_its_name_and_data() -> None:
+    """This holds for any later owner and any number of pieces. The name is assigned at the first start."""
     scene, disk = Scene("a", "b", "c"), Disk()
     names = []
     for version, one in enumerate(scene.all):
@@ -81,8 +81,8 @@ def test_a_disk_gives_back_its_name_and_what_it_was_given() -> None:
     assert len(set(names)) == 1 and names[0].startswith("disk-")
 
 
-def test_what_the_registry_does_not_do_is_in_the_log_and_asked_again_after_a_pause() -> None:
-    """What people must know is a warning."""
+def test_failed_registry_request_is_logged_and_retried() -> None:
+    """Failures that need an operator are warnings."""
     scene = Scene("a")
     [one], registry, complete = scene.all, scene.world.registry, scene.world.kernel.complete
     keeper = Keeper(scene, one)
@@ -108,8 +108,10 @@ def test_what_the_registry_does_not_do_is_in_the_log_and_asked_again_after_a_pau
     assert StoreFound(one.term, None, written) in keeper.said
 
 
-def test_who_ends_a_store_closes_the_record_that_it_found() -> None:
-    """It need not have written one. Where the registry has lost its data, it is said that the record is no news."""
+def test_ending_a_store_closes_the_existing_record() -> None:
+    """The instance need not have written the record itself. After the registry loses its data, the record is reported
+    as untrustworthy.
+    """
     scene = Scene("a")
     [one], complete = scene.all, scene.world.kernel.complete
     keeper = Keeper(scene, one)

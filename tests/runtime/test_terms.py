@@ -1,4 +1,4 @@
-"""How terms go on when the registry does not: each election on a simulated registry, with nothing else of a server."""
+"""Elections and terms under registry faults, on a simulated registry and without the rest of a server."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ class Candidate:
 
     @property
     def term(self) -> int:
-        """0 while it does not lead."""
+        """The candidate's term, or 0 while it does not lead."""
         last = [event for event in self.events if isinstance(event, Elected | Deposed)][-1:]
         return last[0].term if last and isinstance(last[0], Elected) else 0
 
@@ -59,7 +59,7 @@ class Scene:
         self.world.kernel.run(self.world.kernel.now + round(seconds * NANOSECONDS))
 
     def delete_key(self) -> None:
-        """As an operator may."""
+        """Delete the leader key, as an operator might."""
         deleting = self.world.host("operator").registry.delete(KEY)
         self.world.kernel.complete(deleting, self.world.kernel.now + NANOSECONDS)
 
@@ -71,15 +71,15 @@ class Scene:
         return [one.term for one in self.all if one.term]
 
 
-def test_a_term_is_a_revision_as_long_as_the_registry_keeps_its_data() -> None:
-    """So that instances of earlier releases, which know nothing else, count alike."""
+def test_term_equals_the_revision_while_the_registry_keeps_its_data() -> None:
+    """Earlier releases know only revisions, so they get the same terms."""
     scene = Scene("a", "b")
     (record,) = scene.world.registry.etcd._store.read(KEY.encode())
     assert scene.terms() == [record.create_revision]
 
 
-def test_who_is_about_to_leave_is_not_elected() -> None:
-    """Not even if there is nobody else: its messages would go to one that ends."""
+def test_retiring_instance_is_not_elected() -> None:
+    """This holds even without other candidates, because messages would go to an instance that is about to exit."""
     scene = Scene("a", "b")
     leader, other = sorted(scene.all, key=lambda one: -one.term)
     other.election.retire()
@@ -88,8 +88,8 @@ def test_who_is_about_to_leave_is_not_elected() -> None:
     assert scene.terms() == []
 
 
-def test_who_has_lost_its_lease_does_not_go_on() -> None:
-    """Even where the watch is late to say that its key is gone."""
+def test_leader_that_lost_its_lease_is_deposed() -> None:
+    """It does not wait for the watch to report that its key is gone."""
     scene = Scene("a", "b")
     [leader] = [one for one in scene.all if one.term]
     scene.world.registry.lag_watch(4 * NANOSECONDS)
@@ -101,8 +101,8 @@ def test_who_has_lost_its_lease_does_not_go_on() -> None:
     assert [type(event) for event in leader.events if not isinstance(event, InTouch)] == [Deposed]
 
 
-def test_a_server_whose_name_only_begins_alike_deposes_nobody() -> None:
-    """What becomes of the leader of `one2` is nothing to `one`."""
+def test_server_with_a_similar_name_deposes_nobody() -> None:
+    """Changes to the leader key of `one2` do not affect `one`."""
     scene = Scene("a")
     [leader], registry = scene.all, scene.world.host("other").registry
     for change in (registry.put(f"{KEY}2", b"x"), registry.delete(f"{KEY}2")):
@@ -111,8 +111,8 @@ def test_a_server_whose_name_only_begins_alike_deposes_nobody() -> None:
     assert not any(isinstance(event, Deposed) for event in leader.events)
 
 
-def test_who_steps_aside_leads_again_if_nobody_else_does() -> None:
-    """After four seconds, in which others can; and with another one there, that one leads at once."""
+def test_leader_that_steps_aside_leads_again_if_nobody_else_does() -> None:
+    """It waits four seconds for others. If there is another candidate, that one leads at once."""
     scene = Scene("a")
     [leader] = scene.all
     scene.world.kernel.complete(leader.election.step_aside(), scene.world.kernel.now + NANOSECONDS)
@@ -127,8 +127,8 @@ def test_who_steps_aside_leads_again_if_nobody_else_does() -> None:
     assert scene.terms() == [scene.all[1].term] != [0]
 
 
-def test_who_cannot_delete_its_key_leads_on() -> None:
-    """Nobody else could be elected."""
+def test_leader_that_cannot_delete_its_key_keeps_leading() -> None:
+    """No other instance could be elected."""
     scene = Scene("a", "b")
     [leader] = [one for one in scene.all if one.term]
     before = leader.term
@@ -138,8 +138,8 @@ def test_who_cannot_delete_its_key_leads_on() -> None:
     assert leader.term == before and scene.terms() == [before]
 
 
-def test_after_an_outage_who_led_leads_again() -> None:
-    """It may have worked on. All say that nobody is elected, since when, and when that is over."""
+def test_leader_leads_again_after_an_outage() -> None:
+    """It may have kept working meanwhile. All instances log the missing leader and the recovery."""
     scene = Scene(*"abcde")
     [leader] = [one for one in scene.all if one.term]
     for one in scene.all:
@@ -155,8 +155,8 @@ def test_after_an_outage_who_led_leads_again() -> None:
     assert all("has an elected leader again" in one.said[-1] for one in scene.all)
 
 
-def test_after_an_outage_who_led_is_elected_before_others() -> None:
-    """Even where its lease has ended meanwhile: the others wait for it."""
+def test_previous_leader_has_priority_after_an_outage() -> None:
+    """The others wait for it, even if its lease has expired."""
     scene = Scene(*"abcde")
     [leader] = [one for one in scene.all if one.term]
     before = leader.term
@@ -169,8 +169,8 @@ def test_after_an_outage_who_led_is_elected_before_others() -> None:
     assert scene.terms() == [leader.term] and leader.term > before
 
 
-def test_a_short_outage_changes_no_leader() -> None:
-    """Nor does it keep anybody from standing for election when the leader leaves."""
+def test_short_outage_does_not_change_the_leader() -> None:
+    """It also does not delay the election when the leader later leaves."""
     scene = Scene("a", "b", "c")
     [leader], before = [one for one in scene.all if one.term], scene.terms()
     scene.world.registry.down()
@@ -187,8 +187,8 @@ def test_a_short_outage_changes_no_leader() -> None:
     assert scene.terms() != before and len(scene.terms()) == 1
 
 
-def test_who_comes_back_under_a_new_lease_changes_no_leader() -> None:
-    """It looks at the registry again, and finds what it knew."""
+def test_follower_with_a_new_lease_does_not_change_the_leader() -> None:
+    """It reads the registry again and finds the same state."""
     scene = Scene("a", "b")
     before = scene.terms()
     [other] = [one for one in scene.all if not one.term]
@@ -199,8 +199,8 @@ def test_who_comes_back_under_a_new_lease_changes_no_leader() -> None:
     assert scene.terms() == before and [one.said for one in scene.all] == [[], []]
 
 
-def test_an_election_that_fails_is_told() -> None:
-    """Where leases are renewed, and only what is written is lost."""
+def test_failed_election_is_logged() -> None:
+    """Here, lease renewals work but writes are lost."""
     scene = Scene("a", "b")
     scene.delete_key()
     scene.world.registry.unsure(1000, "none")
@@ -213,8 +213,8 @@ def test_an_election_that_fails_is_told() -> None:
     assert len(scene.terms()) == 1
 
 
-def test_who_missed_an_election_stops_when_it_hears_of_it() -> None:
-    """The registry has forgotten what the leader's watch had not seen yet."""
+def test_leader_that_missed_an_election_stops_when_it_finds_out() -> None:
+    """The registry has compacted the events that the leader's watch had not seen."""
     scene = Scene("a")
     registry = scene.world.host("other").registry
     scene.world.registry.lag_watch(3600 * NANOSECONDS)
@@ -229,8 +229,8 @@ def test_who_missed_an_election_stops_when_it_hears_of_it() -> None:
     assert scene.terms() == []
 
 
-def test_who_hears_of_a_later_term_than_the_registry_knows_looks_there_again() -> None:
-    """The watch says nothing where the registry has come back with older data."""
+def test_candidate_rechecks_the_registry_after_seeing_a_higher_term() -> None:
+    """The watch is silent if the registry was restored from older data."""
     scene = Scene("a", "b")
     for one in scene.all:
         if not one.term:
@@ -240,7 +240,7 @@ def test_who_hears_of_a_later_term_than_the_registry_knows_looks_there_again() -
     assert term > 1000
 
 
-def test_who_does_not_lead_takes_nothing_along() -> None:
+def test_resigning_follower_does_not_affect_the_leader() -> None:
     scene = Scene("a", "b")
     before = scene.terms()
     [other] = [one for one in scene.all if not one.term]
@@ -249,7 +249,7 @@ def test_who_does_not_lead_takes_nothing_along() -> None:
     assert scene.terms() == before
 
 
-def test_who_has_lost_its_key_leads_in_a_new_term_only() -> None:
+def test_leader_that_lost_its_key_leads_again_only_in_a_new_term() -> None:
     scene = Scene("a")
     [leader] = scene.all
     scene.delete_key()
@@ -258,8 +258,8 @@ def test_who_has_lost_its_key_leads_in_a_new_term_only() -> None:
     assert isinstance(lost, Deposed) and first.term < again.term
 
 
-def test_a_watch_that_says_nothing_is_found_out() -> None:
-    """The key is read now and then, too."""
+def test_silent_watch_is_detected() -> None:
+    """The key is also polled."""
     scene = Scene("a", "b")
     [leader] = [one for one in scene.all if one.term]
     [other] = [one for one in scene.all if not one.term]
@@ -271,7 +271,7 @@ def test_a_watch_that_says_nothing_is_found_out() -> None:
     assert scene.terms() == [other.term] != [0] and "missed 1 changes" in other.logged[0]
 
 
-def test_each_renewal_says_for_how_long_it_leads() -> None:
+def test_each_renewal_extends_the_leadership() -> None:
     scene = Scene("a", "b")
     assert all(isinstance(one.events[0], InTouch) for one in scene.all)
     [leader] = [one for one in scene.all if one.term]
@@ -282,7 +282,7 @@ def test_each_renewal_says_for_how_long_it_leads() -> None:
     ]
 
 
-def test_who_resigns_while_the_registry_is_away_says_that_its_lease_has_to_end() -> None:
+def test_resigning_during_an_outage_logs_that_the_lease_must_expire() -> None:
     scene = Scene("a")
     scene.world.registry.down()
     scene.world.kernel.complete(scene.all[0].election.resign(), scene.world.kernel.now + 60 * NANOSECONDS)
@@ -290,7 +290,7 @@ def test_who_resigns_while_the_registry_is_away_says_that_its_lease_has_to_end()
 
 
 @pytest.mark.parametrize("value", [b"garbage", b"7 7", b"%d 0 0" % 2**63, b"9" * 5000 + b" 0 0"])
-def test_a_count_that_is_none_changes_no_term(value: bytes) -> None:
+def test_invalid_term_record_is_ignored(value: bytes) -> None:
     scene = Scene()
     writing = scene.world.host("other").registry.put(COUNT, value)
     scene.world.kernel.complete(writing, scene.world.kernel.now + NANOSECONDS)
@@ -300,8 +300,8 @@ def test_a_count_that_is_none_changes_no_term(value: bytes) -> None:
     assert scene.terms() == [record.create_revision]
 
 
-def test_a_loss_is_dealt_with_once() -> None:
-    """Also where the registry has lost what was written of an earlier loss, before anybody led."""
+def test_data_loss_is_handled_once() -> None:
+    """This holds even if the registry also lost the record of an earlier loss before any instance led."""
     scene = Scene(*"abcd")
     for one in scene.all:
         one.election.count = TermRecord(revision=10**6, raised=2000)
@@ -313,8 +313,8 @@ def test_a_loss_is_dealt_with_once() -> None:
     assert "has lost data" in said
 
 
-def test_a_loss_is_noticed_where_the_registry_has_as_many_revisions_again() -> None:
-    """Then the next term is a later one in any case, but a store must not trust the record of its copies."""
+def test_data_loss_is_detected_after_the_registry_reaches_the_same_revision() -> None:
+    """The next term is higher anyway, but a store must not trust its replica set record."""
     scene = Scene()
     scene.all = [Candidate(scene.world, name) for name in "ab"]
     scene.world.registry.backup()
@@ -328,7 +328,7 @@ def test_a_loss_is_noticed_where_the_registry_has_as_many_revisions_again() -> N
     assert len(scene.terms()) == 1 and all(one.election.count.since > 20 for one in scene.all)
 
 
-def test_who_was_elected_while_a_loss_was_dealt_with_keeps_its_key() -> None:
+def test_leader_elected_during_loss_recovery_keeps_its_key() -> None:
     scene = Scene("a", "b")
     [leader] = [one for one in scene.all if one.term]
     [other] = [one for one in scene.all if one is not leader]
@@ -340,8 +340,8 @@ def test_who_was_elected_while_a_loss_was_dealt_with_keeps_its_key() -> None:
     assert not any(isinstance(event, Deposed) for event in leader.events[1:])
 
 
-def test_after_a_loss_one_leads_in_a_term_above_all_that_were() -> None:
-    """Within a lease and five seconds, whatever anybody has heard of."""
+def test_term_after_data_loss_exceeds_all_earlier_terms() -> None:
+    """A leader is elected within a lease plus five seconds, whichever terms the candidates have seen."""
     scene = Scene("a", "b", "c")
     scene.all[2].heard = 1000
     scene.lose_data()
@@ -353,8 +353,8 @@ def test_after_a_loss_one_leads_in_a_term_above_all_that_were() -> None:
     assert [one.election.seat.term for one in scene.all] == [term] * 4, "who comes later learns the same"
 
 
-def test_who_knows_nothing_and_was_elected_first_makes_room() -> None:
-    """A newcomer leads the empty registry in a term that has been; the others have a new election."""
+def test_uninformed_newcomer_elected_after_data_loss_steps_down() -> None:
+    """It leads in a term that was used before, so the others force a new election."""
     scene = Scene("a", "b")
     (before,) = scene.terms()
     scene.lose_data()
@@ -365,8 +365,8 @@ def test_who_knows_nothing_and_was_elected_first_makes_room() -> None:
     assert term > before
 
 
-def test_an_instance_that_counts_by_revisions_alone_does_not_lead_where_they_were_raised() -> None:
-    """One of an earlier release takes the key, and would lead in a term that all refuse."""
+def test_older_release_does_not_lead_after_terms_were_raised() -> None:
+    """It counts terms by revision only, so it would lead in a term that all others reject."""
     scene = Scene("a", "b")
     scene.all[0].heard = 1000
     scene.lose_data()
@@ -384,9 +384,10 @@ def test_an_instance_that_counts_by_revisions_alone_does_not_lead_where_they_wer
     assert term > before
 
 
-def test_a_revision_that_comes_twice_does_not_hide_a_loss() -> None:
-    """Who remembers how terms were counted at that revision, before the loss, does not write this over what others say
-    of the loss since."""
+def test_reused_revision_does_not_hide_data_loss() -> None:
+    """A candidate that remembers the term record from before the loss, at the same revision, must not overwrite the
+    newer record.
+    """
     scene = Scene("witness")
     scene.all[0].heard = 1000
     scene.lose_data()

@@ -1,4 +1,4 @@
-"""Hints may have names of their own, which Python has since 3.12."""
+"""Type aliases made with the `type` statement of Python 3.12."""
 
 from __future__ import annotations
 
@@ -34,8 +34,8 @@ class Work(RegisteredServer):
 @pytest.mark.parametrize(
     ("function", "results"), [("upper", [b"1 2"]), ("words", [b"1", b"2"]), ("twice", [b"[12,12]"])]
 )
-def test_a_named_hint_means_what_it_is_the_name_of(function: str, results: list[bytes]) -> None:
-    """Text stays text: it would be JSON otherwise."""
+def test_alias_uses_the_codec_of_its_target(function: str, results: list[bytes]) -> None:
+    """An alias of `str` stays text, and does not become JSON."""
     names: dict[str, object] = {"__name__": __name__}
     exec(SERVER, names)
     with simulate(names["Work"], name="work", seed=1) as sim:

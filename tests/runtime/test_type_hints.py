@@ -1,4 +1,4 @@
-"""Type hints choose codecs wherever a function may stand, or are refused with the reason."""
+"""Type hints choose the codec for every kind of function, or are rejected with a reason."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ class Work(RegisteredServer):
         return [number + 1 for number in numbers]
 
     def lies(self, number: int) -> int:
-        return f"{number}"  # type: ignore[return-value]  # what is to be found out
+        return f"{number}"  # type: ignore[return-value] the case under test
 
 
 class Herd(ButterflyServer):
@@ -93,20 +93,19 @@ ONE, TWO = [b"2"], [b"1", b"2"]
         (Herd, "plain", ONE),
     ],
 )
-def test_a_function_takes_and_gives_what_its_hints_say(kind: type[Any], function: str, expected: list[bytes]) -> None:
-    """However it is written, and wherever it runs."""
+def test_function_arguments_and_results_follow_its_hints(kind: type[Any], function: str, expected: list[bytes]) -> None:
+    """This holds however the function is written and wherever it runs."""
     with simulate(kind, name="work", functions=[function], instances=2, seed=1) as sim:
         assert list(sim.client().map([b"1"], f"work.{function}", ordered=True)) == expected
 
 
-def test_a_result_that_is_not_what_the_hint_says_fails_with_both_types() -> None:
-    """Instead of text where others wait for a number."""
+def test_result_of_the_wrong_type_fails_and_names_both_types() -> None:
+    """Callers that expect a number would otherwise get text."""
     with pytest.raises(RefusedResult, match="returned a value that is not int: Expected `int`, got `str`"):
         functions_of(Work(), ["lies"])["lies"](b"1")
 
 
-def test_no_result_and_an_exception_are_no_values() -> None:
-    """Whatever type the results have."""
+def test_none_and_exceptions_are_not_encoded() -> None:
 
     class Few(RegisteredServer):
         def maybe(self, number: int) -> int | None:
@@ -129,20 +128,20 @@ class Total(ReduceServer):
     def add(self, one: int, other: int) -> int:
         return one + other
 
-    def untyped(self, one, other):  # type: ignore[no-untyped-def]  # as most are
+    def untyped(self, one, other):  # type: ignore[no-untyped-def] untyped, like most user code
         return one + other
 
     def join(self, one: str, other: str) -> str:
         return one + other
 
-    def by_hand(self, one: int, other: int):  # type: ignore[no-untyped-def]  # bytes, then
+    def by_hand(self, one: int, other: int):  # type: ignore[no-untyped-def] without a hint, the result is bytes
         return b"%d" % (one + other)
 
 
-def test_a_reduction_takes_and_gives_what_its_hints_say() -> None:
-    """Numbers are added, and not written behind each other; its key sees a number, too."""
+def test_reduction_arguments_and_results_follow_its_hints() -> None:
+    """Numbers are added instead of concatenated, and `key` also gets a number."""
     functions = functions_of(Total(), ["add", "untyped", "join", "by_hand"])
-    assert {name: function(b"1", b"2") for name, function in functions.items()} == {  # type: ignore[call-arg]  # of two
+    assert {name: function(b"1", b"2") for name, function in functions.items()} == {  # type: ignore[call-arg] reducers take two arguments
         "add": b"3",
         "untyped": b"12",
         "join": b"12",
@@ -156,8 +155,8 @@ class Sum(ReduceServer):
     add = Total.add
 
 
-def test_a_message_alone_is_checked_as_those_that_are_folded_are() -> None:
-    """It is a result, and no function has seen it, nor a key."""
+def test_lone_message_of_a_reduction_is_validated() -> None:
+    """It becomes the result without passing through any function."""
     with simulate(Total, name="total", instances=2, seed=1) as sim:
         sim.serve(Sum, name="sum")
         client = sim.client()
@@ -174,7 +173,7 @@ class Mixed(ReduceServer):
     def result(self, one: int, other: int) -> list[int]:
         return [one, other]
 
-    def half(self, one: int, other) -> int:  # type: ignore[no-untyped-def]  # what is to be found out
+    def half(self, one: int, other) -> int:  # type: ignore[no-untyped-def] the case under test
         return one
 
 
@@ -182,8 +181,8 @@ class Mixed(ReduceServer):
     ("function", "said"),
     [("payloads", "int, str -> int"), ("result", r"int, int -> list\[int\]"), ("half", "int, None -> int")],
 )
-def test_a_reduction_of_several_types_is_refused(function: str, said: str) -> None:
-    """It takes again what it gave."""
+def test_reduction_with_mixed_types_is_rejected(function: str, said: str) -> None:
+    """Its results become its arguments."""
     with pytest.raises(BadRequest, match=f"'{function}' takes again what it gave.* its hints are {said}"):
         functions_of(Mixed(), [function])
 
@@ -200,8 +199,7 @@ class Sorts(SourceServer):
         yield number
 
 
-def test_a_named_output_has_the_type_beside_its_name() -> None:
-    """Each its own, where they differ."""
+def test_each_named_output_uses_its_own_type() -> None:
     functions = functions_of(Sorts(), ["sort", "tell", "deal"])
     assert [functions["sort"](payload) for payload in (b"0", b"1", b"2")] == [None, ("odd", b"2"), ("even", b"3")]
     assert [functions["tell"](payload) for payload in (b"1", b"2")] == [("odd", b"1"), ("even", b"2!")]
@@ -219,13 +217,13 @@ class Meets(SinkServer):
         return parts
 
 
-def test_joined_parts_are_of_the_types_of_their_places() -> None:
-    """And in a list, where the hint says so."""
+def test_joined_parts_are_decoded_by_position() -> None:
+    """They are passed as a list if the hint says so."""
     pair, sort = (functions_of(Meets(), [name])[name] for name in ("pair", "sort"))
-    assert pair((b"1", b"x")) == b"2 x" and pair((b"1", None)) == b"2 None"  # type: ignore[arg-type]  # what a zip gets
-    assert sort((b"2", b"1")) == b"[1,2]"  # type: ignore[arg-type]  # the same
+    assert pair((b"1", b"x")) == b"2 x" and pair((b"1", None)) == b"2 None"  # type: ignore[arg-type] a zip passes a tuple
+    assert sort((b"2", b"1")) == b"[1,2]"  # type: ignore[arg-type] as above
     with pytest.raises(RefusedResult, match="takes 2 parts by its type hint, and there are 3"):
-        pair((b"1", b"x", b"y"))  # type: ignore[arg-type]  # the same
+        pair((b"1", b"x", b"y"))  # type: ignore[arg-type] as above
 
 
 class Lengths(ScatterGatherServer):
@@ -245,15 +243,15 @@ class Lengths(ScatterGatherServer):
 
 
 class Slices(Lengths):
-    async def scatter(self, text: str) -> AsyncIterator[list[str]]:  # type: ignore[override]  # another one
+    async def scatter(self, text: str) -> AsyncIterator[list[str]]:  # type: ignore[override] a different signature on purpose
         yield text.split()
         yield [text]
 
-    measure = scatter  # type: ignore[assignment]  # the same
+    measure = scatter  # type: ignore[assignment] as above
 
 
-def test_each_result_of_a_coroutine_that_yields_may_be_a_list() -> None:
-    """Parts of a message as other results."""
+def test_async_generator_can_yield_lists() -> None:
+    """This holds for both scattered parts and ordinary results."""
 
     async def results(function: Callable[..., Any]) -> list[bytes]:
         return [one async for one in function(b"a b")]
@@ -262,7 +260,7 @@ def test_each_result_of_a_coroutine_that_yields_may_be_a_list() -> None:
         assert asyncio.run(results(function)) == [b'["a","b"]', b'["a b"]']
 
 
-def test_a_list_is_of_parts_for_scatter_and_gather() -> None:
-    """Where hints say so; what failed is in its place."""
+def test_list_hints_of_scatter_and_gather_describe_the_parts() -> None:
+    """A failed part keeps its position."""
     with simulate(Lengths, name="lengths", instances=2, seed=1) as sim:
         assert sim.client().call("lengths.measure", b"a bad word") == b"6"

@@ -1,4 +1,4 @@
-"""Who calls a server that cannot be reached is told so, with the address that is wrong."""
+"""Callers are warned about an unreachable server, with the address that fails."""
 
 from __future__ import annotations
 
@@ -12,8 +12,10 @@ from palm.wire.record import encode_instance, instance_key
 S = 1_000_000_000
 
 
-def test_a_server_that_answers_nowhere_is_named_once() -> None:
-    """Within five seconds, whether its host refuses connections or is silent; and not where one instance is linked."""
+def test_unreachable_server_is_reported_once() -> None:
+    """The warning comes within five seconds, whether the host refuses or is silent, and not if any instance is
+    connected.
+    """
     world, said, passed = World(7), list[str](), list[Event]()
     me = world.host("me")
     me.transport.start(lambda arrivals: None)
@@ -30,8 +32,8 @@ def test_a_server_that_answers_nowhere_is_named_once() -> None:
     assert text.startswith("no instance of lost can be reached") and "on there does not answer at sim://lost-0:" in text
 
 
-def test_a_server_that_is_gone_is_named_where_messages_wait_for_it() -> None:
-    """Each time, after three seconds in which another instance may come; nobody else needs to know."""
+def test_lost_server_is_reported_only_if_messages_wait_for_it() -> None:
+    """It is reported each time, after three seconds in which a replacement may start."""
     world, said = World(7), list[str]()
     me, there = world.host("me"), world.host("there")
     me.transport.start(lambda arrivals: None)
@@ -56,8 +58,8 @@ def test_a_server_that_is_gone_is_named_where_messages_wait_for_it() -> None:
     assert len(said) == 2, "its owner has closed"
 
 
-def test_who_closes_hears_of_no_server_that_cannot_be_reached() -> None:
-    """Three seconds after a client has found a server, its links may be closed because it closes."""
+def test_closing_client_reports_no_unreachable_server() -> None:
+    """Its links may be down only because it is closing."""
     world, said = World(7), list[str]()
     me, there = world.host("me"), world.host("there")
     me.transport.start(lambda arrivals: None)

@@ -1,5 +1,8 @@
-"""The directory and the registration where they could break silently: hostile records, and twins without what protects
-them. What they do in trouble is in `test_rules_of_the_session`."""
+"""Silent failure modes of the directory and registration: invalid records, and planted bugs that remove their
+safeguards.
+
+`test_rules_of_the_session` covers their behaviour under registry faults.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +30,7 @@ S = NANOSECONDS
 
 
 class Forgetful(Etcd):
-    """An etcd with a fault that real ones had: it does not tell its watchers of the keys in `hidden`."""
+    """An etcd with a bug that real ones had: it does not notify watchers of the keys in `hidden`."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -79,8 +82,7 @@ def instance_of(server: str, number: int, **fields: Any) -> Instance:
 ONE, TWO = instance_of("one", 1), instance_of("one", 2)
 
 
-def test_servers_with_one_prefix_are_not_mixed_up() -> None:
-    """`one` is not `one2`."""
+def test_servers_with_a_common_name_prefix_are_not_confused() -> None:
     scene = Scene()
     scene.put(instance_of("one2", 1))
     scene.put(ONE)
@@ -91,8 +93,8 @@ def test_servers_with_one_prefix_are_not_mixed_up() -> None:
     assert scene.ups() == [ONE.peer] and scene.directory.bad_records == 0
 
 
-def test_following_twice_is_following_once() -> None:
-    """Each instance is told once; and once more to who asks later."""
+def test_following_twice_reports_each_instance_once() -> None:
+    """A later follower gets the current instances again."""
     scene = Scene()
     scene.put(ONE)
     scene.directory.follow("one")
@@ -103,8 +105,8 @@ def test_following_twice_is_following_once() -> None:
     assert scene.events[2:] == [InstanceUp(ONE), Listed("one")]
 
 
-def test_a_registry_that_lost_its_data_is_listed_again() -> None:
-    """Also where it has as many revisions as before by the time at which the watch goes on: nothing else tells."""
+def test_registry_that_lost_its_data_is_listed_again() -> None:
+    """If it has reached the same revision when the watch resumes, only a listing reveals the loss."""
     scene = Scene()
     scene.put(ONE)
     engine = ClientEngine(scene.near, membership=Membership(scene.near, "palm"))
@@ -124,8 +126,8 @@ def test_a_registry_that_lost_its_data_is_listed_again() -> None:
     assert not engine.driver.is_open
 
 
-def test_a_registry_that_is_away_at_first_is_listed_on_its_return() -> None:
-    """Listed is not said before there was a list."""
+def test_registry_that_is_down_at_first_is_listed_when_it_recovers() -> None:
+    """`Listed` is not posted before a listing has succeeded."""
     scene = Scene()
     scene.put(ONE)
     scene.registry.down()
@@ -149,8 +151,8 @@ def test_a_registry_that_is_away_at_first_is_listed_on_its_return() -> None:
         encode_instance(TWO),
     ],
 )
-def test_a_record_that_is_not_to_be_believed_is_counted_and_stops_nothing(value: bytes, when: str) -> None:
-    """Listed or watched: the next record is read all the same."""
+def test_invalid_record_is_counted_and_skipped(value: bytes, when: str) -> None:
+    """The next record is still read, from a listing or a watch."""
     scene = Scene()
     if when == "before":
         scene.put(ONE, value)
@@ -163,8 +165,8 @@ def test_a_record_that_is_not_to_be_believed_is_counted_and_stops_nothing(value:
     assert scene.ups() == [TWO.peer] and scene.directory.bad_records == 1
 
 
-def test_a_record_that_turns_to_garbage_takes_its_instance_away() -> None:
-    """A watch says of it what a list would; and it is no gap in the watch."""
+def test_record_that_becomes_invalid_removes_its_instance() -> None:
+    """The watch agrees with a listing, so this does not count as a gap."""
     scene = Scene()
     scene.put(ONE)
     scene.directory.follow("one")
@@ -179,8 +181,8 @@ def test_a_record_that_turns_to_garbage_takes_its_instance_away() -> None:
     assert scene.ups() == [ONE.peer] * 2
 
 
-def test_a_record_written_anew_without_a_change_is_no_event() -> None:
-    """An instance that re-registers with the same words was there all the time."""
+def test_rewriting_an_unchanged_record_causes_no_event() -> None:
+    """An instance that registers again with the same record never left."""
     scene = Scene()
     scene.put(ONE)
     scene.directory.follow("one")
@@ -191,7 +193,7 @@ def test_a_record_written_anew_without_a_change_is_no_event() -> None:
 
 
 def hide_a_put() -> Scene:
-    """A record that was put and never told of, looked for during two rounds of comparing."""
+    """Put a record that the watch misses, and run for two resync rounds."""
     scene = Scene()
     scene.directory.follow("one")
     scene.run(1)
@@ -201,20 +203,20 @@ def hide_a_put() -> Scene:
     return scene
 
 
-def test_a_hidden_put_is_found_counted_once_and_repaired() -> None:
-    """Rule 12, for what came; what went is in `test_rules_of_the_session`."""
+def test_hidden_put_is_detected_counted_once_and_repaired() -> None:
+    """This is rule 12 for puts. `test_rules_of_the_session` covers deletes."""
     scene = hide_a_put()
     assert scene.ups() == [ONE.peer] and scene.directory.watch_gaps == 1
 
 
-def test_without_taking_the_list_a_hidden_put_stays_hidden() -> None:
-    """The test before needs the line that repairs."""
+def test_without_the_repair_a_hidden_put_stays_hidden() -> None:
+    """This planted bug shows that the previous test can fail."""
     with planted("gap-seen-and-left"):
         assert hide_a_put().ups() == []
 
 
-def test_events_that_are_only_late_are_no_gap() -> None:
-    """A watch that lags by a second is slow, not faulty: nothing is counted, nothing is told twice."""
+def test_late_events_do_not_count_as_a_gap() -> None:
+    """A watch that lags by a second is only slow, so nothing is counted or reported twice."""
     scene = Scene()
     scene.directory = Directory(scene.near, "palm", scene.events.append, resync_ns=1 * S)
     scene.directory.follow("one")
@@ -227,8 +229,7 @@ def test_events_that_are_only_late_are_no_gap() -> None:
     assert len(scene.ups()) == len(set(scene.ups())) == 20 and scene.directory.watch_gaps == 0
 
 
-def test_after_close_nothing_is_told() -> None:
-    """Neither changes nor differences."""
+def test_no_events_after_close() -> None:
     scene = Scene()
     scene.directory.follow("one")
     scene.run(1)
@@ -239,11 +240,11 @@ def test_after_close_nothing_is_told() -> None:
     assert scene.events == []
 
 
-# -- the record of one's own ------------------------------------------------------------------------------------------
+# -- the process's own record -----------------------------------------------------------------------------------------
 
 
 def lose_the_lease() -> tuple[Scene, Registration]:
-    """An operator revokes the lease of somebody who is alive and well."""
+    """Revoke the lease of a healthy process, as an operator might."""
     scene = Scene()
     registration = Registration(scene.near, instance_key("palm", "one", ONE.peer), encode_instance(ONE))
     scene.do(registration.start())
@@ -256,21 +257,21 @@ def lose_the_lease() -> tuple[Scene, Registration]:
     return scene, registration
 
 
-def test_a_lease_that_was_taken_away_is_one_new_registration() -> None:
-    """Noticed with the next renewal; then kept up as before."""
+def test_revoked_lease_causes_one_new_registration() -> None:
+    """The loss is detected at the next renewal."""
     scene, registration = lose_the_lease()
     assert scene.records() == 1 and registration.registrations == 2
 
 
-def test_without_noticing_the_loss_the_record_never_comes_back() -> None:
-    """The test before needs the line by which the lease is given up."""
+def test_without_loss_detection_the_record_never_returns() -> None:
+    """This planted bug shows that the previous test can fail."""
     with planted("no-return-after-a-lost-lease"):
         scene, registration = lose_the_lease()
     assert scene.records() == 0 and registration.registrations == 1
 
 
-def test_a_record_that_has_moved_still_ends_with_its_owner() -> None:
-    """It takes its lease along, and leaves nothing behind."""
+def test_moved_record_keeps_its_lease() -> None:
+    """Nothing remains under the old key."""
     scene = Scene()
     registration = Registration(scene.near, instance_key("palm", "one", ONE.peer), encode_instance(ONE))
     scene.do(registration.start())
@@ -281,7 +282,7 @@ def test_a_record_that_has_moved_still_ends_with_its_owner() -> None:
 
 
 def claim(scene: Scene, number: int, kind: str, said: list[str]) -> Registration:
-    """The registration of an instance whose name only servers of its kind may have."""
+    """Return a registration that reserves the server's name for its kind."""
     instance = instance_of("one", number, kind=kind, host=f"host-{number}", pid=number)
     return Registration(
         scene.world.host(f"host-{number}"),
@@ -292,8 +293,10 @@ def claim(scene: Scene, number: int, kind: str, said: list[str]) -> Registration
     )
 
 
-def test_a_name_is_free_for_another_kind_once_all_have_left() -> None:
-    """Who is refused hears who has it, and leaves no lease behind. One that has lost its lease may come too late."""
+def test_name_is_free_for_another_kind_once_all_instances_have_left() -> None:
+    """A rejected instance is told who has the name, and leaves no lease. An instance that lost its lease may find the
+    name taken.
+    """
     scene, said = Scene(), list[str]()
     scene.put(instance_of("one", 9), b"garbage")
     first, second = (claim(scene, number, "RegisteredServer", said) for number in (1, 2))
@@ -311,8 +314,8 @@ def test_a_name_is_free_for_another_kind_once_all_have_left() -> None:
     assert second.lease is None and "'one' is a ButterflyServer: one-000000000003" in said[-1]
 
 
-def test_a_kind_that_nobody_serves_any_more_keeps_no_name() -> None:
-    """An instance has died with its record, and what says its kind is still there."""
+def test_stale_kind_record_does_not_reserve_the_name() -> None:
+    """The last instance has died, but the key with its kind remains."""
     scene, said = Scene(), list[str]()
     scene.do(scene.near.registry.put(kind_key("palm", "one"), b"SinkServer"))
     one = claim(scene, 1, "RegisteredServer", said)
@@ -320,8 +323,8 @@ def test_a_kind_that_nobody_serves_any_more_keeps_no_name() -> None:
     assert scene.records() == 1
 
 
-def test_a_record_whose_answer_is_lost_is_sent_again() -> None:
-    """It may have been written, and does no harm twice. The log tells of it."""
+def test_record_with_a_lost_response_is_written_again() -> None:
+    """Writing it twice is harmless, and the retry is logged."""
     scene, said = Scene(), list[str]()
     one = claim(scene, 1, "RegisteredServer", said)
     scene.do(one.start())
@@ -336,8 +339,10 @@ def test_a_record_whose_answer_is_lost_is_sent_again() -> None:
     assert said[-1].startswith(f"record {one.key} was not updated: ")
 
 
-def test_what_becomes_of_a_record_is_said_while_the_registry_is_away() -> None:
-    """Once, that nobody finds it; and that it is there again, after how long. What is tried meanwhile is in the log."""
+def test_registration_state_is_logged_during_an_outage() -> None:
+    """One warning says that the instance cannot be discovered, and another gives the duration on recovery. Retries go
+    to the log.
+    """
     scene, said, warned, heard = Scene(), list[str](), list[str](), list[str]()
     registration = Registration(scene.near, "/palm/palm/x", b"x", log=said.append, warn=warned.append)
     registration.on_renewed = lambda: heard.append("renewed")
@@ -374,8 +379,7 @@ def test_what_becomes_of_a_record_is_said_while_the_registry_is_away() -> None:
     assert heard == [], "it has ended"
 
 
-def test_a_short_absence_of_the_registry_costs_nothing() -> None:
-    """Away for less than the lease: the same lease, the same revision."""
+def test_short_outage_keeps_the_lease_and_registration() -> None:
     scene = Scene()
     registration = Registration(scene.near, instance_key("palm", "one", ONE.peer), encode_instance(ONE))
     scene.do(registration.start())
@@ -387,8 +391,8 @@ def test_a_short_absence_of_the_registry_costs_nothing() -> None:
     assert registration.lease == lease and registration.registrations == 1 and scene.records() == 1
 
 
-def test_many_that_lost_their_leases_together_come_back_spread() -> None:
-    """A thundering return is spread over about a second by the jitter of each."""
+def test_mass_reregistration_is_spread_by_jitter() -> None:
+    """The registrations spread over about a second, which avoids a thundering herd."""
     scene = Scene()
     registrations = []
     for number in range(40):

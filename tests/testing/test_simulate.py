@@ -52,14 +52,13 @@ PAYLOADS = [b"message %d" % n for n in range(500)]
 EXPECTED = Counter(payload.upper() for payload in PAYLOADS)
 
 
-def test_a_map_gives_what_the_functions_give() -> None:
-    """The results of a simulated cluster are the user's functions' own."""
+def test_map_returns_the_results_of_the_function() -> None:
     with cluster() as sim:
         assert Counter(sim.client().map(PAYLOADS, "worker.shout")) == EXPECTED
 
 
-def test_another_thread_is_told_who_may_use_the_cluster() -> None:
-    """As that of a test client for web applications. The test goes on, and ends well."""
+def test_use_from_another_thread_is_rejected_with_a_fix() -> None:
+    """A web framework's test client may call from such a thread. The simulation remains usable."""
     with cluster() as sim, ThreadPoolExecutor(1, "handlers") as other:
         client = sim.client()
         assert client.call("worker.shout", b"a") == b"A"
@@ -68,10 +67,10 @@ def test_another_thread_is_told_who_may_use_the_cluster() -> None:
         assert client.call("worker.shout", b"c") == b"C"
 
 
-def test_a_drained_instance_finishes_what_it_has_and_is_gone() -> None:
-    """Nothing is sent twice, its record is taken back at once, and the others do the rest."""
+def test_drained_instance_finishes_its_work_and_stops() -> None:
+    """Nothing is resent, the record is removed at once, and other instances do the rest."""
     with cluster(service_s=0.01) as sim:
-        sim.run(0.1)  # all of them are there
+        sim.run(0.1)  # let all instances start
         sim.at(0.5, lambda: sim.drain("worker[1]"))
         client = sim.client()
         job = client.job(PAYLOADS, "worker.shout")
@@ -82,14 +81,14 @@ def test_a_drained_instance_finishes_what_it_has_and_is_gone() -> None:
         assert not sim.instance("worker[1]").is_up
 
 
-def test_the_largest_payload_that_a_client_takes_gets_through() -> None:
+def test_largest_allowed_payload_is_delivered() -> None:
     """The simulator's frames may be as large as those of the real transport."""
     with cluster(instances=1) as sim:
         assert len(sim.client().call("worker.shout", b"x" * (32 << 20))) == 32 << 20
 
 
-def test_a_source_may_sleep_and_call_the_cluster() -> None:
-    """It is user code of the client's process: simulated time passes, and results of what it gave come meanwhile."""
+def test_source_can_sleep_and_call_the_cluster() -> None:
+    """The source is user code in the client's process. Simulated time passes, and earlier results arrive meanwhile."""
     with cluster() as sim:
         client = sim.client()
 
@@ -105,8 +104,7 @@ def test_a_source_may_sleep_and_call_the_cluster() -> None:
         assert len(arrived) == 20 and arrived[0] < 0.25 and arrived[10] < 11 * 0.25
 
 
-def test_a_source_that_sleeps_is_not_read_on_when_its_job_is_cancelled() -> None:
-    """Once it has woken, it is asked for no more."""
+def test_sleeping_source_is_not_read_after_its_job_is_cancelled() -> None:
     with cluster() as sim:
         moments = []
 
@@ -134,8 +132,10 @@ class Writer(RegisteredServer):
         return message
 
 
-def test_what_a_module_keeps_is_shared_by_all_instances_and_the_test(monkeypatch: pytest.MonkeyPatch) -> None:
-    """So a test sees what ran, also at an instance that died; and puts one thing in the place of an outside world."""
+def test_module_state_is_shared_by_all_instances_and_the_test(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A test can therefore see what ran, even on a dead instance, and can substitute one fake for an external
+    system.
+    """
     monkeypatch.setattr(f"{__name__}.RAN", [])
     with simulate(Writer, name="writer", instances=2, service_s=0.01) as sim:
         client = sim.client()
@@ -154,7 +154,7 @@ def test_ordered_results_come_in_the_order_sent() -> None:
 
 
 def test_a_crash_in_mid_job_loses_nothing() -> None:
-    """What an instance had taken is done by the others."""
+    """The other instances take over the crashed instance's messages."""
     with cluster(service_s=0.01) as sim:
         sim.at(0.3, lambda: sim.crash("worker[1]"))
         client = sim.client()
@@ -164,8 +164,8 @@ def test_a_crash_in_mid_job_loses_nothing() -> None:
         assert not sim.instance("worker[1]").is_up
 
 
-def test_one_that_was_suspended_goes_on_with_what_it_had_in_memory() -> None:
-    """Its object is the same, its work was done by others meanwhile, and nothing is lost or comes twice."""
+def test_suspended_instance_resumes_with_its_state() -> None:
+    """The server object is the same, others have done its work meanwhile, and nothing is lost or duplicated."""
     made: list[Worker] = []
 
     def make() -> Worker:
@@ -175,7 +175,7 @@ def test_one_that_was_suspended_goes_on_with_what_it_had_in_memory() -> None:
     with simulate(make, name="worker", instances=2, seed=7, service_s=0.01) as sim:
         at_first = len(made)
         sim.at(1.0, lambda: sim.suspend("worker[1]"))
-        sim.at(1.5, lambda: sim.suspend("worker[1]"))  # harmless
+        sim.at(1.5, lambda: sim.suspend("worker[1]"))  # suspending again is harmless
         sim.at(9.0, lambda: sim.restart("worker[1]"))
         assert Counter(sim.client().map(PAYLOADS, "worker.shout")) == EXPECTED
         sim.run(max(0.0, 12 - sim.now))
@@ -189,15 +189,15 @@ class Napper(RegisteredServer):
         return message
 
 
-def test_a_crash_is_no_error_of_the_function_that_ran(caplog: pytest.LogCaptureFixture) -> None:
+def test_crash_is_not_logged_as_an_error_of_the_running_function(caplog: pytest.LogCaptureFixture) -> None:
     with simulate(Napper, name="napper", instances=2) as sim:
         sim.at(0.5, lambda: sim.crash("napper[0]"))
         assert Counter(sim.client().map([b"a", b"b"], "napper.nap")) == Counter([b"a", b"b"])
     assert "raised" not in caplog.text
 
 
-def test_the_last_instance_may_die_and_come_back() -> None:
-    """With nobody there, messages wait; a new life takes them."""
+def test_last_instance_can_crash_and_restart() -> None:
+    """Messages wait until the new incarnation takes them."""
     with cluster(instances=1, service_s=0.01) as sim:
         sim.at(0.5, lambda: sim.crash("worker[0]"))
         sim.at(9.0, lambda: sim.restart("worker[0]"))
@@ -205,8 +205,7 @@ def test_the_last_instance_may_die_and_come_back() -> None:
         assert sim.now > 9.0
 
 
-def test_a_job_goes_on_while_the_registry_is_away() -> None:
-    """The registry's absence stops nothing that runs."""
+def test_job_continues_while_the_registry_is_down() -> None:
     with cluster(service_s=0.01) as sim:
         client = sim.client()
         assert client.call("worker.shout", b"a") == b"A"
@@ -215,8 +214,8 @@ def test_a_job_goes_on_while_the_registry_is_away() -> None:
         assert sim.now < 10
 
 
-def test_faults_on_one_thing_each_last_for_their_own_time() -> None:
-    """A short freeze or outage within a long one does not end that."""
+def test_overlapping_faults_each_last_their_own_time() -> None:
+    """A short freeze or outage within a long one does not end the long one."""
     with cluster(instances=1) as sim:
         sim.freeze("worker[0]", seconds=4)
         sim.registry_down(seconds=4)
@@ -230,7 +229,7 @@ def test_faults_on_one_thing_each_last_for_their_own_time() -> None:
 
 
 def test_nothing_is_left_open_after_a_job_and_its_faults() -> None:
-    """Servers forget a job that is over, also where the word of it was lost."""
+    """Servers forget a finished job, even if the notification was lost."""
     with cluster(service_s=0.01) as sim:
         sim.at(1.0, lambda: sim.cut("client <-> worker[2]", seconds=6.0))
         list(sim.client().map(PAYLOADS, "worker.shout"))
@@ -238,8 +237,8 @@ def test_nothing_is_left_open_after_a_job_and_its_faults() -> None:
         assert sim.left_open() == []
 
 
-def test_an_exception_in_user_code_reaches_the_caller_and_the_job_goes_on() -> None:
-    """HandlerFailed says what, where and at which attempt; the other messages have their results."""
+def test_exception_in_user_code_reaches_the_caller_and_the_job_continues() -> None:
+    """`HandlerFailed` gives the error, location and attempt, and the other messages get their results."""
     with cluster() as sim:
         client = sim.client()
         job = client.job([b"1", b"0", b"5"], "worker.divide", ordered=True)
@@ -257,8 +256,8 @@ def test_an_exception_in_user_code_reaches_the_caller_and_the_job_goes_on() -> N
         assert job.ledger.failed == 1 and job.ledger.delivered == 2 and job.ledger.adds_up
 
 
-def test_a_result_that_is_not_bytes_is_named() -> None:
-    """The error names the function, what it returned, and the way out."""
+def test_result_that_is_not_bytes_is_reported() -> None:
+    """The error names the function, the returned type and the fix."""
     with (
         cluster() as sim,
         pytest.raises(HandlerFailed, match=r"'text' of server 'worker' returned str, bytes are needed"),
@@ -275,27 +274,26 @@ def test_blocking_user_code_takes_simulated_time_only() -> None:
     assert time.monotonic() - begin < 600
 
 
-def test_coroutines_of_one_instance_run_beside_each_other() -> None:
+def test_coroutines_of_one_instance_run_concurrently() -> None:
     """Fifty sleeps of a second take about one."""
     with cluster(instances=1) as sim:
         assert len(list(sim.client().map([b"1"] * 50, "worker.soon"))) == 50
         assert 1.0 <= sim.now < 2.0
 
 
-def test_a_subprocess_in_user_code_is_refused_with_a_way_out() -> None:
-    """What cannot be simulated is not silently done for real."""
+def test_subprocess_in_user_code_is_rejected_with_a_fix() -> None:
+    """An operation that cannot be simulated must not silently happen for real."""
     with cluster() as sim, pytest.raises((HandlerFailed, HarnessError), match="a process cannot be started"):
         sim.client().call("worker.spawn", b"")
 
 
-def test_an_unknown_function_is_refused_with_what_there_is() -> None:
-    """The nearest name is offered."""
+def test_unknown_function_error_suggests_the_closest_name() -> None:
     with cluster() as sim, pytest.raises(NoSuchFunction, match=r"did you mean 'shout'"):
         sim.client().call("worker.shuot", b"x")
 
 
-def test_an_unknown_server_is_an_error_that_lists_the_servers() -> None:
-    """After the timeout, not for ever."""
+def test_unknown_server_error_lists_the_servers() -> None:
+    """The error is raised after the timeout."""
     with cluster() as sim:
         with pytest.raises(
             NoSuchServer, match=r"'wroker' \(did you mean 'worker'\?\) after 3 s; registered servers: worker"
@@ -304,8 +302,7 @@ def test_an_unknown_server_is_an_error_that_lists_the_servers() -> None:
         assert 3.0 <= sim.now < 5.0
 
 
-def test_an_unknown_instance_is_named() -> None:
-    """A test's own typing error is an error."""
+def test_unknown_instance_name_is_an_error() -> None:
     with cluster() as sim, pytest.raises(BadRequest, match=r"no instance 'worker\[9\]'; there are worker\[0\]"):
         sim.crash("worker[9]")
 
@@ -317,13 +314,12 @@ def _hash(seed: int) -> str:
         return sim.trace_hash
 
 
-def test_one_seed_is_one_course_of_events() -> None:
-    """The trace hash is a function of the seed."""
+def test_trace_depends_only_on_the_seed() -> None:
     assert _hash(1) == _hash(1) != _hash(2)
 
 
-def test_a_simulation_that_is_over_leaves_nothing_in_memory() -> None:
-    """Thousands of them fit into one test run."""
+def test_finished_simulation_is_garbage_collected() -> None:
+    """One test run may create thousands of them."""
     with cluster(service_s=0.001) as sim:
         list(sim.client().map(PAYLOADS, "worker.shout"))
         kernel = weakref.ref(sim.cluster)
@@ -348,9 +344,10 @@ class Stamped(RegisteredServer):
         return repr([*orders.stamped(), self.began, self.clock()]).encode()
 
 
-def test_what_the_modules_of_an_application_took_is_simulated() -> None:
-    """In other modules than the server's, too, and as a default or in a class: two runs are the same. Afterwards all
-    is real again."""
+def test_clocks_and_randomness_imported_by_application_modules_are_simulated() -> None:
+    """This includes other modules than the server's, defaults and class attributes. The real ones are restored
+    afterwards.
+    """
     stamps = []
     for _ in range(2):
         with simulate(Stamped, name="stamped", seed=7) as sim:
@@ -359,8 +356,8 @@ def test_what_the_modules_of_an_application_took_is_simulated() -> None:
     assert orders.Order().made.year > 2023
 
 
-def test_what_a_test_module_took_by_name_is_simulated() -> None:
-    """`from time import sleep` above the server: ten minutes pass for it, and none for us."""
+def test_names_imported_by_the_test_module_are_simulated() -> None:
+    """With `from time import sleep`, ten simulated minutes take no real time."""
     began = monotonic()
     with simulate(Sleeper, name="sleeper", seed=7) as sim:
         assert sim.client().call("sleeper.nap", b"x", timeout=1000) == b"x"
