@@ -25,7 +25,6 @@ world:
   hosts: {edge: {zone: a}, one: {zone: a}, two: {zone: b}}
   servers:
     count: {run: "examples/text/count.py:Count", hosts: [one, two], service: 5ms}
-links: [{between: "* <-> *", delay: 100us}]
 load:
   - {id: main, client: edge, route: [count.words], messages: {count: 200, payload: words}, rate: 50/s, deadline: 30s}
 script:
