@@ -20,6 +20,9 @@ from palm.runtime.user_code.capacity import Capacity
 QUANTUM_NS = 10_000_000
 """How much work each slot is given at a time, unless one message takes longer."""
 
+MAX_PREFETCH_NS = 50_000_000
+"""A single thread is given its next message in advance if messages take less than this, so that it never waits."""
+
 MIN_SAMPLES = 3
 MAX_MARGIN_NS = 50_000_000
 """A message is dropped under load unless its deadline leaves half its usual time again, or this much, to spare."""
@@ -41,12 +44,14 @@ class Cost:
 
     def record(self, count: int, took: int, slots: int) -> None:
         """Record that `count` messages have used `took` ns of slot time. A slowdown takes effect at once."""
-        is_slowdown = took > QUANTUM_NS and took > 4 * count * self.each and self.each < QUANTUM_NS
+        is_slowdown = took > QUANTUM_NS and took > 4 * count * self.each and self.each < QUANTUM_NS / 2
         kept = 0.0 if is_slowdown else min(1.0, 4 * slots / (self._count or 1))
         self._time, self._count = self._time * kept + took, self._count * kept + count
         self._seen += count
         # Trust grows with the evidence: at most four times as many messages as have finished are passed on at once.
-        self.each = min(QUANTUM_NS, max(self._time / self._count, QUANTUM_NS * slots / (4 * self._seen), 100))
+        mean = self._time / self._count
+        most = QUANTUM_NS / 2 if slots == 1 and mean < MAX_PREFETCH_NS else QUANTUM_NS
+        self.each = min(most, max(mean, QUANTUM_NS * slots / (4 * self._seen), 100))
 
 
 @dataclass(slots=True, eq=False)
@@ -165,6 +170,16 @@ class Lane:
             return False
         surplus = sum(one.started for one in self.running) - calls
         return surplus > 0 and surplus * took > 4 * QUANTUM_NS * calls * ran
+
+    def overtaken_by(self, urgency: int) -> list[Admission]:
+        """Return the admissions whose message was given to user code in advance, and should let a new one pass.
+
+        There are none unless the message that is running is less urgent too. Otherwise they could starve.
+        """
+        running = list(self.running)
+        if sum(one.started for one in running) != 2 or self.capacity.calls != 1 or self.capacity.batch:
+            return []
+        return running if all(one.invoke.batch.header.urgency < urgency for one in running) else []
 
     def is_blocked(self, now: int) -> bool:
         """Whether what waits here has been waiting behind long messages."""

@@ -16,6 +16,7 @@ from palm.core.effect import Abandon, Invoke, Withdraw
 from palm.core.event import Event, Finished, InstanceDown, InstanceUp, Yielded
 from palm.core.message import Instance, JobId, Payload, Peer, Retry, Status, TaskKind, column, picked
 from palm.core.overload import overloaded
+from palm.core.scheduling.fair_queue import FairQueue
 from palm.ports.host import Host
 from palm.runtime.lane import Admission, Cost, Lane, Slice
 from palm.runtime.user_code.capacity import Capacity
@@ -74,6 +75,9 @@ class Scheduler:
             lane.start(admission, count, count, now)
             self.invoker.invoke(invoke)
             return
+        if not self._in_order and not lane.interval and len(lane.running) <= 2:
+            for one in lane.overtaken_by(header.urgency):
+                self._preempt(one)
         self._enqueue(Slice(admission, range(count), invoke.batch.tries))
         self._pump(lane)
         if lane.interval and not lane.capacity.calls and invoke.returnable:
@@ -245,7 +249,8 @@ class Scheduler:
         if passed:
             self._post(*passed)
         for lane in lanes:
-            self._pump(lane)
+            if lane.waiting:
+                self._pump(lane)
 
     def _finished(self, admission: Admission, event: Finished) -> Finished:
         lane, count, statuses = admission.lane, len(event.sequences), event.statuses
@@ -303,6 +308,10 @@ class Scheduler:
         admission, count = one.admission, len(indices)
         one.indices = rest
         self._count_waiting(admission, -count)
+        if not admission.lane.waiting:
+            admission.lane.queue = (
+                FairQueue()
+            )  # otherwise its emptied slices would stay until the next message has to wait
         if status == Status.EXPIRED:
             stats, now = self.invoker.stats_of[admission.function], self._host.now()
             stats.in_flight += count

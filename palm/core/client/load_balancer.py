@@ -53,7 +53,7 @@ class LoadBalancer:
         """By instance: its suspects, by job number and sequence. True for one that must be the only suspect there."""
         self._held_back: dict[int, JobState] = {}
         """Jobs whose messages wait until a peer has confirmed what has arrived, by number."""
-        self._lines: dict[tuple[int, Link | None], _Line] = {}
+        self.lines: dict[tuple[int, Link | None], _Line] = {}
         """By flow, and for a sink also by the instance that the jobs must go to."""
 
     def arrived(self, now: int) -> list[Effect]:
@@ -75,16 +75,18 @@ class LoadBalancer:
         number, key = job.id.number, (job.header.flow, sink)
         self._held_back.pop(number, None)
         effects: list[Effect] = []
-        must_wait = key in self._lines and not any(link.destination.is_congested(now) for link in links)
+        must_wait = key in self.lines and not any(link.destination.is_congested(now) for link in links)
         self._send_waiting(job, links, 0 if must_wait else _ALL, now, effects)
         if job.waiting and number not in self._held_back:
             finished = sum(link.window(job.header).finished_total for link in links)
-            line = self._lines.get(key) or self._lines.setdefault(key, _Line(finished, now))
+            line = self.lines.get(key) or self.lines.setdefault(key, _Line(finished, now))
             line.jobs[number] = job
             line.throughput.record(max(0, finished - line.finished), now)
             line.finished = finished
             if job.header.is_call:
                 effects += self._shed(job, line, now)
+        if not job.suspects and not job.quarantine:
+            return effects
         effects += self._dispatch_suspects(job, links, now)
         in_order = self._links.keep_order(job.route)
         while job.quarantine and (lost := job.quarantine.next(job.open_messages, in_order=in_order)) is not None:
@@ -95,11 +97,11 @@ class LoadBalancer:
     def serve_lines(self, now: int) -> list[Effect]:
         """Let the waiting jobs take turns at whatever room there is."""
         effects: list[Effect] = []
-        for key, line in list(self._lines.items()):
+        for key, line in list(self.lines.items()):
             while line.jobs and self._serve_first(line, key[1], now, effects):
                 pass
             if not line.jobs:
-                del self._lines[key]
+                del self.lines[key]
         return effects
 
     def _serve_first(self, line: _Line, sink: Link | None, now: int, effects: list[Effect]) -> bool:

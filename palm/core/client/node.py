@@ -108,7 +108,9 @@ class ClientNode:
     def handle(self, event: Event, now: int) -> list[Effect]:
         if isinstance(event, Tick) and not self._is_due(now):
             return self._balancer.review(now) + self._balancer.serve_lines(now)  # without looking at every job
-        effects = self._react(event, now) + self._balancer.serve_lines(now)
+        effects = self._react(event, now)
+        if self._balancer.lines:
+            effects += self._balancer.serve_lines(now)
         if not isinstance(event, ControlReceived) or (effects and not isinstance(event.control, Done)):
             self._look_at_time(event)
         return effects

@@ -36,7 +36,7 @@ class Forwarder:
 
     `tables_behind` returns the dedup tables of the stages that give results under a header; none if the job is
     forgotten. `max_in_flight` is this instance's limit, which other instances are assumed to share. The owner calls
-    `flush` after every event.
+    `flush` after every event, if anything is in the outbox.
     """
 
     def __init__(
@@ -113,8 +113,6 @@ class Forwarder:
     def flush(self, now: int) -> list[Effect]:
         """Send what is waiting in the outbox, as far as there is room."""
         outbox = self.outbox
-        if not outbox.count:
-            return []
         outbox.wake(inf if self._links.draining else now)
         effects: list[Effect] = []
         for key, line in list(outbox.lines.items()):

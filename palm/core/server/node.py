@@ -166,7 +166,10 @@ class ServerNode:
             self._joining.leave()
         if self._joining.moved:
             effects += self._hand_back(now)
-        effects += self._onward.flush(now) + self._receipts.report(now)
+        if self._onward.outbox.count:
+            effects += self._onward.flush(now)
+        if self._receipts.owed:
+            effects += self._receipts.report(now)
         if self.draining and not self._has_drained and self._running.count == 0 and self._results.due is None:
             self._has_drained = not self._onward.outbox.count and self._replies.may_exit(now)
             effects += [Drained()] if self._has_drained else self._presence.seek(now)

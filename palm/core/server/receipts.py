@@ -42,7 +42,7 @@ class Receipts:
         self.deadline: int | None = None
         self._is_backed_up = is_backed_up
         self._of: dict[Peer, dict[int, Receipt]] = {}
-        self._owed: dict[Receipt, None] = {}
+        self.owed: dict[Receipt, None] = {}
         """Receipts with messages that have left and were not reported yet."""
 
     def arrived(self, sender: Peer, header: Header, count: int) -> Receipt:
@@ -52,12 +52,12 @@ class Receipts:
         if receipt is None:
             receipt = flows[header.flow] = Receipt(sender, header)
         receipt.unreported += count
-        self._owed[receipt] = None
+        self.owed[receipt] = None
         return receipt
 
     def left(self, receipt: Receipt, count: int) -> None:
         receipt.held -= count
-        self._owed[receipt] = None
+        self.owed[receipt] = None
 
     def held_for(self, sender: Peer) -> tuple[tuple[int, int], ...]:
         """Return the value for `Pong.held`, and forget the sender's flows that have nothing here."""
@@ -73,14 +73,14 @@ class Receipts:
         """Return the reports that are due, and set `deadline` for the next."""
         self.deadline = None
         effects: list[Effect] = []
-        for receipt in list(self._owed):
+        for receipt in list(self.owed):
             count = receipt.unreported - receipt.held
             if count and self._is_backed_up(receipt.header):
                 continue
             if 0 < count <= receipt.last_report and now < receipt.report_at:
                 self.deadline = min(receipt.report_at, self.deadline or receipt.report_at)
                 continue
-            del self._owed[receipt]
+            del self.owed[receipt]
             if count:
                 done = Done(receipt.header.flow, count, receipt.succeeded, receipt.failed)
                 effects.append(SendControl(receipt.sender, done))
