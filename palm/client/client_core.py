@@ -21,6 +21,7 @@ from palm.client.jobs import Job, runner_of
 from palm.client.notebook import Cluster
 from palm.client.options import Errors
 from palm.client.payloads import Values, encoded_payload
+from palm.client.stopwatch import POLL_INTERVAL_S, Stopwatch
 from palm.core.limits import MAX_PRIORITY, MOST_PAYLOAD_BYTES
 from palm.core.message import Instance
 from palm.core.route import Route, RouteText, parse_route
@@ -66,8 +67,6 @@ LIST_SERVERS_TIMEOUT_S = 2.0
 timeout has already passed.
 """
 
-POLL_INTERVAL_S = 1.0
-"""How often a wait checks whether its job has stalled or the client was closed."""
 
 Value = TypeVar("Value")
 Runner = TypeVar("Runner", bound=JobRunner)
@@ -352,12 +351,12 @@ class ClientCore:
             calls.append(self._call_job(engine, stages, trace, priority, route))
             calls[0].call(message, answer, expires)
 
-        begin, hint_s, timed_out = now(), HINT_S, False
-        expires = begin + int(deadline_s * 1e9)
+        stopwatch, hint_s, timed_out = Stopwatch(now), HINT_S, False
+        expires = now() + int(deadline_s * 1e9)
         self.world.submit(start)
         try:
             while not answers:
-                waited_s = (now() - begin) / 1e9
+                waited_s = stopwatch.seconds()
                 is_ready = calls and calls[0].is_ready
                 due_s = limit_s if is_ready else ready_s
                 if waited_s >= due_s:
@@ -368,7 +367,7 @@ class ClientCore:
                     if calls and not is_ready:
                         yield from self.hint(wake, engine, calls[0].number, due_s - waited_s)
                         continue
-                yield min(due_s, hint_s) - waited_s
+                yield min(POLL_INTERVAL_S, min(due_s, hint_s) - waited_s)
         finally:
             if not answers:
                 self._forget_call(calls, answer, timed_out)

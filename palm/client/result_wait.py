@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from palm.client.client_core import HINT_S, POLL_INTERVAL_S, ClientCore, Steps, Wake, check_seconds
+from palm.client.client_core import HINT_S, ClientCore, Steps, Wake, check_seconds
 from palm.client.job_runner import JobRunner, closed
 from palm.client.result_buffer import Outcome
+from palm.client.stopwatch import POLL_INTERVAL_S, Stopwatch
 from palm.errors import PalmError, WaitTimeout
 from palm.observe.ledger import Ledger
 from palm.runtime.client.engine import ClientEngine
@@ -43,9 +44,8 @@ class ResultWait:
         engine = job.engine or (yield from self._started(wake))
         if engine is None:
             return None
-        now = engine.host.now
         job.report_taken()
-        begin = now()
+        stopwatch = Stopwatch(engine.host.now)
         while True:
             ended = job.has_ended  # read before `pop`, as nothing is delivered once it is set
             outcome = job.pop()
@@ -56,7 +56,7 @@ class ResultWait:
             if ended:
                 yield from self._finish(wake)
                 return None
-            waited_s = (now() - begin) / 1e9
+            waited_s = stopwatch.seconds()
             left_s = self._time_left(engine, waited_s)
             if left_s <= 0:
                 raise (yield from self._timeout_error(wake, waited_s))
@@ -75,10 +75,9 @@ class ResultWait:
         engine = job.engine or (yield from self._started(wake))
         if engine is None:
             raise self.take_error() or closed()
-        now = engine.host.now
-        begin = now()
+        stopwatch = Stopwatch(engine.host.now)
         while not (job.is_over or (job.has_ended and job.is_taken)):
-            waited_s = (now() - begin) / 1e9
+            waited_s = stopwatch.seconds()
             if timeout_s is not None and waited_s >= timeout_s:
                 described = yield from self._core.ask(wake, job.describe)
                 raise WaitTimeout(f"the job is still running after {timeout_s:g} s: {described}")

@@ -461,3 +461,37 @@ def test_messages_in_backoff_do_not_hold_up_others(layout):
         begin = work.sim.now
         _, results = work.start_job(work.sim.client(), [b"bad", b"0.02"] * 100, "retried", errors="skip")
         assert len(list(results)) == 100 and work.sim.now - begin < 2.6
+
+
+# -- paused clients ---------------------------------------------------------------------------------------------------
+
+
+@everywhere
+@pytest.mark.parametrize("timeout", [None, 10])
+def test_client_that_was_paused_for_minutes_continues_its_job(layout, timeout):
+    with cluster(layout, workers=1) as work:
+
+        async def count(client):
+            return len([result async for result in client.map([b"0.02"] * 100, work.route())])
+
+        assert with_pause(work.sim, work.sim.async_client(timeout=timeout), count) == 100
+
+
+def test_client_that_was_paused_during_a_call_gets_its_result():
+    with cluster("first", workers=1) as work:
+        assert with_pause(work.sim, work.sim.async_client(), lambda client: client.call("work.nap", b"1")) == b"1"
+
+
+def with_pause(sim, client, use):
+    """Run `use(client)`, and stop the client's whole process for two minutes after half a second."""
+
+    async def main():
+        await client.instances()
+        for host in {sim._program, client._core._engine.host}:
+            sim.at(sim.now + 0.5, host.freeze)
+            sim.at(sim.now + 120, host.thaw)
+        return await use(client)
+
+    result = sim.complete(main())
+    assert sim.now > 120
+    return result

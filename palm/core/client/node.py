@@ -51,12 +51,15 @@ from palm.core.message import (
     Status,
     urgency_of,
 )
-from palm.core.peers.links import Link, Links
+from palm.core.peers.links import HEARTBEAT_INTERVAL_NS, Link, Links
 from palm.core.store_data.protocol import FUNCTION as STORE
 
 SPAN = 32
 """A job runs at most this many windows ahead of its oldest open message. This bounds what servers remember of the
 job."""
+
+PAUSED_AFTER_NS = 5_000_000_000
+"""A heartbeat that is this late shows that the process was paused."""
 
 
 class ClientNode:
@@ -82,6 +85,8 @@ class ClientNode:
         """Above the numbers of all jobs so far."""
         self._due: int | None = None
         """When the next job needs a Tick. May be too early, never too late."""
+        self._catching_up_until = 0
+        """After a pause, jobs are not checked until then, so that the answers that have arrived are read first."""
         self._worked_at: dict[str, int] = {}
         """By server: when an instance last said that it has work."""
         self._chain = ReductionPipeline(
@@ -99,7 +104,7 @@ class ClientNode:
 
     @property
     def deadline(self) -> int | None:
-        first = self._due
+        first = None if self._due is None else max(self._due, self._catching_up_until)
         for due in (self._links.deadline, self._balancer.policy.deadline):
             if due is not None and (first is None or due < first):
                 first = due
@@ -480,6 +485,8 @@ class ClientNode:
     # -- time ---------------------------------------------------------------------------------------------------------
 
     def _tick(self, now: int) -> list[Effect]:
+        if now - (self._links.deadline or now) >= PAUSED_AFTER_NS:
+            self._catching_up_until = now + HEARTBEAT_INTERVAL_NS
         open_jobs = {number: job for number, job in self.jobs.items() if not job.ended}
         in_order = any(self._links.keep_order(job.route) for job in open_jobs.values())
         watermark = tuple(job.watermark for job in open_jobs.values()) if in_order else ()
@@ -492,7 +499,7 @@ class ClientNode:
             waits_for=partial(self._wait_for, open_jobs.values()),
         )
         effects += self._balancer.review(now)
-        for number, job in list(self.jobs.items()):
+        for number, job in list(self.jobs.items()) if now >= self._catching_up_until else ():
             if job.endless and not job.open_messages and not job.source_ended and job.due() is None:
                 continue  # calls, of which there are none now
             effects += self._end(job, job.expired(now), Status.EXPIRED)

@@ -13,7 +13,7 @@ from typing import Callable
 from palm.core.effect import Effect, SendControl
 from palm.core.message import Done, Header, Peer
 
-REPORT_INTERVAL_NS = 10_000_000
+REPORT_INTERVAL_NS = 20_000_000
 """Reports are combined for at most this long, unless their size is growing, as it is while a window opens."""
 
 
@@ -29,8 +29,8 @@ class Receipt:
     """Those of them that are waiting or running here."""
     succeeded: int = 0
     failed: int = 0
-    last_report: int = 0
-    """How many messages the last report had."""
+    largest_report: int = 0
+    """The most messages that one report has had."""
     report_at: int = 0
     """When the next report is sent whatever its size."""
 
@@ -77,7 +77,7 @@ class Receipts:
             count = receipt.unreported - receipt.held
             if count and self._is_backed_up(receipt.header):
                 continue
-            if 0 < count <= receipt.last_report and now < receipt.report_at:
+            if 0 < count <= receipt.largest_report and now < receipt.report_at:
                 self.deadline = min(receipt.report_at, self.deadline or receipt.report_at)
                 continue
             del self.owed[receipt]
@@ -85,5 +85,6 @@ class Receipts:
                 done = Done(receipt.header.flow, count, receipt.succeeded, receipt.failed)
                 effects.append(SendControl(receipt.sender, done))
                 receipt.unreported, receipt.succeeded, receipt.failed = receipt.held, 0, 0
-                receipt.last_report, receipt.report_at = count, now + REPORT_INTERVAL_NS
+                receipt.largest_report = max(count, receipt.largest_report)
+                receipt.report_at = now + REPORT_INTERVAL_NS
         return effects

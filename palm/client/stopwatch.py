@@ -1,0 +1,32 @@
+"""Measures how long a caller has waited, leaving out the time for which its process was paused."""
+
+from __future__ import annotations
+
+from typing import Callable
+
+POLL_INTERVAL_S = 1.0
+"""How often a wait wakes up, to check whether its job has stalled or the client was closed."""
+
+MAX_STEP_S = 5 * POLL_INTERVAL_S
+"""A longer gap between two readings means that the process was stopped, suspended or swapped out."""
+
+
+class Stopwatch:
+    """Counts the seconds since it was created. It must be read at least every `POLL_INTERVAL_S`.
+
+    A paused client could not have received an answer, so the pause must not use up its timeout.
+    """
+
+    __slots__ = ("_now", "_read_at", "_elapsed")
+
+    def __init__(self, now: Callable[[], int]) -> None:
+        self._now = now
+        self._read_at = now()
+        self._elapsed = 0
+
+    def seconds(self) -> float:
+        now = self._now()
+        step, self._read_at = now - self._read_at, now
+        if step <= MAX_STEP_S * 1e9:
+            self._elapsed += step
+        return self._elapsed / 1e9
