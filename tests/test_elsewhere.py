@@ -25,7 +25,7 @@ QUICK = (
     "tests/net/test_parent_death.py",
     "tests/conformance/test_storage_real.py",
     "tests/conformance/test_apart_real.py::test_killed_child_is_replaced",
-    "tests/cli/test_run.py::test_a_dead_worker_is_started_again",
+    "tests/cli/test_run.py::test_dead_worker_is_restarted",
 )
 TOOLS = ("numpy", "psutil", "pytest-timeout", "pytest-xdist")
 
