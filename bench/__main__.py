@@ -8,6 +8,7 @@ import sys
 from importlib import import_module
 
 NAMES = (
+    *("shared_server", "scale_out", "overload", "sick_worker"),
     *("echo", "stream", "chain", "butterfly", "dispatch", "apart", "loss", "calls", "store", "secure", "neighbours"),
     *("large", "startup", "memory", "butterfly_memory", "java_server", "java_client"),
     *("gateway_call", "http_calls", "gateway_memory", "page"),

@@ -8,6 +8,7 @@ from time import monotonic, perf_counter, perf_counter_ns, process_time, sleep
 from typing import Iterator
 
 from palm import AsyncClient, Client
+from palm.core.client.window import WINDOW
 
 START_S = 30.0
 
@@ -17,7 +18,7 @@ def stream(
 ) -> float:
     """Messages a second along the route and back. `record`: see `palm calibrate`."""
     payload = b"x" * payload_bytes
-    with Client(etcd, window=window, record=record) as client:
+    with Client(etcd, window=_window(window), record=record) as client:
         _exhaust(client, route, payload, warm_up)
         begin = perf_counter()
         _exhaust(client, route, payload, messages)
@@ -44,7 +45,7 @@ def timed(
         for _ in range(messages):
             yield perf_counter_ns().to_bytes(8, "big") + rest
 
-    with Client(etcd, window=window, record=record) as client:
+    with Client(etcd, window=_window(window), record=record) as client:
         _exhaust(client, route, b"x" * payload_bytes, warm_up)
         times = []
         begin = perf_counter()
@@ -98,3 +99,8 @@ def calls_at_once(etcd: str, calls: int) -> float:
             return calls / took_s
 
     return run(main())
+
+
+def _window(size: int) -> int:
+    """Return the client's default window, which grows by itself, if `size` is the size at which it starts."""
+    return WINDOW if size == WINDOW else size

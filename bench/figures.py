@@ -25,6 +25,8 @@ class Figure:
     raw_rounds: Sequence[float] = ()
     ratio_spread: Sequence[float] = ()
     """Least and greatest ratio of a round's pair."""
+    systems: dict[str, float] = field(default_factory=dict)
+    """For a comparison of several systems: the median of each, by name."""
     more: dict[str, Any] = field(default_factory=dict)
 
     def as_json(self) -> dict[str, Any]:
@@ -40,6 +42,7 @@ class Figure:
             "palm_rounds": [_short(value) for value in self.palm_rounds],
             "raw_rounds": [_short(value) for value in self.raw_rounds],
             "ratio_spread": [round(value, 3) for value in self.ratio_spread],
+            **({"systems": {name: _short(value) for name, value in self.systems.items()}} if self.systems else {}),
             **self.more,
         }
 
@@ -48,6 +51,8 @@ class Figure:
         ratio = "" if self.ratio is None else f", ratio {self.ratio:.2f}"
         if self.ratio_spread:
             ratio += f" ({self.ratio_spread[0]:.2f} to {self.ratio_spread[1]:.2f})"
+        if self.systems:
+            beside = f" ({', '.join(f'{name} {_short(value):g}' for name, value in self.systems.items())})"
         shown = ", ".join(f"{_short(value):g}" for value in self.series or (self.palm,))
         return (
             f"{self.bench}: {shown} {self.unit}{beside}{ratio}; target {self.target}: {'met' if self.met else 'MISSED'}"

@@ -47,12 +47,15 @@ class Fleet:
             if process.stdout is not None:
                 process.stdout.close()
 
-    def start(self, *arguments: str) -> subprocess.Popen[str]:
-        """`python arguments`, quiet; its stdout can be read."""
+    def start(self, *arguments: str, **environment: str) -> subprocess.Popen[str]:
+        """Start Python with these arguments and additional environment variables. Its stdout can be read."""
+        return self.program(sys.executable, *arguments, **environment)
+
+    def program(self, *command: str, **environment: str) -> subprocess.Popen[str]:
         process = subprocess.Popen(
-            [sys.executable, *arguments],
+            command,
             cwd=REPOSITORY,
-            env=_environment(),
+            env=_environment() | environment,
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
             stderr=subprocess.DEVNULL,

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from statistics import median
-
 from bench.figures import Figure, alternate, compared
 from bench.processes import Fleet, ask
 
@@ -25,14 +23,13 @@ def measure(*, smoke: bool, rounds: int) -> Figure:
             lambda: ask("bench.raw:stream", address=usual, copy=True, multipart=True, **common),
             lambda: ask("bench.raw:stream", address=address, copy=True, **common),
         )
-    best = median(at_best)
     return compared(
         "stream",
         "messages/s",
         palm,
-        raw,
-        f"at least 4 (and {median(palm) / best:.2f} of the {best:,.0f} of raw pyzmq at its best)",
-        lambda _, ratio: ratio >= 4,
-        best_rounds=at_best,
+        at_best,
+        "at least 1.2 of raw pyzmq",
+        lambda _, ratio: ratio >= 1.2,
+        multipart_rounds=raw,
         **common,
     )

@@ -22,8 +22,10 @@ def main() -> None:
 
 
 def rendered(figures: list[dict[str, Any]]) -> str:
-    lines = ["| bench | PALM | beside | ratio (of the rounds) | target | |", "|---|---|---|---|---|---|"]
-    for figure in figures:
+    compared = [figure for figure in figures if "systems" in figure]
+    lines = [*_by_system(compared), ""] if compared else []
+    lines += ["| Benchmark | PALM | Baseline | Ratio (range) | Target | Result |", "|---|---|---|---|---|---|"]
+    for figure in (figure for figure in figures if "systems" not in figure):
         beside = "-" if figure["raw"] is None else f"{figure['raw']:,g}"
         palm = ", ".join(f"{value:,g}" for value in figure.get("series") or [figure["palm"]])
         lines.append(
@@ -31,6 +33,15 @@ def rendered(figures: list[dict[str, Any]]) -> str:
             f"| {figure['target']} | {'met' if figure['met'] else 'missed'} |"
         )
     return "\n".join(lines)
+
+
+def _by_system(figures: list[dict[str, Any]]) -> list[str]:
+    systems = list(dict.fromkeys(system for figure in figures for system in figure["systems"]))
+    rows = [["Benchmark", "Unit", *systems, "Target", "Result"], ["---"] * (len(systems) + 4)]
+    for figure in figures:
+        values = [f"{figure['systems'][system]:.3g}" if system in figure["systems"] else "-" for system in systems]
+        rows.append([figure["bench"], figure["unit"], *values, figure["target"], "met" if figure["met"] else "missed"])
+    return [f"| {' | '.join(row)} |" for row in rows]
 
 
 def _ratio(figure: dict[str, Any]) -> str:
