@@ -29,7 +29,7 @@ FLUSH_INTERVAL_NS = 1_000_000
 POLL_INTERVAL_S = 0.02
 """How often the event loop polls for finished outcomes, in case the next item runs for a long time."""
 
-INLINE_MEAN = 20_000
+INLINE_MEAN = 50_000
 INLINE_SLOW = 200_000
 INLINE_AFTER = 256
 INLINE_STRIKES = 3
