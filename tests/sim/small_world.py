@@ -1,5 +1,6 @@
-"""A small world with a bit of everything, for the test that compares runs in several processes: prints what came of
-it."""
+"""Runs a small world with a bit of everything and prints the outcome, for the test that compares runs across
+processes.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""At-most-once jobs where every frame comes twice and instances are full, drain, or change their leader."""
+"""At-most-once jobs when every frame is duplicated, and instances are full, drain or change their leader."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ class Parallel(ButterflyServer):
 
 
 def executions(seed: int, *servers: type[RegisteredServer]) -> tuple[Counter[tuple[str, int]], int]:
-    """How often each message was run by each server, and how many instances said that they were full."""
+    """Return how often each server ran each message, and the number of busy rejections."""
     with Simulation(seed=seed) as sim:
         network = sim.cluster.world.network
         route = []
@@ -61,7 +61,7 @@ def executions(seed: int, *servers: type[RegisteredServer]) -> tuple[Counter[tup
 
 @pytest.mark.parametrize("servers", [(Plain,), (Plain, Plain), (Parallel,)], ids=["one", "two", "butterfly"])
 def test_nothing_runs_twice(servers: tuple[type[RegisteredServer], ...]) -> None:
-    """Though instances turn messages away, and every word of that comes twice."""
+    """Instances reject messages, and every rejection is duplicated."""
     turned_away = 0
     for seed in range(4):
         ran, busy = executions(seed, *servers)
@@ -71,8 +71,8 @@ def test_nothing_runs_twice(servers: tuple[type[RegisteredServer], ...]) -> None
 
 
 @pytest.mark.parametrize("away_s", [0, 5])
-def test_a_drain_waits_for_a_client_until_its_lease_has_ended(away_s: float) -> None:
-    """As long as the registry says nothing, it may come back for its answer, which is nowhere else."""
+def test_drain_waits_for_a_client_until_its_lease_expires(away_s: float) -> None:
+    """Until then the client may return for its answer, which exists nowhere else."""
     for cut, answer in (("client <-> naps[0]", [b"5"]), ("client <-> *", [])):
         with simulate(Naps, name="naps", seed=1) as sim:
             client = sim.client()

@@ -22,8 +22,7 @@ class Zipped(SinkServer):
         return b""
 
 
-def test_a_leader_tells_how_it_stands_while_all_its_workers_are_busy() -> None:
-    """Long before one of them is through."""
+def test_leader_answers_stats_while_all_its_workers_are_busy() -> None:
     with simulate(Naps, name="naps", instances=3, seed=1) as sim:
         client = sim.client()
         results = client.submit(client.job([b"x"] * 20, "naps.nap"))
@@ -36,14 +35,14 @@ def test_a_leader_tells_how_it_stands_while_all_its_workers_are_busy() -> None:
         assert list(results) == [b"x"] * 20
 
 
-def test_a_sink_answers_what_is_built_in_without_waiting_for_parts() -> None:
-    """It joins messages of its own functions only."""
+def test_sink_answers_built_in_functions_without_waiting_for_parts() -> None:
+    """It joins only messages for its own functions."""
     with simulate(Zipped, name="zipped", seed=1) as sim:
         assert sim.client().call("zipped._ping", b"x") == b"x"
 
 
-def test_an_instance_says_for_how_long_it_has_been_up() -> None:
-    """To the millisecond, and not since its machine was started."""
+def test_instance_reports_its_uptime() -> None:
+    """The uptime is in milliseconds since the instance started, and not since the machine did."""
     with simulate(Zipped, name="zipped", seed=1) as sim:
         sim.run(5)
         sim.serve(Naps, name="naps")
@@ -53,8 +52,7 @@ def test_an_instance_says_for_how_long_it_has_been_up() -> None:
             assert least < uptime < least + 0.5
 
 
-def test_a_cluster_may_have_another_name() -> None:
-    """Its servers hear only clients that name it."""
+def test_cluster_can_use_another_namespace() -> None:
     with Simulation(seed=1) as sim:
         sim.cluster.namespace = "other"
         sim.serve(Naps, name="naps")

@@ -1,4 +1,4 @@
-"""Butterfly servers under faults: what the checks of their scenarios do not count."""
+"""Properties of butterfly servers under faults that their scenarios' checks do not cover."""
 
 from __future__ import annotations
 
@@ -30,15 +30,16 @@ expect:
 """
 
 
-def test_who_leads_no_more_and_turns_clients_away_has_not_acted() -> None:
-    """The first thing that it hears when it wakes is a worker's answer: it says so to the clients, and hands nothing
-    on."""
+def test_deposed_leader_that_only_rejects_clients_does_not_count_as_leading() -> None:
+    """On waking, it first receives a worker's answer. It tells the clients that it no longer leads, and forwards
+    nothing.
+    """
     result = run(parse(FROZEN, str(FOLDER / "frozen.yaml")), 1)
     assert result.verdict is Verdict.HOLDS, result.checks
 
 
-def test_a_poison_message_is_the_only_one_that_is_lost() -> None:
-    """One dead letter after three deaths; all others are delivered."""
+def test_only_the_poison_message_is_lost() -> None:
+    """It is dead-lettered after three crashes."""
     scenario = load(FOLDER / "poison.yaml")
     result = run(scenario, scenario.runs.seeds.pinned[0])
     assert (result.ledger.delivered, result.ledger.dead_lettered) == (749, 1)

@@ -1,4 +1,4 @@
-"""`self.message.cancelled`: a function that runs long learns that nobody waits for it any more."""
+"""A long-running function can poll `self.message.cancelled` to learn that its result is no longer wanted."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ from palm.core.route import RouteText
 from palm.testing import simulate
 
 LOOPS = 200
-"""Looks of a tenth of a second: how long a function runs if nothing stops it."""
+"""The number of polls, 0.1 s apart, that a function makes if it is not cancelled."""
 
 
 class Long(RegisteredServer):
     left: list[int] = []
-    """How many looks each function had that was cancelled."""
+    """The number of polls that each cancelled function made."""
 
     def plain(self, message):
         for looks in range(LOOPS):
@@ -53,8 +53,8 @@ class Many(ButterflyServer):
     plain, left = Long.plain, Long.left
 
 
-def test_a_function_learns_that_its_job_was_cancelled() -> None:
-    """Within a look or two, wherever it runs."""
+def test_function_sees_that_its_job_was_cancelled() -> None:
+    """This takes one or two polls, wherever the function runs."""
     Long.left.clear()
     routes: list[RouteText] = [
         "long.plain",
@@ -76,8 +76,8 @@ def test_a_function_learns_that_its_job_was_cancelled() -> None:
             assert len(Long.left) == count and 10 < Long.left[-1] < 25, route
 
 
-def test_a_function_learns_that_its_time_is_up() -> None:
-    """Its own, its message's, and its caller's."""
+def test_function_sees_that_its_time_is_up() -> None:
+    """The limit can be its own timeout, its message's deadline or its caller's timeout."""
     Long.left.clear()
     with simulate(Long, name="long") as sim:
         client = sim.client()

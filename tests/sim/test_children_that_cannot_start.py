@@ -1,4 +1,4 @@
-"""Instances that start no child process any more: others run what they had."""
+"""When an instance can no longer start child processes, other instances run its messages."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from palm.testing.simulate import simulate
 
 class Lame(RegisteredServer):
     broken: ClassVar[set[str]] = set()
-    """Hosts where no child starts."""
+    """The hosts on which children fail to start."""
 
     def on_start(self):
         if socket.gethostname() in self.broken:
@@ -23,7 +23,7 @@ class Lame(RegisteredServer):
 
     @palm.function(process=True)
     def where(self, message):
-        """The first one that is told to break does so."""
+        """Return the host name. The first child that gets `break` dies, and breaks its host."""
         if message == b"break" and not self.broken:
             self.broken.add(socket.gethostname())
             os._exit(4)
@@ -45,7 +45,7 @@ class Stage(RegisteredServer):
 
 
 def hosts(client: Client, route: list[str], *, once: bool = False) -> set[str]:
-    """Those that ran 40 messages."""
+    """Run 40 messages, and return the hosts that ran them."""
     ran = [one.decode() for one in client.submit(client.job([b""] * 40, route, at_most_once=once))]
     assert len(ran) == 40
     return set(ran)
@@ -57,7 +57,7 @@ def hosts(client: Client, route: list[str], *, once: bool = False) -> set[str]:
     [(Lame, ["lame.where"]), (Lame, ["stage.passes", "lame.where"]), (LameWorkers, ["lame.where"])],
     ids=["instance", "later-stage", "worker"],
 )
-def test_another_instance_runs_what_it_had(kind: type[Lame], route: list[str], once: bool) -> None:
+def test_messages_move_to_another_instance(kind: type[Lame], route: list[str], once: bool) -> None:
     Lame.broken.clear()
     with simulate(kind, name="lame", seed=5, instances=2) as sim:
         sim.serve(Stage, name="stage")
@@ -68,8 +68,8 @@ def test_another_instance_runs_what_it_had(kind: type[Lame], route: list[str], o
         assert sim.now - begin < 5, "others waited for a child that does not start"
 
 
-def test_what_no_other_instance_can_have_waits_for_a_child() -> None:
-    """As in a sink that keeps the order: its messages have had their turn."""
+def test_messages_that_cannot_move_wait_for_a_child() -> None:
+    """In an ordered sink, the messages have already taken their turn."""
     Lame.broken.clear()
 
     def repair() -> None:
@@ -82,7 +82,7 @@ def test_what_no_other_instance_can_have_waits_for_a_child() -> None:
         assert sim.now > 3
 
 
-def test_it_takes_part_again_once_a_child_starts() -> None:
+def test_instance_gets_work_again_once_a_child_starts() -> None:
     Lame.broken.clear()
     with simulate(Lame, name="lame", seed=5) as sim:
         client = sim.client(timeout=4)

@@ -1,4 +1,4 @@
-"""Child processes that do not get ready, in the simulator."""
+"""Simulated child processes that are slow to start or fail to start."""
 
 from __future__ import annotations
 
@@ -16,7 +16,9 @@ from palm.testing.simulate import Simulation, simulate
 
 
 class Starts(RegisteredServer):
-    """What its processes share: how many seconds the next ones take to start (None: they die), and when they did so."""
+    """A server whose processes share the startup times of the next children (None for a crash), and a log of their
+    starts.
+    """
 
     takes: ClassVar[list[float | None]] = []
     started: ClassVar[list[float]] = []
@@ -47,18 +49,17 @@ def sim() -> Iterator[Simulation]:
 
 
 def lose_a_child(client: Client) -> None:
-    """The next one starts at once."""
+    """Kill a child through a timeout. Its replacement starts at once."""
     with pytest.raises(HandlerFailed, match="ran longer than its timeout"):
         client.call("starts.overruns", b"9")
 
 
 def pauses() -> list[int]:
-    """Between the starts of the instance's children (s)."""
+    """Return the seconds between the starts of the instance's children."""
     return [int(after - before) for before, after in pairwise(Starts.started[2:])]
 
 
-def test_one_that_runs_too_long_holds_nobody_up(sim: Simulation) -> None:
-    """What waits behind it runs as soon as its time is over."""
+def test_timed_out_child_does_not_block_later_messages(sim: Simulation) -> None:
     client = sim.client()
     client.call("starts.overruns", b"0")
     began = sim.now
@@ -66,15 +67,15 @@ def test_one_that_runs_too_long_holds_nobody_up(sim: Simulation) -> None:
     assert client.call("starts.overruns", b"0") == b"0" and sim.now - began < 1
 
 
-def test_an_instance_whose_first_one_does_not_start_does_not_either() -> None:
-    """As one whose `on_start` raises."""
+def test_instance_fails_to_start_if_its_first_child_does() -> None:
+    """This is like an exception in `on_start`."""
     Starts.takes[:] = [0, None]
     with simulate(Starts, name="starts", seed=5) as sim:
         sim.run(5)
         assert "starts does not start: its child process " in str(sim.instance("starts[0]").refused)
 
 
-def test_one_that_dies_with_nothing_to_do_is_replaced(sim: Simulation) -> None:
+def test_idle_child_that_dies_is_replaced(sim: Simulation) -> None:
     client = sim.client()
     client.call("starts.naps", b"0")
     host = sim.instance("starts[0]").host
@@ -84,8 +85,8 @@ def test_one_that_dies_with_nothing_to_do_is_replaced(sim: Simulation) -> None:
     assert client.call("starts.naps", b"0", deadline=5) == b"0"
 
 
-def test_one_that_is_at_work_ends_with_its_instance(sim: Simulation) -> None:
-    """Which says of it what it says of itself, and gives it the time that it has."""
+def test_busy_child_ends_with_its_instance(sim: Simulation) -> None:
+    """The instance reports the child's call as its own, and allows it the usual drain time."""
     client, other = sim.client(), sim.client()
     results = client.submit(client.job([b"100"], "starts.naps"))
     sim.run(5)
@@ -98,8 +99,8 @@ def test_one_that_is_at_work_ends_with_its_instance(sim: Simulation) -> None:
     results.close()
 
 
-def test_what_has_ended_keeps_no_instance_busy(sim: Simulation) -> None:
-    """While others run, each of them for a moment."""
+def test_finished_call_does_not_keep_the_instance_busy(sim: Simulation) -> None:
+    """Other short calls are still running."""
     client, other = sim.client(), sim.client()
     results = client.submit(client.job([b"3", *[b"0.4"] * 20], "starts.naps"))
     sim.run(1.7)
@@ -109,8 +110,8 @@ def test_what_has_ended_keeps_no_instance_busy(sim: Simulation) -> None:
     assert len(list(results)) == 21
 
 
-def test_one_that_is_in_time_goes_on(sim: Simulation) -> None:
-    """With a long call, and for ever after its start."""
+def test_child_within_its_limits_is_not_killed(sim: Simulation) -> None:
+    """This holds during a long call, and long after startup."""
     client = sim.client()
     client.call("starts.naps", b"0")
     assert client.call("starts.naps", b"1.3", deadline=1.8) == b"1.3"
@@ -118,8 +119,8 @@ def test_one_that_is_in_time_goes_on(sim: Simulation) -> None:
     assert client.call("starts.naps", b"0") == b"0" and len(Starts.started) == 2
 
 
-def test_one_that_stands_still_is_replaced(sim: Simulation) -> None:
-    """What waits for it is run by the next one."""
+def test_frozen_child_is_replaced(sim: Simulation) -> None:
+    """The next child runs the waiting message."""
     client = sim.client(timeout=60)
     lose_a_child(client)
     host = sim.instance("starts[0]").host
@@ -129,8 +130,8 @@ def test_one_that_stands_still_is_replaced(sim: Simulation) -> None:
     assert sim.instance("starts[0]").children == 3
 
 
-def test_one_may_take_as_long_as_others_did(sim: Simulation) -> None:
-    """The first one any time, which the log tells, and those behind it three times that."""
+def test_child_may_start_as_slowly_as_earlier_ones(sim: Simulation) -> None:
+    """The first child has no limit, but a slow start is logged. Later ones get three times as long as it took."""
     Starts.takes[:] = [0, 100, 250]
     client = sim.client(timeout=400)
     lose_a_child(client)
@@ -139,7 +140,7 @@ def test_one_may_take_as_long_as_others_did(sim: Simulation) -> None:
     assert b"child process starts[0]/child-1 has not been ready for 30 s" in client.call("starts._log_query", b"")
 
 
-def test_one_that_is_slower_than_ever_is_given_more_time_by_and_by(sim: Simulation) -> None:
+def test_startup_timeout_grows_for_a_slower_child(sim: Simulation) -> None:
     Starts.takes[:] = [0, 0, *[100] * 3]
     client = sim.client(timeout=400)
     lose_a_child(client)
@@ -147,8 +148,8 @@ def test_one_that_is_slower_than_ever_is_given_more_time_by_and_by(sim: Simulati
     assert pauses() == [30, 61]
 
 
-def test_those_that_die_are_followed_more_and_more_slowly(sim: Simulation) -> None:
-    """Also while another one works."""
+def test_crashing_children_are_restarted_with_backoff(sim: Simulation) -> None:
+    """This holds even while another child is working."""
     Starts.takes[:] = [0, 0, *[None] * 5]
     assert len(list(sim.client(timeout=400).map([b"1"] * 30, "starts.naps"))) == 30
     assert pauses() == [0, 1, 2, 4, 8]

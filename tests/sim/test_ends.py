@@ -1,4 +1,4 @@
-"""How messages end other than by their result: what scenarios do not count."""
+"""Messages that end without a result, in aspects that the scenarios' checks do not cover."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ FOLDER = Path(__file__).parents[2] / "scenarios"
 
 
 TRAVEL = 20_000_000
-"""The time left is counted from each arrival."""
+"""The allowance for travel time, because the remaining time is counted from each arrival."""
 
 
 def run_of(name: str, seed: int | None = None) -> Result:
@@ -22,14 +22,14 @@ def run_of(name: str, seed: int | None = None) -> Result:
 
 
 def holds(result: Result) -> Result:
-    """All that the file expects, and the ledger is exact."""
+    """Check that all expectations hold and the ledger is exact."""
     assert result.verdict is Verdict.HOLDS, result.checks
     assert result.ledger.adds_up and result.ledger.in_flight == 0
     return result
 
 
 def late(result: Result) -> list[int]:
-    """Messages that user code began with after they had expired at their client, travel aside."""
+    """Return the messages that started running after they had expired at their client, allowing for travel time."""
     expired = {e.sequence: e.at for e in result.history.entries if e.kind.value == "expired"}
     return [
         e.sequence
@@ -38,15 +38,14 @@ def late(result: Result) -> list[int]:
     ]
 
 
-def test_what_has_expired_in_a_queue_is_not_run() -> None:
-    """Nothing begins after its time; with the bug that forgets to look, most of the queue does."""
+def test_message_that_expired_in_a_queue_is_not_run() -> None:
+    """With the planted bug that skips the check, most of the queue runs late."""
     assert late(holds(run_of("ends/deadline"))) == []
     with planted("expired-and-run"):
         assert len(late(run_of("ends/deadline"))) > 20
 
 
-def test_nothing_of_a_torn_message_reaches_the_next_stage() -> None:
-    """A message is worked on there or has failed, never both."""
+def test_no_part_of_a_failed_message_reaches_the_next_stage() -> None:
 
     def both(result: Result) -> set[int]:
         entries = result.history.entries

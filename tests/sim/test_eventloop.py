@@ -18,7 +18,7 @@ S = NANOSECONDS
 
 
 def inside(body: Callable[[], Awaitable[Any]]) -> tuple[Any, float]:
-    """The outcome of an async handler of a simulated process, and how long it took there."""
+    """Run an async handler in a simulated process, and return its outcome and simulated duration."""
     host = World(7).host("one")
     outcomes: list[tuple[Any, float]] = []
 
@@ -36,8 +36,8 @@ async def after(delay: float, value: Any) -> Any:
     return value
 
 
-def test_sleep_takes_simulated_time_to_the_nanosecond() -> None:
-    """Ten tenths are one second, and an hour costs us nothing."""
+def test_sleep_takes_exact_simulated_time() -> None:
+    """Ten tenths make one second, and an hour takes no real time."""
 
     async def tenths() -> None:
         for _ in range(10):
@@ -50,13 +50,12 @@ def test_sleep_takes_simulated_time_to_the_nanosecond() -> None:
 
 
 def test_gather_waits_for_the_slowest() -> None:
-    """Its results come in the order of its arguments."""
+    """Results are in argument order."""
     body = lambda: asyncio.gather(after(3, "a"), after(1, "b"), after(2, "c"))  # noqa: E731
     assert inside(body) == (["a", "b", "c"], 3.0)
 
 
-def test_wait_for_and_timeout_end_in_time() -> None:
-    """Both cancel what is late, at the very moment."""
+def test_wait_for_and_timeout_cancel_exactly_on_time() -> None:
 
     async def late() -> list[str]:
         seen = []
@@ -75,7 +74,7 @@ def test_wait_for_and_timeout_end_in_time() -> None:
 
 
 def test_queues_locks_and_task_groups_work() -> None:
-    """What asyncio makes of callbacks and a clock is there: a producer, two workers behind a lock, in order."""
+    """A producer feeds two workers that share a lock."""
 
     async def body() -> list[tuple[int, float]]:
         queue: asyncio.Queue[int] = asyncio.Queue(maxsize=2)
@@ -97,8 +96,8 @@ def test_queues_locks_and_task_groups_work() -> None:
     assert inside(body) == ([(1, 1.0), (2, 2.0), (3, 3.0)], 3.0)
 
 
-def test_tasks_have_the_names_that_they_have_in_every_run() -> None:
-    """asyncio's own numbers go on from one run to the next."""
+def test_task_names_are_the_same_in_every_run() -> None:
+    """asyncio's own counter would continue across runs."""
 
     async def names() -> list[str]:
         task, named = asyncio.create_task(after(0, None)), asyncio.create_task(after(0, None), name="mine")
@@ -108,8 +107,8 @@ def test_tasks_have_the_names_that_they_have_in_every_run() -> None:
     assert inside(names) == inside(names) == (["Task-2", "mine"], 0.0)
 
 
-def test_cancelling_a_task_works_as_ever() -> None:
-    """CancelledError at its wait; its `finally` may wait."""
+def test_task_cancellation_works_as_in_asyncio() -> None:
+    """`CancelledError` is raised at the await, and `finally` blocks can still await."""
 
     async def body() -> list[str]:
         seen = []
@@ -133,8 +132,7 @@ def test_cancelling_a_task_works_as_ever() -> None:
     assert inside(body) == (["cleaned up", "cancelled"], 2.0)
 
 
-def test_an_async_generator_of_the_handler_is_iterated() -> None:
-    """`async for` inside a handler needs nothing more."""
+def test_handler_can_iterate_an_async_generator() -> None:
 
     async def numbers():  # type: ignore[no-untyped-def]
         for number in range(3):
@@ -147,8 +145,8 @@ def test_an_async_generator_of_the_handler_is_iterated() -> None:
     assert inside(body) == ([0, 1, 2], 3.0)
 
 
-def test_blocking_code_in_a_thread_waits_beside_the_loop() -> None:
-    """Several at once take the time of the slowest; what they raise comes out of the await, and context goes along."""
+def test_blocking_code_in_a_thread_runs_concurrently_with_the_loop() -> None:
+    """Several threads take the time of the slowest. Exceptions and context variables propagate."""
     name = ContextVar("name", default="")
 
     def block(seconds: float) -> str:
@@ -165,8 +163,8 @@ def test_blocking_code_in_a_thread_waits_beside_the_loop() -> None:
     assert (three, two, took) == ("mine 3 at 3.0", " 5 at 2.0", 3.0) and isinstance(zero, ZeroDivisionError)
 
 
-def test_a_thread_dies_with_its_process() -> None:
-    """In the middle of its sleep: nothing that comes after it is done."""
+def test_thread_dies_with_its_process() -> None:
+    """Nothing after its current sleep runs."""
     host = World(7).host("one")
     seen: list[str] = []
 
@@ -194,8 +192,7 @@ def test_a_thread_dies_with_its_process() -> None:
         (lambda: asyncio.get_running_loop().create_server(asyncio.Protocol), "behind a server of its own"),
     ],
 )
-def test_the_outside_is_refused_by_name(attempt: Callable[[], Awaitable[Any]], advice: str) -> None:
-    """Sockets and processes, with what to do instead."""
+def test_sockets_and_subprocesses_are_refused_with_advice(attempt: Callable[[], Awaitable[Any]], advice: str) -> None:
 
     async def body() -> str:
         try:
@@ -207,8 +204,8 @@ def test_the_outside_is_refused_by_name(attempt: Callable[[], Awaitable[Any]], a
     assert advice in inside(body)[0]
 
 
-def test_a_blocking_sleep_in_an_async_handler_is_refused() -> None:
-    """It would stop the whole process, here as on a real one."""
+def test_blocking_sleep_in_an_async_handler_is_refused() -> None:
+    """It would block the whole process, as it does in production."""
 
     async def body() -> str:
         try:
@@ -220,8 +217,8 @@ def test_a_blocking_sleep_in_an_async_handler_is_refused() -> None:
     assert "await asyncio.sleep" in inside(body)[0]
 
 
-def test_a_crash_leaves_coroutines_suspended() -> None:
-    """Their `finally` blocks do not run, and their outcome reaches nobody."""
+def test_crash_leaves_coroutines_suspended() -> None:
+    """Their `finally` blocks do not run, and no outcome is delivered."""
     host = World(7).host("one")
     seen: list[str] = []
 
@@ -239,8 +236,8 @@ def test_a_crash_leaves_coroutines_suspended() -> None:
     assert seen == []
 
 
-def test_a_frozen_process_has_frozen_coroutines() -> None:
-    """They go on late, at the thaw."""
+def test_frozen_process_freezes_its_coroutines() -> None:
+    """They continue when it thaws."""
     host = World(7).host("one")
     done: list[float] = []
 
@@ -255,8 +252,8 @@ def test_a_frozen_process_has_frozen_coroutines() -> None:
     assert done == [5.0]
 
 
-def test_the_simulator_may_run_inside_a_real_loop() -> None:
-    """The real loop is the running one again after each simulated handle."""
+def test_simulator_can_run_inside_a_real_loop() -> None:
+    """The real loop is restored as the running loop after each simulated callback."""
 
     async def real() -> tuple[Any, float]:
         outcome = inside(lambda: asyncio.sleep(5, "simulated"))

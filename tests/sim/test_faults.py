@@ -1,4 +1,4 @@
-"""What the actions of a script do to a small world, and that each tells what it has touched."""
+"""The effect of each script action on a small world, and its count of what it affected."""
 
 from __future__ import annotations
 
@@ -63,38 +63,36 @@ def under(step: str, **changes: str) -> Result:
         "do: freeze, who: registry, for: 2s",
     ],
 )
-def test_nothing_is_lost_under_one_fault_which_tells_what_it_touched(step: str) -> None:
-    """Each action of the table on a running job: its effect is counted, and what PALM promises is kept."""
+def test_single_fault_loses_nothing_and_counts_its_effect(step: str) -> None:
     may_miss = "faults: may-miss\n  finally:" if step.startswith("do: disk-full") else "finally:"
     result = under(step, **{"finally:": may_miss})
     assert result.verdict is Verdict.HOLDS, result.checks
     assert result.history.touched["it"] > 0 or step.startswith("do: disk-full")
 
 
-def test_a_fault_that_touches_nothing_makes_the_run_inconclusive() -> None:
-    """A watch that lags where nothing happens proves nothing; nor does a doubt about writes that nobody makes."""
+def test_fault_without_an_effect_makes_the_run_inconclusive() -> None:
+    """Examples are a lagging watch with no events, and lost responses with no writes."""
     assert under("do: registry.lag-watch, by: 1s, for: 1ms").verdict is Verdict.INCONCLUSIVE
     assert under("do: registry.unsure, writes: 3").verdict is Verdict.INCONCLUSIVE
 
 
-def test_a_busy_processor_makes_answers_late() -> None:
-    """The time is added to each handling while it lasts."""
+def test_busy_fault_delays_answers() -> None:
+    """The delay is added to each call while the fault lasts."""
     begin = "do: busy, who: count, by: 100ms, for: 3s"
     slow = under(begin, **{"finally: [": "finally: [{check: latency, job: main, p50: 20ms}, "})
     [latency] = [check for check in slow.checks if check.check == "latency"]
     assert latency.verdict is Verdict.BROKEN
 
 
-def test_the_registry_comes_back_after_a_crash() -> None:
-    """Dead until it is restarted, as a process is."""
+def test_crashed_registry_stays_down_until_restarted() -> None:
     result = under("do: crash, who: registry}\n  - {id: back, after: {step: it, plus: 3s}, do: restart, who: registry")
     assert (
         result.verdict is Verdict.HOLDS and result.history.active["it"][0].end == result.history.active["back"][0].end
     )
 
 
-def test_a_load_of_several_clients_is_judged_for_each() -> None:
-    """Their messages are named by client, and a check of the job is a check of all."""
+def test_load_with_several_clients_is_checked_for_each() -> None:
+    """Messages are named by client, and a check of the job covers all clients."""
     result = under("do: registry.compact", **{"client: edge": "client: edge, clients: 3, takes: 2ms, start: 500ms"})
     assert result.verdict is Verdict.HOLDS and result.ledger.delivered == 600
     assert {entry.job for entry in result.history.entries if entry.job} == {"main[0]", "main[1]", "main[2]"}
@@ -102,8 +100,8 @@ def test_a_load_of_several_clients_is_judged_for_each() -> None:
     assert check.why.endswith("(of 3 clients)")
 
 
-def test_a_queue_overflows_and_what_is_on_top_is_lost() -> None:
-    """Ten frames of 1,000 bytes at once into a link of 1,000 bytes/s with room for 3,000 waiting."""
+def test_link_queue_drops_frames_that_overflow() -> None:
+    """Ten frames of 1,000 bytes enter a link of 1,000 bytes/s whose queue holds 3,000."""
     network = Network(Kernel(1))
     for name in ("a", "b"):
         network.add_host(name)
@@ -137,8 +135,8 @@ def test_a_queue_overflows_and_what_is_on_top_is_lost() -> None:
         ("do: crash, who: step:it", "a step with its own target, found 'step:it'"),
     ],
 )
-def test_an_action_that_cannot_be_done_is_refused_where_it_stands(step: str, said: str) -> None:
-    """File, line, key, and what would do."""
+def test_invalid_action_is_rejected_with_its_location(step: str, said: str) -> None:
+    """The error gives the file, line, key and valid choices."""
     with pytest.raises(ScenarioError) as refused:
         parse(SMALL.replace("STEP", step), str(ROOT / "scenarios" / "small.yaml"))
     assert said in str(refused.value) and "small.yaml:14: script[0]" in str(refused.value)
@@ -163,8 +161,8 @@ class Marked(palm.RegisteredServer):
     ("effect", "handled", "failed"),
     [("effect: fail, times: 3", 200, 3), ("effect: crash", 201, 0), ("effect: wait, by: 3s", 200, 0)],
 )
-def test_a_point_acts_where_user_code_has_placed_a_mark(effect: str, handled: int, failed: int, tmp_path: Path) -> None:
-    """A function fails there, or its process dies and the message is run again, or it takes its time."""
+def test_point_injects_a_fault_at_a_mark_in_user_code(effect: str, handled: int, failed: int, tmp_path: Path) -> None:
+    """The function fails or is delayed there, or its process dies and the message runs again."""
     (tmp_path / "marked.py").write_text(MARKED)
     text = SMALL.replace("STEP", f"do: point, name: half, {effect}").replace("finally: [", "finally: [] # [")
     text = text.replace("examples/text/count.py:Count", "marked.py:Marked").replace("words]", "work]")
@@ -177,8 +175,8 @@ def test_a_point_acts_where_user_code_has_placed_a_mark(effect: str, handled: in
 
 
 @pytest.mark.parametrize("effect", ["fail", "crash", "wait, by: 3s"])
-def test_a_point_in_a_child_process_is_the_childs(effect: str, tmp_path: Path) -> None:
-    """It alone dies or waits there: its instance lives on, and has the message run by another one."""
+def test_point_in_a_child_process_affects_only_the_child(effect: str, tmp_path: Path) -> None:
+    """The instance survives, and runs the message in another child."""
     (tmp_path / "marked.py").write_text(MARKED)
     text = SMALL.replace("STEP", f"do: point, name: half, effect: {effect}").replace("finally: [", "finally: [] # [")
     text = text.replace("examples/text/count.py:Count", "marked.py:Marked").replace("words]", "apart]")

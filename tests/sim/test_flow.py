@@ -1,4 +1,4 @@
-"""Fan-out: what two executions made of one message is never mixed."""
+"""Fan-out never mixes the results of two executions of one message."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from palm.lab.planted import planted
 from palm.testing.simulate import simulate
 
 PARTS = 200
-"""More than fit in one frame, so that some of them arrive and others do not."""
+"""More parts than fit in one frame, so that only some of them may arrive."""
 
 
 class Marked(RegisteredServer):
-    """Marks each of its parts with the execution that made it."""
+    """Tags each part with the execution that produced it."""
 
     def split(self, message):
         mark = uuid.uuid4().bytes
@@ -25,7 +25,7 @@ class Marked(RegisteredServer):
 
 
 def marks_of_messages(seed: int) -> list[set[bytes]]:
-    """For each message, the executions that its results are of: splitters die while parts are on their way."""
+    """Kill splitters while parts are in transit, and return the executions that each message's results came from."""
     with simulate(Marked, name="split", instances=3, seed=seed, service_s=0.002) as sim:
         sim.serve(Marked, name="on", instances=2, service_s=0.001)
         client = sim.client()
@@ -37,12 +37,12 @@ def marks_of_messages(seed: int) -> list[set[bytes]]:
     return [{part[:16] for part in results[first : first + PARTS]} for first in range(0, len(results), PARTS)]
 
 
-def test_a_retry_that_splits_anew_is_never_mixed_with_what_came_before() -> None:
-    """All results of one message are of one execution, though others of its parts had arrived."""
+def test_retry_that_splits_again_is_not_mixed_with_the_first_execution() -> None:
+    """This holds even if some parts of the first execution had already arrived."""
     assert all(len(marks) == 1 for marks in marks_of_messages(0))
 
 
 def test_without_the_execution_in_the_path_two_attempts_are_mixed() -> None:
-    """The line that this rests on: parts are told apart by the execution that made them."""
+    """This planted bug shows that the previous test can fail."""
     with planted("executions-mixed"):
         assert any(len(marks) > 1 for marks in marks_of_messages(0))

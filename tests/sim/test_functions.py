@@ -24,14 +24,14 @@ def run_of(name: str, seed: int = 3) -> Result:
 
 
 def test_once_runs_no_message_twice() -> None:
-    """Counted at the instances themselves."""
+    """Executions are counted at the instances."""
     entries = run_of("once").history.entries
     runs = Counter(entry.sequence for entry in entries if entry.kind is EntryKind.HANDLING and entry.server == "bank")
     assert max(runs.values()) == 1 and len(runs) > 900
 
 
 class Timed(RegisteredServer):
-    """Functions whose course in time matters."""
+    """Functions whose timing matters."""
 
     def __init__(self) -> None:
         self.tries: list[int] = []
@@ -46,7 +46,7 @@ class Timed(RegisteredServer):
 
     @palm.function(timeout=1)
     async def stubborn(self, message: bytes) -> bytes:
-        """Does not care that it is cancelled."""
+        """Ignore cancellation."""
         for _ in range(3):
             try:
                 await asyncio.sleep(2)
@@ -60,7 +60,7 @@ def served(**how: Any) -> Any:
 
 
 def test_pauses_between_tries_double() -> None:
-    """1, 2, 4 and 8 s, each up to a quarter shorter; the executor is free meanwhile."""
+    """The pauses are 1, 2, 4 and 8 s, each up to a quarter shorter. The executor is free meanwhile."""
     with served() as sim:
         client = sim.client()
         sim.run(2)
@@ -71,8 +71,8 @@ def test_pauses_between_tries_double() -> None:
         assert 0.75 * 15 <= sim.now - begin <= 15.1
 
 
-def test_no_try_begins_after_the_deadline() -> None:
-    """The caller gets the error that there was, before its deadline, and how many tries it had."""
+def test_no_try_starts_after_the_deadline() -> None:
+    """The caller gets the last error before its deadline, with the number of tries."""
     with served() as sim:
         client = sim.client()
         client.call("timed.two", b"x")
@@ -83,7 +83,7 @@ def test_no_try_begins_after_the_deadline() -> None:
 
 
 def test_two_threads_take_half_the_time() -> None:
-    """Ten messages of a second each, two at a time: five seconds, no less."""
+    """Ten one-second messages, two at a time, take five seconds."""
     with served(service_s=1.0) as sim:
         client = sim.client()
         sim.run(2)
@@ -92,8 +92,8 @@ def test_two_threads_take_half_the_time() -> None:
         assert 5.0 <= sim.now - begin < 5.5
 
 
-def test_a_coroutine_that_will_not_be_cancelled_still_fails_in_time() -> None:
-    """Its message ends after a second; what it returns later goes nowhere."""
+def test_coroutine_that_ignores_cancellation_still_times_out() -> None:
+    """Its message fails after a second, and its late result is dropped."""
     with served() as sim:
         client = sim.client()
         sim.run(2)
@@ -110,8 +110,8 @@ class Once(RegisteredServer):
         return message
 
 
-def test_a_lost_message_of_such_a_function_says_that_its_fate_is_unknown() -> None:
-    """Indefinite, and said for a single call as well."""
+def test_lost_at_most_once_call_has_unknown_fate() -> None:
+    """The error is indefinite."""
     with simulate(Once, name="once", instances=2, seed=2, service_s=5.0) as sim:
         client = sim.client()
         sim.at(3.0, lambda: (sim.crash("once[0]"), sim.crash("once[1]")))

@@ -1,4 +1,4 @@
-"""What a server file keeps outside of its objects belongs to a process, as it does where each has an interpreter."""
+"""A server file's global state belongs to one simulated process, as if each had its own interpreter."""
 
 from __future__ import annotations
 
@@ -58,16 +58,17 @@ CRASH = """script:
     ("hosts", "rate", "steps", "expected"),
     [("one", ", rate: 1/s", CRASH, [1, 2, 3, 1, 2, 3]), ("one, two", ", rate: 50/s", "", [1, 1, 2, 2, 3, 3])],
 )
-def test_each_life_of_each_instance_begins_with_what_the_file_says(
+def test_each_incarnation_starts_with_fresh_module_state(
     hosts: str, rate: str, steps: str, expected: list[int], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Numbers, lists, locks, attributes of classes and what a module beside it keeps, also where another module of its
-    name was imported before."""
+    """This covers numbers, lists, locks, class attributes and sibling modules, even if a module of the same name was
+    already imported.
+    """
     monkeypatch.setitem(sys.modules, "beside", ModuleType("beside"))
     (tmp_path / "notes.py").write_text(SERVER)
     (tmp_path / "beside.py").write_text("FOUND = set()\n")
     (tmp_path / "expected.txt").write_text("".join(f"{number}\n" for number in expected))
     text = SCENARIO.replace("HOSTS", hosts).replace("STEPS", steps).replace("RATE", rate)
-    for _ in range(2):  # nor does one run leave anything to the next
+    for _ in range(2):  # a run must not leak state into the next one either
         result = run(parse(text, str(tmp_path / "notes.yaml")), 1)
         assert result.verdict is Verdict.HOLDS, result.checks

@@ -1,4 +1,4 @@
-"""The simulated process: clocks, timers, gates, user code, and its ways to stop."""
+"""The simulated process: clocks, timers, signals, user code, and the ways in which it can stop."""
 
 from __future__ import annotations
 
@@ -27,8 +27,8 @@ def host_of(service: Distribution = ZERO, **options: Any) -> Host:
 # -- time ------------------------------------------------------------------------------------------------------------
 
 
-def test_a_drifting_clock_keeps_its_timers_true() -> None:
-    """A callback comes once the host's own clock has reached its moment, whether that runs fast, slow or changes."""
+def test_timers_follow_a_drifting_clock() -> None:
+    """A callback runs when the host's own clock reaches its time, whether that clock is fast, slow or changing."""
     for ppm, change in ((0, 0), (300, 300), (-300, -300), (100_000, -100_000), (-100_000, 100_000)):
         host = host_of(clock_offset=5 * S, drift_ppm=ppm)
         seen: list[int] = []
@@ -38,23 +38,23 @@ def test_a_drifting_clock_keeps_its_timers_true() -> None:
         assert 0 <= seen[0] - 15 * S <= (1000 if ppm == change else 2 * S), (ppm, change)
 
 
-def test_a_clock_that_runs_fast_reaches_its_moment_early() -> None:
-    """At +10 %, eleven seconds of its own pass in ten of the world's."""
+def test_fast_clock_runs_ahead() -> None:
+    """At +10%, eleven of its seconds pass in ten of the world's."""
     host = host_of(drift_ppm=100_000)
     host.kernel.run(10 * S)
     assert host.now() == 11 * S
 
 
-def test_a_jump_of_the_wall_clock_moves_no_timer() -> None:
-    """The wall clock is for people; the monotonic clock goes on."""
+def test_wall_clock_jump_does_not_move_timers() -> None:
+    """Timers use the monotonic clock."""
     host = host_of()
     wall, now = host.wall(), host.now()
     host.clock.wall_offset = 3600 * S
     assert host.wall() - wall == 3600 * S and host.now() == now
 
 
-def test_draws_differ_by_name_ordinal_process_and_life() -> None:
-    """The same four give the same stream in each run."""
+def test_random_streams_differ_by_name_ordinal_process_and_incarnation() -> None:
+    """The same four give the same stream in every run."""
     world = World(7)
     one, two = world.host("one"), world.host("two")
     first = one.draw("x").random()
@@ -65,12 +65,11 @@ def test_draws_differ_by_name_ordinal_process_and_life() -> None:
     assert len({first, *others}) == 5
 
 
-# -- dying and freezing ----------------------------------------------------------------------------------------------
+# -- crashing and freezing -------------------------------------------------------------------------------------------
 
 
-def test_a_machine_that_was_suspended_goes_on_with_its_memory_and_without_its_links() -> None:
-    """What was sent to it meanwhile is lost, its timers come late, and links come up again: what is sent then
-    arrives."""
+def test_suspended_host_resumes_with_its_memory_but_new_links() -> None:
+    """Frames sent to it meanwhile are lost, and its timers fire late. Frames arrive again once the links reconnect."""
     world = World(7)
     one, two = world.host("one"), world.host("two")
     heard: list[bytes] = []
@@ -90,8 +89,7 @@ def test_a_machine_that_was_suspended_goes_on_with_its_memory_and_without_its_li
     assert one.transport.link_state(two.transport.peer) == "up" and two.alive and not two.frozen
 
 
-def test_one_that_is_suspended_is_woken_by_nothing_else_and_may_die() -> None:
-    """The end of a freeze is not the end of it; a crash is."""
+def test_suspension_outlasts_a_thaw_but_not_a_crash() -> None:
     host = host_of()
     host.freeze()
     host.suspend()
@@ -102,9 +100,8 @@ def test_one_that_is_suspended_is_woken_by_nothing_else_and_may_die() -> None:
     assert not host.alive
 
 
-def test_a_crash_is_a_fence_before_it_is_anything_else() -> None:
-    """Timers, tasks and user code of the dead do nothing more; `finally` blocks run, and what they do reaches
-    nobody."""
+def test_crashed_process_has_no_further_effects() -> None:
+    """Its timers, tasks and user code stop. `finally` blocks run, but their effects reach nobody."""
     world = World(7)
     one, two = world.host("one"), world.host("two")
     seen: list[str] = []
@@ -131,8 +128,8 @@ def test_a_crash_is_a_fence_before_it_is_anything_else() -> None:
     assert seen == ["finally"]
 
 
-def test_a_frozen_process_does_late_what_it_would_have_done() -> None:
-    """Timers and tasks stand still, its clock does not; at the thaw all happens in its order."""
+def test_frozen_process_runs_its_callbacks_late_and_in_order() -> None:
+    """Its timers and tasks stop, but its clock does not."""
     host = host_of()
     seen: list[tuple[str, int]] = []
 
@@ -151,8 +148,7 @@ def test_a_frozen_process_does_late_what_it_would_have_done() -> None:
     assert seen == [("tick 0", 1), ("timer", 10), ("tick 1", 10), ("tick 2", 11)]
 
 
-def test_a_name_lives_once() -> None:
-    """A second process of one name is a restart, and only after the first has died."""
+def test_host_name_can_be_reused_only_after_a_crash() -> None:
     world = World(7)
     first = world.host("one")
     with pytest.raises(BadRequest, match="'one' is alive"):
@@ -161,8 +157,8 @@ def test_a_name_lives_once() -> None:
     assert world.host("one").life == 1
 
 
-def test_an_exception_in_a_process_ends_the_run() -> None:
-    """A bug in a spawned coroutine is reported, not swallowed."""
+def test_exception_in_a_process_ends_the_run() -> None:
+    """A bug in a spawned coroutine must not be swallowed."""
     host = host_of()
 
     async def fail() -> None:
@@ -178,7 +174,7 @@ def test_an_exception_in_a_process_ends_the_run() -> None:
 
 
 def test_waiting_at_a_gate_from_outside_runs_the_world() -> None:
-    """True once somebody opened it, and it is closed again behind the waiter; False after the simulated timeout."""
+    """The wait returns True once the gate is set, which resets it, and False after the simulated timeout."""
     host = host_of()
     gate = host.gate()
     host.call_at(3 * S, gate.set)
@@ -188,8 +184,8 @@ def test_waiting_at_a_gate_from_outside_runs_the_world() -> None:
     assert gate.wait(None) and host.now() == 5 * S
 
 
-def test_waiting_for_what_can_never_come_is_an_error() -> None:
-    """A world without events, or a process that died, cannot open a gate."""
+def test_wait_that_can_never_end_is_an_error() -> None:
+    """Nothing can set the gate if the world has no events or the process is dead."""
     host = host_of()
     with pytest.raises(HarnessError, match="nothing is left to happen"):
         host.gate().wait(None)
@@ -198,8 +194,8 @@ def test_waiting_for_what_can_never_come_is_an_error() -> None:
         host.gate().wait(None)
 
 
-def test_a_gate_in_a_callback_is_refused() -> None:
-    """It would stop the world that is to open it."""
+def test_waiting_at_a_gate_in_a_callback_is_refused() -> None:
+    """It would block the world that has to set the gate."""
     host = host_of()
     host.call_soon(lambda: host.gate().wait(1.0))
     with pytest.raises(HarnessError, match="await the asynchronous form"):
@@ -210,20 +206,19 @@ def test_a_gate_in_a_callback_is_refused() -> None:
 
 
 def run_batch(host: Host, run: Callable[[Any], Any], items: list[Any]) -> list[tuple[int, list[Any]]]:
-    """Hand one batch to a new executor, and let the world run: (moment, outcomes) for each piece."""
+    """Give one batch to a new executor and run the world. Return the time and outcomes of each delivery."""
     pieces: list[tuple[int, list[Any]]] = []
     host.executor("e").execute("f", run, items, lambda outcomes: pieces.append((host.now(), outcomes)))
     host.kernel.run()
     return pieces
 
 
-def test_items_that_take_no_time_come_together() -> None:
-    """One piece, at the moment they were given."""
+def test_instant_items_are_delivered_together() -> None:
     assert run_batch(host_of(), lambda item: item * 2, [1, 2, 3]) == [(0, [2, 4, 6])]
 
 
 def test_each_item_takes_its_own_service_time() -> None:
-    """The second is called when the first is done, and each is handed over as it is ready."""
+    """Each item starts when the previous one ends, and is delivered as soon as it is ready."""
     host = host_of(Fixed(S))
     called: list[int] = []
 
@@ -235,8 +230,8 @@ def test_each_item_takes_its_own_service_time() -> None:
     assert called == [0, S, 2 * S]
 
 
-def test_batches_of_one_executor_run_one_after_another() -> None:
-    """In the order given; those of another executor run beside them."""
+def test_batches_of_one_executor_run_sequentially() -> None:
+    """Batches of another executor run concurrently."""
     host = host_of(Fixed(S))
     pieces: list[tuple[str, int]] = []
     one, two = host.executor("one"), host.executor("two")
@@ -246,8 +241,8 @@ def test_batches_of_one_executor_run_one_after_another() -> None:
     assert pieces == [("a", 1), ("c", 1), ("b", 2)]
 
 
-def test_handlers_may_block_on_each_other() -> None:
-    """A handler that waits at a gate parks; another that started later opens it, and both end."""
+def test_handlers_can_block_on_each_other() -> None:
+    """One handler waits at a gate, and a later one sets it."""
     host = host_of()
     gate = host.gate()
     seen: list[tuple[str, bool, int]] = []
@@ -268,14 +263,13 @@ def test_handlers_may_block_on_each_other() -> None:
     assert seen == [("opened", True, 5 * S), ("waited", True, 5 * S)]
 
 
-def test_a_blocking_wait_in_a_handler_times_out_in_simulated_time() -> None:
-    """False after its timeout, and the handler goes on."""
+def test_blocking_wait_in_a_handler_times_out_in_simulated_time() -> None:
     host = host_of()
     assert run_batch(host, lambda _: (host.gate().wait(2.5), host.now()), [0]) == [(5 * S // 2, [(False, 5 * S // 2)])]
 
 
-def test_a_crash_in_the_middle_of_a_batch_loses_the_rest() -> None:
-    """What was handed over stays so; the handler that ran ends where it waits, and nothing more is called."""
+def test_crash_during_a_batch_loses_the_rest() -> None:
+    """Delivered results stay delivered. The running handler stops at its wait, and no more items start."""
     host = host_of(Fixed(S))
     called: list[int] = []
     ended: list[str] = []
@@ -295,8 +289,8 @@ def test_a_crash_in_the_middle_of_a_batch_loses_the_rest() -> None:
     assert pieces == [[1]] and called == [1, 2] and ended == ["1 at 0.5"]
 
 
-def test_what_user_code_waits_for_is_a_part_of_its_service_time() -> None:
-    """Measured times hold it, so it must not count twice; what takes longer by itself takes as long as it does."""
+def test_waiting_in_user_code_counts_toward_the_service_time() -> None:
+    """Measured service times include waiting, so it must not count twice. A longer wait extends the call."""
     host = host_of(Fixed(S))
     done: list[tuple[float, int]] = []
     for wait_s in (0.0, 0.25, 3.0):
@@ -307,8 +301,7 @@ def test_what_user_code_waits_for_is_a_part_of_its_service_time() -> None:
     assert done == [(0.0, S), (0.25, S), (3.0, 3 * S)]
 
 
-def test_a_handler_that_exits_the_process_kills_it() -> None:
-    """`os._exit` in user code is a crash of its simulated process, and of nothing else."""
+def test_os_exit_in_a_handler_crashes_only_its_simulated_process() -> None:
     world = World(7)
     host, deaths = world.host("one"), list[str]()
     host.on_crash(lambda host: deaths.append(host.name))
@@ -316,8 +309,8 @@ def test_a_handler_that_exits_the_process_kills_it() -> None:
     assert not host.alive and deaths == ["one"] and not pieces
 
 
-def test_closing_an_executor_waits_for_what_runs() -> None:
-    """True when all is done within the time, False when something still runs."""
+def test_closing_an_executor_waits_for_running_work() -> None:
+    """It returns whether all work finished in time."""
     host = host_of(Fixed(3 * S))
     executor = host.executor("e")
     executor.execute("f", lambda item: item, [1], lambda _: None)
@@ -325,8 +318,8 @@ def test_closing_an_executor_waits_for_what_runs() -> None:
     assert host.kernel.complete(executor.aclose(5.0)) is True and host.now() < 3 * S + 2_000_000
 
 
-def test_coroutines_run_beside_each_other() -> None:
-    """Ten that sleep a second are done after one service time, of which that is a part, each named by its index."""
+def test_coroutines_run_concurrently() -> None:
+    """Ten coroutines finish after one service time, which includes their sleep. Outcomes are identified by index."""
     import asyncio
 
     host = host_of(Fixed(3 * S // 2))
@@ -341,13 +334,13 @@ def test_coroutines_run_beside_each_other() -> None:
     assert done == [(index, index * 2, 3 * S // 2) for index in range(10)]
 
 
-# -- the whole -------------------------------------------------------------------------------------------------------
+# -- whole runs ------------------------------------------------------------------------------------------------------
 
 SCRIPT = Path(__file__).with_name("small_world.py")
 
 
-def test_one_seed_is_one_run_whatever_the_hash_seed() -> None:
-    """Two processes with two hash seeds print the same trace hash for one seed, and another for another."""
+def test_trace_does_not_depend_on_the_hash_seed() -> None:
+    """A different simulation seed does change it."""
 
     def trace(seed: int, hash_seed: str) -> str:
         environment = {**os.environ, "PYTHONHASHSEED": hash_seed}
@@ -360,8 +353,8 @@ def test_one_seed_is_one_run_whatever_the_hash_seed() -> None:
     assert trace(8, "0") != first
 
 
-def test_ten_thousand_idle_processes_are_small() -> None:
-    """At most 8 KB each, with transport, registry, clock, a task and a timer."""
+def test_idle_process_uses_under_eight_kilobytes() -> None:
+    """This includes its transport, registry client, clock, a task and a timer."""
     import tracemalloc
 
     world = World(7)

@@ -1,4 +1,4 @@
-"""The kernel: order, time, coroutines, and how a run ends."""
+"""The simulator's kernel: ordering, time, coroutines, and how a run ends."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ from palm.errors import HarnessError
 from palm.sim.kernel import Cancelled, Future, Kernel
 
 
-def test_what_is_due_at_one_moment_runs_in_the_order_it_was_asked_for() -> None:
-    """Ties are broken by a counter, whether by `call_at` or `call_soon`."""
+def test_simultaneous_callbacks_run_in_scheduling_order() -> None:
+    """A counter breaks ties for both `call_at` and `call_soon`."""
     kernel, seen = Kernel(1), list[str]()
     for name in "abc":
         kernel.call_at(5, lambda name=name: seen.append(name))
@@ -20,8 +20,8 @@ def test_what_is_due_at_one_moment_runs_in_the_order_it_was_asked_for() -> None:
     assert seen == ["a", "b", "c", "d", "soon"] and kernel.now == 5
 
 
-def test_ten_tenths_are_one() -> None:
-    """Time is integer nanoseconds: ten sleeps of 0.1 s end at the very moment of one sleep of 1 s."""
+def test_ten_sleeps_of_a_tenth_equal_one_second() -> None:
+    """Time is in integer nanoseconds."""
     kernel, ends = Kernel(1), list[int]()
 
     async def sleep(times: int, duration: int) -> None:
@@ -35,7 +35,7 @@ def test_ten_tenths_are_one() -> None:
     assert ends == [1_000_000_000, 1_000_000_000]
 
 
-def test_a_past_moment_is_now() -> None:
+def test_callback_in_the_past_runs_now() -> None:
     """`call_at` never turns the clock back."""
     kernel, seen = Kernel(1), list[int]()
     kernel.call_at(10, lambda: kernel.call_at(3, lambda: seen.append(kernel.now)))
@@ -43,8 +43,8 @@ def test_a_past_moment_is_now() -> None:
     assert seen == [10]
 
 
-def test_a_cancelled_timer_is_not_called() -> None:
-    """Neither before it is due nor after it was called does `cancel` harm."""
+def test_cancelled_timer_is_not_called() -> None:
+    """Cancelling twice, or after the call, is harmless."""
     kernel, seen = Kernel(1), list[str]()
     cancelled = kernel.call_at(5, lambda: seen.append("cancelled"))
     called = kernel.call_at(6, lambda: seen.append("called"))
@@ -56,7 +56,7 @@ def test_a_cancelled_timer_is_not_called() -> None:
 
 
 def test_cancelled_timers_do_not_pile_up() -> None:
-    """A million timeouts that never came to pass leave a short heap, and the order of the others is kept."""
+    """Many cancelled timeouts leave a short heap, and the other timers keep their order."""
     kernel, seen = Kernel(1), list[int]()
     for moment in range(100_000):
         kernel.call_at(1_000_000 + moment, lambda: seen.append(-1)).cancel()
@@ -67,8 +67,8 @@ def test_cancelled_timers_do_not_pile_up() -> None:
     assert seen == list(range(0, 100_000, 1000))
 
 
-def test_a_run_stops_at_its_limit_and_goes_on_from_there() -> None:
-    """What is due at the limit itself still runs; the clock stands at the limit."""
+def test_run_stops_at_its_limit_and_can_continue() -> None:
+    """Callbacks due exactly at the limit still run, and the clock stops there."""
     kernel, seen = Kernel(1), list[int]()
     for moment in (1, 10, 11):
         kernel.call_at(moment, lambda: seen.append(kernel.now))
@@ -78,8 +78,8 @@ def test_a_run_stops_at_its_limit_and_goes_on_from_there() -> None:
     assert seen == [1, 10, 11] and kernel.now == 20
 
 
-def test_run_until_stops_at_the_event_that_made_it_true() -> None:
-    """True at that event; False at the limit, or when nothing is left."""
+def test_run_until_stops_at_the_event_that_satisfies_it() -> None:
+    """It returns False at the limit, or when no events are left."""
     kernel, seen = Kernel(1), list[int]()
     for moment in (1, 2, 3):
         kernel.call_at(moment, lambda: seen.append(kernel.now))
@@ -88,8 +88,8 @@ def test_run_until_stops_at_the_event_that_made_it_true() -> None:
     assert not kernel.run_until(lambda: 9 in seen) and kernel.idle
 
 
-def test_an_exception_in_a_callback_ends_the_run_as_the_harness_error_it_caused() -> None:
-    """It is chained, it names the moment, and the world cannot be run on."""
+def test_exception_in_a_callback_ends_the_run_with_a_harness_error() -> None:
+    """The error is chained and gives the time, and the world cannot continue."""
     kernel = Kernel(1)
     kernel.call_at(5, lambda: {}["missing"])
     with pytest.raises(HarnessError, match="at 5 ns: KeyError") as caught:
@@ -99,8 +99,7 @@ def test_an_exception_in_a_callback_ends_the_run_as_the_harness_error_it_caused(
         kernel.run()
 
 
-def test_an_exception_in_a_coroutine_ends_the_run() -> None:
-    """No task dies unseen."""
+def test_exception_in_a_coroutine_ends_the_run() -> None:
     kernel = Kernel(1)
 
     async def fail() -> None:
@@ -112,16 +111,16 @@ def test_an_exception_in_a_coroutine_ends_the_run() -> None:
         kernel.run()
 
 
-def test_the_kernel_is_not_run_from_inside() -> None:
-    """A callback that runs the kernel would turn its order upside down."""
+def test_kernel_cannot_be_run_from_a_callback() -> None:
+    """That would break the order of events."""
     kernel = Kernel(1)
     kernel.call_soon(kernel.run)
     with pytest.raises(HarnessError, match="already running"):
         kernel.run()
 
 
-def test_cancelling_passes_through_an_except_exception() -> None:
-    """`Cancelled` is a BaseException, raised at the present wait; `finally` runs, and may wait."""
+def test_cancellation_passes_through_except_exception() -> None:
+    """`Cancelled` is a BaseException, raised at the current wait. `finally` blocks run and can wait."""
     kernel, seen = Kernel(1), list[str]()
 
     async def stubborn() -> None:
@@ -140,8 +139,8 @@ def test_cancelling_passes_through_an_except_exception() -> None:
     assert seen == ["cleaned up at 15"] and task.done and kernel.now == 15
 
 
-def test_a_task_that_is_cancelled_before_it_began_never_begins() -> None:
-    """Nor does a second cancel, or one of a task that is done, do anything."""
+def test_task_cancelled_before_it_starts_never_runs() -> None:
+    """Cancelling again, or after it is done, does nothing."""
     kernel, seen = Kernel(1), list[str]()
 
     async def body() -> None:
@@ -156,8 +155,10 @@ def test_a_task_that_is_cancelled_before_it_began_never_begins() -> None:
     assert not seen and task.done
 
 
-def test_a_value_that_comes_as_its_waiter_is_cancelled_goes_to_nobody() -> None:
-    """The tie that loses items in a simpy Store: the cancelled one is cancelled, and the next still gets its own."""
+def test_value_that_arrives_as_its_waiter_is_cancelled_is_dropped() -> None:
+    """This tie loses items in a simpy Store. Here the task is cancelled, and the next waiter still gets its own
+    value.
+    """
     kernel, got = Kernel(1), list[str]()
     first, second = Future[str](), Future[str]()
 
@@ -174,7 +175,7 @@ def test_a_value_that_comes_as_its_waiter_is_cancelled_goes_to_nobody() -> None:
 
 
 def test_killing_runs_finally_blocks_but_no_further_waits() -> None:
-    """A killed coroutine is closed where it stands, even if it refuses to go."""
+    """A killed coroutine is closed at its current wait, even if it resists."""
     kernel, seen = Kernel(1), list[str]()
 
     async def clinging() -> None:
@@ -191,8 +192,8 @@ def test_killing_runs_finally_blocks_but_no_further_waits() -> None:
     assert seen == ["finally"] and task.done
 
 
-def test_complete_returns_the_value_or_raises_what_the_coroutine_raised() -> None:
-    """The exception comes as it is, and the world can be run on after it."""
+def test_complete_returns_the_value_or_raises_the_exception() -> None:
+    """The exception is not wrapped, and the world can continue afterwards."""
     kernel = Kernel(1)
 
     async def answer(raises: bool) -> int:
@@ -207,19 +208,19 @@ def test_complete_returns_the_value_or_raises_what_the_coroutine_raised() -> Non
     assert kernel.now == 10
 
 
-def test_complete_is_bounded() -> None:
-    """A coroutine that waits beyond the limit is killed, and that is a fault of the run."""
+def test_complete_has_a_time_limit() -> None:
+    """A coroutine that is still waiting at the limit is killed, and the run fails."""
     kernel = Kernel(1)
     with pytest.raises(HarnessError, match="still waiting"):
         kernel.complete(kernel.sleep(100), limit_ns=50)
 
 
-def test_awaiting_a_stranger_names_it() -> None:
-    """What the kernel does not know is an error that says so, not a task that sleeps for ever."""
+def test_awaiting_a_foreign_awaitable_is_an_error() -> None:
+    """The task would otherwise sleep forever."""
     kernel = Kernel(1)
 
     class Stranger:
-        def __await__(self):  # type: ignore[no-untyped-def]  # whatever some other library's awaitables do
+        def __await__(self):  # type: ignore[no-untyped-def] imitates another library's awaitable
             yield "a stranger"
 
     async def body() -> None:
@@ -230,8 +231,8 @@ def test_awaiting_a_stranger_names_it() -> None:
         kernel.run()
 
 
-def test_stock_simpy_events_run_beside_our_own() -> None:
-    """A test may bring a simpy model of its own; both share one clock and one order."""
+def test_simpy_events_run_alongside_the_kernel() -> None:
+    """A test can add its own simpy model, which shares the clock and the event order."""
     kernel, seen = Kernel(1), list[tuple[str, int]]()
 
     def model(environment: simpy.Environment):  # type: ignore[no-untyped-def]  # simpy's generators have no useful type
@@ -245,8 +246,8 @@ def test_stock_simpy_events_run_beside_our_own() -> None:
     assert seen == [("ours", 10), ("simpy", 10), ("simpy", 20)]
 
 
-def test_the_trace_hashes_what_where_when_and_its_fate() -> None:
-    """Any difference in them is another hash; the sink gets one line for each record."""
+def test_trace_hash_covers_content_link_time_and_fate() -> None:
+    """The sink gets one line per record."""
     hashes, lines = set[str](), list[str]()
     for now, dst, fate, parts in [
         (1, "b", "sent", (b"xy",)), (2, "b", "sent", (b"xy",)), (1, "c", "sent", (b"xy",)),
@@ -260,13 +261,13 @@ def test_the_trace_hashes_what_where_when_and_its_fate() -> None:
     assert len(hashes) == 6 and len(lines) == 6
 
 
-def test_cancelled_is_no_exception() -> None:
-    """User code that catches every Exception cannot keep a task alive."""
+def test_cancelled_is_not_an_exception() -> None:
+    """User code that catches `Exception` cannot keep a task alive."""
     assert not issubclass(Cancelled, Exception)
 
 
-def test_a_moment_that_never_ends_is_an_error(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Something that asks to be called again at once, for ever, would hang the run without a word."""
+def test_endless_callbacks_at_one_time_are_an_error(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A callback that keeps rescheduling itself for the same time would silently hang the run."""
     monkeypatch.setattr("palm.sim.kernel.STUCK_AT", 1000)
     kernel = Kernel(0)
 

@@ -1,4 +1,4 @@
-"""A killed process is known at once: its host refuses connections, and nobody waits for its lease."""
+"""A killed process is detected at once, because its host refuses connections. Nothing waits for its lease to expire."""
 
 from __future__ import annotations
 
@@ -35,8 +35,8 @@ class Front(RegisteredServer):
     ids=["call", "stage", "worker"],
 )
 @pytest.mark.parametrize("seed", range(3))
-def test_what_a_killed_process_had_is_elsewhere_at_once(kind: type, route: list[str], seed: int) -> None:
-    """Whoever has the message is killed in the middle of it; another instance is idle."""
+def test_work_of_a_killed_process_is_redelivered_at_once(kind: type, route: list[str], seed: int) -> None:
+    """The instance is killed in the middle of the message, while another one is idle."""
     with simulate(kind, name="killed", instances=3, seed=seed) as sim:
         sim.serve(Front, name="front")
         sim.run(3)
@@ -58,8 +58,8 @@ def test_what_a_killed_process_had_is_elsewhere_at_once(kind: type, route: list[
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_a_killed_leader_has_a_successor_at_once(seed: int) -> None:
-    """The client asks the next one, and the worker that has the message answers that: nothing is done twice."""
+def test_killed_leader_is_replaced_at_once(seed: int) -> None:
+    """The client asks the new leader, and the worker that holds the message answers it, so nothing runs twice."""
     with simulate(Shared, name="killed", instances=3, seed=seed) as sim:
         sim.run(3)
         client = sim.client(timeout=60)

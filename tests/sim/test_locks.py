@@ -1,4 +1,4 @@
-"""Handlers that wait for each other: locks, conditions and queues of threads, in simulated time."""
+"""Threading locks, conditions and queues between handlers, in simulated time."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ LOCK, AGAIN = threading.Lock(), threading.RLock()
 
 
 class Register(RegisteredServer):
-    """Four at a time may add one, and none is lost while they take turns."""
+    """A counter that four concurrent handlers increment under a lock."""
 
     def __init__(self) -> None:
         self.lock, self.again = threading.Lock(), threading.RLock()
@@ -39,15 +39,15 @@ class Register(RegisteredServer):
 
 
 @pytest.mark.parametrize("which", [b"0", b"1", b"2", b"3"])
-def test_handlers_that_run_beside_each_other_take_turns_at_a_lock(which: bytes) -> None:
-    """Its own and its module's, those that can be taken twice, too; the world does not stop for who waits."""
+def test_concurrent_handlers_take_turns_at_a_lock(which: bytes) -> None:
+    """This covers instance, module-level and reentrant locks. A waiting handler does not block the world."""
     with simulate(Register, name="register", seed=7) as sim:
         assert sorted(map(int, sim.client().map([which] * 8, "register.add"))) == [1, 2, 3, 4, 5, 6, 7, 8]
         assert sim.now > 0.8
 
 
 def beside(*bodies: Callable[[], Any]) -> list[Any]:
-    """What they return, in the order in which they end, and at which second; all begin in the third."""
+    """Run the bodies concurrently from t = 3 s. Return each result with its time, in order of completion."""
     world = World(7)
     host = world.host("one")
     ends: list[Any] = []
@@ -60,8 +60,8 @@ def beside(*bodies: Callable[[], Any]) -> list[Any]:
     return ends
 
 
-def test_who_is_notified_goes_on_at_once() -> None:
-    """And not at the end of the time that he would have waited."""
+def test_notified_waiter_continues_at_once() -> None:
+    """It does not wait for its timeout."""
     made: list[threading.Event] = []
 
     def wait() -> bool:
@@ -75,8 +75,8 @@ def test_who_is_notified_goes_on_at_once() -> None:
     assert beside(wait, notify) == [(None, 5.0), (True, 5.0)]
 
 
-def test_waiting_for_a_lock_has_its_limit() -> None:
-    """In simulated time; and no wait at all is none."""
+def test_lock_acquire_times_out_in_simulated_time() -> None:
+    """A non-blocking acquire takes no time."""
     made: list[threading.Lock] = []
 
     def hold() -> None:
@@ -88,8 +88,8 @@ def test_waiting_for_a_lock_has_its_limit() -> None:
     assert ends == [(False, 3.0), (False, 7.0), (None, 12.0)]
 
 
-def test_an_empty_queue_is_waited_for_in_simulated_time() -> None:
-    """Modules of the standard library took the clock by name: they see the simulated one, too."""
+def test_queue_get_times_out_in_simulated_time() -> None:
+    """Standard library modules that imported the clock by name also see simulated time."""
 
     def waits() -> float:
         for one in (queue.Queue[int](), queue.SimpleQueue[int]()):
@@ -104,13 +104,12 @@ def test_an_empty_queue_is_waited_for_in_simulated_time() -> None:
     assert inside(waits) == pytest.approx(4.0)
 
 
-def test_a_wait_that_nothing_can_end_is_refused() -> None:
-    """With what to do instead."""
+def test_wait_that_nothing_can_end_is_refused_with_advice() -> None:
     assert "give the wait a timeout" in str(raised(lambda: queue.SimpleQueue[int]().get()))
 
 
 @pytest.mark.skipif(sys.version_info < (3, 13), reason="`threading.Lock` is no class there")
-def test_the_class_of_locks_is_a_class_to_users() -> None:
-    """They write it in annotations that are evaluated, and ask whether something is a lock."""
+def test_threading_lock_is_usable_as_a_class() -> None:
+    """Users put it in evaluated annotations and `isinstance` checks."""
     assert inside(lambda: isinstance(threading.Lock(), threading.Lock | None))
     assert inside(lambda: isinstance(LOCK, threading.Lock))

@@ -1,4 +1,4 @@
-"""Every action of the vocabulary says what it touched; one that touched nothing makes its run inconclusive."""
+"""Every action counts what it affected, and one that affected nothing makes its run inconclusive."""
 
 from __future__ import annotations
 
@@ -121,10 +121,10 @@ BITES: dict[str, list[tuple[str, str]]] = {
     "open": [("", "at: 100ms, do: secure")],
     "revoke": [("job: main", "at: 100ms, do: secure")],
 }
-"""By action: its keys, and another step of the script. All at 1.1 s, in the middle of the job, but those of `LATER`."""
+"""The keys of each action, and an extra script step. All run at 1.1 s, during the job, except those in `LATER`."""
 
 LATER = {"open": "at: 5s"}
-"""What follows on something that takes its time."""
+"""Actions that must wait for a slow earlier step."""
 
 MISSES: dict[str, str] = {
     "restart": "do: restart, who: idle",
@@ -134,7 +134,7 @@ MISSES: dict[str, str] = {
     "registry.unsure": "do: registry.unsure, writes: 3",
     "registry.compact": "do: registry.compact",
 }
-"""What touches nothing although somebody is there to be touched. All other actions are done before anybody is."""
+"""Steps that affect nothing although targets exist. All other actions are run before any target exists."""
 
 
 def under(step: str, more: str, folder: Path, *, late: str = "0s") -> Result:
@@ -151,7 +151,7 @@ def why_not(result: Result) -> list[str]:
 
 
 def test_every_action_is_in_the_table() -> None:
-    """An action that is added is added here; so everything that chaos may draw is here, too."""
+    """A new action must be added here, so everything that chaos can choose is covered too."""
     assert set(BITES) == set(ACTIONS) >= set(MENU)
 
 
@@ -160,8 +160,8 @@ def test_every_action_is_in_the_table() -> None:
     [(action, keys, more) for action, rows in BITES.items() for keys, more in rows],
     ids=[f"{action} {keys}"[:50] for action, rows in BITES.items() for keys, _ in rows],
 )
-def test_what_bites_says_so(action: str, keys: str, more: str, tmp_path: Path) -> None:
-    """On a running job: it is counted, nothing is lost from the ledger, and the run holds."""
+def test_action_with_an_effect_is_counted(action: str, keys: str, more: str, tmp_path: Path) -> None:
+    """The ledger adds up, and the run holds."""
     when = "when: {event: handling, nth: 15}" if "that" in keys else LATER.get(action, "at: 1100ms")
     result = under(f"{when}, do: {action}" + (f", {keys}" if keys else ""), more, tmp_path)
     assert result.history.touched["it"] > 0
@@ -169,8 +169,8 @@ def test_what_bites_says_so(action: str, keys: str, more: str, tmp_path: Path) -
 
 
 @pytest.mark.parametrize("action", ACTIONS)
-def test_what_touches_nothing_makes_the_run_inconclusive(action: str, tmp_path: Path) -> None:
-    """It was done, and nobody was there yet; or there was nothing left for it to change."""
+def test_action_without_an_effect_makes_the_run_inconclusive(action: str, tmp_path: Path) -> None:
+    """The action ran, but had no target yet or nothing left to change."""
     keys = BITES[action][0][0].replace("that", "marked")
     at = "12s" if action in MISSES else "1s"
     step = MISSES.get(action) or f"do: {action}" + (f", {keys}" if keys else "")
@@ -181,7 +181,6 @@ def test_what_touches_nothing_makes_the_run_inconclusive(action: str, tmp_path: 
     assert any("it touched nothing" in why or "also touched nothing" in why for why in why_not(result)), why_not(result)
 
 
-def test_a_step_that_never_comes_makes_the_run_inconclusive(tmp_path: Path) -> None:
-    """Its trigger waits for what did not happen."""
+def test_step_that_never_triggers_makes_the_run_inconclusive(tmp_path: Path) -> None:
     result = under("when: {event: handling, nth: 5000}, do: crash, who: that", "", tmp_path)
     assert why_not(result) == ["faults must-bite: it never ran"]

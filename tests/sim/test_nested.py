@@ -1,4 +1,4 @@
-"""Calls from handlers in the simulator: the ledger's marks, and that a run replays."""
+"""Nested calls and marks in the simulator, and their determinism."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ from palm.testing.simulate import simulate
 from tests.support import functions
 
 
-def test_marks_are_events_of_the_ledger() -> None:
-    """With the place's name, the instance and the message."""
+def test_marks_are_recorded_as_events() -> None:
+    """Each has the mark's name, the instance and the message."""
     with simulate(functions.Front, name="front", seed=1) as sim:
         sim.serve(functions.Back, name="back")
         assert list(sim.client().map([b"x", b"y"], "front.marked", ordered=True)) == [b"x", b"y"]
@@ -21,8 +21,8 @@ def test_marks_are_events_of_the_ledger() -> None:
     ]
 
 
-def test_a_frozen_process_freezes_with_its_client() -> None:
-    """A call under way waits for the thaw, as all the rest of the process does."""
+def test_frozen_process_freezes_its_nested_client() -> None:
+    """A nested call in progress waits for the thaw, like the rest of the process."""
     with simulate(functions.Front, name="front", seed=2) as sim:
         sim.serve(functions.Back, name="back", service_s=0.5)
         client = sim.client()
@@ -32,8 +32,7 @@ def test_a_frozen_process_freezes_with_its_client() -> None:
         assert sim.now > 23
 
 
-def test_nested_calls_replay() -> None:
-    """One seed, one course of events; another seed, another."""
+def test_nested_calls_are_deterministic() -> None:
 
     def hash_of(seed: int) -> str:
         with simulate(functions.Front, name="front", instances=2, seed=seed, service_s=0.002) as sim:
@@ -47,7 +46,7 @@ def test_nested_calls_replay() -> None:
     assert hash_of(1) == hash_of(1) != hash_of(2)
 
 
-def test_an_object_that_nobody_serves_says_so() -> None:
-    """Rather than to wait for a cluster that it is not part of."""
+def test_nested_call_from_an_unserved_object_raises() -> None:
+    """It would otherwise wait for a cluster that it is not part of."""
     with pytest.raises(LookupError, match="this Front is not served"):
         functions.Front().ask(b"x")

@@ -1,4 +1,4 @@
-"""Links, and the rules by which a fault touches them."""
+"""Simulated links, and the rules through which faults affect them."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from palm.sim.network import Action, Cut, Ends, Hold, Link, Lose, Network, Pipe,
 
 
 class Wire:
-    """Two hosts, a pipe between them, and what came out of it: (moment, item)."""
+    """Two hosts with a pipe between them, and the (time, item) pairs that it delivered."""
 
     def __init__(self, link: Link = Link(Fixed(1000)), seed: int = 7) -> None:
         self.kernel = Kernel(seed)
@@ -40,7 +40,7 @@ class Wire:
 
 
 def test_delay_is_per_frame_and_order_is_kept() -> None:
-    """Frames travel in parallel, and a quick one waits for a slow one ahead of it."""
+    """Frames travel in parallel, but a fast frame waits for a slower one ahead of it."""
     wire = Wire(Link(LogNormal(1_000_000, 50_000_000)))
     wire.send(500, gap=10_000)
     wire.kernel.run()
@@ -49,8 +49,8 @@ def test_delay_is_per_frame_and_order_is_kept() -> None:
     assert moments == sorted(moments) and moments[-1] < 500 * 1_000_000
 
 
-def test_losing_a_frame_changes_no_other_frames_fate() -> None:
-    """Draws are keyed by the ordinal of the send: without one frame, all others arrive when they did."""
+def test_losing_a_frame_does_not_affect_other_frames() -> None:
+    """Randomness is keyed by the send's ordinal, so all other frames arrive at the same times."""
     delay = Link(Uniform(1000, 2000))
     whole, holed = Wire(delay), Wire(delay)
     whole.send(100, gap=10_000)
@@ -65,8 +65,8 @@ def test_losing_a_frame_changes_no_other_frames_fate() -> None:
     assert holed.came == [(moment, item) for moment, item in whole.came if item != 50]
 
 
-def test_loss_comes_by_its_chance_and_in_bursts() -> None:
-    """`loss` is the chance that a burst begins; a burst takes that many frames in a row."""
+def test_loss_follows_its_probability_and_burst_length() -> None:
+    """`loss` is the probability that a burst starts, and a burst drops that many consecutive frames."""
     single = Wire(Link(Fixed(1000), loss=0.1))
     single.send(10_000)
     single.kernel.run()
@@ -79,8 +79,8 @@ def test_loss_comes_by_its_chance_and_in_bursts() -> None:
     assert len(runs) > 20 and all(set(range(n, min(n + 5, 10_000))) <= set(missing) for n in runs)
 
 
-def test_a_link_may_double_and_shuffle() -> None:
-    """Doubled frames come a second time; shuffled ones leave their place, and none is lost."""
+def test_link_can_duplicate_and_reorder_frames() -> None:
+    """No frame is lost."""
     wire = Wire(Link(Uniform(1000, 2000), twice=0.2, shuffle=0.2))
     wire.send(1000, gap=1000)
     wire.kernel.run()
@@ -90,16 +90,16 @@ def test_a_link_may_double_and_shuffle() -> None:
     assert wire.pipe.in_flight == 0
 
 
-def test_a_rate_makes_frames_queue_for_the_link() -> None:
-    """Ten frames of 1,000 bytes at a million bytes a second leave one millisecond apart."""
+def test_rate_limit_queues_frames() -> None:
+    """Frames of 1,000 bytes at 1 MB/s leave one millisecond apart."""
     wire = Wire(Link(Fixed(0), rate=1_000_000))
     wire.send(10, size=1000)
     wire.kernel.run()
     assert [moment for moment, _ in wire.came] == [1_000_000 * n for n in range(1, 11)]
 
 
-def test_later_links_win_and_zones_are_hosts() -> None:
-    """The last link that matches rules; `zone:right` means every host in it; a host's link to itself is loopback."""
+def test_last_matching_link_wins_and_zones_match_their_hosts() -> None:
+    """A host's link to itself is loopback."""
     network = Wire().network
     network.link(Ends("zone:left", "zone:right", both=True), Link(Fixed(5)))
     network.link(Ends("a", "c"), Link(Fixed(6)))
@@ -108,8 +108,8 @@ def test_later_links_win_and_zones_are_hosts() -> None:
     assert delay("a", "a") == 30_000
 
 
-def test_a_cut_takes_what_is_sent_into_it_and_only_that() -> None:
-    """A frame on its way when the link is cut arrives; those sent while it is cut are gone; later ones arrive."""
+def test_cut_drops_only_frames_sent_while_it_is_active() -> None:
+    """A frame that is already in transit still arrives."""
     wire = Wire()
     wire.send(1)
     rule = wire.network.cut("a", "b")
@@ -120,8 +120,8 @@ def test_a_cut_takes_what_is_sent_into_it_and_only_that() -> None:
     assert wire.items == [0, 2] and rule.bitten == 1
 
 
-def test_a_one_way_cut_leaves_the_other_way() -> None:
-    """a -> b is cut, b -> a is not; heartbeats pass neither way, as they need both."""
+def test_one_way_cut_leaves_the_other_direction_open() -> None:
+    """Heartbeats fail both ways, because they need a round trip."""
     wire = Wire()
     back: list[int] = []
     pipe: Pipe[int] = wire.network.pipe(("b", "b"), ("a", "a"), "back", back.extend)
@@ -134,7 +134,7 @@ def test_a_one_way_cut_leaves_the_other_way() -> None:
 
 
 def test_held_frames_arrive_in_order_once_the_rule_is_lifted() -> None:
-    """Nothing is lost, nothing arrives meanwhile, and what is sent afterwards comes after."""
+    """Nothing is lost, nothing arrives early, and later frames come after them."""
     wire = Wire()
     rule = wire.network.lay(Ends("a", "b"), Hold())
     wire.send(5)
@@ -160,8 +160,7 @@ def test_held_frames_arrive_in_order_once_the_rule_is_lifted() -> None:
         (Cut(), 0, 1000),
     ],
 )
-def test_each_rule_counts_what_it_bit(action: Action, came: int, bitten: int) -> None:
-    """A rule that touched a frame counts it; one that changed nothing counts nothing."""
+def test_each_rule_counts_the_frames_that_it_changed(action: Action, came: int, bitten: int) -> None:
     wire = Wire()
     rule = wire.network.lay(Ends("a", "b"), action)
     wire.send(1000)
@@ -169,8 +168,8 @@ def test_each_rule_counts_what_it_bit(action: Action, came: int, bitten: int) ->
     assert len(wire.came) == pytest.approx(came, abs=60) and rule.bitten == pytest.approx(bitten, abs=60)
 
 
-def test_two_rules_draw_apart() -> None:
-    """Two rules that each lose half leave a quarter; lifting one leaves the other's choices as they were."""
+def test_two_rules_are_independent() -> None:
+    """Two rules that each drop half leave a quarter. Removing one does not change the other's choices."""
     both, one = Wire(), Wire()
     for wire, names in ((both, ["x", "y"]), (one, ["y"])):
         for name in names:
@@ -181,8 +180,8 @@ def test_two_rules_draw_apart() -> None:
     assert set(both.items) < set(one.items)
 
 
-def test_a_closed_pipe_delivers_nothing() -> None:
-    """What was on its way is lost with its link."""
+def test_closed_pipe_delivers_nothing() -> None:
+    """Frames in transit are lost."""
     wire = Wire()
     wire.send(3)
     wire.pipe.closed = True
@@ -190,8 +189,7 @@ def test_a_closed_pipe_delivers_nothing() -> None:
     assert not wire.came
 
 
-def test_heal_lifts_everything() -> None:
-    """After it no rule lies, whatever was laid."""
+def test_heal_lifts_all_rules() -> None:
     wire = Wire()
     wire.network.cut("a", "*")
     wire.network.lay(Ends("*", "b"), Hold())
@@ -216,13 +214,13 @@ def test_heal_lifts_everything() -> None:
         (lambda network: Ends.parse("a - b"), "a link is written `a -> b`"),
     ],
 )
-def test_what_cannot_be_is_refused(make, complaint: str) -> None:  # type: ignore[no-untyped-def]
-    """Unknown hosts, chances over 1 and the like are a BadRequest that names them."""
+def test_invalid_network_settings_are_rejected(make, complaint: str) -> None:  # type: ignore[no-untyped-def]
+    """The `BadRequest` names the problem, such as an unknown host or a probability above 1."""
     with pytest.raises(BadRequest, match=complaint):
         make(Wire().network)
 
 
-def test_ends_are_read_from_text() -> None:
-    """`a -> b` is one way, `zone:x <-> *` both."""
+def test_ends_are_parsed_from_text() -> None:
+    """`a -> b` is one direction, and `zone:x <-> *` is both."""
     assert Ends.parse("a -> b") == Ends("a", "b")
     assert Ends.parse(" zone:x<->* ") == Ends("zone:x", "*", both=True)

@@ -1,4 +1,4 @@
-"""Workers that come late to slow work have a part of it, whatever the crew ran before."""
+"""Workers that join late get a share of slow work, whatever the server ran before."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ class Work(ButterflyServer):
 
 @pytest.mark.parametrize("quick", [0, 4000])
 def test_newcomers_share_slow_work(quick: int) -> None:
-    """One worker for a second, four from then on: the time that their shares add up to, and what elections take."""
+    """There is one worker for a second and four after that. The limit allows for equal shares plus elections."""
     with simulate(Work, name="work", instances=1 + len(LATE)) as sim:
         for name in LATE:
             sim.crash(name)

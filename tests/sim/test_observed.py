@@ -1,4 +1,4 @@
-"""Who is registered, as the fake etcd sees it."""
+"""Registrations as the fake etcd observes them."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ PUT = v.PutRequest(key=KEY, value=b"1")
 
 
 @pytest.mark.parametrize("in_a_transaction", [False, True])
-def test_a_record_is_told_of_at_once_however_it_was_written(in_a_transaction: bool) -> None:
-    """Checks compare moments: what is told only with the next change would be late."""
+def test_record_is_reported_at_once_however_it_was_written(in_a_transaction: bool) -> None:
+    """Checks compare times, so a report that waited for the next change would be late."""
     told: list[tuple[str, str]] = []
     etcd = ObservedEtcd("/palm/", lambda what, key: told.append((what, key)))
     if in_a_transaction:

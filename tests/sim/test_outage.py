@@ -1,4 +1,4 @@
-"""Parallel servers with several leaders at a time, as the registry is out of reach for some: what that costs."""
+"""Parallel servers that have several leaders at once, because some instances cannot reach the registry."""
 
 from __future__ import annotations
 
@@ -45,8 +45,10 @@ def leader(sim: Simulation) -> str:
 
 
 def part(sim: Simulation) -> None:
-    """The leader and one worker are on one side; the registry, the other workers and, by now, a new leader on the
-    other. The client reaches both sides."""
+    """Partition the leader and one worker from the registry and the other workers, which elect a new leader.
+
+    The client reaches both sides.
+    """
     here = [leader(sim), next(f"server[{n}]" for n in range(4) if f"server[{n}]" != leader(sim))]
     for place in here:
         sim.cut(f"{place} <-> registry", 15)
@@ -59,7 +61,7 @@ def upper_lines() -> list[bytes]:
 
 
 def acts_of_old_leaders(sim: Simulation) -> int:
-    """How often somebody acted as a leader after a later one had."""
+    """Count the actions of a leader after a later leader had acted."""
     latest = count = 0
     for entry in sim.cluster.recorder.entries:
         if entry.kind is EntryKind.LED:
@@ -73,8 +75,8 @@ def acts_of_old_leaders(sim: Simulation) -> int:
     [(Plain, [one.upper() for one in MESSAGES]), (Halves, [one.upper() for one in MESSAGES]), (Lines, upper_lines())],
     ids=["butterfly", "scatter-gather", "reduce"],
 )
-def test_leaders_on_both_sides_of_a_cut_cost_no_message(server: type[object], results: list[bytes]) -> None:
-    """Each has its result, once, whoever handed it out."""
+def test_leaders_on_both_sides_of_a_partition_lose_no_message(server: type[object], results: list[bytes]) -> None:
+    """Each message gets one result, whichever leader dispatched it."""
     with simulate(server, name="server", instances=4, seed=1, functions=["run"], service_s=0.1) as sim:
         sim.at(4, lambda: part(sim))
         sim.run(2)
@@ -84,8 +86,8 @@ def test_leaders_on_both_sides_of_a_cut_cost_no_message(server: type[object], re
         assert acts_of_old_leaders(sim), "only one led at a time"
 
 
-def test_leaders_on_both_sides_of_a_cut_run_nothing_twice_that_must_not() -> None:
-    """Each message was given to one leader; what the client cannot know of ends as such."""
+def test_leaders_on_both_sides_of_a_partition_respect_at_most_once() -> None:
+    """Each message goes to one leader, and ends as `FateUnknown` if the client cannot know its outcome."""
     with simulate(Plain, name="server", instances=4, seed=1, service_s=0.1) as sim:
         sim.at(4, lambda: part(sim))
         sim.run(2)
@@ -97,8 +99,8 @@ def test_leaders_on_both_sides_of_a_cut_run_nothing_twice_that_must_not() -> Non
     assert len(ends) == len(MESSAGES) and all(isinstance(end, bytes | FateUnknown) for end in ends)
 
 
-def test_a_job_on_a_known_route_begins_and_ends_without_a_registry() -> None:
-    """Long after the leader's lease may have ended."""
+def test_job_on_a_known_route_runs_without_a_registry() -> None:
+    """This holds long after the leader's lease may have expired."""
     with simulate(Plain, name="server", instances=4, seed=1, service_s=0.01) as sim:
         client = sim.client(timeout=60)
         assert client.call("server.run", b"a") == b"A"
@@ -108,8 +110,8 @@ def test_a_job_on_a_known_route_begins_and_ends_without_a_registry() -> None:
         assert sim.now < 40
 
 
-def test_a_route_that_nobody_has_used_waits_for_the_registry() -> None:
-    """The client knows both servers, but the first one has to ask where the second one listens. Nothing is lost."""
+def test_unused_route_waits_for_the_registry() -> None:
+    """The client knows both servers, but the first must look up the second one's address. Nothing is lost."""
     with simulate(Plain, name="server", seed=1) as sim:
         sim.serve(Plain, name="next")
         client = sim.client(timeout=60)
@@ -119,8 +121,8 @@ def test_a_route_that_nobody_has_used_waits_for_the_registry() -> None:
         assert sim.now < 12
 
 
-def test_a_caller_waits_no_longer_for_a_lost_server_as_the_registry_is_away_too() -> None:
-    """The error would name the servers that there are; it does without them."""
+def test_missing_server_error_is_not_delayed_by_a_registry_outage() -> None:
+    """The error omits its usual list of servers."""
     with simulate(Plain, name="server", seed=1) as sim:
         client = sim.client()
         assert client.call("server.run", b"a") == b"A"
@@ -135,7 +137,7 @@ def test_a_caller_waits_no_longer_for_a_lost_server_as_the_registry_is_away_too(
 
 
 def leaders_before_and_after_a_loss(seed: int) -> tuple[str, str]:
-    """The registry is away for a while, and has no lease any more when it is back."""
+    """Return the leaders before and after an outage in which the registry loses all leases."""
     with simulate(Plain, name="server", instances=4, seed=seed) as sim:
         sim.run(4)
         registry, before = sim.cluster.registry, leader(sim)
@@ -147,20 +149,20 @@ def leaders_before_and_after_a_loss(seed: int) -> tuple[str, str]:
         return before, leader(sim)
 
 
-def test_the_old_leader_leads_again_when_the_registry_has_lost_its_leases() -> None:
-    """The others wait for it: nobody has told it yet that it leads no more."""
+def test_old_leader_leads_again_after_the_registry_loses_its_leases() -> None:
+    """The others wait for it, because it has not been told that it no longer leads."""
     assert all(before == after for before, after in map(leaders_before_and_after_a_loss, range(4)))
 
 
-def test_without_waiting_for_the_old_leader_another_one_leads_beside_it() -> None:
-    """So that line is needed."""
+def test_without_waiting_for_the_old_leader_a_second_one_is_elected() -> None:
+    """This planted bug shows that the previous test can fail."""
     with planted("no-room-for-the-old-leader"):
         assert any(before != after for before, after in map(leaders_before_and_after_a_loss, range(4)))
 
 
 @pytest.mark.parametrize("instances", [1, 3])
-def test_a_leader_that_slept_in_an_outage_leads_again(instances: int) -> None:
-    """Nobody can be elected in its place, and its workers still work for it."""
+def test_leader_that_was_frozen_during_an_outage_leads_again(instances: int) -> None:
+    """No replacement can be elected, and its workers still follow it."""
     with simulate(Plain, name="server", instances=instances, functions=["run"], seed=3, service_s=0.01) as sim:
         client = sim.client(timeout=20)
         assert client.call("server.run", b"before") == b"BEFORE"

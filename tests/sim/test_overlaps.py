@@ -1,4 +1,4 @@
-"""Faults on faults: each lasts for its own time, whatever else befalls the same thing; steps that refer to others."""
+"""Overlapping faults each last for their own duration, and steps can refer to other steps' targets."""
 
 from __future__ import annotations
 
@@ -13,8 +13,7 @@ from tests.sim.test_faults import under
 S = 10**9
 
 
-def test_who_is_frozen_twice_goes_on_when_both_are_over() -> None:
-    """The shorter one, within the longer, does not end that."""
+def test_instance_frozen_twice_resumes_when_both_freezes_end() -> None:
     result = under('do: freeze, who: "count[0]", for: 5s}\n  - {id: short, at: 2s, do: freeze, who: count, for: 500ms')
     entries = result.history.entries
     handled = [one.at for one in entries if one.kind is EntryKind.HANDLING and one.instance == "count[0]"]
@@ -24,8 +23,8 @@ def test_who_is_frozen_twice_goes_on_when_both_are_over() -> None:
 
 @pytest.mark.parametrize("trouble", ["registry.down", "registry.lose-quorum", "disk-full"])
 @pytest.mark.parametrize("members", ["members: 3", "members: 1"])
-def test_the_registry_is_back_when_all_its_troubles_are_over(trouble: str, members: str) -> None:
-    """An instance that is started between the ends of two outages cannot register until the later one."""
+def test_registry_recovers_when_all_its_faults_end(trouble: str, members: str) -> None:
+    """An instance that starts between the ends of two outages cannot register until the later one ends."""
     later = f"{{id: short, at: 2s, do: {trouble}, for: 500ms}}\n  - {{id: new, at: 3s, do: restart, who: 'count[1]'"
     changes = {"members: 3": members, "finally:": "faults: may-miss\n  finally:"}
     result = under(f"do: {trouble}, for: 7s}}\n  - {later}", **changes)
@@ -40,8 +39,8 @@ def test_the_registry_is_back_when_all_its_troubles_are_over(trouble: str, membe
 @pytest.mark.parametrize(
     ("members", "who"), [("members: 1", "registry"), ("members: 3", "registry"), ("members: 3", '"registry[1]"')]
 )
-def test_an_outage_that_ends_does_not_bring_back_what_has_crashed(members: str, who: str) -> None:
-    """That takes a restart, whichever of the two began first."""
+def test_end_of_an_outage_does_not_undo_a_crash(members: str, who: str) -> None:
+    """Only a restart does, whichever fault began first."""
     crash, outage = f"do: crash, who: {who}", "do: registry.down, for: 2s"
     for first, second in ((crash, outage), (outage, crash)):
         steps = [first, f"{{id: other, at: 2s, {second}", f"{{id: back, at: 5s, do: restart, who: {who}"]
@@ -49,17 +48,16 @@ def test_an_outage_that_ends_does_not_bring_back_what_has_crashed(members: str, 
         assert result.history.touched["back"] == 1, "it was up"
 
 
-def test_answers_that_were_to_be_lost_are_not_once_all_else_is_over() -> None:
-    """Else an instance would not get its lease back in the tail, where there are no faults, and keep what is over."""
+def test_unused_lost_responses_are_discarded_when_the_script_ends() -> None:
+    """Otherwise an instance could not regain its lease in the fault-free tail, and would keep finished jobs."""
     steps = 'do: registry.unsure, writes: 9}\n  - {id: late, at: 3s, do: registry.expire, who: "count[1]"'
-    result = under(steps, **{"service: 5ms": "service: 30ms"})  # both have work
+    result = under(steps, **{"service: 5ms": "service: 30ms"})  # so that both instances have work
     assert result.verdict is Verdict.HOLDS, result.checks
     [lost] = result.history.active["it"]
     assert 0 < result.history.touched["it"] < 9 and 4 * S < lost.end < result.history.end_ns
 
 
-def test_who_wakes_from_a_suspension_into_a_freeze_sleeps_on() -> None:
-    """Each lasts for its own time."""
+def test_instance_resumed_during_a_freeze_stays_frozen() -> None:
     steps = ['do: freeze, who: "count[0]", for: 8s', '{id: nap, at: 2s, do: crash, memory: kept, who: "count[0]"']
     steps += ["{id: up, at: 3s, do: restart, who: step:nap"]
     result = under("}\n  - ".join(steps))
@@ -69,8 +67,8 @@ def test_who_wakes_from_a_suspension_into_a_freeze_sleeps_on() -> None:
     assert not any(S < at < 9 * S for at in handled)
 
 
-def test_clocks_that_drift_twice_drift_by_both() -> None:
-    """And by what is left of it once one is over."""
+def test_overlapping_clock_drifts_add_up() -> None:
+    """When one ends, the other remains."""
     kernel = Kernel(1)
     clock = SimClock(kernel, 0, 0)
     clock.drift_more(300)
@@ -94,15 +92,15 @@ def test_clocks_that_drift_twice_drift_by_both() -> None:
         ("edge -> one", "one -> edge", False),
     ],
 )
-def test_a_heal_ends_the_faults_that_are_on_its_links_and_no_others(cut: str, healed: str, is_over: bool) -> None:
-    """Whichever way they are said."""
+def test_heal_ends_only_the_faults_on_its_links(cut: str, healed: str, is_over: bool) -> None:
+    """This holds however the links are written."""
     result = under(f'do: cut, link: "{cut}"}}\n  - {{id: well, at: 2s, do: heal, link: "{healed}"')
     assert (result.history.active["it"][0].end == 2 * S) is is_over
     assert bool(result.history.touched["well"]) is is_over
 
 
-def test_a_step_can_be_done_to_whom_another_was_done_to_that_named_a_third() -> None:
-    """Also where it was a member of the registry."""
+def test_step_references_can_be_chained() -> None:
+    """This also works for a member of the registry."""
     steps = ["do: crash, who: registry.leader", "{id: back, at: 3s, do: restart, who: step:it"]
     steps += ["{id: again, at: 6s, do: crash, who: step:back", "{id: last, at: 8s, do: restart, who: step:again"]
     result = under("}\n  - ".join(steps))
@@ -110,15 +108,15 @@ def test_a_step_can_be_done_to_whom_another_was_done_to_that_named_a_third() -> 
     assert result.history.active["again"][0].end == 8 * S
 
 
-def test_what_is_done_to_whom_a_later_step_is_done_to_touches_nobody() -> None:
-    """Also where that is the registry, which has a full disk later."""
+def test_reference_to_a_later_step_affects_nothing() -> None:
+    """This also holds if the later step fills the registry's disk."""
     early = ["{id: restart, at: 500ms, do: restart, who: step:it", "{id: crash, at: 500ms, do: crash, who: step:it"]
     result = under("}\n  - ".join(["do: disk-full, for: 1s", *early, "{id: late, at: 2s, do: restart, who: step:it"]))
     assert [result.history.touched[step] for step in ("restart", "crash", "late")] == [0, 0, 0]
 
 
-def test_an_instance_that_comes_with_a_scale_can_be_named() -> None:
-    """Before that there is nobody, and the step touches nothing."""
+def test_instance_added_by_scaling_can_be_targeted() -> None:
+    """Before it exists, the step affects nothing."""
     crash = "{{id: {}, at: {}, do: crash, who: 'count[3]'"
     steps = ["do: scale, server: count, to: 4", crash.format("early", "500ms"), crash.format("late", "3s")]
     result = under("}\n  - ".join(steps))

@@ -1,4 +1,4 @@
-"""The first scenario, seen from the ledger."""
+"""Runs scenarios/partition.yaml and checks its ledger."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def scenario() -> Scenario:
     return load(PARTITION)
 
 
-def test_the_partition_loses_nothing(scenario: Scenario) -> None:
+def test_partition_loses_nothing(scenario: Scenario) -> None:
     """Every expectation of the file holds, and the ledger is exact."""
     result = run(scenario, scenario.runs.seeds.pinned[0])
     assert [check for check in result.checks if check.verdict is not Verdict.HOLDS] == []

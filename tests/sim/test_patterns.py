@@ -1,4 +1,4 @@
-"""Branches and joins under faults that single messages bring with them: poison in a branch, and in a sink."""
+"""Poison messages in a branch, and in the sink that joins the branches."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ class Zipped(SinkServer):
 
 
 def supervise(sim: Simulation, *servers: str) -> None:
-    """Start the dead again within a second, as a supervisor would."""
+    """Restart dead instances within a second, as a supervisor would."""
 
     def look() -> None:
         for server in servers:
@@ -53,8 +53,8 @@ def supervise(sim: Simulation, *servers: str) -> None:
 @pytest.mark.parametrize(
     ("branch", "sink", "killed"), [("work.frail", "zipped.all", "work"), ("work.tag", "zipped.frail", "zipped")]
 )
-def test_poison_behind_a_split_is_the_only_message_that_is_lost(branch: str, sink: str, killed: str) -> None:
-    """In a branch, and in the sink where the branches meet: three deaths, one dead letter, all others whole."""
+def test_only_the_poison_message_is_lost_after_a_split(branch: str, sink: str, killed: str) -> None:
+    """It is dead-lettered after three crashes, and all other messages are complete."""
     payloads = [b"kill" if number == 100 else b"%d" % number for number in range(300)]
     with simulate(Split, name="split", instances=2, seed=11, service_s=0.001) as sim:
         sim.serve(Work, name="work", instances=3, service_s=0.003)

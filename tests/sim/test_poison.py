@@ -1,4 +1,4 @@
-"""Poison messages at any stage: the scenarios hold, and innocents get through."""
+"""A poison message at any stage is dead-lettered, and all other messages are delivered."""
 
 from __future__ import annotations
 
@@ -26,8 +26,8 @@ def run_of(name: str) -> Result:
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_the_scenario_holds_and_only_the_killer_is_lost(name: str) -> None:
-    """One dead letter after exactly three executions that ended an instance each."""
+def test_scenario_holds_and_only_the_poison_message_is_lost(name: str) -> None:
+    """It is dead-lettered after exactly three executions, each of which killed an instance."""
     scenario = load(FOLDER / f"{name}.yaml")
     server = scenario.load[0].route[-1].server
     result = run_of(name)
@@ -51,7 +51,7 @@ class Frail(RegisteredServer):
 
 
 def supervised(sim: Simulation, name: str, instances: int) -> None:
-    """Start the dead again a second later, as a supervisor would."""
+    """Restart dead instances after a second, as a supervisor would."""
 
     def look() -> None:
         for index in range(instances):
@@ -63,8 +63,8 @@ def supervised(sim: Simulation, name: str, instances: int) -> None:
 
 
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in (1, 2))])
-def test_three_killers_among_a_thousand_under_way_are_all_that_is_lost(seed: int) -> None:
-    """At the second stage, in a full window, however many innocents are there when an instance dies."""
+def test_only_the_three_poison_messages_among_a_thousand_are_lost(seed: int) -> None:
+    """They crash the second stage with a full window, so many harmless messages are in flight at each crash."""
     with simulate(Head, name="head", instances=2, seed=seed) as sim:
         sim.serve(Frail, name="frail", instances=3, service_s=0.002)
         supervised(sim, "frail", 3)
@@ -98,8 +98,10 @@ class Pieces(ScatterGatherServer):
 @pytest.mark.parametrize("route", [["fragile.measure"], ["head.line", "fragile.measure"]], ids=["first", "later"])
 @pytest.mark.parametrize("kind", [Frail, Crowd, Pieces])
 @pytest.mark.parametrize("seed", [5, *(pytest.param(seed, marks=pytest.mark.long) for seed in (0, 23))])
-def test_instances_that_start_one_after_the_other_lose_three_of_them(kind: type, route: list[str], seed: int) -> None:
-    """Who leads alone for a moment runs the killer itself, and takes what it knew of earlier deaths along."""
+def test_poison_message_kills_only_three_instances_that_start_one_by_one(
+    kind: type, route: list[str], seed: int
+) -> None:
+    """A leader that is briefly alone runs the message itself, and its crash loses its count of earlier crashes."""
     moments = random.Random(seed)
     within = moments.choice([0.5, 2, 4, 8])
     with simulate(kind, name="fragile", instances=5, seed=seed, service_s=0.005) as sim:
@@ -109,7 +111,7 @@ def test_instances_that_start_one_after_the_other_lose_three_of_them(kind: type,
             sim.at(moments.uniform(0, within), partial(sim.restart, late))
         sim.run(1.5)
         ends = list(sim.client(timeout=120).map([b"x"] * 50 + [b"kill"] + [b"x"] * 50, route, errors="yield"))
-        sim.run(within)  # else some have yet to start
+        sim.run(within)  # let the remaining instances start
         living = [index for index in range(5) if sim.instance(f"fragile[{index}]").is_up]
     assert [end.sequence for end in ends if isinstance(end, DeadLettered)] == [50]
     assert len([end for end in ends if isinstance(end, bytes)]) == 100 and len(living) == 2

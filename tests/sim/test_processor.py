@@ -1,4 +1,4 @@
-"""Processor time: processes of a host share its cores, PALM's own steps go first, and nothing of it gets lost."""
+"""Simulated CPU time: a host's processes share its cores, PALM's own steps have priority, and no work is lost."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ MS = 1_000_000
 
 
 class Desk:
-    """A machine, and when each piece of work on it was done."""
+    """A machine, and the completion time of each piece of work on it."""
 
     def __init__(self, cores: int | None) -> None:
         self.kernel = Kernel(1)
@@ -36,16 +36,16 @@ class Desk:
         return self.done
 
 
-def test_processes_share_one_core_alike() -> None:
-    """Two processes on one core take twice as long each; when the first is through, the other goes on at full speed."""
+def test_processes_share_one_core_equally() -> None:
+    """Each takes twice as long, and the second runs at full speed once the first has finished."""
     desk = Desk(cores=1)
     desk.compute(desk.lane(), "short", 10 * MS)
     desk.compute(desk.lane(), "long", 30 * MS)
     assert desk.run() == {"short": 20 * MS, "long": 40 * MS}
 
 
-def test_as_many_processes_as_cores_do_not_wait() -> None:
-    """Two processes on two cores, and any number without a bound, take the time that they need."""
+def test_processes_do_not_wait_if_there_are_enough_cores() -> None:
+    """`None` means unlimited cores."""
     for cores in (2, None):
         desk = Desk(cores)
         desk.compute(desk.lane(), "a", 10 * MS)
@@ -53,16 +53,15 @@ def test_as_many_processes_as_cores_do_not_wait() -> None:
         assert desk.run() == {"a": 10 * MS, "b": 15 * MS}
 
 
-def test_three_processes_get_two_thirds_of_a_core_each() -> None:
-    """Work that there is more of than cores is shared by all."""
+def test_three_processes_on_two_cores_get_two_thirds_each() -> None:
     desk = Desk(cores=2)
     for name in "abc":
         desk.compute(desk.lane(), name, 10 * MS)
     assert desk.run() == dict.fromkeys("abc", 15 * MS)
 
 
-def test_a_step_of_palms_own_interrupts_user_code() -> None:
-    """Within a process PALM goes first, and what it interrupts goes on after it."""
+def test_palm_step_preempts_user_code() -> None:
+    """The user code continues afterwards."""
     desk = Desk(cores=1)
     lane = desk.lane()
     desk.compute(lane, "handling", 10 * MS)
@@ -70,8 +69,8 @@ def test_a_step_of_palms_own_interrupts_user_code() -> None:
     assert desk.run() == {"step": 5 * MS, "handling": 11 * MS}
 
 
-def test_what_is_frozen_computes_nothing_and_lets_others_have_it() -> None:
-    """A process that stops gets no share, and has as much left when it goes on."""
+def test_frozen_process_uses_no_cpu() -> None:
+    """Others get its share, and its remaining work is unchanged when it resumes."""
     desk = Desk(cores=1)
     frozen, other = desk.lane(), desk.lane()
     desk.compute(frozen, "frozen", 10 * MS)
@@ -81,8 +80,7 @@ def test_what_is_frozen_computes_nothing_and_lets_others_have_it() -> None:
     assert desk.run() == {"other": 22 * MS, "frozen": 108 * MS}
 
 
-def test_what_has_crashed_is_never_through() -> None:
-    """Work of a process that died is gone."""
+def test_work_of_a_crashed_process_never_finishes() -> None:
     desk = Desk(cores=1)
     dead, other = desk.lane(), desk.lane()
     desk.compute(dead, "dead", 10 * MS)
@@ -97,8 +95,9 @@ def test_what_has_crashed_is_never_through() -> None:
 )
 @settings(max_examples=100, deadline=None)
 def test_cores_are_never_idle_while_there_is_work(lanes: list[list[int]], cores: int) -> None:
-    """All that begins at one moment ends no sooner than its work divided by the cores, nor than the longest lane; and
-    on one core exactly when the sum is done, to a nanosecond for each change."""
+    """Work that starts together takes at least its total divided by the cores, and at least its longest lane. On one
+    core it takes exactly the total, within a nanosecond per change.
+    """
     desk = Desk(cores)
     for index, works in enumerate(lanes):
         lane = desk.lane()
@@ -115,8 +114,7 @@ def test_cores_are_never_idle_while_there_is_work(lanes: list[list[int]], cores:
         assert abs(end - longest) <= changes
 
 
-def test_a_machine_without_cores_is_refused() -> None:
-    """Nothing could ever happen there."""
+def test_machine_without_cores_is_rejected() -> None:
     with pytest.raises(BadRequest, match="at least 1 core, not 0"):
         Machine(Kernel(1), 0)
 
@@ -164,22 +162,21 @@ def rate_with(folder: Path, **world: int | str) -> float:
     return rate(run(load(written(folder, **world)), 1))  # type: ignore[arg-type]  # names and types of `written`
 
 
-def test_workers_are_as_fast_as_the_cores_that_they_have(tmp_path: Path) -> None:
-    """Work of 2 ms: one worker does 500 a second; three do 1,000 on two cores, and 1,500 on four."""
+def test_worker_throughput_is_limited_by_cores(tmp_path: Path) -> None:
+    """With 2 ms calls, one worker does 500/s. Three do 1,000/s on two cores, and 1,500/s on four."""
     assert rate_with(tmp_path, cores=2, instances=2) == pytest.approx(500, rel=0.03)
     assert rate_with(tmp_path, cores=2, instances=4) == pytest.approx(1000, rel=0.05)
     assert rate_with(tmp_path, cores=4, instances=4) == pytest.approx(1500, rel=0.07)
 
 
-def test_what_palm_costs_is_taken_from_the_same_cores(tmp_path: Path) -> None:
-    """Where workers could use all cores, what client and leader compute slows them down."""
+def test_palm_overhead_competes_for_the_same_cores(tmp_path: Path) -> None:
+    """If workers could use all cores, the client's and leader's CPU time slows them down."""
     free = rate_with(tmp_path, cores=2, instances=3)
     costly = rate_with(tmp_path, cores=2, instances=3, frame="500us")
     assert costly < 0.9 * free
 
 
-def test_costs_are_drawn_alike_in_every_run(tmp_path: Path) -> None:
-    """The same seed gives the same trace, whatever is computed."""
+def test_cpu_costs_are_deterministic(tmp_path: Path) -> None:
     scenario = load(written(tmp_path, cores=2, instances=4, frame="40us"))
     assert run(scenario, 3).trace_hash == run(scenario, 3).trace_hash
 
@@ -194,8 +191,8 @@ def test_costs_are_drawn_alike_in_every_run(tmp_path: Path) -> None:
         ("cpu: {frame: 0s}}", "cpu: {handling: 1ms}}", "load[0].cpu.handling: cpu has no key 'handling'"),
     ],
 )
-def test_costs_that_are_none_are_refused(tmp_path: Path, right: str, wrong: str, said: str) -> None:
-    """The error names file, key, and what was expected."""
+def test_invalid_costs_are_rejected(tmp_path: Path, right: str, wrong: str, said: str) -> None:
+    """The error names the file, key and expected value."""
     text = written(tmp_path, cores=1, instances=2).read_text()
     assert right in text
     with pytest.raises(ScenarioError) as refused:
@@ -203,15 +200,15 @@ def test_costs_that_are_none_are_refused(tmp_path: Path, right: str, wrong: str,
     assert said in str(refused.value)
 
 
-def test_a_local_link_has_a_delay_only(tmp_path: Path) -> None:
-    """A host loses nothing to itself."""
+def test_local_link_accepts_only_a_delay(tmp_path: Path) -> None:
+    """A host loses no frames to itself."""
     text = written(tmp_path, cores=1, instances=2).read_text().replace("delay: 60us", "loss: 1%")
     with pytest.raises(ScenarioError, match="a local link accepts only a delay"):
         parse(text, str(tmp_path / "cores.yaml"))
 
 
-def test_costs_of_one_client_are_the_same_for_all_its_jobs(tmp_path: Path) -> None:
-    """Two jobs of one host share a client, and so what it computes."""
+def test_jobs_of_one_client_must_have_the_same_costs(tmp_path: Path) -> None:
+    """Jobs on one host share a client."""
     text = written(tmp_path, cores=1, instances=2).read_text()
     second = "  - {id: more, client: here, route: [work.work], messages: {count: 1, sizes: 20B}, cpu: {frame: 9us}}\n"
     with pytest.raises(ScenarioError, match=r"load\[1\].cpu: expected the same cpu for all jobs of the client at here"):

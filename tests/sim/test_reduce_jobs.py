@@ -1,4 +1,4 @@
-"""Jobs with reductions under cancel, deadline, poison and a small window, in the simulator."""
+"""Simulated jobs with reductions under cancellation, deadlines, poison messages and a small window."""
 
 from __future__ import annotations
 
@@ -75,8 +75,8 @@ class Late(RegisteredServer):
         return payload
 
 
-def test_a_long_job_holds_little_at_its_client() -> None:
-    """Ten thousand messages through a window of 64: neither payloads nor tables add up."""
+def test_long_job_holds_little_at_its_client() -> None:
+    """With 10,000 messages and a window of 64, neither payloads nor tables accumulate."""
     most = 0
     with simulate(Sum, name="sum", instances=2, seed=1) as sim:
         client = sim.client(timeout=60)
@@ -94,8 +94,8 @@ def test_a_long_job_holds_little_at_its_client() -> None:
     assert most <= 2 * 64 and job.ledger.delivered == 10_000 and job.emitted == 100
 
 
-def test_a_cancelled_reduction_ends_and_its_ledger_adds_up() -> None:
-    """What was absorbed has failed with the rest, and the servers forget the job."""
+def test_cancelled_reduction_ends_and_its_ledger_adds_up() -> None:
+    """Absorbed messages fail with the rest, and the servers forget the job."""
     with simulate(Join, name="join", instances=2, seed=1, service_s=0.01) as sim:
         client = sim.client(timeout=60)
         job = client.job([b"x"] * 1000, ["join.both"], window=50, errors="yield")
@@ -112,8 +112,7 @@ def test_a_cancelled_reduction_ends_and_its_ledger_adds_up() -> None:
         assert sim.left_open() == []
 
 
-def test_a_message_that_expires_is_a_gap() -> None:
-    """The others are in the result."""
+def test_expired_message_is_left_out_of_the_result() -> None:
     with simulate(Late, name="late", instances=1, seed=1) as sim:
         sim.serve(Join, name="join", instances=1)
         client = sim.client(timeout=60)
@@ -123,7 +122,7 @@ def test_a_message_that_expires_is_a_gap() -> None:
         assert tuple(job.ledger) == (4, 3, 0, 1, 0, 0)
 
 
-def test_all_results_of_a_stage_before_it_are_in_the_result() -> None:
+def test_all_results_of_an_earlier_stage_are_reduced() -> None:
     """They count as one message."""
     with simulate(Late, name="late", seed=1) as sim:
         sim.serve(Join, name="join", instances=2)
@@ -132,8 +131,8 @@ def test_all_results_of_a_stage_before_it_are_in_the_result() -> None:
         assert list(client.submit(job)) == [b"x0x0x1x1"] and job.ledger.delivered == 2
 
 
-def test_what_kills_whoever_folds_it_is_given_up() -> None:
-    """After three deaths, and with the results that were folded together with it: all of its group are dead letters."""
+def test_group_that_kills_its_reducers_is_dead_lettered() -> None:
+    """After three crashes, every message that was folded together with the poison becomes a dead letter."""
     with simulate(Join, name="join", instances=6, seed=2, service_s=0.01) as sim:
         client = sim.client(timeout=300)
         job = client.job([b"a"] * 5 + [b"die", b"d"] + [b"b"] * 5, ["join.both"], errors="yield")
@@ -142,8 +141,8 @@ def test_what_kills_whoever_folds_it_is_given_up() -> None:
         assert tuple(job.ledger) == (12, 0, 0, 0, 12, 0)
 
 
-def test_in_child_processes_it_comes_to_the_same_and_a_death_costs_one_message() -> None:
-    """While an instance dies, too."""
+def test_reduction_in_child_processes_loses_only_the_poison_message() -> None:
+    """An instance also dies during the job."""
     with simulate(Apart, name="join", instances=3, seed=3, service_s=0.001) as sim:
         client = sim.client(timeout=300)
         messages = [b"a%d;" % number for number in range(600)]
@@ -156,16 +155,16 @@ def test_in_child_processes_it_comes_to_the_same_and_a_death_costs_one_message()
         assert tuple(job.ledger) == (602, 601, 0, 0, 1, 0)
 
 
-def test_a_result_that_no_message_has_room_for_names_its_function(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Though it is the client who found that out."""
+def test_oversized_result_error_names_its_function(monkeypatch: pytest.MonkeyPatch) -> None:
+    """This holds although the client detects the problem."""
     monkeypatch.setattr(reduction, "ROUND_BYTES", 100)
     with simulate(Join, name="join", instances=2, seed=1, service_s=0.01) as sim:
         [error] = sim.client().map([b"x"] * 200, "join.both", errors="yield")
     assert isinstance(error, HandlerFailed) and "join.both raised PayloadTooLarge: the result of" in str(error)
 
 
-def test_a_server_that_cannot_reduce_is_refused() -> None:
-    """By name, with what to write instead."""
+def test_invalid_reducer_class_is_rejected() -> None:
+    """The error names the problem and the fix."""
     for make, said in (
         (Wrong, "is async: a reduction folds one message after another"),
         (Only, r"def three\(self, a, b\)"),
@@ -178,8 +177,8 @@ def test_a_server_that_cannot_reduce_is_refused() -> None:
                 pass
 
 
-def test_a_table_over_the_limit_of_its_server_says_what_to_do() -> None:
-    """Of many keys, each of them small, or of a single long one; they may be text."""
+def test_table_over_the_server_limit_fails_with_advice() -> None:
+    """The table has many small keys or a single long one. Keys may be text."""
 
     class Keys(Sum):
         every, max_payload_bytes = None, 2_000

@@ -1,4 +1,4 @@
-"""What user code is refused shows in the verdict, whatever it does with the error."""
+"""A call that the sandbox refuses affects the verdict, even if user code swallows the error."""
 
 from __future__ import annotations
 
@@ -88,8 +88,8 @@ def result_of(function: str, folder: Path) -> Result:
         ("group", 'await asyncio.open_connection("prices.example", 443)', "behind a server of its own"),
     ],
 )
-def test_a_refused_call_makes_a_run_inconclusive(function: str, line: str, advice: str, tmp_path: Path) -> None:
-    """Swallowed, or inside an ExceptionGroup: file, line and call are named, and what to do instead."""
+def test_refused_call_makes_a_run_inconclusive(function: str, line: str, advice: str, tmp_path: Path) -> None:
+    """The file, line, call and advice are reported, even if the error is swallowed or inside an ExceptionGroup."""
     result = result_of(function, tmp_path)
     [refused] = [check for check in result.checks if check.check == "refused"]
     number = SERVERS.splitlines().index(next(one for one in SERVERS.splitlines() if one.endswith(line))) + 1
@@ -97,8 +97,8 @@ def test_a_refused_call_makes_a_run_inconclusive(function: str, line: str, advic
     assert f"{tmp_path / 'words.py'}:{number}: {line}: " in refused.why and advice in refused.why
 
 
-def test_a_run_that_is_refused_nothing_says_nothing_of_it(tmp_path: Path) -> None:
-    """Also after one in the same process that was."""
+def test_run_without_refusals_reports_none(tmp_path: Path) -> None:
+    """Refusals from an earlier run in the same process do not carry over."""
     result_of("request", tmp_path)
     result = result_of("nothing", tmp_path)
     assert result.verdict is Verdict.HOLDS and "refused" not in [check.check for check in result.checks]
@@ -121,27 +121,27 @@ class Prices(RegisteredServer):
         return b"1.00"
 
     def imports(self, line: bytes) -> bytes:
-        """As libraries do that ask whether there is IPv6."""
+        """Import a module that probes the machine, as libraries do to detect IPv6."""
         import tests.support.looks_around
 
         return b"%d" % tests.support.looks_around.SAW
 
 
-def test_a_test_whose_servers_swallow_a_refusal_fails() -> None:
-    """At the end of its simulation, as its own asserts may hold all the same."""
+def test_swallowed_refusal_fails_the_test() -> None:
+    """It is raised when the simulation ends, because the test's own assertions may still pass."""
     with pytest.raises(HarnessError, match=r"(?s)test_refused.py:\d+: socket.create_connection.*behind a server"):
         with simulate(Prices, name="prices", seed=7) as sim:
             assert sim.client().call("prices.price", b"x") == b"no price"
 
 
-def test_a_test_that_was_told_of_a_refusal_is_not_told_again() -> None:
-    """The message has failed of it, and the test says what it thinks of that."""
+def test_refusal_that_reached_the_test_is_not_raised_again() -> None:
+    """The message failed with it, and the test has handled that."""
     with simulate(Prices, name="prices", seed=7) as sim:
         with pytest.raises(HandlerFailed, match="socket cannot be opened"):
             sim.client().call("prices.raises", b"x")
 
 
-def test_a_module_that_a_function_imports_may_look_around() -> None:
-    """As one that its file imports: what stands at the top of a module is no user's call."""
+def test_module_imported_by_a_function_may_probe_the_machine() -> None:
+    """Top-level code of a module does not count as a user's call, wherever it is imported."""
     with simulate(Prices, name="prices", seed=7) as sim:
         assert sim.client().call("prices.imports", b"x") == b"1"

@@ -1,4 +1,4 @@
-"""The simulated registry in trouble; what it promises without it is in tests/conformance."""
+"""The simulated registry under faults. tests/conformance covers its behaviour without them."""
 
 from __future__ import annotations
 
@@ -31,18 +31,18 @@ class Scene:
         self.kernel.run(self.kernel.now + round(seconds * S))
 
     def at(self, seconds: float, action: Callable[[], Any]) -> None:
-        """Do it that long from now."""
+        """Schedule `action` for `seconds` from now."""
         self.kernel.call_at(self.kernel.now + round(seconds * S), lambda: action() and None)
 
     def error(self, awaitable: Awaitable[Any]) -> tuple[RegistryError, float]:
-        """What it raises, and after how many seconds."""
+        """Return the error that `awaitable` raises, and the seconds that it took."""
         began = self.kernel.now
         with pytest.raises(RegistryError) as caught:
             self.do(awaitable)
         return caught.value, (self.kernel.now - began) / S
 
     def watch(self, after: int = 0) -> list[tuple[str, int, float]]:
-        """Follow "/k" from `far`: (value, revision, when), as it comes."""
+        """Watch "/k" from `far`, and return a list that fills with (value, revision, time)."""
         seen: list[tuple[str, int, float]] = []
 
         def note(change: WatchEvent) -> None:
@@ -59,8 +59,8 @@ class Scene:
         return seen
 
 
-def test_a_registry_that_is_down_is_unavailable_within_the_deadline() -> None:
-    """Refused connections are tried again until the time is up, and nothing was applied."""
+def test_down_registry_raises_unavailable_within_the_deadline() -> None:
+    """Refused connections are retried until the deadline, and nothing is applied."""
     scene = Scene()
     scene.server.down()
     for call in (scene.near.registry.put("/k", b"v"), scene.near.registry.get("/k"), scene.near.registry.grant(5)):
@@ -71,8 +71,8 @@ def test_a_registry_that_is_down_is_unavailable_within_the_deadline() -> None:
     assert scene.server.etcd.revision == 1 and scene.server.bitten["down"] > 10
 
 
-def test_a_registry_that_comes_back_in_time_is_not_noticed() -> None:
-    """A put and a transaction that began while it was down are applied once it is up."""
+def test_short_outage_is_invisible_to_callers() -> None:
+    """A put and a transaction that start during it are applied afterwards."""
     scene = Scene()
     scene.server.down()
     scene.at(2.0, scene.server.up)
@@ -86,8 +86,8 @@ def test_a_registry_that_comes_back_in_time_is_not_noticed() -> None:
 
 
 @pytest.mark.parametrize("ends", [("near", "registry"), ("registry", "near"), ("near", "*")])
-def test_a_cut_is_a_timeout_for_those_who_were_connected(ends: tuple[str, str]) -> None:
-    """The one who was connected cannot know: RegistryTimeout at the deadline; others go on."""
+def test_cut_causes_a_timeout_for_connected_clients(ends: tuple[str, str]) -> None:
+    """The client cannot tell what happened, so it gets `RegistryTimeout` at the deadline. Other clients continue."""
     scene = Scene()
     scene.do(scene.near.registry.put("/k", b"1"))
     rule = scene.network.cut(*ends)
@@ -98,9 +98,8 @@ def test_a_cut_is_a_timeout_for_those_who_were_connected(ends: tuple[str, str]) 
     scene.do(scene.near.registry.put("/k", b"4"))
 
 
-def test_a_lost_answer_makes_a_put_twice_and_a_transaction_indefinite() -> None:
-    """Cut only on the way back: the put is repeated and has two revisions; the transaction happened, and says that it
-    may have."""
+def test_lost_response_repeats_a_put_and_makes_a_transaction_indefinite() -> None:
+    """Only the return path is cut. The put gets two revisions, and the transaction is applied once."""
     scene = Scene()
     scene.do(scene.near.registry.get("/k"))
     rule = scene.network.cut("registry", "near", both=False)
@@ -115,8 +114,8 @@ def test_a_lost_answer_makes_a_put_twice_and_a_transaction_indefinite() -> None:
     assert [record.version for record in scene.do(scene.near.registry.get("/t")).records] == [1]
 
 
-def test_unsure_applies_the_write_and_loses_its_answer() -> None:
-    """The next write alone is touched, and that is counted."""
+def test_unsure_applies_the_write_and_loses_its_response() -> None:
+    """Only the next write is affected, and it is counted."""
     scene = Scene()
     scene.do(scene.near.registry.get("/k"))
     scene.server.unsure()
@@ -126,8 +125,8 @@ def test_unsure_applies_the_write_and_loses_its_answer() -> None:
     assert not scene.do(scene.near.registry.transact([guard], [])).succeeded
 
 
-def test_without_quorum_nothing_is_done_and_no_lease_ends() -> None:
-    """However long it lasts; with a new leader each lease has its whole ttl again, and a second."""
+def test_without_quorum_nothing_is_applied_and_no_lease_expires() -> None:
+    """Under a new leader, each lease gets its full ttl again plus a second."""
     scene = Scene()
     lease = scene.do(scene.near.registry.grant(5))
     scene.do(scene.near.registry.put("/k", b"v", lease.id))
@@ -142,8 +141,8 @@ def test_without_quorum_nothing_is_done_and_no_lease_ends() -> None:
     assert len(scene.do(scene.near.registry.get("/k")).records) == 0
 
 
-def test_a_restart_keeps_the_state_and_gives_leases_their_time_again() -> None:
-    """Down before the lease ends and up after: the key is still there, for one more ttl and a second."""
+def test_restart_keeps_the_state_and_restarts_leases() -> None:
+    """A key whose lease would have expired during the outage lasts one more ttl plus a second."""
     scene = Scene()
     lease = scene.do(scene.near.registry.grant(6))
     scene.do(scene.near.registry.put("/k", b"v", lease.id))
@@ -157,8 +156,8 @@ def test_a_restart_keeps_the_state_and_gives_leases_their_time_again() -> None:
     assert len(scene.do(scene.near.registry.get("/k")).records) == 0
 
 
-def test_a_change_of_leader_is_ridden_out() -> None:
-    """Requests that fall into the election are answered after it."""
+def test_requests_survive_a_leader_change() -> None:
+    """Requests made during the election are answered after it."""
     scene = Scene()
     scene.server.lose_quorum()
     scene.at(1.5, scene.server.regain_quorum)
@@ -167,8 +166,8 @@ def test_a_change_of_leader_is_ridden_out() -> None:
     assert 1.4 < (scene.kernel.now - began) / S < 3.0
 
 
-def test_a_renewal_does_not_wait_longer_than_a_quarter_of_its_lease() -> None:
-    """So that there is time for another before the lease ends."""
+def test_renewal_times_out_after_a_quarter_of_the_ttl() -> None:
+    """This leaves time for another attempt before the lease expires."""
     scene = Scene()
     lease = scene.do(scene.near.registry.grant(8))
     scene.network.cut("near", "registry")
@@ -176,8 +175,8 @@ def test_a_renewal_does_not_wait_longer_than_a_quarter_of_its_lease() -> None:
     assert type(error) is RegistryTimeout and 1.9 < seconds < 2.1
 
 
-def test_an_expired_lease_is_lost() -> None:
-    """`expire` ends one lease, as if nobody had renewed it."""
+def test_expired_lease_is_lost() -> None:
+    """`expire` ends one lease as if it had not been renewed."""
     scene = Scene()
     lease = scene.do(scene.near.registry.grant(5))
     scene.do(scene.near.registry.put("/k", b"v", lease.id))
@@ -189,8 +188,8 @@ def test_an_expired_lease_is_lost() -> None:
 
 @pytest.mark.parametrize("outage_s", [0.5, 3.0, 30.0])
 @pytest.mark.parametrize("trouble", ["cut", "one way", "down", "quorum", "drop", "lose"])
-def test_a_watch_misses_nothing_and_doubles_nothing(trouble: str, outage_s: float) -> None:
-    """Whatever happens on its way, each revision comes once and in order, within 5 s of the end of the trouble."""
+def test_watch_delivers_each_revision_once_under_faults(trouble: str, outage_s: float) -> None:
+    """Revisions arrive in order, within 5 s of the end of the fault."""
     scene = Scene()
     seen = scene.watch()
     begin: dict[str, Callable[[], Any]] = {
@@ -221,8 +220,8 @@ def test_a_watch_misses_nothing_and_doubles_nothing(trouble: str, outage_s: floa
     assert set(revisions) <= set(came) and len(revisions) > 50
 
 
-def test_a_watch_that_lags_keeps_its_order_when_the_lag_ends() -> None:
-    """What is late comes when the lag ends, and is not overtaken by what is said after that."""
+def test_lagging_watch_keeps_its_order_when_the_lag_ends() -> None:
+    """Delayed events arrive when the lag ends, before any newer ones."""
     scene = Scene()
     seen = scene.watch()
     scene.server.lag_watch(2 * S)
@@ -237,8 +236,8 @@ def test_a_watch_that_lags_keeps_its_order_when_the_lag_ends() -> None:
     assert scene.server.bitten["lag-watch"] >= 1
 
 
-def test_a_watch_that_was_away_over_a_compaction_is_told() -> None:
-    """It cannot go on, says so with the revision, and the listing has what it needs to go on."""
+def test_watch_cut_off_during_a_compaction_raises_compacted() -> None:
+    """The error carries the compaction revision."""
     scene = Scene()
     errors: list[RegistryError] = []
 
@@ -263,8 +262,8 @@ def test_a_watch_that_was_away_over_a_compaction_is_told() -> None:
     assert isinstance(error, Compacted) and error.compact_revision == scene.server.etcd.revision
 
 
-def test_a_quiet_watch_keeps_its_session() -> None:
-    """An hour without a change costs a sign of life each two seconds, and no new stream."""
+def test_idle_watch_keeps_its_stream() -> None:
+    """An idle hour costs a probe every two seconds, and no new stream."""
     scene = Scene()
     seen = scene.watch()
     streams = list(scene.server._streams)
@@ -274,8 +273,8 @@ def test_a_quiet_watch_keeps_its_session() -> None:
     assert len(seen) == 1 and list(scene.server._streams) == streams
 
 
-def test_the_dead_leave_no_streams_behind() -> None:
-    """Crashed or closed, with the link cut or not, a client's watches end at the server."""
+def test_dead_clients_leave_no_streams() -> None:
+    """The server ends a client's watches whether it crashed or closed, and whether or not the link is cut."""
     scene = Scene()
     scene.watch()
     scene.network.cut("far", "registry")
@@ -292,8 +291,8 @@ def test_the_dead_leave_no_streams_behind() -> None:
 
 
 @pytest.mark.timeout(20)
-def test_calls_beside_each_other_do_not_take_the_session_from_under_each_other() -> None:
-    """Ten calls of one process over a link that loses half: each is answered or ends at its deadline."""
+def test_concurrent_calls_do_not_disrupt_each_other() -> None:
+    """On a link with 50% loss, each of ten calls is answered or ends at its deadline."""
     scene = Scene()
     scene.network.lay(Ends("near", "registry", True), Lose(0.5))
     ended: list[float] = []

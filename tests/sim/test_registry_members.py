@@ -1,4 +1,4 @@
-"""The simulated registry's members: what clients see of one that is dead, frozen or cut off."""
+"""How clients experience a dead, frozen or partitioned member of the simulated registry."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ class Scene:
         self.members = self.server.members
 
     def client(self, at: int) -> Host:
-        """A process that talks to that member first."""
+        """Return a process that connects to member `at` first."""
         for number in range(1000):
             host = self.world.host(f"client-{at}-{number}")
             if not self.do(self._seen(host, at)):
@@ -36,7 +36,7 @@ class Scene:
         raise AssertionError("nobody begins there")
 
     async def _seen(self, host: Host, at: int) -> bool:
-        """Whether it is not there."""
+        """Return whether the host is not connected to member `at`."""
         await host.registry.get("/k")
         return all(session.member != at or session.up.path.src != host.place for session in self.server._sessions)
 
@@ -47,7 +47,7 @@ class Scene:
         self.kernel.run(self.kernel.now + round(seconds * S))
 
     def follow(self, host: Host) -> list[tuple[int, float]]:
-        """What a watch of "/k" hands on, and when."""
+        """Watch "/k", and return a list that fills with (revision, time)."""
         seen: list[tuple[int, float]] = []
 
         async def read() -> None:
@@ -69,7 +69,6 @@ class Scene:
 
 
 def test_clients_spread_over_the_members() -> None:
-    """Forty clients do not all begin with the same one."""
     scene = Scene()
     hosts = [scene.world.host(f"client-{number}") for number in range(40)]
     for host in hosts:
@@ -78,8 +77,8 @@ def test_clients_spread_over_the_members() -> None:
     assert min(at.count(member) for member in range(3)) >= 5
 
 
-def test_a_dead_follower_costs_its_clients_a_connection() -> None:
-    """Refused at once, answered by the next: no time is lost, and the others notice nothing."""
+def test_dead_follower_costs_its_clients_only_a_reconnection() -> None:
+    """The next member answers without delay, and other clients are unaffected."""
     scene = Scene()
     follower = scene.others[0]
     here, there = scene.client(follower), scene.client(scene.leader)
@@ -91,23 +90,24 @@ def test_a_dead_follower_costs_its_clients_a_connection() -> None:
     assert scene.server.bitten[scene.members.places[follower]] >= 1
 
 
-def test_a_dead_leader_leaves_requests_without_an_answer_for_an_election() -> None:
-    """Followers believe in it until they are tired of waiting; a read that waits there is answered then, and a write
-    may be lost on its way to the dead one."""
+def test_dead_leader_stalls_requests_for_one_election() -> None:
+    """Followers wait for their election timeout. A pending read is answered afterwards, and a write forwarded to the
+    dead leader may be lost.
+    """
     scene = Scene()
     host = scene.client(scene.others[0])
     scene.server.crash(scene.leader)
     began = scene.kernel.now
     scene.do(host.registry.get("/k"))
     assert 1.0 <= (scene.kernel.now - began) / S < 2.1
-    scene.server.crash(scene.leader)  # of the two that are left one cannot lead
+    scene.server.crash(scene.leader)  # the one remaining member has no quorum
     with pytest.raises((Indefinite, RegistryUnavailable)):
         scene.do(host.registry.transact([], [Put(key="/k", value=b"")]))
     assert scene.server.etcd.revision == 1
 
 
-def test_a_member_that_is_cut_off_says_so_after_a_while() -> None:
-    """First it does not answer, then it has no leader; the others elect one, and its clients go there."""
+def test_partitioned_member_eventually_reports_no_leader() -> None:
+    """It is silent at first. The other members elect a leader, and its clients move to them."""
     scene = Scene()
     leader = scene.leader
     host = scene.client(leader)
@@ -138,11 +138,10 @@ def _frozen(scene: Scene, member: int) -> None:
     ],
     ids=["cut off", "frozen"],
 )
-def test_a_watch_leaves_a_member_that_knows_nothing_new(
-    trouble: Callable[[Scene, int], None], bug: str, within_s: float
-) -> None:
-    """A follower that is cut off ends the watch, from a frozen one nothing comes: it goes on elsewhere, and misses
-    nothing. Its owner asks for nothing else meanwhile. Without the line that does it, it stays."""
+def test_watch_leaves_a_stale_member(trouble: Callable[[Scene, int], None], bug: str, within_s: float) -> None:
+    """A partitioned follower ends the watch, and a frozen one is silent. The watch moves without missing events, even
+    if its owner makes no other request. With the planted bug, it stays.
+    """
 
     def seen_in_time() -> bool:
         scene = Scene()
@@ -163,8 +162,8 @@ def test_a_watch_leaves_a_member_that_knows_nothing_new(
         assert not seen_in_time()
 
 
-def test_a_member_ends_the_watches_of_a_client_that_it_cannot_reach() -> None:
-    """The first word that is lost takes the connection with it, and the other watch with that."""
+def test_member_ends_the_watches_of_an_unreachable_client() -> None:
+    """The first lost message closes the connection, and with it the other watch."""
     scene = Scene()
     host = scene.client(2)
     scene.follow(host)
@@ -177,8 +176,8 @@ def test_a_member_ends_the_watches_of_a_client_that_it_cannot_reach() -> None:
     assert not scene.server._streams
 
 
-def test_a_renewal_waits_for_a_dead_member_half_of_its_time_at_most() -> None:
-    """With the least of leases, too: two seconds, of which a renewal has half a second."""
+def test_renewal_waits_at_most_half_its_timeout_for_a_dead_member() -> None:
+    """This holds even for the minimum ttl of 2 s, where a renewal has 0.5 s."""
     scene = Scene()
     member = scene.others[0]
     host = scene.client(member)
@@ -189,8 +188,8 @@ def test_a_renewal_waits_for_a_dead_member_half_of_its_time_at_most() -> None:
     assert 0.2 < (scene.kernel.now - began) / S < 0.5
 
 
-def test_links_to_one_member_are_its_own() -> None:
-    """A rule for one touches no other, one for the registry all, and `*` nothing between them."""
+def test_link_rules_can_target_one_member() -> None:
+    """A rule for `registry` affects all members, and `*` does not affect links between them."""
     scene = Scene()
     host = scene.client(1)
     places = scene.members.places
@@ -205,8 +204,8 @@ def test_links_to_one_member_are_its_own() -> None:
     assert scene.network.passes(places[0], places[2])
 
 
-def test_a_lost_majority_ends_no_lease() -> None:
-    """Two of three are frozen for longer than a lease: it is there when they come back, with all its time."""
+def test_loss_of_quorum_expires_no_lease() -> None:
+    """Two of three members are frozen for longer than the ttl, and the lease has its full time when they return."""
     scene = Scene()
     host = scene.client(0)
     lease = scene.do(host.registry.grant(4))
@@ -220,8 +219,7 @@ def test_a_lost_majority_ends_no_lease() -> None:
     assert not scene.do(host.registry.get("/k")).records
 
 
-def test_history_is_kept_as_long_as_the_world_says() -> None:
-    """Of twenty revisions the last five can be read, whatever else goes on."""
+def test_history_is_limited_to_the_configured_length() -> None:
     scene = Scene()
     host = scene.client(0)
     scene.server.history = 5
@@ -231,8 +229,7 @@ def test_history_is_kept_as_long_as_the_world_says() -> None:
     assert etcd.revision - etcd.compact_revision == 5
 
 
-def test_the_same_seed_elects_the_same() -> None:
-    """Elections are drawn by the seed, and by nothing else."""
+def test_elections_depend_only_on_the_seed() -> None:
 
     def elected(seed: int) -> list[tuple[int, int]]:
         scene = Scene(seed)

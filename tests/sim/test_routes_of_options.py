@@ -1,5 +1,7 @@
-"""Random routes through functions with options, under random faults: the same as the functions composed in plain
-Python, and the ledger exact. Routes of every shape, without options: test_patterns.py."""
+"""Random routes through functions with options, under random faults, match plain Python and keep an exact ledger.
+
+test_patterns.py covers routes of other shapes, without options.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +17,8 @@ from palm.core.peers.callers import FORGET_SILENT_CALLER_NS
 from palm.testing.simulate import simulate
 
 MESSAGES = 20
-# A server that calls another and dies is a silent caller: looked for at each end of that time, so twice it at most.
+# A server that dies during a nested call is a silent caller. These are checked once per period, so forgetting one takes
+# up to two periods.
 FORGOTTEN_AFTER_S = 2 * FORGET_SILENT_CALLER_NS / 1e9
 
 
@@ -79,10 +82,10 @@ FAULTS = st.tuples(st.sampled_from(["crash", "freeze", "cut"]), st.integers(0, 2
     st.lists(FAULTS, max_size=2),
     st.integers(0, 2**32),
 )
-def test_any_route_gives_what_its_functions_give(
+def test_any_route_matches_its_composed_functions(
     route: list[str], faults: list[tuple[str, int, float, float]], seed: int
 ) -> None:
-    """Each message one result, in the order sent, whatever goes wrong; and nothing is left behind."""
+    """Each message gets one result, in order, and nothing leaks."""
     with simulate(Work, name="work", instances=3, seed=seed, service_s=0.02) as sim:
         sim.serve(Back, name="back", instances=2, service_s=0.005)
         for what, index, at_s, for_s in faults:

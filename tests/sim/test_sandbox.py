@@ -1,4 +1,4 @@
-"""What user code finds when it asks for the time, for chance, or for the outside."""
+"""What user code gets when it asks for the time, randomness or the outside world."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ ROOT = Path(__file__).parents[2]
 
 
 def inside(body: Callable[[], Any], seed: int = 7, name: str = "one") -> Any:
-    """What `body` returns when it runs as the handler of a simulated process, three seconds into the run."""
+    """Run `body` as the handler of a simulated process, three seconds into the run, and return its result."""
     world = World(seed)
     host = world.host(name)
     outcomes: list[Any] = []
@@ -60,12 +60,12 @@ def inside(body: Callable[[], Any], seed: int = 7, name: str = "one") -> Any:
 
 
 def raised(body: Callable[[], Any]) -> BaseException:
-    """What `body` raises inside."""
+    """Return the exception that `body` raises in the simulator."""
 
     def run() -> BaseException | None:
         try:
             body()
-        except Exception as error:  # whatever it is, the test looks at it
+        except Exception as error:  # the test inspects it
             return error
         return None
 
@@ -75,7 +75,7 @@ def raised(body: Callable[[], Any]) -> BaseException:
 
 
 def test_every_clock_shows_simulated_time() -> None:
-    """The wall clocks show the epoch of the run and three seconds; the others count from its start."""
+    """Wall clocks show the run's epoch plus three seconds, and the others count from its start."""
     wall = (EPOCH_NS + 3 * S) / S
     clocks = inside(
         lambda: [time.time(), time.time_ns() / S, datetime.datetime.now(datetime.UTC).timestamp(),
@@ -85,7 +85,7 @@ def test_every_clock_shows_simulated_time() -> None:
 
 
 def test_dates_are_the_simulated_day_in_utc() -> None:
-    """datetime, date, localtime and strftime agree; what they make are the real classes' own instances."""
+    """datetime, date, localtime and strftime agree, and return instances of the real classes."""
     moment = datetime.datetime.fromtimestamp(EPOCH_NS // S + 3, datetime.UTC)
     now, day, local, text, same = inside(
         lambda: (
@@ -102,7 +102,7 @@ def test_dates_are_the_simulated_day_in_utc() -> None:
 
 
 def test_dates_can_be_pickled_and_copied() -> None:
-    """ProcessContext, outside, and a pickle from inside read outside: always the real classes."""
+    """The results are the real classes inside the simulator, outside it, and for a pickle that crosses over."""
     moment, day = datetime.datetime(2020, 1, 2, 3, 4, 5, 6, datetime.UTC, fold=1), datetime.date(2020, 1, 2)
     pickled, copied = inside(lambda: (pickle.dumps([moment, day]), copy.deepcopy([moment, day])))
     assert pickle.loads(pickled) == copied == [moment, day] == inside(lambda: pickle.loads(pickled))
@@ -110,8 +110,7 @@ def test_dates_can_be_pickled_and_copied() -> None:
     assert pickle.loads(pickle.dumps([moment, day])) == [moment, day]
 
 
-def test_a_sleep_takes_simulated_time_only() -> None:
-    """Ten minutes pass for the handler, and no time for us."""
+def test_sleep_takes_only_simulated_time() -> None:
     began = time.monotonic()
     assert inside(lambda: (time.sleep(600), time.monotonic())[1]) == 603.0
     assert time.monotonic() - began < 600
@@ -130,21 +129,21 @@ CHANCE: dict[str, Callable[[], Any]] = {
     "uuid4": lambda: uuid.uuid4(),
     "uuid1": lambda: uuid.uuid1(),
     "numpy": lambda: (np.random.rand(), np.random.normal(), np.random.choice(10**9)),
-    "numpy's own generator": lambda: np.random.mtrand._rand.uniform(),  # as scipy and others take it
+    "numpy's own generator": lambda: np.random.mtrand._rand.uniform(),  # as scipy and others use it
     "numpy's default_rng()": lambda: np.random.default_rng().random(),
 }
 
 
 @pytest.mark.parametrize("draw", CHANCE.values(), ids=CHANCE)
-def test_chance_is_a_function_of_the_seed(draw: Callable[[], Any]) -> None:
-    """The same for one seed and process; another for another seed, another process, and a second asking."""
+def test_randomness_depends_on_seed_and_process(draw: Callable[[], Any]) -> None:
+    """Consecutive calls give different values."""
     first, second = inside(lambda: (draw(), draw()))
     assert inside(draw) == first != second
     assert first not in (inside(draw, seed=8), inside(draw, name="two"))
 
 
-def test_a_temporary_file_takes_no_chance_from_its_function() -> None:
-    """Its name is not that of another run, and what is drawn after it is the same in each."""
+def test_temporary_file_does_not_consume_the_function_randomness() -> None:
+    """Its name differs between runs, but later random values do not."""
 
     def draw() -> tuple[str, float]:
         with tempfile.NamedTemporaryFile() as file:
@@ -186,21 +185,20 @@ assert run() == run()
 """
 
 
-def test_what_a_function_imports_itself_is_simulated_or_refused() -> None:
-    """Also in the run that loads it, which draws what every other one does."""
+def test_module_imported_by_a_function_is_simulated_or_refused() -> None:
+    """The run that first loads it gets the same random values as later runs."""
     done = subprocess.run([sys.executable, "-c", LATE], cwd=ROOT, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
 
 
 def test_uuids_are_valid() -> None:
-    """Version 4 and version 1, whose time is the simulated one."""
+    """This covers version 4 and version 1, whose timestamp is simulated."""
     four, one = inside(lambda: (uuid.uuid4(), uuid.uuid1()))
     assert (four.version, one.version) == (4, 1)
     assert (one.time - 0x01B21DD213814000) * 100 == EPOCH_NS + 3 * S
 
 
-def test_one_invocation_does_not_shift_the_chance_of_the_next() -> None:
-    """However much the first batch draws, the second draws what it would have drawn."""
+def test_one_invocation_does_not_shift_the_randomness_of_the_next() -> None:
 
     def second_of(draws: int) -> float:
         host = World(7).host("one")
@@ -215,7 +213,7 @@ def test_one_invocation_does_not_shift_the_chance_of_the_next() -> None:
 
 
 def nothing() -> Any:
-    """A stand-in for a coroutine, so that none is left behind that was never awaited."""
+    """Stand in for a coroutine, so that none is left unawaited."""
 
 
 @pytest.mark.parametrize(
@@ -245,14 +243,14 @@ def nothing() -> Any:
         (lambda: input(), "take what you need from the message"),
     ],
 )
-def test_the_outside_is_refused_with_what_to_do_instead(attempt: Callable[[], Any], advice: str) -> None:
-    """Sockets and processes would be outside of the simulated world."""
+def test_sockets_and_subprocesses_are_refused_with_advice(attempt: Callable[[], Any], advice: str) -> None:
+    """They would escape the simulated world."""
     error = raised(attempt)
     assert isinstance(error, HarnessError) and advice in str(error)
 
 
-def test_facts_of_the_process_are_the_simulated_ones() -> None:
-    """Its number, its parent's, and its machine's name: the same in each run, and of another process other ones."""
+def test_process_ids_and_host_name_are_simulated() -> None:
+    """They are the same in each run, and differ between processes."""
 
     def facts() -> Any:
         return os.getpid(), threading.get_native_id(), uuid.getnode(), os.getppid(), socket.gethostname()
@@ -262,8 +260,7 @@ def test_facts_of_the_process_are_the_simulated_ones() -> None:
     assert first[0] != inside(facts, name="two")[0] and first[0] != os.getpid()
 
 
-def test_clocks_by_number_show_simulated_time() -> None:
-    """`clock_gettime` and `os.times`."""
+def test_clock_gettime_and_os_times_show_simulated_time() -> None:
     seen = inside(
         lambda: (time.clock_gettime(time.CLOCK_REALTIME), time.clock_gettime_ns(time.CLOCK_MONOTONIC), os.times())
     )
@@ -271,8 +268,8 @@ def test_clocks_by_number_show_simulated_time() -> None:
     assert (seen[2].user, seen[2].elapsed) == (3.0, 3.0)
 
 
-def test_local_time_is_utc_wherever_the_machine_stands() -> None:
-    """Also for naive datetimes, which ask the C library; afterwards it is the machine's own again."""
+def test_local_time_is_utc_whatever_the_machine_time_zone() -> None:
+    """This includes naive datetimes, which use the C library. The machine's zone is restored afterwards."""
     before, os.environ["TZ"] = os.environ.get("TZ"), "Asia/Kathmandu"
     time.tzset()
     sandbox._uninstall()
@@ -286,8 +283,8 @@ def test_local_time_is_utc_wherever_the_machine_stands() -> None:
         time.tzset()
 
 
-def test_a_wait_with_a_limit_takes_simulated_time() -> None:
-    """Nobody notifies: the time passes, and the answer is no. What is there already is not waited for."""
+def test_wait_with_a_timeout_takes_simulated_time() -> None:
+    """A wait returns False if nothing notifies it, and at once if it is already satisfied."""
 
     def waits() -> Any:
         event, full = threading.Event(), queue.Queue[int]()
@@ -301,8 +298,8 @@ def test_a_wait_with_a_limit_takes_simulated_time() -> None:
     assert time.monotonic() - began < 600
 
 
-def test_a_process_may_kill_itself_and_ask_whether_it_lives() -> None:
-    """`os.kill` with its own simulated number: signal 0 is a question, any other its end."""
+def test_process_can_signal_itself() -> None:
+    """With its own simulated pid, `os.kill` with signal 0 checks that it exists, and any other signal kills it."""
     world = World(7)
     host = world.host("one")
     outcomes: list[Any] = []
@@ -316,22 +313,22 @@ def test_a_process_may_kill_itself_and_ask_whether_it_lives() -> None:
     assert not host.alive and len(outcomes) == 1
 
 
-def test_what_a_folder_holds_comes_in_order(tmp_path: Path) -> None:
-    """File systems keep none."""
+def test_directory_listing_is_sorted(tmp_path: Path) -> None:
+    """File systems do not guarantee an order."""
     for name in ("b", "c", "a"):
         (tmp_path / name).touch()
     assert inside(lambda: os.listdir(tmp_path)) == ["a", "b", "c"]
 
 
 class Marked:
-    """A server whose constructor asks for time and chance, as many do."""
+    """A server whose constructor uses the time and randomness, as many do."""
 
     def __init__(self) -> None:
         self.made = uuid.uuid4(), time.time(), os.getpid()
 
 
-def test_a_constructor_is_user_code() -> None:
-    """Each life of each instance is made in its own process; and in two runs of one seed alike."""
+def test_constructor_runs_in_the_sandbox() -> None:
+    """Each incarnation is constructed in its own simulated process, identically for the same seed."""
 
     def lives() -> list[Any]:
         made: list[Any] = []
@@ -355,8 +352,8 @@ def test_a_constructor_is_user_code() -> None:
     assert {moment for _, moment, _ in first} == {EPOCH_NS / S, EPOCH_NS / S + 1}
 
 
-def test_a_constructor_that_raises_names_the_users_line() -> None:
-    """And not that of the library that it was in."""
+def test_constructor_error_names_the_users_line() -> None:
+    """It does not name the line in the library that raised."""
 
     class Missing:
         def __init__(self) -> None:
@@ -366,8 +363,8 @@ def test_a_constructor_that_raises_names_the_users_line() -> None:
         simulate(Missing, name="missing")
 
 
-def test_a_constructor_that_starts_a_process_is_refused() -> None:
-    """It would run in the real world."""
+def test_constructor_that_starts_a_process_is_refused() -> None:
+    """The process would run in the real world."""
 
     class Spawns:
         def __init__(self) -> None:
@@ -380,8 +377,8 @@ def test_a_constructor_that_starts_a_process_is_refused() -> None:
         simulate(Spawns, name="spawns")
 
 
-def test_a_module_is_loaded_in_the_simulated_world(tmp_path: Path) -> None:
-    """What a server file does as it is loaded is the same in each run of one seed."""
+def test_server_file_is_loaded_in_the_sandbox(tmp_path: Path) -> None:
+    """Its top-level code behaves identically for the same seed."""
     (tmp_path / "marked.py").write_text(
         "import random, time, uuid\nfrom palm import RegisteredServer\n"
         "MARK = f'{uuid.uuid4()} {random.random()} {time.time()}'.encode()\n"
@@ -397,8 +394,8 @@ def test_a_module_is_loaded_in_the_simulated_world(tmp_path: Path) -> None:
     assert hashes[0] == hashes[1] != hashes[2]
 
 
-def test_what_a_module_took_by_name_is_found() -> None:
-    """`from time import sleep` before the run sees the simulated world too, while the module is adopted."""
+def test_names_imported_before_the_run_are_simulated() -> None:
+    """`from time import sleep` sees simulated time while the module is adopted."""
     module = types.ModuleType("handlers")
     exec("from time import monotonic, sleep\nfrom random import random\nfrom datetime import datetime", vars(module))
     originals = dict(vars(module))
@@ -409,7 +406,7 @@ def test_what_a_module_took_by_name_is_found() -> None:
 
 
 def test_outside_of_user_code_everything_is_real() -> None:
-    """In the world's own callbacks, in other threads, and after the run."""
+    """This covers the world's own callbacks, other threads, and the time after the run."""
     world = World(7)
     host = world.host("one")
     seen: dict[str, float] = {}
@@ -428,7 +425,7 @@ def test_outside_of_user_code_everything_is_real() -> None:
 
 
 class UserOfNothing:
-    """Surroundings that must not be asked."""
+    """Surroundings that must never be used."""
 
     process = None
 
@@ -436,9 +433,10 @@ class UserOfNothing:
         raise AssertionError(f"{name} was asked for")
 
 
-def test_another_thread_lives_in_the_real_world_while_user_code_runs() -> None:
-    """A progress display keeps its own clock, whatever runs in the simulator's thread; a real run that enters user code
-    there takes nothing from this one."""
+def test_other_threads_see_the_real_world_while_user_code_runs() -> None:
+    """A progress display keeps the real clock. A real run that enters user code on that thread does not disturb the
+    simulation.
+    """
     began, go, seen, simulated = threading.Event(), threading.Event(), list[float](), list[float]()
 
     def display() -> None:
@@ -463,9 +461,9 @@ def test_another_thread_lives_in_the_real_world_while_user_code_runs() -> None:
     assert abs(simulated[0] - EPOCH_NS / NANOSECONDS) < 60
 
 
-def test_the_last_to_leave_restores_everything() -> None:
-    """Nested uses share the replacements; afterwards the originals are there, by identity."""
-    sandbox._uninstall()  # another test's world may have put them in place for good
+def test_outermost_exit_restores_the_originals() -> None:
+    """Nested uses share the replacements."""
+    sandbox._uninstall()  # another test's world may have left the replacements in place
     names = [(time, "time"), (random, "random"), (os, "urandom"), (datetime, "datetime"), (threading.Thread, "start")]
     originals = [getattr(holder, name) for holder, name in names]
     with sandbox.installed():
@@ -476,7 +474,7 @@ def test_the_last_to_leave_restores_everything() -> None:
 
 
 def test_entering_and_leaving_is_cheap() -> None:
-    """Under two microseconds for both."""
+    """Both together take under two microseconds."""
 
     def both() -> None:
         sandbox.enter(sandbox.enter(None))
@@ -485,8 +483,8 @@ def test_entering_and_leaving_is_cheap() -> None:
         assert min(timeit(both, number=1000) for _ in range(20)) / 1000 < 2e-6, sys.version
 
 
-def test_a_simulated_date_is_the_real_one_in_tables_and_hints() -> None:
-    """Both ways: tables of libraries are made before, during or after; and no hint keeps it for later."""
+def test_simulated_date_class_equals_the_real_one_in_dicts_and_hints() -> None:
+    """Libraries may build their tables before, during or after a run. No cached hint keeps the simulated class."""
     before = {datetime.date: "day"}
     with sandbox.installed():
         assert before[datetime.date] == "day" and datetime.date == type(datetime.date(2026, 1, 1))  # noqa: E721

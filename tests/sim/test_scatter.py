@@ -1,4 +1,4 @@
-"""Scatter-gather under faults: results are always whole."""
+"""Scatter-gather results are always complete under faults."""
 
 from __future__ import annotations
 
@@ -22,17 +22,15 @@ troubles = st.lists(
         st.integers(0, 3).map(lambda index: f"parts[{index}]"),
         st.sampled_from([0.3, 2.0, 7.0]),
     ),
-    # A message that was with three workers when they died is dead-lettered, and rightly so.
+    # With three faults, a message could be involved in three crashes and be correctly dead-lettered.
     max_size=2,
 )
 
 
 @settings(max_examples=drawn(40), deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(trouble=troubles, seed=st.integers(0, 1000))
-def test_whatever_goes_wrong_each_message_is_gathered_whole(
-    trouble: list[tuple[int, str, str, float]], seed: int
-) -> None:
-    """All of its parts, each in its place, once; and nothing is left open."""
+def test_each_message_is_gathered_whole_under_faults(trouble: list[tuple[int, str, str, float]], seed: int) -> None:
+    """Each part appears once in its position, and nothing leaks."""
     messages = [b" ".join(b"%d" % (number * part) for part in range(number % 7 + 1)) for number in range(40)]
     with simulate(patterns.Parts, name="parts", instances=4, seed=seed, service_s=0.004) as sim:
         client = sim.client(timeout=300)
@@ -72,6 +70,6 @@ class Lengths(ScatterGatherServer):
 
 
 def test_type_hints_of_scatter_and_gather_choose_codecs() -> None:
-    """What failed, and what has no result, is in its place as it is."""
+    """Failed and empty parts keep their positions, and are not decoded."""
     with simulate(Lengths, name="lengths", instances=2, seed=1) as sim:
         assert sim.client().call("lengths.measure", "grüße  bad x".encode()) == b"[5,-1,-1,1]"

@@ -1,4 +1,4 @@
-"""What `scenarios/secure` does not show of a secure cluster in the simulator."""
+"""Aspects of a simulated secure cluster that `scenarios/secure` does not cover."""
 
 from __future__ import annotations
 
@@ -59,8 +59,8 @@ async def stand_with_clients(engine: ClientEngine) -> bool:
     return await engine.registration.move(client_key("palm", engine.host.transport.peer))
 
 
-def test_a_function_that_names_its_callers_runs_for_nobody_else(sim: Simulation) -> None:
-    """But for operators. Others hear why."""
+def test_restricted_function_runs_only_for_named_callers_and_operators(sim: Simulation) -> None:
+    """Other callers are told why."""
     operator, client = sim.client(), sim.client()
     operator.operate(partial(secure, patience=PATIENCE))
     assert operator.call("echo.pay", b"x") == client.call("echo.pay", b"x") == b"x", "all are operators here"
@@ -109,7 +109,7 @@ def test_only_operators_cancel_jobs_and_read_tracebacks(sim: Simulation) -> None
 
 
 def test_jobs_of_all_members_are_listed(sim: Simulation) -> None:
-    """Also of operators, whose records have a place of their own."""
+    """This includes operators, whose records have their own prefix."""
     operator = sim.client()
     operator.operate(partial(secure, patience=PATIENCE))
     waiting = operator.submit(operator.job([b""], "nobody.f"))
@@ -119,8 +119,8 @@ def test_jobs_of_all_members_are_listed(sim: Simulation) -> None:
     waiting.close()
 
 
-def test_a_cluster_with_an_instance_that_knows_no_keys_stays_open(sim: Simulation) -> None:
-    """One of an earlier release: who asks is told which, and all call on."""
+def test_cluster_with_an_instance_without_keys_stays_open(sim: Simulation) -> None:
+    """The error names the instance of the earlier release, and calls keep working."""
     sim.cluster.can_be_secure = False
     sim.serve(Echo, name="earlier")
     admin, other = sim.client(), sim.client()
@@ -130,8 +130,8 @@ def test_a_cluster_with_an_instance_that_knows_no_keys_stays_open(sim: Simulatio
     assert other.call("earlier.echo", b"x") == other.call("echo.echo", b"x") == b"x"
 
 
-def test_a_registry_that_forgets_opens_nothing(sim: Simulation) -> None:
-    """Where the record is gone, listeners stay as they were; `off` opens them all the same."""
+def test_losing_the_secure_record_opens_nothing(sim: Simulation) -> None:
+    """Listeners stay guarded, and `off` still opens them."""
     admin = sim.client()
     for _ in range(2):
         sim.client().call("echo.echo", b"before")
@@ -149,8 +149,8 @@ def test_a_registry_that_forgets_opens_nothing(sim: Simulation) -> None:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_who_may_not_write_its_record_is_no_member(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    """It hears so at once, and nobody else does. Who may write with the callers only calls; operators may drain."""
+def test_user_that_cannot_write_its_record_is_not_a_member(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    """It gets an error at once, and others are unaffected. Callers can only call, while operators can also drain."""
     with Simulation(seed=seed) as sim:
         cluster = sim.cluster
         cluster.can_be_secure = True

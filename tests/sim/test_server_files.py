@@ -1,4 +1,4 @@
-"""Server files of a scenario: what they import beside them, and two versions of one of them in one world."""
+"""Loading a scenario's server files: sibling imports, and two versions of one file in one world."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def make(path: Path, name: str) -> Any:
 
 
 def test_two_versions_of_one_schema_work_side_by_side() -> None:
-    """What the old version does not know passes through it; in either order of loading, and again."""
+    """Fields unknown to the old version pass through it, in either loading order and on reloading."""
     for first, second in (("old", "new"), ("new", "old"), ("old", "new")):
         shops = {version: make(UPGRADE / version / "shop.py", "Desk") for version in (first, second)}
         order = sys.modules[type(shops["new"]).__module__].Order(item="item-12", count=6, note="note 12")
@@ -37,15 +37,14 @@ def test_two_versions_of_one_schema_work_side_by_side() -> None:
         assert shops["new"].tell(again) == "6 x item-12: 0 cents, note 12"
 
 
-def test_nothing_of_it_is_left_behind() -> None:
-    """Neither the folder on the path, nor another way to make schemas."""
+def test_loading_restores_sys_path_and_the_descriptor_pool() -> None:
     before, pool = list(sys.path), descriptor_pool.Default
     make(UPGRADE / "old" / "shop.py", "Desk")
     assert sys.path == before and descriptor_pool.Default is pool
 
 
-def test_what_stands_beside_a_server_file_is_its_own(tmp_path: Path) -> None:
-    """Two folders with a module of one name; each server has that of its folder, loaded anew for each run."""
+def test_each_server_file_gets_its_own_sibling_modules(tmp_path: Path) -> None:
+    """Two folders have a module of the same name, and each is reloaded for every run."""
     for folder in ("one", "two"):
         (tmp_path / folder).mkdir()
         (tmp_path / folder / "spoken_here.py").write_text(f"word = '{folder}'\ncalls = []\n")
@@ -58,8 +57,8 @@ def test_what_stands_beside_a_server_file_is_its_own(tmp_path: Path) -> None:
     assert make(tmp_path / "one" / "server.py", "Server").say() == ("one", 1)
 
 
-def test_a_file_of_a_package_has_its_relative_imports(tmp_path: Path) -> None:
-    """Two versions of one package; each server has its own, loaded anew for each run."""
+def test_file_in_a_package_can_use_relative_imports(tmp_path: Path) -> None:
+    """Each server gets its own version of the package, reloaded for every run."""
     for folder in ("one", "two"):
         inner = tmp_path / folder / "spoken_shop" / "inner"
         inner.mkdir(parents=True)
@@ -81,8 +80,8 @@ def test_a_file_of_a_package_has_its_relative_imports(tmp_path: Path) -> None:
     assert sys.path == before
 
 
-def test_a_function_may_import_what_stands_beside_its_file(tmp_path: Path) -> None:
-    """As when it is run; and anew for each run."""
+def test_function_can_import_a_sibling_module(tmp_path: Path) -> None:
+    """The module is reloaded for every run."""
     (tmp_path / "spoken_late.py").write_text("calls = []\n")
     (tmp_path / "server.py").write_text(
         "class Server:\n    def say(self):\n        import spoken_late\n        spoken_late.calls.append(1)\n"
@@ -95,8 +94,8 @@ def test_a_function_may_import_what_stands_beside_its_file(tmp_path: Path) -> No
     assert "spoken_late" not in sys.modules and str(tmp_path) not in sys.path
 
 
-def test_a_library_is_loaded_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Though its environment stands in the folder of the server file: numpy refuses to be loaded again."""
+def test_library_is_loaded_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """This holds even if the virtual environment is in the server file's folder. numpy cannot be loaded twice."""
     libraries = tmp_path / ".venv" / "lib" / "site-packages"
     libraries.mkdir(parents=True)
     (libraries / "loaded_once.py").write_text("calls = []\n")
@@ -108,8 +107,7 @@ def test_a_library_is_loaded_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
     assert [make(tmp_path / "server.py", "Server").say() for _ in range(2)] == [1, 2]
 
 
-def test_a_module_that_the_process_has_is_not_touched(tmp_path: Path) -> None:
-    """A test may have imported another one of that name."""
+def test_already_imported_module_of_the_same_name_is_untouched(tmp_path: Path) -> None:
     (tmp_path / "spoken_elsewhere.py").write_text("word = 'mine'\n")
     (tmp_path / "server.py").write_text("import spoken_elsewhere\nclass Server:\n    word = spoken_elsewhere.word\n")
     theirs = type(sys)("spoken_elsewhere")
@@ -140,16 +138,15 @@ run_server(Server, "server")
 
 
 @pytest.mark.parametrize("name", ["server.py", "queue.py", "palm.py", "2nd try.v2.py"])
-def test_a_file_is_loaded_as_it_is_run(name: str, tmp_path: Path) -> None:
-    """Whatever it is called; its own words are those of `python server.py run`, and it serves only where it is run."""
+def test_file_is_loaded_as_if_it_were_run(name: str, tmp_path: Path) -> None:
+    """It can have any name, and sees the arguments of `python server.py run`, but does not start serving."""
     (tmp_path / name).write_bytes(b"# coding: latin-1\n" + SERVER.encode("latin-1"))
     server = make(tmp_path / name, "Server")
     assert (server.word, server.arguments) == ("Grüße", ["run"])
 
 
 @pytest.mark.parametrize("line", ["1 / 0", "raise SystemExit(3)", "import nowhere_to_be_found", "def ("])
-def test_a_file_that_does_not_load_says_where(line: str, tmp_path: Path) -> None:
-    """With its line."""
+def test_load_error_names_the_file_and_line(line: str, tmp_path: Path) -> None:
     path = tmp_path / "server.py"
     path.write_text(f"x = 1\n{line}\n")
     with pytest.raises(ScenarioError, match=r"server\.py does not load: .*server\.py:2\)"):
@@ -158,8 +155,8 @@ def test_a_file_that_does_not_load_says_where(line: str, tmp_path: Path) -> None
         load_function(tmp_path / "none.py", "check")
 
 
-def test_payloads_may_hold_dates(tmp_path: Path) -> None:
-    """Those of the file's own types are simulated ones, which know the run's time."""
+def test_payloads_can_hold_dates(tmp_path: Path) -> None:
+    """Dates in the file's own types use the simulated classes."""
     (tmp_path / "server.py").write_text(
         "import dataclasses, datetime\n"
         "@dataclasses.dataclass\nclass Order:\n    day: datetime.date\n    at: datetime.datetime | None = None\n"
@@ -174,21 +171,21 @@ def test_payloads_may_hold_dates(tmp_path: Path) -> None:
 
 
 class InC(ExtensionFileLoader):
-    """Of a library as pandas is: written in C, it wants the class whose size it was built for."""
+    """Imitates a C library such as pandas, which needs the real class whose size it was compiled for."""
 
     def create_module(self, spec: ModuleSpec) -> ModuleType:
         assert datetime.datetime.__basicsize__ == SIZE
         return ModuleType(spec.name)
 
     def exec_module(self, module: ModuleType) -> None:
-        module.Timestamp = type("Timestamp", (datetime.datetime,), {})  # type: ignore[attr-defined]  # it is made here
+        module.Timestamp = type("Timestamp", (datetime.datetime,), {})  # type: ignore[attr-defined] created here
 
 
 SIZE = datetime.datetime.__basicsize__
 
 
-def test_a_library_in_c_may_derive_its_own_dates(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """It is loaded by the server file, so within the simulator; the file itself has simulated time."""
+def test_c_library_can_subclass_datetime(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The server file loads it inside the simulator, and still gets simulated time itself."""
 
     class Finder:
         @staticmethod

@@ -1,4 +1,4 @@
-"""What waits behind a long message is shared with an idle instance, whatever queue of its function it waits in."""
+"""Messages queued behind a slow one move to an idle instance, whichever of the function's queues they are in."""
 
 from __future__ import annotations
 
@@ -45,16 +45,15 @@ class Uneven(RegisteredServer):
 
 
 @pytest.mark.parametrize("function", ["plain", "retried", "apart"])
-def test_the_long_message_ends_last(function: str) -> None:
-    """Those that were sent to its instance go to the other one."""
+def test_slow_message_ends_last(function: str) -> None:
+    """Messages that were sent to its instance move to the other one."""
     with simulate(Uneven, name="uneven", instances=2) as sim:
         results = list(sim.client().map([b"long"] + [b""] * 40, f"uneven.{function}"))
         assert results == [b""] * 40 + [b"long"]
 
 
 @pytest.mark.parametrize("function", ["single", "batched"])
-def test_what_one_child_has_not_begun_goes_to_another(function: str) -> None:
-    """Where that has nothing else to do."""
+def test_unstarted_messages_move_to_an_idle_child(function: str) -> None:
     with simulate(Uneven, name="uneven", service_s=0.0001) as sim:
         client = sim.client()
         both = client.map([b"short"] * 60 + [b""] * 200, f"uneven.{function}")
@@ -64,8 +63,8 @@ def test_what_one_child_has_not_begun_goes_to_another(function: str) -> None:
         assert [next(results) for _ in range(18)] == [b""] * 18 and sim.now - began < 1
 
 
-def test_only_what_a_child_has_begun_has_an_unknown_fate() -> None:
-    """Not what it was given together with that."""
+def test_only_the_message_that_a_child_started_has_unknown_fate() -> None:
+    """Other messages handed to that child are delivered."""
     with simulate(Uneven, name="uneven", service_s=0.0001) as sim:
         client = sim.client()
         assert len(list(client.map([b""] * 200, "uneven.once"))) == 200

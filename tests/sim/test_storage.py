@@ -1,4 +1,4 @@
-"""What a death leaves on a simulated disk: a first part of what was under way, each commit whole or not at all."""
+"""After a crash, a simulated disk holds a prefix of the pending commits, and each commit is atomic."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from palm.sim.world import World
 
 
 def after_death(seed: int, *, full: bool = False) -> tuple[bytes, ...]:
-    """Three commits of two keys each, and a death before any of them is confirmed."""
+    """Return the keys on disk after three commits of two keys each, and a crash before any is confirmed."""
     disk, host = Disk(), World(seed).host("one")
     storage = SimStorage(host, disk)
     told: list[str] = []
@@ -23,13 +23,12 @@ def after_death(seed: int, *, full: bool = False) -> tuple[bytes, ...]:
     return tuple(sorted(disk.data))
 
 
-def test_what_was_not_confirmed_is_lost_or_there_from_the_first_commit_on() -> None:
-    """Each of the four courses comes up, and nothing else."""
+def test_crash_keeps_a_prefix_of_unconfirmed_commits() -> None:
+    """All four possible outcomes occur, and no others."""
     keys = [[f"{side}{number}".encode() for side in "ab"] for number in b"123"]
     whole = [tuple(sorted(key for commit in keys[:count] for key in commit)) for count in range(4)]
     assert {after_death(seed) for seed in range(60)} == set(whole)
 
 
-def test_a_full_disk_keeps_nothing_of_it() -> None:
-    """It would have refused all of it."""
+def test_full_disk_keeps_no_unconfirmed_commit() -> None:
     assert {after_death(seed, full=True) for seed in range(20)} == {()}

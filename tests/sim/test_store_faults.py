@@ -1,4 +1,4 @@
-"""A store under drawn faults: whatever is cut, frozen, crashed or full, what its clients saw fits into one order."""
+"""A store stays linearizable under generated cuts, freezes, crashes and full disks."""
 
 from __future__ import annotations
 
@@ -78,13 +78,13 @@ def what_clients_see(faults: list[Fault], seed: int, *, durable: bool) -> None:
 
 @settings(max_examples=drawn(12), deadline=None)
 @given(st.lists(harmless, max_size=6), st.integers(0, 2**32))
-def test_what_clients_of_a_store_in_memory_see_fits_into_one_order(faults: list[Fault], seed: int) -> None:
-    """As long as no instance dies: what is in memory dies with it."""
+def test_store_in_memory_is_linearizable(faults: list[Fault], seed: int) -> None:
+    """No instance crashes here, because that would lose its data."""
     what_clients_see(faults, seed, durable=False)
 
 
 @settings(max_examples=drawn(12), deadline=None)
 @given(st.lists(on_disks, max_size=8), st.integers(0, 2**32))
-def test_what_clients_of_a_store_on_disks_see_fits_into_one_order(faults: list[Fault], seed: int) -> None:
-    """Also where every instance dies, and disks are full."""
+def test_store_on_disk_is_linearizable(faults: list[Fault], seed: int) -> None:
+    """This holds even if every instance crashes and disks are full."""
     what_clients_see(faults, seed, durable=True)

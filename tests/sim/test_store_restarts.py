@@ -1,4 +1,4 @@
-"""What is in memory only outlives the instances that hold it, where they leave in good order, one after another."""
+"""An in-memory store survives a graceful rolling restart of the instances that hold it."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ KEYS = [f"k{number}" for number in range(20)]
 
 
 def start_anew(sim: Simulation, name: str) -> None:
-    """Drain it, and start it again; no longer than until it serves."""
+    """Drain an instance, restart it, and run only until it serves."""
     sim.drain(name)
     while sim.instance(name).is_up:
         sim.run(0.01)
@@ -23,8 +23,8 @@ def start_anew(sim: Simulation, name: str) -> None:
 
 @pytest.mark.parametrize("kind", [keeping.Plain, keeping.Parallel])
 @pytest.mark.parametrize("durable", [False, True])
-def test_a_rolling_restart_keeps_a_store(kind: type, durable: bool) -> None:
-    """Also where an instance is told to leave as soon as the other one is back: it stays until that has a copy."""
+def test_rolling_restart_keeps_a_store(kind: type, durable: bool) -> None:
+    """An instance that is drained as soon as the other is back stays until the other has a replica."""
     with simulate(kind, name="kv", instances=2, seed=1, durable=durable) as sim:
         sim.link("* <-> *", Link(delay=Fixed(20_000_000)))
         store = sim.client().store("kv")
@@ -35,8 +35,8 @@ def test_a_rolling_restart_keeps_a_store(kind: type, durable: bool) -> None:
         assert store.list() == sorted(KEYS)
 
 
-def test_the_last_one_does_not_wait_for_others() -> None:
-    """A store in memory ends with the last of its server's instances, though another server is there."""
+def test_last_instance_does_not_wait_for_others() -> None:
+    """An in-memory store ends with the last instance of its server, even if another server exists."""
     with simulate(keeping.Plain, name="kv", instances=2, seed=1) as sim:
         sim.client().store("kv").set(b"x", "a")
         sim.drain("kv[0]")
@@ -45,8 +45,8 @@ def test_the_last_one_does_not_wait_for_others() -> None:
         assert not sim.instance("kv[0]").is_up and not sim.instance("kv[1]").is_up
 
 
-def test_a_store_on_disks_is_back_as_soon_as_one_in_memory() -> None:
-    """Who has said which copy it holds is not taken for the dead leader, come back elsewhere with its disk."""
+def test_store_on_disk_fails_over_as_fast_as_one_in_memory() -> None:
+    """An instance that has reported its replica is not mistaken for the dead leader returning with its disk."""
     took = []
     for durable in (False, True):
         with simulate(keeping.Plain, name="kv", instances=3, seed=1, durable=durable) as sim:

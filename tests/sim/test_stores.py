@@ -1,4 +1,4 @@
-"""Two leaders that keep one store are seen."""
+"""The one-holder check detects two leaders of one store."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from palm.scenario.scenario import load
 FOLDER = Path(__file__).parents[2] / "scenarios" / "store"
 
 
-def test_a_store_that_two_leaders_keep_has_no_one_holder() -> None:
-    """Its server hands no work out: who leads is seen by what it answers, and by what it says to the other copies."""
+def test_store_with_two_leaders_breaks_one_holder() -> None:
+    """The server dispatches no work, so leadership shows only in its answers and its messages to other replicas."""
     scenario = load(FOLDER / "partition.yaml")
     sound = run(scenario, 5)
     assert sound.verdict is Verdict.HOLDS and sound.ledger.adds_up and sound.ledger.in_flight == 0, sound.checks

@@ -1,4 +1,4 @@
-"""`client.stream`: the results of one message while its function goes on, whatever goes wrong meanwhile."""
+"""`client.stream` delivers a message's results while its function is still running, even under faults."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ class Teller(RegisteredServer):
         yield from self.tell(message)
 
     def tell_anew(self, message):
-        """Other words each time."""
+        """Yield different words on each execution."""
         self.ran.append("")
         for word in WORDS:
             yield b"%d %s" % (len(self.ran), word)
@@ -52,7 +52,7 @@ class Teller(RegisteredServer):
 
     @palm.function(retries=1)
     def tell_again(self, message):
-        """Raises in the middle of its first try."""
+        """Raise in the middle of the first try."""
         for place, word in enumerate(WORDS):
             if place == 3 and self.message.tries == 1:
                 raise ValueError("as asked")
@@ -96,7 +96,7 @@ class Last(SinkServer):
 
 
 def timed(sim: Simulation, client: Client, route: RouteText, payload: bytes = b"") -> list[tuple[bytes, float]]:
-    """Each result, and when it came after the first one."""
+    """Return each result with its delay after the first one."""
     came = [(result, sim.now) for result in client.stream(route, payload)]
     return [(result, at - came[0][1]) for result, at in came]
 
@@ -113,8 +113,8 @@ def timed(sim: Simulation, client: Client, route: RouteText, payload: bytes = b"
     ],
     ids=["plain", "async", "thread", "process", "second stage", "workers"],
 )
-def test_results_come_while_the_function_goes_on(kind: type, route: RouteText) -> None:
-    """Each at its own time, wherever the function runs."""
+def test_results_arrive_while_the_function_runs(kind: type, route: RouteText) -> None:
+    """Each arrives on time, wherever the function runs."""
     with simulate(kind, name="teller", instances=2) as sim:
         client = sim.client()
         for _ in range(2):
@@ -126,8 +126,8 @@ def test_results_come_while_the_function_goes_on(kind: type, route: RouteText) -
 
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.parametrize("route", ["teller.tell", "teller.tell_apart"])
-def test_no_result_comes_twice_where_another_instance_runs_the_message_again(route: str, seed: int) -> None:
-    """Who has the message dies after its third result."""
+def test_no_result_is_duplicated_when_another_instance_reruns_the_message(route: str, seed: int) -> None:
+    """The first instance dies after its third result."""
     with simulate(Teller, name="teller", instances=2, seed=seed) as sim:
         came = []
         for result in sim.client().stream(route, b""):
@@ -138,12 +138,12 @@ def test_no_result_comes_twice_where_another_instance_runs_the_message_again(rou
 
 
 def busy(sim: Simulation) -> str:
-    """The instance that was the last to begin a message."""
+    """Return the instance that most recently started a message."""
     return [entry.instance for entry in sim.cluster.recorder.entries if entry.kind.value == "handling"][-1]
 
 
-def test_a_function_that_gives_other_results_when_it_runs_again_is_told_of() -> None:
-    """The caller has three that are no part of the answer. Of the new ones it gets none."""
+def test_rerun_with_different_results_is_an_error() -> None:
+    """The caller already has three results that are not part of the answer, and gets none of the new ones."""
     Teller.ran.clear()
     with simulate(Teller, name="teller", instances=2) as sim:
         came = []
@@ -155,14 +155,13 @@ def test_a_function_that_gives_other_results_when_it_runs_again_is_told_of() -> 
         assert came == [b"1 a", b"1 boat", b"1 in"]
 
 
-def test_a_function_that_is_tried_again_gives_each_result_once() -> None:
-    """What the first try gave is not given again."""
+def test_retried_function_gives_each_result_once() -> None:
     with simulate(Teller, name="teller") as sim:
         assert list(sim.client().stream("teller.tell_again", b"")) == WORDS
 
 
-def test_what_was_lost_on_the_way_comes_with_the_answer() -> None:
-    """The link is cut for so long that the client's connection breaks."""
+def test_lost_results_arrive_with_the_final_answer() -> None:
+    """The link is cut for long enough to break the client's connection."""
     with simulate(Teller, name="teller") as sim:
         came = []
         for result in sim.client().stream("teller.tell", b""):
@@ -172,8 +171,7 @@ def test_what_was_lost_on_the_way_comes_with_the_answer() -> None:
         assert came == WORDS
 
 
-def test_an_error_comes_after_the_results_before_it() -> None:
-    """As the function raised it."""
+def test_error_is_raised_after_earlier_results() -> None:
     with simulate(Teller, name="teller") as sim:
         results = sim.client().stream("teller.tell_and_raise", b"")
         assert next(results) == b"a"
@@ -183,8 +181,8 @@ def test_an_error_comes_after_the_results_before_it() -> None:
         assert (results.job.ledger.sent, results.job.ledger.failed) == (1, 1)
 
 
-def test_any_number_of_results_comes_whole() -> None:
-    """None, one, and more than are sent early; and a function that returns its result."""
+def test_any_number_of_results_is_delivered() -> None:
+    """This covers none, one, more than are sent early, and a function that returns its result."""
     with simulate(Teller, name="teller") as sim:
         client = sim.client()
         for count in (0, 1, 20_000):
@@ -194,8 +192,8 @@ def test_any_number_of_results_comes_whole() -> None:
         assert list(client.stream("teller.pass_on", b"x")) == [b"x"]
 
 
-def test_a_large_result_comes_at_the_end_with_those_after_it() -> None:
-    """So that they cost the link little."""
+def test_large_result_and_later_ones_arrive_at_the_end() -> None:
+    """This limits their cost on the link."""
     with simulate(Teller, name="teller") as sim:
         came = timed(sim, sim.client(), "teller.tell_much")
         assert [len(result) for result, _ in came] == [10, 100_000, 10]
@@ -203,8 +201,8 @@ def test_a_large_result_comes_at_the_end_with_those_after_it() -> None:
 
 
 @pytest.mark.parametrize("taken", [0, 2])
-def test_who_drops_the_results_cancels_the_message(taken: int) -> None:
-    """Also before the first one was taken: the function learns of it."""
+def test_dropping_the_results_cancels_the_message(taken: int) -> None:
+    """The function sees the cancellation, even before the first result was read."""
     Teller.cancelled.clear()
     with simulate(Teller, name="teller") as sim:
         results = sim.client().stream("teller.tell", b"")
@@ -218,14 +216,13 @@ def test_who_drops_the_results_cancels_the_message(taken: int) -> None:
 
 
 @pytest.mark.parametrize("add", ["here", "apart"])
-def test_a_reduction_gives_its_result_at_the_end(add: str) -> None:
-    """What its functions make on the way is nothing for the caller."""
+def test_reduction_gives_its_result_at_the_end(add: str) -> None:
+    """Intermediate values are not streamed to the caller."""
     with simulate(Teller, name="teller") as sim:
         sim.serve(Sum, name="sum", instances=2)
         assert list(sim.client().stream(["teller.tell_at_once", f"sum.{add}"], 100, returns=int)) == [4950]
 
 
-def test_a_sink_that_consumes_gives_nothing_early() -> None:
-    """What its functions give goes nowhere."""
+def test_consuming_sink_streams_nothing() -> None:
     with simulate(Last, name="last") as sim:
         assert list(sim.client().stream("last.tell", b"")) == []

@@ -1,4 +1,4 @@
-"""The simulated transport under faults; what it promises without them is in tests/conformance."""
+"""The simulated transport under faults. tests/conformance covers its behaviour without them."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ MS = NANOSECONDS // 1000
 
 
 class Pair:
-    """A server and a client that has dialed it, each on a host of its own; the link takes 1 ms."""
+    """A server and a client that has dialed it, on separate hosts with a 1 ms link."""
 
     def __init__(self, settings: TransportSettings = TransportSettings(connect_timeout_s=1.0)) -> None:
         self.world = World(7)
@@ -51,8 +51,8 @@ class Pair:
         return [f[0] for a in inbox if isinstance(a, Undeliverable) and a.reason == reason for f in a.frames]
 
 
-def test_a_short_cut_loses_frames_and_keeps_the_link() -> None:
-    """Shorter than the heartbeat's patience: what was sent meanwhile is gone, the next frame arrives at once."""
+def test_short_cut_loses_frames_and_keeps_the_link() -> None:
+    """The cut is shorter than the heartbeat timeout, so the next frame arrives at once."""
     pair = Pair()
     rule = pair.network.cut("client", "server")
     pair.ask(b"lost")
@@ -65,9 +65,10 @@ def test_a_short_cut_loses_frames_and_keeps_the_link() -> None:
 
 @pytest.mark.parametrize("both", [True, False])
 @pytest.mark.parametrize("ends", [("client", "server"), ("server", "client")])
-def test_a_long_cut_breaks_the_link_either_way(ends: tuple[str, str], both: bool) -> None:
-    """Cut in either direction for longer than 2 s, the dialer finds its link down: what it sends then is held, comes
-    back as unreachable after the connect timeout, and the one who was dialed no longer knows the dialer."""
+def test_long_cut_in_either_direction_breaks_the_link(ends: tuple[str, str], both: bool) -> None:
+    """After 2 s, the dialer's frames are held, and returned as unreachable after the connect timeout. The listener no
+    longer knows the dialer.
+    """
     pair = Pair()
     pair.ask(b"hello")
     pair.run(0.01)
@@ -83,8 +84,8 @@ def test_a_long_cut_breaks_the_link_either_way(ends: tuple[str, str], both: bool
     assert rule.bitten >= 1
 
 
-def test_a_link_comes_back_by_itself_within_a_retry_of_the_heal() -> None:
-    """100 ms and a round trip after the heal, what was held arrives in order."""
+def test_link_reconnects_within_one_retry_of_the_heal() -> None:
+    """Held frames arrive in order after 100 ms and a round trip."""
     pair = Pair()
     pair.network.cut("client", "server")
     pair.run(3.0)
@@ -95,8 +96,8 @@ def test_a_link_comes_back_by_itself_within_a_retry_of_the_heal() -> None:
     assert pair.got("server") == [b"1", b"2", b"3"] and not pair.back("client", "unreachable")
 
 
-def test_a_link_that_is_down_costs_no_events() -> None:
-    """A dead address that is dialed for an hour leaves the world idle."""
+def test_link_that_is_down_causes_no_events() -> None:
+    """Dialing a dead address for an hour leaves the world idle."""
     pair = Pair()
     pair.server.crash()
     pair.run(1.0)
@@ -105,8 +106,8 @@ def test_a_link_that_is_down_costs_no_events() -> None:
     assert pair.kernel.events - before <= 2
 
 
-def test_a_crash_is_noticed_behind_the_data_that_was_on_its_way() -> None:
-    """Frames sent just before the crash arrive; then the dialer's link is down, and what is sent is held."""
+def test_crash_is_detected_after_the_data_in_transit() -> None:
+    """Frames sent just before the crash arrive. The dialer's link then goes down, and new frames are held."""
     pair = Pair()
     pair.ask(b"hello")
     pair.run(0.01)
@@ -120,8 +121,8 @@ def test_a_crash_is_noticed_behind_the_data_that_was_on_its_way() -> None:
     assert pair.back("client", "unreachable") == [b"held"]
 
 
-def test_a_restart_at_the_old_address_is_reached_by_the_old_link() -> None:
-    """The dialer reconnects by itself; the new life has another id, and the link still bears the dialed one."""
+def test_old_link_reaches_a_restart_at_the_same_address() -> None:
+    """The dialer reconnects by itself. The new incarnation has another id, but the link keeps the dialed one."""
     pair = Pair()
     old = pair.server.transport.peer
     pair.server.crash()
@@ -136,8 +137,8 @@ def test_a_restart_at_the_old_address_is_reached_by_the_old_link() -> None:
     assert pair.got("client", old) == [b"me"]
 
 
-def test_a_frozen_receiver_gets_what_waited_when_it_thaws() -> None:
-    """What arrived while it was frozen is read at the thaw, in order; a short freeze keeps the link."""
+def test_frozen_receiver_gets_queued_frames_when_it_thaws() -> None:
+    """They arrive in order, and a short freeze keeps the link."""
     pair = Pair()
     pair.ask(b"before")
     pair.run(0.01)
@@ -151,9 +152,8 @@ def test_a_frozen_receiver_gets_what_waited_when_it_thaws() -> None:
     assert pair.got("server") == [b"before", b"meanwhile", b"after"]
 
 
-def test_a_frozen_receiver_fills_up_and_then_its_link_breaks() -> None:
-    """Up to the high-water mark frames wait for it, the next come back as full; after 2 s of silence the link is
-    down."""
+def test_frozen_receiver_fills_up_and_then_its_link_breaks() -> None:
+    """Frames beyond the high-water mark are returned as full, and the link goes down after 2 s of silence."""
     settings = TransportSettings(connect_timeout_s=1.0, high_water_frames=10)
     pair = Pair(settings)
     pair.server.freeze()
@@ -172,8 +172,8 @@ def test_a_frozen_receiver_fills_up_and_then_its_link_breaks() -> None:
     assert pair.got("server") == [b"%d" % n for n in range(10)] + [b"again"]
 
 
-def test_a_frozen_receiver_fills_up_with_bytes_too() -> None:
-    """Few frames, and large ones: what is over the mark comes back as full; once it has read them there is room."""
+def test_frozen_receiver_also_has_a_byte_limit() -> None:
+    """Large frames beyond it are returned as full, until the receiver has read the earlier ones."""
     pair = Pair(TransportSettings(high_water_bytes=10_000))
     pair.server.freeze()
     for number in range(12):
@@ -187,8 +187,8 @@ def test_a_frozen_receiver_fills_up_with_bytes_too() -> None:
     assert pair.got("server")[-1] == bytes(10_000)
 
 
-def test_a_frozen_receiver_is_held_less_than_a_slow_one() -> None:
-    """Who takes nothing for a tenth of a second gets no more than `STANDING_BYTES`; one that takes some, much more."""
+def test_frozen_receiver_gets_a_smaller_buffer_than_a_slow_one() -> None:
+    """A receiver that reads nothing for 0.1 s is limited to `STANDING_BYTES`."""
     pair, frame = Pair(), bytes(STANDING_BYTES // 2 + 1)
     pair.server.freeze()
     for _ in range(3):
@@ -204,8 +204,7 @@ def test_a_frozen_receiver_is_held_less_than_a_slow_one() -> None:
     assert pair.got("server")[-1] == b"again"
 
 
-def test_held_rules_fill_a_link_too() -> None:
-    """A link that holds takes frames up to the mark, and no more."""
+def test_hold_rule_fills_a_link_up_to_its_high_water_mark() -> None:
     pair = Pair(TransportSettings(high_water_frames=10))
     rule = pair.network.lay(Ends("client", "server"), Hold())
     for number in range(12):
@@ -217,8 +216,8 @@ def test_held_rules_fill_a_link_too() -> None:
     assert pair.got("server") == [b"%d" % n for n in range(10)]
 
 
-def test_a_dead_process_sends_nothing() -> None:
-    """Neither its `send` nor what its links still held reaches anybody, nor comes back to anybody."""
+def test_dead_process_sends_nothing() -> None:
+    """Neither new nor held frames are delivered or returned."""
     pair = Pair()
     peer = pair.server.transport.peer
     pair.client.crash()
@@ -227,8 +226,7 @@ def test_a_dead_process_sends_nothing() -> None:
     assert not pair.got("server") and not pair.client_inbox  # type: ignore[attr-defined]  # set by `start`
 
 
-def test_the_network_carries_bytes() -> None:
-    """What arrives is equal, part by part, and made of bytes."""
+def test_frames_arrive_as_equal_bytes() -> None:
     pair = Pair()
     frame: Frame = (b"envelope", b"payload")
     pair.client.transport.send(pair.server.transport.peer, frame)

@@ -1,6 +1,6 @@
-"""How large a window gets by itself, as users feel it: who shares the work, how long one message waits, what piles up.
+"""The visible effects of automatic window growth: work sharing, latency and buffered data.
 
-Each of these is lost where windows grow without regard to how soon they pass.
+Each would suffer if windows grew regardless of how quickly they drain.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from palm.core.client import window
 from palm.testing.simulate import simulate
 
 FIRST = window.Unset(32)
-"""A model of 1:32: so many fewer messages, each so many times slower."""
+"""A 1:32 scale model, with 32 times fewer messages that are each 32 times slower."""
 
 
 class Work(RegisteredServer):
@@ -23,7 +23,9 @@ class Work(RegisteredServer):
 
 
 def ahead_of_a_slow_caller() -> float:
-    """The most messages that were read from the source and not taken as results, where each takes the caller 3 ms."""
+    """Return the peak number of messages read from the source but not yet consumed, for a caller that takes 3 ms
+    each.
+    """
     with simulate(Work, name="work", service_s=30e-6) as sim:
         read = most = 0
 
@@ -47,8 +49,8 @@ def test_growing_window_does_not_read_far_ahead_of_a_slow_caller(monkeypatch: py
     assert as_it_is <= FIRST + FIRST // 4 < ahead_of_a_slow_caller()
 
 
-def test_the_first_large_payloads_keep_to_the_window_too() -> None:
-    """64 MiB by default, though nobody knows how large they are before they come: at most the last goes beyond it."""
+def test_first_large_payloads_respect_the_byte_window() -> None:
+    """The default is 64 MiB. Sizes are unknown in advance, so only the last payload may exceed it."""
     large, read, most = bytes(30_000_000), 0, 0
 
     def source() -> Iterator[bytes]:
@@ -71,8 +73,8 @@ class Large(RegisteredServer):
         return bytes(1 << 20)
 
 
-def test_no_more_large_results_are_made_than_a_caller_who_takes_none_has_room_for() -> None:
-    """64 MiB by default, however small the payloads are: neither the client nor the server holds more."""
+def test_large_results_stop_when_an_idle_caller_window_is_full() -> None:
+    """However small the payloads, neither the client nor the server holds more than the default 64 MiB."""
     with simulate(Large, name="large", service_s=1e-3) as sim:
         results = sim.client().map([b""] * 1_000, "large.image")
         next(results)
