@@ -42,7 +42,7 @@ def route_graph(observation: Observation, totals: ClusterTotals, jobs: Sequence[
     calls = [edge for edge, kind in edges.items() if kind == "call"]
     # A function on its own is trivially the slowest of its route, which is not worth a mark.
     connected = {stage for edge in edges for stage in edge}
-    bottlenecks = {_follow_calls(stage, calls, rates) for stage in slowest if stage in connected}
+    bottlenecks = {_follow_calls(stage, calls, rates, backlog) for stage in slowest if stage in connected}
     retrying = {stage for stage, one in retrying_functions(observation.instances).items() if one.is_repeated}
     columns = _columns(stages, list(edges))
     nodes = [
@@ -74,15 +74,19 @@ def _bottleneck(
     return busiest if is_saturated and backlog.get(busiest.server) else None
 
 
-def _follow_calls(stage: Stage, calls: list[tuple[Stage, Stage]], rates: Mapping[Stage, FunctionRate]) -> Stage:
+def _follow_calls(
+    stage: Stage, calls: list[tuple[Stage, Stage]], rates: Mapping[Stage, FunctionRate], backlog: Mapping[str, int]
+) -> Stage:
     """If a function spends most of its time waiting for a nested call, the function that it calls is to blame."""
     for _ in calls:  # bounded, because calls may form a cycle
-        times = {
-            callee: _queued(rates.get(callee)) + _running(rates.get(callee)) for one, callee in calls if one == stage
+        pending = {
+            callee: _queued(rates.get(callee)) + _running(rates.get(callee)) + backlog.get(callee.server, 0)
+            for caller, callee in calls
+            if caller == stage
         }
-        callee = max(times, key=times.__getitem__, default=None)
-        own_time = _running(rates[stage]) if stage in rates and rates[stage].rate else 0.0  # unknown during a stall
-        if callee is None or times[callee] <= own_time / 2:
+        callee = max(pending, key=pending.__getitem__, default=None)
+        running = _running(rates[stage]) if stage in rates and rates[stage].rate else 0.0  # unknown during a stall
+        if callee is None or pending[callee] <= running / 2:
             break
         stage = callee
     return stage

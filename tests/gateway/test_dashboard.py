@@ -7,7 +7,7 @@ from typing import Any
 
 import palm
 from palm import RegisteredServer
-from palm.core.message import Instance, Peer
+from palm.core.message import Instance, Peer, Pong
 from palm.gateway.alerts import LOST_SERVER_SHOWN_S
 from palm.gateway.live import snapshot
 from palm.ports.registry import StorageUsage
@@ -15,6 +15,7 @@ from palm.runtime.client.cluster_totals import ClusterTotals
 from palm.runtime.client.observer import Observation, Observer
 from palm.runtime.client.survey import InstanceStatus
 from palm.testing import Simulation, simulate
+from palm.wire.monitoring import InstanceReport
 
 
 class Steps(RegisteredServer):
@@ -128,7 +129,7 @@ def test_nested_calls_are_followed_to_the_function_that_keeps_retrying() -> None
     assert job["cause"].startswith(
         "a is waiting for a nested call to b.forward: b is waiting for a nested call to c.query: c.query keeps retrying"
     )
-    assert titles(page) == [("critical", "c.query keeps retrying")] and "a.forward" not in bottlenecks(page)
+    assert titles(page) == [("critical", "c.query keeps retrying")] and bottlenecks(page) == ["c.query"]
     assert page["problems"][0]["cause"].endswith("ConnectionError: the database is down")
 
 
@@ -170,6 +171,15 @@ def test_expiring_messages_are_a_problem_until_they_stop() -> None:
         dashboard.start([b""] * 50, "a.slow", deadline=1)
         assert titles(dashboard.after(15)) == [("critical", "Messages to a.slow are expiring")]
         assert titles(dashboard.after(65)) == []
+
+
+def test_an_unhealthy_instance_is_shown_with_its_reason() -> None:
+    instance = Instance(server="a", peer=Peer("1"), address="", functions=(), term=1)
+    report = InstanceReport(1, unhealthy="health check ping_database raised ConnectionError")
+    observation, totals = Observation([InstanceStatus(instance, Pong(1), report=report)], {}), ClusterTotals()
+    totals.record(observation, 0)
+    [problem] = snapshot(observation, totals)["problems"]
+    assert problem["severity"] == "critical" and f"is unhealthy: {report.unhealthy}" in problem["cause"]
 
 
 def test_a_frozen_instance_and_an_unavailable_registry_are_both_shown() -> None:
