@@ -143,8 +143,9 @@ class _ServerProcess:
                 say(f"palm: {options.name} was stopped while it was starting")
                 _end_soon(0, self._takeover.exit)
                 return 0
+            start_bytes = usage().memory_bytes if options.max_memory_bytes else 0  # before any message can add to it
             await self._announce(instance, address, ip, checked)
-            self._watch(instance, replacement)
+            self._watch(instance, replacement, start_bytes)
             telling = instance.host.spawn(
                 tell_of_namesakes(instance.host.registry, options.namespace, options.name, self._functions), "namesakes"
             )
@@ -270,7 +271,7 @@ class _ServerProcess:
         await self._wait_for_hang(health)
         notify(WATCHDOG_TRIGGER)
 
-    def _watch(self, instance: ServerInstance, replacement: Replacement) -> None:
+    def _watch(self, instance: ServerInstance, replacement: Replacement, start_bytes: int) -> None:
         """Start watching for the reasons to replace this process."""
         options = self._options
         replacement.spawn(self._report_first_health(instance.health))
@@ -282,7 +283,7 @@ class _ServerProcess:
             replacement.replace_when(partial(wait_for_message_limit, instance.count_handled, options.max_messages))
         if options.max_memory_bytes:
             replacement.replace_when(
-                partial(wait_for_memory_limit, lambda: usage().memory_bytes, options.max_memory_bytes)
+                partial(wait_for_memory_limit, lambda: usage().memory_bytes, options.max_memory_bytes, start_bytes)
             )
 
     async def _drain(self, instance: ServerInstance) -> int:

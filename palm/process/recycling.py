@@ -24,12 +24,12 @@ async def wait_for_message_limit(handled: Callable[[], int], max_messages: int) 
     return f"it has handled {handled():,} messages (--max-messages {max_messages})"
 
 
-async def wait_for_memory_limit(memory_bytes: Callable[[], int], max_bytes: int) -> str:
+async def wait_for_memory_limit(memory_bytes: Callable[[], int], max_bytes: int, start_bytes: int) -> str:
     """Return the reason for a replacement once `memory_bytes()` exceeds the limit."""
     limit = f"--max-memory {max_bytes / MIB:g}M"
-    if (used := memory_bytes()) > max_bytes:
+    if start_bytes > max_bytes:
         say(
-            f"palm: this worker uses {used / MIB:.0f} MiB at its start, which is above {limit}; "
+            f"palm: this worker uses {start_bytes / MIB:.0f} MiB at its start, which is above {limit}; "
             f"it is replaced every {MIN_LIFE_S:g} s unless you raise the limit",
             logging.WARNING,
         )
