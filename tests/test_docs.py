@@ -290,7 +290,7 @@ def slowest(server: type[palm.RegisteredServer], inject: Callable[[Simulation, s
     ],
     ids=["kill", "freeze", "registry", "leader-killed", "leader-drained"],
 )
-def test_faults_cost_what_the_page_on_guarantees_says(
+def test_fault_delays_match_the_guarantees_page(
     server: type[palm.RegisteredServer], inject: Callable[[Simulation, str], object], least: float, most: float
 ) -> None:
     """No message is lost, and the slowest one is within the documented delay."""

@@ -39,7 +39,8 @@ Open = Callable[..., Page]
 def served(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Served]:
     letter = DeadLetter(0, EVIL.encode() + b"\xff", ["letters.die"], f"three instances died with it {EVIL}")
     with pytest.MonkeyPatch.context() as patch, cluster() as made:
-        patch.setenv("PALM_DLQ", str(tmp_path_factory.mktemp("letters")))  # without those of other tests
+        # a private folder, without other tests' dead letters
+        patch.setenv("PALM_DLQ", str(tmp_path_factory.mktemp("letters")))
         DeadLetterStore(os.environ["PALM_DLQ"], "palm").keep("client", 1, [letter])
         made.serve()
         yield gateway(made)

@@ -135,7 +135,7 @@ def test_ps_distinguishes_stuck_from_unreachable(tmp_path: Path, capsys: pytest.
 
 
 def test_ps_shows_the_leader() -> None:
-    """Role and term of each instance of a parallel server."""
+    """The output gives the role and term of each instance of a parallel server."""
     with cluster() as made:
         for _ in range(2):
             made.serve(script=PRIMES)
@@ -186,7 +186,7 @@ def test_ps_without_a_registry_is_one_line() -> None:
 
 
 def test_ages_use_the_largest_unit_that_fits() -> None:
-    """Two units at most."""
+    """An age has at most two units."""
     assert [age(seconds) for seconds in (0.4, 59, 200, 18_130, 187_300)] == ["0s", "59s", "3m20s", "5h02m", "2d04h"]
 
 

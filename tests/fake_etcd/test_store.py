@@ -125,7 +125,7 @@ def test_transaction_is_one_revision_and_reads_its_own_writes() -> None:
 
 
 def test_guard_of_a_nested_transaction_sees_the_state_before_the_outer_one() -> None:
-    """As in etcd, which decides all branches before it changes anything."""
+    """etcd evaluates all guards before it changes anything."""
     etcd = Etcd()
     inner = TxnRequest(compare=[Compare(key=b"a", value=0)], success=[PutRequest(key=b"b", value=b"a was absent")])
     etcd.txn(TxnRequest(success=[PutRequest(key=b"a"), inner]), 0)

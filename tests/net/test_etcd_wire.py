@@ -25,7 +25,7 @@ def fields(message):  # or a file
 print(json.dumps({"": fields(rpc_pb2.DESCRIPTOR)} | {name: fields(message) for file in (auth_pb2, kv_pb2, rpc_pb2)
                   for name, message in file.DESCRIPTOR.message_types_by_name.items()}))
 """
-# Newer than the protocol in `etcd3` 0.12.
+# Fields that are newer than the protocol in `etcd3` 0.12.
 _NEWER = {
     "LeaseLeasesResponse": {},
     "StatusResponse": {

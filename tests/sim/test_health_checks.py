@@ -153,7 +153,7 @@ def test_coroutine_that_times_out_is_cancelled_and_runs_again() -> None:
 
 
 def test_check_is_not_a_function_and_hides_no_method() -> None:
-    """Not even one with an optional argument. A method called `health_check` is a function like any other."""
+    """This holds even for a check with an optional argument. A method called `health_check` is an ordinary function."""
 
     class Named(RegisteredServer):
         @health_check

@@ -81,7 +81,7 @@ class Cleans(RegisteredServer):
 
 @pytest.mark.parametrize("name", ["plain", "threaded", "in_thread", "coroutine", "stream"])
 def test_no_clean_up_code_runs_after_a_kill(name: str) -> None:
-    """Not during the run, not when the simulation closes, and not in the garbage collector."""
+    """It does not run during the simulation, when the simulation closes, or in the garbage collector."""
     tracer = sys.gettrace()
     with simulate(Cleans, name="cleans") as sim:
         client = sim.client()

@@ -147,7 +147,7 @@ def test_a_subscriber_gets_published_messages(sim) -> None:
     assert run(sim, body) == [b"hello"]
 
 
-def test_a_pipeline_is_one_effect_and_the_handshake_is_none(sim) -> None:
+def test_pipeline_is_one_effect_and_the_handshake_is_not_an_effect(sim) -> None:
     seen = []
     sim.redis(URL)
     observe(sim, lambda one, phase: seen.append((one.description, one.writes, one.outcome)), "redis")
@@ -183,7 +183,7 @@ def test_without_the_service_the_refusal_names_the_call_to_add(sim) -> None:
 
 
 def test_a_constructor_may_wait_for_a_service(sim) -> None:
-    """Also when the instance restarts in the middle of the run, and when it is drained while it waits."""
+    """This also works when the instance restarts during the run, and when it is drained while it waits."""
 
     class Configured(RegisteredServer):
         def __init__(self):

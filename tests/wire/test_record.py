@@ -128,7 +128,7 @@ def test_prefixes_end_with_a_slash() -> None:
         encode_instance(GOOD).replace(b'"pid":3', b'"pid":' + b"9" * 4_000),
     ],
 )
-def test_an_invalid_record_is_none(value: bytes) -> None:
+def test_invalid_record_decodes_to_none(value: bytes) -> None:
     """Garbage, oversized records, mismatched names, invalid function names and invalid numbers decode to None without
     raising.
     """
@@ -147,7 +147,7 @@ def test_an_invalid_record_is_none(value: bytes) -> None:
         KEY.replace("palm", "", 1),
     ],
 )
-def test_a_record_under_a_foreign_key_is_none(key: str) -> None:
+def test_record_under_another_key_decodes_to_none(key: str) -> None:
     """The key and the record must name the same instance."""
     assert decode_instance(KEY, encode_instance(GOOD)) == GOOD
     assert decode_instance(key, encode_instance(GOOD)) is None
@@ -160,7 +160,7 @@ def test_a_record_of_the_maximum_size_is_read() -> None:
     assert decode_instance(KEY, encode_instance(replace(GOOD, host="x" * (room + 1)))) is None
 
 
-def test_a_record_with_an_invalid_peer_id_is_none() -> None:
+def test_record_with_an_invalid_peer_id_decodes_to_none() -> None:
     """Server names and peer ids are validated when they are read."""
     for peer in ("short", "x" * 65, "peer.00000000000", "peer-0000000000\n"):
         instance = replace(GOOD, peer=Peer(peer))

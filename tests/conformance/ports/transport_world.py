@@ -77,7 +77,7 @@ class World(Protocol):
     connection is refused.
     """
     hold_frames: int
-    """500 to 2,000."""
+    """Between 500 and 2,000."""
     high_water_bytes: int
     """16 MiB."""
     drain: int
