@@ -1,1 +1,1 @@
-"""The state machine of a client: what it sends, to whom, and until when."""
+"""The state machine of a client: sending messages, choosing instances, and resending what is lost."""

@@ -1,5 +1,7 @@
-"""Checks, before the first message is sent, whether the servers of a route can run it: whether they have its functions,
-and whether branches begin at a server that splits and meet at one that joins."""
+"""Validates a route against the registry before the first message is sent.
+
+Each server must have the named function. Branches must start at a server that splits and end at one that joins.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +15,7 @@ from palm.errors import BadRequest, NoSuchFunction, PalmError, did_you_mean
 
 
 def denial_reason(route: Route, links: Links) -> PalmError | None:
-    """Why these instances cannot run the route; None where they can."""
+    """Return the error that prevents these instances from running the route, or None."""
     for stage in route:
         listed = sorted({name for link in links.of(stage.server).values() for name in link.instance.functions})
         if stage.function not in listed and stage.function not in BUILT_IN and stage.function != STORE:
@@ -25,7 +27,7 @@ def denial_reason(route: Route, links: Links) -> PalmError | None:
 
 
 def _misplaced(route: Branching, links: Links) -> PalmError | None:
-    """Branches need a server that splits before them, and one that joins behind them."""
+    """Check that branches follow a server that splits and lead to a server that joins."""
     split = {kind.name for kind in KINDS.values() if kind.splits}
     join = {kind.name for kind in KINDS.values() if kind.meets or kind.folds}
     places = [(stage, "SourceServer", split, "branches begin behind") for stage in route.branches]

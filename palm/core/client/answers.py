@@ -1,4 +1,4 @@
-"""Filters incoming answers: drops late and repeated ones, and holds parts until their message is complete."""
+"""Filters incoming results: drops late and duplicate ones, and buffers parts until their message is complete."""
 
 from __future__ import annotations
 
@@ -9,12 +9,11 @@ from palm.core.delivery.parts import Part
 from palm.core.message import Batch, Payload, Status
 
 NOT_TAKEN = (Status.BUSY, Status.AWAY)
-"""Statuses of messages that an instance refused. They have not ended."""
+"""The statuses of messages that an instance rejected. These messages are still open."""
 
 
 def new_outcomes(job: JobState, batch: Batch) -> tuple[Sequence[int], list[Payload], list[int] | None]:
-    """The answers to messages that have not ended, one for each. Late answers to earlier attempts are counted as
-    duplicates."""
+    """Return the first outcome of each open message in the batch, and count the others as duplicates."""
     sequences, payloads, statuses = batch.sequences, batch.payloads, batch.statuses
     are_unique = isinstance(sequences, range) or len(set(sequences)) == len(sequences)
     if not are_unique or len(job.open_messages.present(sequences)) < len(sequences):
@@ -33,8 +32,7 @@ def new_outcomes(job: JobState, batch: Batch) -> tuple[Sequence[int], list[Paylo
 def of_this_attempt(
     job: JobState, batch: Batch, sequences: Sequence[int], payloads: list[Payload], statuses: list[int]
 ) -> tuple[Sequence[int], list[Payload], list[int]]:
-    """The answers without refusals of earlier attempts: such a message has been sent again since, and may be
-    running."""
+    """Filter out rejections of earlier attempts. Those messages have been resent since, and may be running."""
     attempts = dict(zip(batch.sequences, batch.attempts or [1] * len(batch), strict=True))
     kept = [
         i
@@ -45,8 +43,10 @@ def of_this_attempt(
 
 
 def gathered(job: JobState, batch: Batch) -> tuple[list[int], list[Payload], list[int] | None]:
-    """Collect parts, and return the messages that are complete now, or of which a part was refused. A refused message
-    is sent again as a whole."""
+    """Collect parts, and return the messages that are now complete or had a part rejected.
+
+    If a part is rejected, the whole message is resent.
+    """
     ends: dict[int, PartEnd] = {}
     statuses = batch.statuses or [Status.OK] * len(batch)
     for part, payload, status in zip(batch.sequences, batch.payloads, statuses, strict=True):

@@ -19,7 +19,7 @@ def deliver(
         ok = len(sequences)
     else:
         if Status.EMPTY in statuses:
-            # For the caller, no result is a number of results like any other.
+            # The caller sees "no result" as an empty tuple of results.
             payloads = [() if status == Status.EMPTY else payloads[i] for i, status in enumerate(statuses)]
             statuses = [Status.MANY if status == Status.EMPTY else status for status in statuses]
         ok = sum(1 for status in statuses if status in (Status.OK, Status.MANY))

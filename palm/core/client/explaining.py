@@ -1,4 +1,4 @@
-"""Describes what a job waits for: for `palm why`, and for the error of a wait that took too long."""
+"""Describes what a job is waiting for, for `palm why` and for timeout errors."""
 
 from __future__ import annotations
 
@@ -9,17 +9,20 @@ from palm.core.message import Peer
 from palm.core.peers.links import Links
 
 MOST_TOLD = 3
-"""Instances of each server that an error describes, those in trouble first."""
+"""The most instances of one server that a description lists. Unhealthy ones come first."""
 
 
 def missing(job: JobState, links: Links) -> list[str]:
-    """The servers of the job's route that have no live instance, each once."""
+    """Return the servers on the job's route that have no live instance, without duplicates."""
     return list(dict.fromkeys(stage.server for stage in job.whole_route if not links.of(stage.server)))
 
 
 def explain(job: JobState, links: Links, now: int, is_up: Callable[[Peer], bool], *, counts: bool = True) -> str:
-    """`is_up` says whether the process behind a link answers at the level of ZeroMQ. `counts`: also say how many
-    messages are in flight."""
+    """Return a description of what the job is waiting for.
+
+    `is_up` says whether a peer's process still answers ZeroMQ heartbeats. With `counts`, the description includes the
+    number of messages in flight.
+    """
     absent = missing(job, links)
     if absent:
         return f"no live instance of {', '.join(absent)}"
@@ -35,7 +38,7 @@ def explain(job: JobState, links: Links, now: int, is_up: Callable[[Peer], bool]
     have_some = {flight.link for flight in job.flights()}
     for server in dict.fromkeys(stage.server for stage in job.whole_route):
         there = links.of(server).values()
-        # Of a later stage it is not known which of them have the messages.
+        # For a later stage, the client does not know which instances hold the messages.
         concerned = [link for link in there if link in have_some or not link.answers] or there
         of_server = sorted(concerned, key=lambda link: (link.answers, not link.is_busy))
         told = [link.in_words(now, is_up=is_up(link.instance.peer)) for link in of_server[:MOST_TOLD]]

@@ -1,7 +1,7 @@
-"""Where the messages of a job are that have not ended, and their payloads.
+"""Tracks the location and payload of each open (unfinished) message of a job.
 
-A *flight* has messages that were sent to one peer at one moment. Those that came from the source together and fly
-together are one run (`palm.core.delivery.sequence_ranges`); one that is treated alone gets an entry of its own.
+A *flight* is a group of messages sent to one peer at the same time. Consecutive messages that stay together are stored
+as one `SequenceRange`. A message gets its own entry only when something happens to it alone.
 """
 
 from __future__ import annotations
@@ -16,12 +16,14 @@ from palm.core.peers.links import Link
 from palm.core.scheduling.send_window import SendWindow
 
 MANY = 4
-"""So many messages are worth a run."""
+"""The fewest messages that are worth storing as a range."""
 
 
 class Flight:
-    """Messages that were sent to one peer at one moment, as one attempt. `due` is when they are overdue, and `expires`
-    their deadline."""
+    """Messages sent to one peer at the same time, as one attempt.
+
+    `due` is when the answer becomes overdue, and `expires` is the messages' deadline.
+    """
 
     __slots__ = ("link", "window", "sequences", "attempt", "sent_at", "due", "expires", "left", "waits", "asked_at")
 
@@ -44,17 +46,16 @@ class Flight:
         self.due = due
         self.expires = expires
         self.left = len(sequences)
-        """0 <= left <= len(sequences): its messages that have not ended and were not sent again."""
+        """The number of its messages that have neither ended nor been resent."""
         self.waits = 1
-        """How often the flight became overdue without being sent again, plus 1."""
+        """One more than the number of times that the flight became overdue without being resent."""
         self.asked_at: int | None = None
-        """When the client asked the instances which of these messages they have; None while the flight is not
-        overdue."""
+        """When the client asked the instances whether they hold these messages. None until the flight is overdue."""
         if link is not None:
             link.outstanding += self.left
 
     def less(self, count: int) -> None:
-        """`count` of its messages have ended, or were taken out of it."""
+        """Record that `count` messages have ended or left the flight."""
         self.left -= count
         if self.link is not None:
             self.link.outstanding -= count
@@ -63,14 +64,14 @@ class Flight:
 
 
 class OpenMessages(Mapping[int, Flight]):
-    """The flight of each message that has not ended."""
+    """Maps the sequence number of each open message to its flight, and stores its payload."""
 
     def __init__(self) -> None:
         self._runs: SequenceRanges[Flight] = SequenceRanges()
         self._flight_of: dict[int, Flight] = {}
-        """By message, where it is in no run."""
+        """The flights of the messages that are not in a range."""
         self._payload_of: dict[int, bytes] = {}
-        """Has the same keys."""
+        """The payloads of the same messages."""
         self._count = 0
 
     def __len__(self) -> int:
@@ -88,7 +89,7 @@ class OpenMessages(Mapping[int, Flight]):
         return self._payload_of[sequence] if run is None else run.payloads[sequence - run.start]
 
     def payloads(self, sequences: Sequence[int]) -> list[Payload]:
-        """In a new list."""
+        """Return the payloads of these messages in a new list."""
         runs = self._runs.find(sequences)
         if runs:
             return [*chain.from_iterable(run.payloads for run in runs)]
@@ -96,18 +97,18 @@ class OpenMessages(Mapping[int, Flight]):
         return list(map(self._payload_of.__getitem__, sequences))
 
     def present(self, sequences: Sequence[int]) -> Sequence[int]:
-        """Those of the messages that have not ended."""
+        """Return those of the messages that are still open."""
         if self._runs.find(sequences):
             return sequences
         self._part(sequences)
         return list(filter(self._flight_of.__contains__, sequences))
 
     def of(self, flight: Flight) -> list[int]:
-        """The messages that are still in this flight."""
+        """Return the messages that are still in this flight."""
         return [sequence for sequence in flight.sequences if self.get(sequence) is flight]
 
     def first(self, floor: int, stop: int) -> int:
-        """The lowest message from `floor` on; `stop` if there is none below it."""
+        """Return the lowest open sequence number from `floor` up to `stop`, or `stop` if there is none."""
         stop = next((run.start for run in self._runs), stop)
         return next(filter(self._flight_of.__contains__, range(floor, stop)), stop) if self._flight_of else stop
 
@@ -120,7 +121,7 @@ class OpenMessages(Mapping[int, Flight]):
             self._payload_of.update(zip(sequences, payloads, strict=True))
 
     def move(self, sequences: Sequence[int], flight: Flight) -> None:
-        """They are in this flight from now on."""
+        """Move the messages to this flight."""
         runs = self._runs.find(sequences)
         for run in runs:
             run.where = flight
@@ -129,7 +130,7 @@ class OpenMessages(Mapping[int, Flight]):
             self._flight_of.update(dict.fromkeys(sequences, flight))
 
     def end(self, sequences: Sequence[int]) -> int:
-        """Take these messages out of their flights, and forget them. Returns the bytes of their payloads."""
+        """Remove the messages from their flights and from the table. Returns the total size of their payloads."""
         runs = self._runs.find(sequences)
         if runs:
             for run in runs:
@@ -145,7 +146,7 @@ class OpenMessages(Mapping[int, Flight]):
         return sum(map(len, map(self._payload_of.pop, sequences)))
 
     def _part(self, sequences: Sequence[int]) -> None:
-        """Give each message of the runs that these are in an entry of its own."""
+        """Break up the ranges that contain these messages into individual entries."""
         for run in self._runs.take_out(sequences) if self._runs and sequences else ():
             self._flight_of.update(dict.fromkeys(run.sequences, run.where))
             self._payload_of.update(zip(run.sequences, run.payloads, strict=True))

@@ -1,8 +1,4 @@
-"""A client's job: which messages have not ended, where each is, and when it is to be sent again.
-
-Time-outs are kept by flight (`palm.core.client.flights`), not by message. The job knows no links and chooses no peers:
-`palm.core.client.node` does.
-"""
+"""The client's state for one job."""
 
 from __future__ import annotations
 
@@ -24,34 +20,35 @@ from palm.core.route import Route
 
 RESEND_AFTER = Backoff(first_ns=5_000_000_000, max_ns=20_000_000_000)
 RETRY_LEVELS = 3
-"""The waits for an answer double from attempt to attempt: 5, 10, then always 20 s."""
+"""The timeout for an answer doubles with each attempt: 5 s, 10 s, and 20 s from then on."""
 
 RECHECK_DELAY_NS = 1_000_000_000
-"""How soon an overdue flight is looked at again (ns), and how long instances have to say that they have its messages
-before these are sent again."""
+"""How soon an overdue flight is checked again. Instances have this long to confirm that they hold its messages before
+they are resent.
+"""
 
 
 PartEnd = tuple[Payload, int]
-"""How a part ended: its payload, and its status."""
+"""The payload and status of a finished part."""
 
 
 @dataclass(slots=True)
 class Waiting:
-    """Messages that wait to be sent. `before` is the instance that had them: they go there again if it lives."""
+    """Messages waiting to be sent. If they were sent to `before` earlier, they go there again while it is alive."""
 
     sequences: Sequence[int]
     attempt: int = 1
     expires: int | None = None
     before: Link | None = None
     pinned: bool = False
-    """They may go to `before` only: they have run there, and must not run twice."""
+    """True if they may go only to `before`, because they are at-most-once and have already run there."""
     avoid: Peer | None = None
     """The instance on which their function raised. The retry goes to another one if there is any."""
 
 
 @dataclass(slots=True)
 class EndCounts:
-    """How many messages ended in which way. `delivered` counts results that the caller has taken."""
+    """Message counts by outcome. `delivered` counts the results that the caller has consumed."""
 
     delivered: int = 0
     failed: int = 0
@@ -62,6 +59,13 @@ class EndCounts:
 
 
 class JobState:
+    """Everything that a client knows about one job: its open messages, where they are, and when to resend them.
+
+    Servers store nothing durably, so the client keeps each message until it knows the outcome. A message moves from
+    `waiting` into a `Flight` when it is sent, and back if it is lost or rejected. Timeouts are tracked per flight
+    rather than per message. This class does not choose instances; `LoadBalancer` does.
+    """
+
     def __init__(
         self,
         job: JobId,
@@ -80,100 +84,101 @@ class JobState:
         self.whole_route = route
         """The route that the caller asked for. `route` is the part of it that this job covers."""
         self.phase: Phase | None = None
-        """Set where `route` ends in a reduction."""
+        """Set if `route` ends in a reduction."""
         self.parent: JobState | None = None
-        """The job that opened this one, for its next phase or for its rounds; None for a job of the caller's."""
+        """The job that opened this one for its next phase or its fold rounds. None if the caller opened it."""
         self.endless = False
-        """The source never ends: single calls use the job."""
+        """True for a job that carries single calls, whose source never ends."""
         self.emitted = 0
-        """Results that reductions gave, in all phases."""
+        """The number of results that reductions have produced, over all phases."""
         self.header = Header(job, route, 0, at_most_once, trace, session=session, early=early, urgency=urgency)
-        """The header of messages on their way to the first stage."""
+        """The header of messages sent to the first stage."""
         self.window = window
         self.deadline = deadline
         self.at_most_once = at_most_once
         self.ready = False
-        """Each server of the route has an instance. Before that, the source is asked for nothing."""
+        """True once every server on the route has an instance. The source is not read before that."""
         self.ended = False
-        """The caller was told that the job is over."""
+        """True once the caller has been told that the job has ended."""
         self.source_ended = False
-        """The source gives no more payloads: `sent` is final."""
+        """True once the source is exhausted, so that `sent` is final."""
         self.sent = 0
-        """Payloads that the source gave so far. The next message gets this sequence."""
+        """The number of payloads read from the source, which is also the next sequence number."""
         self.floor = 0
-        """0 <= floor <= sent: all messages below it have ended. `watermark` brings it up to date."""
+        """All messages below this sequence number have ended. Reading `watermark` updates it."""
         self.demanded = 0
-        """Payloads that the source was asked for and has not given yet. Calls come unasked: there it says nothing."""
+        """The number of payloads requested from the source and not yet received. Meaningless for single calls."""
         self.source_bytes = 0
-        """Bytes of all payloads that the source gave so far."""
+        """The total size of the payloads read from the source."""
         self.untaken = 0
-        """untaken >= 0: outcomes that were delivered and that the caller has not taken."""
+        """The number of outcomes that are ready and that the caller has not consumed."""
         self.untaken_ok = 0
-        """0 <= untaken_ok <= untaken: those of them that are results."""
+        """How many of the `untaken` outcomes are successful results."""
         self.held_bytes = 0
-        """Bytes in memory: payloads of messages that have not ended, and results that the caller has not taken."""
+        """The memory used by the payloads of open messages and by unconsumed results."""
         self.ends = EndCounts()
         self.duplicates = 0
-        """Answers that came for messages which had ended already."""
+        """The number of answers that arrived for messages that had already ended."""
         self.retries = 0
-        """How often messages were sent again."""
+        """The number of times that a message was resent."""
         self.opened_at = now
         self.progress_at = now
         self.open_messages = OpenMessages()
-        """The messages that have not ended: floor <= sequence < sent."""
+        """The messages that have not ended. Their sequence numbers are in `range(floor, sent)`."""
         self.waiting: deque[Waiting] = deque()
-        """Messages to be sent as soon as an instance can take them. Some of them may have ended meanwhile."""
-        # In the order sent: a sink may take them in that order only.
+        """Messages to send as soon as an instance has room. Some may have ended while they waited."""
+        # Kept in sequence order, because an ordered sink accepts no other.
         self.suspects: deque[Waiting] = deque()
-        # Instances that died with a message, by their server: one host may take an instance of each stage with it.
+        # Deaths are counted per server, because a failing host may take down an instance of every stage.
         self.deaths: dict[int, dict[str, list[Peer]]] = {}
         self._moved: dict[Peer, set[int]] = {}
-        """By silent instance: the messages that it may still have, and that were also sent to another one."""
+        """For each silent instance, the messages that were resent elsewhere and that it may still hold."""
         self.quarantine: Quarantine[Waiting] = Quarantine()
-        """Messages that an instance of a later stage had when it died."""
-        # What has come of messages that were split, until all of it has.
+        """Messages that an instance of a later stage held when it died."""
+        # The parts received so far of each split message.
         self.gathering: dict[int, Gathering[PartEnd]] = {}
         self.gathered_bytes: dict[int, int] = {}
-        """By message: the bytes of its parts in `gathering`."""
+        """The total size of each message's parts in `gathering`."""
         self.grows_at: int | None = None
-        """When the source may be asked for more messages, although no result has come yet."""
+        """When slow start next enlarges the window, if no result has arrived by then."""
         self.accepted_at = now
-        """When the source last gave payloads."""
+        """When payloads last arrived from the source."""
         self.tries: dict[int, int] = {}
-        """By message: how often the function of the first stage has raised for it."""
+        """For each message, how many times the first stage's function has raised."""
         self._delayed: list[tuple[int, int, Waiting]] = []
-        """A heap of the messages that may be sent again at a later time."""
+        """A heap of the messages that are waiting for a backoff."""
         self._delays = 0
         self.refusals = 0
-        """How often later stages have refused messages since a message last ended."""
+        """The number of rejections by later stages since a message last ended."""
         self.refused_until = 0
-        """When the messages that a later stage last refused are sent again."""
+        """When to resend the messages that a later stage rejected most recently."""
         self._retries: list[deque[Flight]] = [deque() for _ in range(RETRY_LEVELS + 1)]
-        """The flights in order of `due`, one queue for each waiting time. The last queue is for flights that are looked
-        at again soon."""
+        """Flights in order of `due`, with one queue for each timeout length. The last queue is for quick rechecks."""
         self._expiries: list[tuple[int, int, Sequence[int]]] = []  # a heap
 
     def go_along(self, route: Route) -> None:
-        """Cover only this part of the route. Called before the first message."""
+        """Restrict the job to this part of its route. Must be called before the first message is sent."""
         self.route = route
         self.header = replace(self.header, route=route)
 
     def forbid_repeats(self) -> None:
-        """One of the functions on the route must not run twice. The client does not know at which stage a message is,
-        so no message of the job is sent again once it may have run."""
+        """Make the job at-most-once, because a function on its route must not run twice.
+
+        This applies to the whole route, since the client cannot tell which stage a lost message had reached.
+        """
         if not self.at_most_once:
             self.at_most_once = True
             self.header = replace(self.header, at_most_once=True)
 
     @property
     def in_flight(self) -> int:
-        """Messages that have not ended, and results that the caller has not taken."""
+        """The number of open messages plus the results that the caller has not consumed."""
         absorbed = 0 if self.phase is None else self.phase.absorbed
         return len(self.open_messages) + self.untaken_ok + absorbed
 
     @property
     def root(self) -> JobState:
-        """The job that the caller knows."""
+        """The job that the caller opened."""
         return self if self.parent is None else self.parent.root
 
     @property
@@ -182,9 +187,9 @@ class JobState:
         return self.floor
 
     def accept(self, payloads: list[bytes], now: int, deadline: int | None = None) -> None:
-        """Take new messages from the source. `deadline` overrides that of the job."""
+        """Add new messages from the source. `deadline` overrides the job's deadline."""
         if not self.open_messages:
-            self.progress_at = now  # it moves again
+            self.progress_at = now  # the time spent idle is not a stall
         self.window.passed(self.sent - len(self.open_messages) - self.untaken, now)
         first, self.accepted_at = self.sent, now
         sequences = range(first, first + len(payloads))
@@ -218,19 +223,19 @@ class JobState:
             self.requeue(heappop(self._delayed)[2])
 
     def depart(self, group: Waiting, sequences: Sequence[int], link: Link, now: int) -> Flight:
-        """Note that these messages of the group are sent to that peer now."""
+        """Record that these messages of the group are being sent over `link`."""
         level = min(group.attempt, RETRY_LEVELS) - 1
         due, window = now + RESEND_AFTER.delay_ns(level + 1), link.window(self.header)
         window.sent(len(sequences), now)
         if not self.at_most_once:
-            due -= RECHECK_DELAY_NS  # asked for, before it is sent again
+            due -= RECHECK_DELAY_NS  # leave time to ask for it before resending
         flight = Flight(link, sequences, group.attempt, now, due, group.expires, None if window.is_reported else window)
         self.open_messages.move(sequences, flight)
         self._retries[level].append(flight)
         return flight
 
     def end(self, sequences: Sequence[int]) -> None:
-        """End these messages. None of them may have ended before."""
+        """Drop all state of these messages, which must be open."""
         self.held_bytes -= self.open_messages.end(sequences)
         if self.deaths:
             for sequence in sequences:
@@ -246,8 +251,10 @@ class JobState:
                     self.held_bytes -= self.gathered_bytes.pop(sequence)
 
     def gather(self, part: Part, end: PartEnd) -> PartEnd | None:
-        """Add one part of a message. Returns how the message ends if this was its last missing part: with all results
-        in the order of their paths, or as its first part that failed or expired."""
+        """Add one part of a message, and return the message's outcome if it is now complete.
+
+        The outcome is all results in path order, or else the first part that failed or expired.
+        """
         sequence = int(part)
         gathering = self.gathering.get(sequence)
         if gathering is None:
@@ -269,8 +276,7 @@ class JobState:
         return tuple(results), Status.MANY
 
     def recall(self, flight: Flight) -> list[int]:
-        """Take back the messages that are left of a flight, and return them. They have no flight until they are sent
-        again."""
+        """Remove the remaining messages from a flight and return them. They are unassigned until they are resent."""
         left = self.open_messages.of(flight)
         if left:
             self.open_messages.move(left, Flight(None, left, flight.attempt, 0, 0, flight.expires))
@@ -278,7 +284,7 @@ class JobState:
         return left
 
     def take_back(self, sequences: Sequence[int]) -> list[Waiting]:
-        """Take back some messages, in groups that belonged to one flight."""
+        """Remove these messages from their flights, and return them grouped by flight."""
         groups: dict[int, Waiting] = {}
         for sequence in sequences:
             flight = self.open_messages.get(sequence)
@@ -295,8 +301,10 @@ class JobState:
         return list(groups.values())
 
     def died_with(self, sequence: int, server: str, instance: Peer) -> list[Peer] | None:
-        """Count a death: `instance` of `server` had the message when it died. Returns all instances of that server that
-        died with it, or None if this death was counted before."""
+        """Record that `instance` of `server` died holding the message.
+
+        Returns all instances of that server that have died with it, or None if this death was already recorded.
+        """
         dead = self.deaths.setdefault(sequence, {}).setdefault(server, [])
         if instance in dead:
             return None
@@ -304,8 +312,10 @@ class JobState:
         return dead
 
     def clear_deaths_of(self, instance: Peer) -> None:
-        """`instance` counted as dead and is heard again, so it did not die with any message. Messages that are suspects
-        for no other reason are sent like all others."""
+        """Undo the deaths recorded for an instance that turned out to be alive.
+
+        Messages that were suspects only because of it return to the normal queue.
+        """
         for sequence, servers in list(self.deaths.items()):
             for server, dead in list(servers.items()):
                 if instance in dead:
@@ -324,43 +334,47 @@ class JobState:
             self.requeue(Waiting(sequences, *key))
 
     def suspect(self, sequence: int, attempt: int, expires: int | None) -> None:
-        """Queue the message to be sent in a frame of its own, in the order of sequences."""
+        """Queue a suspect to be sent in a frame of its own, in sequence order."""
         insort(self.suspects, Waiting([sequence], attempt, expires), key=_first_sequence)
 
     def moved_from(self, instance: Peer, sequences: Sequence[int]) -> None:
-        """The silent `instance` may still have these messages, and they are sent to another one. If it turns out to be
-        dead, this counts as a death for each of them."""
+        """Record that these messages are being resent elsewhere while the silent `instance` may still hold them.
+
+        If the instance turns out to be dead, each of them counts one more death.
+        """
         self._moved.setdefault(instance, set()).update(sequences)
 
     def moved_before(self, instance: Peer) -> list[int]:
-        """The instance is gone: the messages of `moved_from` that have not ended."""
+        """Remove and return the open messages that `moved_from` recorded for an instance that is now gone."""
         return sorted(self._moved.pop(instance, ()))
 
     def waits(self, sequence: int) -> bool:
-        """Whether a message of `waiting` or `suspects` is still to be sent from there. It may have ended, or a later
-        stage lost it meanwhile: then it waits in `quarantine`, or was sent from there."""
+        """Whether a message in `waiting` or `suspects` still has to be sent from there.
+
+        It may have ended since, or been lost at a later stage and moved to `quarantine`.
+        """
         flight = self.open_messages.get(sequence)
         return flight is not None and flight.link is None and sequence not in self.quarantine
 
     def is_suspect(self, sequence: int) -> bool:
-        """Whether an instance of the first stage died with the message."""
+        """Whether an instance of the first stage died holding the message."""
         return self.route[0].server in self.deaths.get(sequence, ())
 
     def killed_again(self, sequence: int) -> bool:
-        """Whether more than one instance of the first stage died with the message."""
+        """Whether more than one instance of the first stage died holding the message."""
         return len(self.deaths.get(sequence, {}).get(self.route[0].server, ())) > 1
 
     def deaths_of(self, sequence: int) -> tuple[Death, ...]:
-        """The deaths of the message, at all stages."""
+        """Return the instances, at any stage, that died holding the message."""
         servers = self.deaths.get(sequence, {}).items()
         return tuple(Death(server, instance) for server, dead in servers for instance in dead)
 
     def flights(self) -> list[Flight]:
-        """All flights with messages that have not ended, by waiting time."""
+        """Return all flights that have open messages, grouped by timeout length."""
         return [flight for level in self._retries for flight in level if flight.left]
 
     def due(self) -> int | None:
-        """When something has to be done next: a flight becomes overdue, a deadline passes, or a pause ends."""
+        """Return the time of the next timeout, deadline, backoff or slow-start step, or None."""
         first = self._delayed[0][0] if self._delayed else None
         if self.grows_at is not None and (first is None or self.grows_at < first):
             first = self.grows_at
@@ -376,7 +390,7 @@ class JobState:
         return first
 
     def overdue(self, now: int) -> list[Flight]:
-        """Take the overdue flights out of their queues, and return them."""
+        """Remove the overdue flights from their queues, and return them."""
         flights = []
         for level in self._retries:
             while level and (not level[0].left or level[0].due <= now):
@@ -386,14 +400,13 @@ class JobState:
         return flights
 
     def ask_for(self, flight: Flight, now: int) -> list[int]:
-        """The client asks the instances for this overdue flight: return its messages, and look at it again soon."""
+        """Mark an overdue flight as queried, schedule a recheck, and return its messages."""
         flight.asked_at = now
         self.postpone(flight, now)
         return self.open_messages.of(flight)
 
     def held(self, sequences: Iterable[int], now: int) -> None:
-        """An instance says that it has these messages. Those that were asked for get a new flight, with a new waiting
-        time."""
+        """Restart the timeout of queried messages, because an instance has confirmed that it holds them."""
         theirs: dict[Flight, list[int]] = {}
         for sequence in sequences:
             flight = self.open_messages.get(sequence)
@@ -411,18 +424,18 @@ class JobState:
             self._retries[level].append(rest)
 
     def wait_on(self, flight: Flight, now: int) -> None:
-        """Wait for an overdue flight as long as before."""
+        """Restart the timeout of an overdue flight."""
         level = min(flight.waits, RETRY_LEVELS) - 1
         flight.due = now + RESEND_AFTER.delay_ns(level + 1)
         self._retries[level].append(flight)
 
     def postpone(self, flight: Flight, now: int) -> None:
-        """Look at an overdue flight again soon."""
+        """Schedule an overdue flight to be checked again soon."""
         flight.due = now + RECHECK_DELAY_NS
         self._retries[-1].append(flight)
 
     def expired(self, now: int) -> list[int]:
-        """The messages whose deadline has passed and that have not ended."""
+        """Return the open messages whose deadline has passed."""
         late: list[int] = []
         while self._expiries and self._expiries[0][0] <= now:
             late += self.open_messages.present(heappop(self._expiries)[2])

@@ -43,21 +43,23 @@ class _Line:
 
 
 class LoadBalancer:
-    """Sends the waiting messages of a client's jobs. `outcomes` ends messages without an answer."""
+    """Sends the waiting messages of a client's jobs. `outcomes` is called to end messages without sending them."""
 
     def __init__(self, links: Links, outcomes: Outcomes) -> None:
         self.policy = Balancer(lambda header: [link.window(header) for link in self._takers_of(header)[0]])
         self._links = links
         self._outcomes = outcomes
         self._quarantine: dict[Peer, dict[tuple[int, int], bool]] = {}
-        """By instance: its suspects, by job number and sequence. True for one that must be the only suspect there."""
+        """The suspects at each instance, by job number and sequence. True marks one that must be the only suspect
+        there.
+        """
         self._held_back: dict[int, JobState] = {}
-        """Jobs whose messages wait until a peer has confirmed what has arrived, by number."""
+        """Jobs that are blocked until a peer acknowledges the data in transit, by job number."""
         self.lines: dict[tuple[int, Link | None], _Line] = {}
-        """By flow, and for a sink also by the instance that the jobs must go to."""
+        """The waiting jobs by flow and, for a sink, by the instance that they must go to."""
 
     def arrived(self, now: int) -> list[Effect]:
-        """Send the messages that were waiting for a peer to confirm what has arrived."""
+        """Send the messages that were blocked until a peer acknowledged the data in transit."""
         held_back, self._held_back = self._held_back, {}
         return [effect for job in held_back.values() for effect in self.dispatch(job, now)]
 
@@ -229,7 +231,7 @@ class LoadBalancer:
         return start
 
     def _soon_there(self, job: JobState, sequences: Sequence[int], link: Link, now: int) -> Sequence[int]:
-        """The first of these messages, and as many more as may be on their way to that instance with it."""
+        """Return as many of the messages as the link's limit on bytes in transit allows, but at least one."""
         size, room = 0, min(link.most_ahead_bytes // 2, link.most_ahead_bytes - link.ahead_bytes)
         for count, more in enumerate(map(len, job.open_messages.payloads(sequences))):
             if count and size + more > room:
@@ -240,8 +242,7 @@ class LoadBalancer:
         return sequences
 
     def _takers_of(self, header: Header) -> tuple[list[Link], Link | None]:
-        """The instances that can take messages of the job now. Where all messages of a job must go to one instance,
-        also that one."""
+        """Return the instances that can accept the job's messages now, and the job's sink instance if it has one."""
         stage = header.target
         links = self._takers(stage)
         if stage.function == STORE or not any(kind_named(link.instance.kind).meets for link in links):
@@ -250,8 +251,10 @@ class LoadBalancer:
         return [link for link in links if link is meeting], meeting
 
     def _takers(self, stage: Stage) -> list[Link]:
-        """The instances that can take a message for that stage now. For a store this is its primary only, even while it
-        drains."""
+        """Return the instances that can accept messages for the stage now.
+
+        For a store that is only its primary, even while it drains.
+        """
         if stage.function != STORE:
             return self._links.takers(stage)
         links = self._links.of(stage.server).values()
@@ -298,27 +301,30 @@ class LoadBalancer:
         return Send(link.instance.peer, batch)
 
     def take_back(self, link: Link, job: JobState) -> None:
-        """Another instance replaced this silent leader: send it the messages that the leader had. Messages that must
-        not run twice still wait for the silent leader's answer."""
+        """Resend the messages held by a silent leader that has been replaced.
+
+        At-most-once messages keep waiting for that leader's answer.
+        """
         for flight in [] if job.at_most_once else [flight for flight in job.flights() if flight.link is link]:
             left = job.recall(flight)
             job.moved_from(link.instance.peer, left)
             job.requeue(Waiting(left, flight.attempt + 1, flight.expires))
 
     def free_instances(self, job: JobState) -> None:
-        """Free the instances whose suspect has ended for the next one."""
+        """Release the quarantine slots of the job's suspects that have ended."""
         if self._quarantine:
             self._clear(job, lambda sequence: not job.is_suspect(sequence))
 
     def give_way(self, job: JobState, late: Sequence[int]) -> None:
-        """A suspect may wait at an ordered sink for an earlier message, which waits here until an instance is free for
-        the next suspect. If the answers to the `late` messages are overdue and an earlier suspect waits, free their
-        instances."""
+        """Release the quarantine slots of the overdue suspects in `late` if an earlier suspect is waiting for one.
+
+        Otherwise an ordered sink could deadlock: it holds the late messages until the earlier one arrives.
+        """
         if late and job.suspects and job.suspects[0].sequences[0] < late[0]:
             self._release(job, late)
 
     def _release(self, job: JobState, sequences: Sequence[int]) -> None:
-        """These messages are no suspects of any instance any more."""
+        """Release the quarantine slots of these messages."""
         self._clear(job, set(sequences).__contains__)
 
     def _clear(self, job: JobState, is_over: Callable[[int], bool]) -> None:
@@ -330,7 +336,7 @@ class LoadBalancer:
                 del self._quarantine[peer]
 
     def forget(self, peer: Peer) -> None:
-        """The instance is gone."""
+        """Drop the quarantine state of an instance that is gone."""
         self._quarantine.pop(peer, None)
 
 
@@ -345,9 +351,11 @@ def _share(sequences: Sequence[int], links: list[Link]) -> int:
 
 
 def _ready_links(links: list[Link]) -> list[Link]:
-    """The instances that may get messages now. A record in the registry may be that of a dead instance, which shows
-    only after seconds. So a new client gives each instance its share once it has heard from it, and from the next
-    heartbeat on shares all messages among those that it has heard."""
+    """Return the instances that may be sent messages now.
+
+    A dead instance stays in the registry for several seconds. So a new client sends an instance its share only after
+    the instance responds. From the first heartbeat on, it divides all messages among those that have responded.
+    """
     return list(filter(_has_spoken, links)) or ([] if _are_all_new(links) else links)
 
 

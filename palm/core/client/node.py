@@ -1,8 +1,4 @@
-"""The node of a client: owns the messages of its jobs until each has ended.
-
-It dials every instance of every server on a job's route: the first stage to send, the last to be answered, all of them
-to notice who is lost and to tell them when a job is over. What is lost is sent again under the same identity.
-"""
+"""The state machine of a client."""
 
 from __future__ import annotations
 
@@ -55,14 +51,22 @@ from palm.core.peers.links import HEARTBEAT_INTERVAL_NS, Link, Links
 from palm.core.store_data.protocol import FUNCTION as STORE
 
 SPAN = 32
-"""A job runs at most this many windows ahead of its oldest open message. This bounds what servers remember of the
-job."""
+"""A job may run at most this many windows ahead of its oldest open message. This limits the servers' dedup tables."""
 
 PAUSED_AFTER_NS = 5_000_000_000
 """A heartbeat that is this late shows that the process was paused."""
 
 
 class ClientNode:
+    """Sends the messages of a client's jobs and keeps each one until its outcome is known.
+
+    Any instance or connection can fail, and servers store nothing durably, so delivery is the client's responsibility.
+    It resends a lost message under the same id, and discards duplicate results.
+
+    The client connects to every instance on a job's route. It sends to the first stage and receives from the last. It
+    uses the other connections to detect failures and to announce the end of the job.
+    """
+
     def __init__(
         self,
         *,
@@ -75,27 +79,26 @@ class ClientNode:
         self.peer = peer
         self.incarnation = incarnation
         self.jobs: dict[int, JobState] = {}
-        """By number: jobs that are open, and ended jobs whose counts the caller may still ask for."""
+        """Open jobs, and ended jobs whose counts the caller may still read, by job number."""
         self.stale = 0
-        """Answers to jobs that are unknown or over."""
+        """The number of answers received for unknown or ended jobs."""
         self._links = Links(cluster=cluster, name=name)
         self._balancer = LoadBalancer(self._links, self._outcomes)
         self._resending = Resending(self._links, self._balancer, self._outcomes, self._end)
         self._next_job = 1
-        """Above the numbers of all jobs so far."""
         self._due: int | None = None
-        """When the next job needs a Tick. May be too early, never too late."""
+        """When a job next needs a `Tick`. This may be too early, but never too late."""
         self._catching_up_until = 0
         """After a pause, jobs are not checked until then, so that the answers that have arrived are read first."""
         self._worked_at: dict[str, int] = {}
-        """By server: when an instance last said that it has work."""
+        """When an instance of each server last reported that it had work."""
         self._chain = ReductionPipeline(
             self.jobs, self._links, unfold, self.new_number, self._balancer.dispatch, self._maybe_over
         )
         self._opening = Opening(self.jobs, self._links, self._chain, self._demand)
 
     def new_number(self) -> int:
-        """The number of a new job."""
+        """Allocate the number for a new job."""
         number = self._next_job
         self._next_job += 1
         return number
@@ -124,8 +127,11 @@ class ClientNode:
         return any(due is not None and due <= now for due in (self._due, self._links.deadline))
 
     def _look_at_time(self, event: Event) -> None:
-        """Update `_due`. An event of one job can only make it earlier, so the other jobs are not looked at: there may
-        be thousands. If `_due` is too early after that, the Tick that it causes corrects it."""
+        """Update `_due` after an event.
+
+        There may be thousands of jobs, so an event that concerns one job checks only that job. This can leave `_due`
+        too early, which the next `Tick` corrects.
+        """
         match event:
             case BatchReceived():
                 job = self.jobs.get(event.batch.header.job.number)
@@ -198,8 +204,10 @@ class ClientNode:
         return self._opening.open(event.number, job, now)
 
     def progress_at(self, number: int, now: int) -> int | None:
-        """When the job last made progress, or an instance on its route last had work; None where the job is unknown. A
-        job with nothing in flight waits only for its own source, so it counts as in progress."""
+        """Return when the job last made progress or an instance on its route last had work; None for an unknown job.
+
+        A job with nothing in flight is only waiting for its own source, which counts as progress.
+        """
         job = self.jobs.get(number)
         if job is None:
             return None
@@ -208,7 +216,7 @@ class ClientNode:
         return max(job.progress_at, *(self._worked_at.get(stage.server, 0) for stage in job.whole_route))
 
     def missing(self, number: int) -> list[str]:
-        """The servers of the job's route that have no live instance, each once."""
+        """Return the servers on the job's route that have no live instance, without duplicates."""
         job = self.jobs.get(number)
         return [] if job is None else missing(job, self._links)
 
@@ -227,7 +235,7 @@ class ClientNode:
             room = min(room, job.window.slow_start_limit(now) - outstanding)
             job.grows_at = job.window.grows_at(now)
         room = min(room, SPAN * job.window.limit - (job.sent + job.demanded - job.watermark))
-        # In quarters of a window: each demand wakes a thread at the other end.
+        # Ask for at least a quarter of a window, because each request wakes the thread that reads the source.
         if room <= 0 or (job.demanded and room < job.window.size // 4):
             return []
         job.demanded += room
@@ -278,12 +286,12 @@ class ClientNode:
         return effects + self._over(number, job)
 
     def _given_up(self, job: JobState, sequences: Sequence[int], now: int) -> list[Effect]:
-        """End these messages, and tell the instances that have them."""
+        """Cancel these messages, and notify the instances that hold them."""
         first = self._links.of(job.route[0].server).values()
         has: dict[Peer, list[int]] = {}
         for sequence in sequences:
             flight = job.open_messages[sequence]
-            # What was sent again may be with anybody.
+            # A message that was resent may be at any instance.
             for link in [flight.link] if flight.attempt == 1 else first:
                 if link is not None:
                     has.setdefault(link.instance.peer, []).append(sequence)
@@ -291,8 +299,7 @@ class ClientNode:
         return effects + self._end(job, sequences, Status.CANCELLED) + self._after(job.id.number, job, now)
 
     def _maybe_over(self, number: int, job: JobState, now: int) -> list[Effect]:
-        """Send partial results on, and end the job if nothing is left to do. Called after each event that may have
-        finished it."""
+        """Advance the job's reduction, and end the job if nothing is left to do."""
         effects = self._chain.advance(job, now)
         if not job.ended and job.source_ended and not job.open_messages and (job.phase is None or job.phase.is_over):
             effects += self._over(number, job)
@@ -361,8 +368,10 @@ class ClientNode:
             window.finished(ended - failed - expired, failed, now)
 
     def _after(self, number: int, job: JobState, now: int) -> list[Effect]:
-        """Go on with a job of which messages have ended or were lost. The source is asked last: results that wait for
-        the next phase count against the window."""
+        """Continue a job after some of its messages have ended or been lost.
+
+        The source is read last, because results that are waiting for the next phase count against the window.
+        """
         effects = self._balancer.dispatch(job, now) + self._maybe_over(number, job, now)
         return effects + self._demand(number, job, now)
 
@@ -371,7 +380,7 @@ class ClientNode:
     ) -> list[Effect]:
         if statuses is not None and Status.DEAD_LETTERED in statuses:
             payloads = [
-                DeadLetterPayload(job.open_messages.payload(sequence), evidence)  # type: ignore[arg-type]  # with that status it is a failure
+                DeadLetterPayload(job.open_messages.payload(sequence), evidence)  # type: ignore[arg-type]  # evidence is a failure
                 if status == Status.DEAD_LETTERED
                 else evidence
                 for sequence, evidence, status in zip(sequences, payloads, statuses, strict=True)
@@ -385,12 +394,13 @@ class ClientNode:
         return effects
 
     def _end(self, job: JobState, sequences: Sequence[int], status: Status) -> list[Effect]:
-        """End messages from this side."""
+        """End messages locally with the given status."""
         if not sequences:
             return []
         return self._outcomes(job, [*sequences], [b""] * len(sequences), [status] * len(sequences))
 
-    # -- links, and what is lost --------------------------------------------------------------------------------------
+    # -- links and lost messages
+    # ------------------------------------------------------------------------------------------
 
     def _heard(self, event: ControlReceived, now: int) -> list[Effect]:
         woken = self._links.heard(event.peer, now)
@@ -419,7 +429,7 @@ class ClientNode:
         return [DeliverEarly(results)] if results.sequence in job.open_messages else []
 
     def _spoke(self, instance: Peer, now: int) -> list[Effect]:
-        """The instance is heard for the first time, or after a silence."""
+        """Handle an instance that responds for the first time, or again after a silence."""
         for job in self.jobs.values():
             if job.deaths:
                 job.clear_deaths_of(instance)
@@ -446,7 +456,7 @@ class ClientNode:
         return effects + self._opening.go_on(now) + self._dispatch_all(now)
 
     def _ask_next_primary(self, primary: Instance) -> None:
-        """What a silent instance of its server was asked as the store's primary, if it was."""
+        """Resend to a new store primary the requests held by a silent earlier one."""
         asks = [job for job in self.jobs.values() if job.route[0] == (primary.server, STORE)]
         for link in self._links.of(primary.server).values() if asks else ():
             if link.suspected and link.instance.term < primary.term:
@@ -460,7 +470,7 @@ class ClientNode:
             return []
         self._balancer.forget(event.peer)
         if link.instance.role == "worker" and not link.outstanding:
-            return effects  # nor does it hold anything that its leader does not know of; one that led before may
+            return effects  # its leader reassigns its messages; only a former leader holds any from this client
         for number, job in list(self.jobs.items()):
             effects += self._resending.instance_gone(job, link, died=event.died)
             effects += self._after(number, job, now)
@@ -501,24 +511,24 @@ class ClientNode:
         effects += self._balancer.review(now)
         for number, job in list(self.jobs.items()) if now >= self._catching_up_until else ():
             if job.endless and not job.open_messages and not job.source_ended and job.due() is None:
-                continue  # calls, of which there are none now
+                continue  # no calls are open
             effects += self._end(job, job.expired(now), Status.EXPIRED)
             effects += self._resending.late(job, job.overdue(now), now)
             effects += self._after(number, job, now)
         return effects
 
     def _wait_for(self, jobs: Collection[JobState], leader: Instance) -> bool:
-        """Something of theirs may be with that leader, or can go nowhere else."""
+        """Whether one of the jobs has messages that are held by the leader or must go to it."""
         stages = (stage for job in jobs if job.open_messages for stage in job.route if stage.server == leader.server)
         return any(stage.function == STORE or leader.role != "keeper" for stage in stages)
 
-    # -- for people ---------------------------------------------------------------------------------------------------
+    # -- diagnostics
+    # ------------------------------------------------------------------------------------------------------
 
     def describe(
         self, number: int, now: int, is_up: Callable[[Peer], bool] = lambda peer: False, *, counts: bool = True
     ) -> str:
-        """What the job waits for, in words. `is_up` says whose process answers below the frames. `counts`: also say how
-        many messages are in flight."""
+        """Describe what the job is waiting for. See `explain` for the arguments."""
         job = self.jobs.get(number)
         return "the job has ended" if job is None else explain(job, self._links, now, is_up, counts=counts)
 

@@ -1,4 +1,4 @@
-"""Opens a client's jobs: waits until each server of a route has an instance, or says why these cannot run it."""
+"""Starts a client's jobs once every server on the route has an instance, or rejects them if the route is invalid."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from palm.core.peers.links import Links
 
 
 class Opening:
-    """Opens the `jobs` of a client. `demand` asks the source of a job for its first payloads."""
+    """Holds new jobs until they can start. `demand` requests the first payloads from a job's source."""
 
     def __init__(
         self,
@@ -26,11 +26,11 @@ class Opening:
         self._chain = chain
         self._demand = demand
         self._followed: set[str] = set()
-        """Servers whose instances the registry reports."""
+        """Servers that are being watched in the registry."""
         self._listed: set[str] = set()
-        """Those whose first list of instances is complete: _listed <= _followed."""
+        """The watched servers whose initial list of instances has arrived."""
         self._unready: dict[int, JobState] = {}
-        """Jobs that wait for an instance of each server on their route."""
+        """Jobs that are waiting for a server on their route to get an instance."""
 
     def open(self, number: int, job: JobState, now: int) -> list[Effect]:
         self._jobs[number] = self._unready[number] = job
@@ -49,11 +49,11 @@ class Opening:
         self._unready.pop(number, None)
 
     def go_on(self, now: int) -> list[Effect]:
-        """Begin the jobs whose servers are all there."""
+        """Start the jobs whose servers all have an instance."""
         return [effect for number, job in list(self._unready.items()) for effect in self._begin(number, job, now)]
 
     def _begin(self, number: int, job: JobState, now: int) -> list[Effect]:
-        """Begin this job if it can begin."""
+        """Start or reject the job, unless it has to keep waiting."""
         if job.ended:
             del self._unready[number]
             return []
@@ -63,7 +63,7 @@ class Opening:
         refusal = denial_reason(job.route, self._links) or self._chain.denial_reason(job)
         if refusal is not None:
             if not all(stage.server in self._listed for stage in job.route):
-                return []  # the instance that has the function may be the next on the list
+                return []  # an instance that has the function may not have been listed yet
             del self._jobs[number], self._unready[number]
             return [Ended(number, refusal)]
         job.ready = True
@@ -73,7 +73,7 @@ class Opening:
         return [Ready(number), *self._demand(number, job, now)]
 
     def apply_at_most_once(self, job: JobState) -> None:
-        """Apply `forbid_repeats` where an instance says that a function of the route must not run twice."""
+        """Make the job at-most-once if an instance declares that for a function on the route."""
         for stage in job.route:
             if any(stage.function in link.instance.once for link in self._links.of(stage.server).values()):
                 job.forbid_repeats()

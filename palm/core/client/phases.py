@@ -1,9 +1,9 @@
-"""The phases of a route with reductions, as its client sees them. Each phase ends in a reduction or at the caller, and
-the results of a reduction are the messages of the next phase.
+"""The client's state for the phases of a route with reductions.
 
-For servers each phase is a job of its own, with its own number, sequences, window and watermark, and so are the rounds
-that fold partial results. The caller sees one job. This file holds what is between two phases: results that wait to be
-sent on, and the groups that they came from.
+Each phase ends in a reduction or at the caller, and the results of a reduction are the messages of the next phase. The
+caller sees one job. Servers see a separate job for each phase, with its own number, sequences, window and watermark,
+and another for the rounds that fold its partial results. This module holds the results that are between two phases, and
+remembers which group of messages each came from.
 """
 
 from __future__ import annotations
@@ -22,8 +22,7 @@ DELIVERED = (Status.OK, Status.EMPTY, Status.MANY)
 
 @dataclass(slots=True)
 class Account:
-    """The messages of one group, until all `pending` results of the group have ended. `ends` has the status of each
-    result that failed."""
+    """Tracks a group of messages until its `pending` results have ended. `ends` has the status of each failed one."""
 
     group: Group
     pending: int
@@ -31,7 +30,7 @@ class Account:
 
 
 class Emission(NamedTuple):
-    """A result that becomes a message of the next phase, and is not sent yet."""
+    """A result of a reduction that is waiting to be sent as a message of the next phase."""
 
     payload: bytes
     account: Account
@@ -44,21 +43,21 @@ class Phase:
     def __init__(self, every: int) -> None:
         self.reduction = Reduction(every)
         self.absorbed = 0
-        """absorbed >= 0: messages that are in partial results, or whose results have not ended."""
+        """The number of messages that are in partial results, or whose results are still in a later phase."""
         self.emitted = 0
-        """Results given to the caller. The next one gets this place."""
+        """The number of results delivered to the caller, which is also the index of the next one."""
         self.has_ended = False
-        """The reduction was told that no more messages come."""
+        """True once the reduction has been told that there are no more messages."""
         self.rounds_job: int | None = None
-        """The job that folds partial results; None before the first round."""
+        """The job that folds partial results. None before the first round."""
         self.next_job: int | None = None
-        """The job that goes along the rest of the route; None where the results go to the caller."""
+        """The job for the rest of the route. None if the results go to the caller."""
         self.rounds: dict[int, Partial] = {}
-        """The partial result that each message of the rounds' job makes."""
+        """The partial result that each message of `rounds_job` will produce."""
         self.backlog: deque[Emission] = deque()
         """Results that the next phase has no room for yet."""
         self.origins: dict[int, tuple[Account, bytes]] = {}
-        """By message of the next phase: the group that it came from, and its key."""
+        """The source group and key of each message of the next phase."""
 
     @property
     def is_over(self) -> bool:
@@ -70,7 +69,7 @@ class Phase:
         return self.reduction.is_over and not self.backlog
 
     def send_on(self, first: int, count: int) -> list[bytes]:
-        """Take up to `count` results that wait, as messages of the next phase from sequence `first` on."""
+        """Remove up to `count` results from the backlog, to be sent with sequence numbers starting at `first`."""
         payloads: list[bytes] = []
         while self.backlog and len(payloads) < count:
             payload, account, key = self.backlog.popleft()
@@ -79,12 +78,11 @@ class Phase:
         return payloads
 
     def keys_of(self, sequences: list[int]) -> dict[int, bytes]:
-        """The keys of these messages of the next phase."""
+        """Return the reduction keys of these messages of the next phase."""
         return {sequence: self.origins[sequence][1] for sequence in sequences if sequence in self.origins}
 
     def ended(self, sequence: int, status: int) -> Account | None:
-        """A message of the next phase has ended. Returns the account of its group if that was the last result of the
-        group."""
+        """Record the outcome of a message of the next phase. Returns its group's account if the group is now done."""
         origin = self.origins.pop(sequence, None)
         if origin is None:
             return None
@@ -96,5 +94,5 @@ class Phase:
 
 
 def in_order(table: list[FoldEntry]) -> Iterator[FoldEntry]:
-    """The entries in the order in which results are given: by the first message that had the key, then by key."""
+    """Sort entries into delivery order: by the first message that had the key, then by key."""
     return iter(sorted(table, key=attrgetter("first", "key")))

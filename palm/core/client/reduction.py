@@ -1,10 +1,11 @@
-"""The client's side of a reduction: which messages are in which partial result, what is to be folded next, and what is
-ready.
+"""The client's side of a reduction: tracks partial results and decides which of them to fold next.
 
-No reducer keeps anything that can be lost: the client owns the partial results as it owns its messages. It takes a
-table only where *all* messages of its span are open, which makes them absorbed; else it drops the whole table. That one
-rule is all there is against parts that ran twice, reducers that were restarted, and leaders of old terms. Tables are
-bytes here, and a *round* folds neighbours: their bytes one behind the other, sent to a reducer like any message.
+Reducers keep no state. The client owns the partial results, just as it owns its messages. A partial result is a *table*
+of values by key, and covers a span of consecutive messages. The client accepts a table only if all of those messages
+are still open, and they then count as *absorbed*. Otherwise it drops the whole table. This one rule handles duplicate
+parts, restarted reducers and stale leaders.
+
+Tables are opaque bytes here. A *round* concatenates adjacent tables and sends them to a reducer as an ordinary message.
 """
 
 from __future__ import annotations
@@ -16,22 +17,23 @@ from palm.core.message import Failure, Payload, Status
 from palm.core.reduction.folding import Span
 
 FAN = 16
-"""How many tables of one level are folded in one round. Levels are those of a merge tree (O'Neil et al. 1996): large
-tables are seldom folded again."""
+"""The number of tables of one level that a round folds. The levels form a merge tree (O'Neil et al. 1996), so large
+tables are rarely folded again.
+"""
 
 MOST_IN_ROUND = 64
 MOST_HELD = 256
-"""With more partial results than this, neighbours are folded even where there are fewer than `FAN`."""
+"""Above this many partial results, adjacent tables are folded even if there are fewer than `FAN`."""
 
 ROUND_BYTES = MAX_PAYLOAD_BYTES
-"""Limit for the tables of one round, which travel as one message."""
+"""Limit on the total size of a round's tables, which are sent as one message."""
 
 End = tuple[Payload, int]
-"""How a round without a result ended: payload and status."""
+"""The payload and status of a failed round."""
 
 
 class Partial:
-    """One partial result: its `table`, None while it is being folded, or `end` if that failed."""
+    """A partial result. `table` is None while it is being folded, and `end` is set if folding failed."""
 
     __slots__ = ("table", "level", "end")
 
@@ -46,15 +48,17 @@ class Partial:
 
 
 class Round(NamedTuple):
-    """Tables that are to be folded into one, which becomes the table of `partial`."""
+    """Concatenated tables to be folded into the table of `partial`."""
 
     partial: Partial
     tables: bytes
 
 
 class Group(NamedTuple):
-    """The messages from `first` to `stop - 1`, all of which have ended or been folded. `table` has the result of the
-    `absorbed` ones; `end` says why there is none."""
+    """The messages in `range(first, stop)`, all of which have ended or been folded.
+
+    `table` is the result of the `absorbed` messages. If there is no result, `end` has the reason.
+    """
 
     first: int
     stop: int
@@ -64,7 +68,7 @@ class Group(NamedTuple):
 
 
 class _Run:
-    """The messages from `first` to `stop - 1`, all of them absorbed or ended, and their tables in order."""
+    """The messages in `range(first, stop)`, all absorbed or ended, with their tables in order."""
 
     __slots__ = ("first", "stop", "absorbed", "partials")
 
@@ -76,36 +80,37 @@ class _Run:
 
 
 class Reduction:
-    """The reduction of one job at one stage. It gives a result for each `every` messages; 0: one at the end of the
-    job."""
+    """The reduction of one job at one stage.
+
+    It produces a result for each group of `every` messages, or a single result at the end if `every` is 0.
+    """
 
     def __init__(self, every: int) -> None:
         self.every = every
         self.held = 0
-        """Partial results that are kept or being folded."""
+        """The number of partial results that are stored or being folded."""
         self._end: int | None = None
-        """The number of messages of the job; None while the source goes on."""
+        """The total number of messages in the job. None until the source ends."""
         self._next = 0
-        """The first message of the next group: all groups below it were handed out."""
+        """The first message of the next group. All earlier groups have been returned."""
         self._starts: dict[int, _Run] = {}
-        """Runs by their first message. Neighbouring runs of one group are joined."""
+        """The runs by first message. Adjacent runs of one group are merged."""
         self._stops: dict[int, _Run] = {}
-        """The same runs, by the message after their last one."""
+        """The same runs by `stop`."""
         self._changed: dict[_Run, None] = {}
-        """Runs that `rounds` has to look at."""
+        """The runs that `rounds` must check."""
 
     def fits(self, span: Span) -> bool:
-        """Whether all messages of the span belong to one group. Not so where an instance with another `every` folded
-        them."""
+        """Whether the span lies within one group. It may not if an instance with a different `every` folded it."""
         return not self.every or span // self.every == span.sequences[-1] // self.every
 
     def absorb(self, span: Span, table: bytes) -> None:
-        """Add a table. Its messages were open until now."""
+        """Add the table for a span of open messages."""
         self.held += 1
         self._add(_Run(int(span), span.sequences.stop, span.count, [Partial(table)]))
 
     def gap(self, sequence: int) -> None:
-        """The message ended without being folded, and does not keep its neighbours apart."""
+        """Record that a message ended without being folded, so that the runs on either side can merge."""
         self._add(_Run(sequence, sequence + 1, 0, []))
 
     def source_ended(self, sent: int) -> None:
@@ -114,13 +119,13 @@ class Reduction:
 
     @property
     def is_over(self) -> bool:
-        """Whether every group was handed out."""
+        """Whether every group has been returned."""
         return self._end is not None and self._next >= self._end
 
     # -- rounds -------------------------------------------------------------------------------------------------------
 
     def rounds(self) -> list[Round]:
-        """What is to be folded now. Call `folded` or `spoiled` with the outcome of each round."""
+        """Return the rounds to start now. Call `folded` or `spoiled` with the outcome of each."""
         rounds: list[Round] = []
         hurry = self.held > MOST_HELD
         for run in list(self._starts.values()) if hurry else list(self._changed):
@@ -138,17 +143,17 @@ class Reduction:
 
     def folded(self, partial: Partial, table: bytes) -> None:
         partial.table = table
-        # Runs are few, rounds are rare: which run it is of is not worth a column.
+        # Runs are few and rounds are rare, so it is cheaper to recheck all runs than to track the right one.
         self._changed.update(dict.fromkeys(self._starts.values()))
 
     def spoiled(self, partial: Partial, end: End) -> None:
-        """The round failed, and so does its group."""
+        """Record that a round failed, which fails its whole group."""
         partial.end = end
 
     # -- groups -------------------------------------------------------------------------------------------------------
 
     def finished(self) -> list[Group]:
-        """The groups that are complete, in order, each once. A complete group waits for the groups before it."""
+        """Remove and return the complete groups, in order. A complete group waits for the groups before it."""
         groups: list[Group] = []
         while (run := self._starts.get(self._next)) is not None and self._is_complete(run):
             if any(partial.is_busy for partial in run.partials):
@@ -175,7 +180,7 @@ class Reduction:
     # -- runs ---------------------------------------------------------------------------------------------------------
 
     def _add(self, run: _Run) -> None:
-        """Add a run, joined with its neighbours of the same group."""
+        """Add a run, merging it with adjacent runs of the same group."""
         before, behind = self._stops.get(run.first), self._starts.get(run.stop)
         if before is not None and not self._parts(run.first):
             run = self._joined(before, run)
@@ -185,7 +190,7 @@ class Reduction:
         self._changed[run] = None
 
     def _joined(self, left: _Run, right: _Run) -> _Run:
-        """Both runs as one. The shorter list of partial results is copied into the longer one."""
+        """Merge two runs. The shorter list of partial results is copied into the longer one."""
         self._remove(left)
         self._remove(right)
         if len(left.partials) >= len(right.partials):
@@ -205,7 +210,7 @@ class Reduction:
 
 
 def _neighbours(partials: list[Partial], all_of_them: bool) -> Iterator[tuple[int, int]]:
-    """The ranges of neighbouring partial results to be folded, in order, each small enough for one round."""
+    """Yield the ranges of adjacent partial results to fold, in order, each small enough for one round."""
     if len(partials) < (2 if all_of_them else FAN) or any(one.end is not None for one in partials):
         return
     levels = sorted({one.level for one in partials})
@@ -234,7 +239,7 @@ def _stretches(partials: list[Partial], level: int) -> Iterator[tuple[int, int]]
 
 
 def _cut(partials: list[Partial], start: int, stop: int) -> Iterator[tuple[int, int]]:
-    """Cut a range into pieces of at least two that fit into one message."""
+    """Split a range into ranges of at least two tables that each fit into one message."""
     first, size = start, 0
     for place in range(start, stop + 1):
         more = len(partials[place].table or b"") if place < stop else 0

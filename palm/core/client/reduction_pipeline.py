@@ -1,9 +1,4 @@
-"""What a client does for a job whose route has reductions: it cuts the route into phases, accepts tables of partial
-results, has them folded, and sends the results on to the next phase.
-
-`ClientNode` sends messages, retries them and notices lost instances, for the jobs of phases and rounds as for any
-other. This file decides what their outcomes mean for the job that the caller knows.
-"""
+"""Runs the client's side of a route with reductions."""
 
 from __future__ import annotations
 
@@ -35,17 +30,21 @@ from palm.core.text.names import BUILT_IN
 from palm.errors import BadRequest
 
 Unfold = Callable[[bytes], list[FoldEntry]]
-"""Reads the entries of a table."""
+"""A function that decodes a table into its entries."""
 
 Columns = tuple[list[int], list[Payload], list[int]]
 
 ROUNDS = 1 << 20
-"""The window of the job that folds partial results. It need not bound anything: `MOST_HELD` in `reduction.py` does."""
+"""The window of the job that folds partial results. It is effectively unlimited, because `MOST_HELD` applies first."""
 
 
 class ReductionPipeline:
-    """`dispatch` sends the messages that wait. `maybe_over` ends a job that has nothing left to do. Both belong to the
-    client."""
+    """Splits a route into phases, collects partial results, has them folded, and feeds the next phase.
+
+    Phases and fold rounds are hidden jobs, which `ClientNode` sends and retries like any other. This class translates
+    their outcomes into outcomes of the caller's job. It calls `dispatch` to send a job's waiting messages, and
+    `maybe_over` to end a job that has nothing left to do.
+    """
 
     def __init__(
         self,
@@ -66,7 +65,7 @@ class ReductionPipeline:
     # -- the route ----------------------------------------------------------------------------------------------------
 
     def denial_reason(self, job: JobState) -> BadRequest | None:
-        """Why this job cannot use a route with reductions; None where it can."""
+        """Return the error that prevents this job from using a route with reductions, or None."""
         for stage, target in enumerate(job.route):
             if not self._reduces(job.route, stage):
                 continue
@@ -79,8 +78,7 @@ class ReductionPipeline:
         return None
 
     def divide(self, job: JobState) -> None:
-        """Cut the route after its first reduction, and the rest in the same way. The job itself keeps the first
-        phase."""
+        """Split the route after each reduction. The job keeps the first phase, and hidden jobs get the others."""
         stage = next((at for at in range(len(job.route)) if self._reduces(job.route, at)), None)
         if stage is None:
             return
@@ -119,9 +117,11 @@ class ReductionPipeline:
     # -- tables in ----------------------------------------------------------------------------------------------------
 
     def take(self, job: JobState, batch: Batch) -> tuple[list[Effect], Batch]:
-        """Accept the tables among these answers, and return the other answers. A table counts only if all its messages
-        are still open; they are then absorbed. Otherwise the table is dropped, and those of its messages that are still
-        open are sent again, because their values cannot be taken out of it."""
+        """Absorb the tables in a batch of answers, and return the effects and the remaining answers.
+
+        A table is accepted only if all its messages are still open. Otherwise it is dropped and its open messages are
+        resent, because their values cannot be separated from the rest.
+        """
         if batch.statuses is None or Status.FOLDED not in batch.statuses or _is_rounds(job):
             return [], batch
         effects: list[Effect] = []
@@ -150,7 +150,7 @@ class ReductionPipeline:
     def outcomes(
         self, job: JobState, sequences: Sequence[int], payloads: list[Payload], statuses: Sequence[int] | None
     ) -> list[Effect]:
-        """Messages of a phase, or of its rounds, have ended: update the phase, and deliver what concerns the caller."""
+        """Update a phase with the outcomes of its messages or rounds, and deliver those that the caller should see."""
         ends = [int(Status.OK)] * len(sequences) if statuses is None else list(statuses)
         if _is_rounds(job):
             self._rounds_ended(job, sequences, payloads, ends)
@@ -211,7 +211,7 @@ class ReductionPipeline:
             return []
         payloads = [() if end == Status.EMPTY else payload for payload, end in zip(payloads, ends, strict=True)]
         if emitted:
-            # The caller's route is not theirs: nobody could replay them.
+            # These messages did not start on the caller's route, so they cannot be replayed as dead letters.
             payloads = [payload.failure if isinstance(payload, DeadLetterPayload) else payload for payload in payloads]
         ends = [Status.MANY if end == Status.EMPTY else end for end in ends]
         root = job.root
@@ -223,7 +223,7 @@ class ReductionPipeline:
     # -- settled ------------------------------------------------------------------------------------------------------
 
     def _settle(self, job: JobState, sequences: Sequence[int], ends: Sequence[int]) -> list[Effect]:
-        """Messages of the next phase have ended: settle the groups of this phase that they came from."""
+        """Settle the groups of this phase that produced these finished messages of the next phase."""
         assert job.phase is not None, "what is behind a phase came from it"
         effects: list[Effect] = []
         for sequence, status in zip(sequences, ends, strict=True):
@@ -233,12 +233,14 @@ class ReductionPipeline:
         return effects
 
     def _close(self, job: JobState, account: Account) -> list[Effect]:
-        """All results of a group have ended. For each result that failed, one message of the group counts as ended in
-        that way; the others count as delivered."""
+        """Count the messages of a group whose results have all ended.
+
+        Each failed result makes one message count as failed in the same way. The others count as delivered.
+        """
         assert job.phase is not None, "groups are of a phase"
         group = account.group
         job.phase.absorbed -= group.absorbed
-        # Without any result, none of its messages came to one.
+        # If the group has no result, all its messages fail.
         bad = account.ends[: group.absorbed] if group.end is None else [group.end[1]] * group.absorbed
         if job.parent is not None:
             return self._settle(job.parent, range(group.first, group.stop), _padded(bad, group.stop - group.first))
@@ -251,10 +253,11 @@ class ReductionPipeline:
                 effects.append(Settled(job.id.number, count, status))
         return effects
 
-    # -- on -----------------------------------------------------------------------------------------------------------
+    # -- advancing
+    # --------------------------------------------------------------------------------------------------------
 
     def advance(self, job: JobState, now: int) -> list[Effect]:
-        """Fold the partial results that are due, and send on the groups that are complete."""
+        """Start the rounds that are due, and emit the results of complete groups."""
         phase = job.phase
         if phase is None or job.ended:
             return []
@@ -280,7 +283,7 @@ class ReductionPipeline:
         return self._dispatch(folding, now)
 
     def _emit(self, job: JobState, phase: Phase, group: Group) -> list[Effect]:
-        """Hand out the results of a group: to the caller, or to the next phase."""
+        """Pass the results of a group to the caller or to the next phase."""
         assert self._unfold is not None, "who has jobs with reductions can read tables"
         entries = [] if group.table is None else list(in_order(self._unfold(group.table)))
         account = Account(group, 0)
@@ -290,7 +293,7 @@ class ReductionPipeline:
         ]
         if group.end is not None:
             payload, status = group.end
-            if isinstance(payload, Failure) and not payload.server:  # it was found here
+            if isinstance(payload, Failure) and not payload.server:  # the client detected this failure
                 payload = payload._replace(server=job.route[-1].server, function=job.route[-1].function)
             ends.append((payload, status))
         account.ends = [status for _, status in ends if status != Status.OK]
@@ -336,17 +339,20 @@ class ReductionPipeline:
         return effects
 
     def outstanding(self, job: JobState) -> int:
-        """How many messages count against the window of the job. Results that wait for the next phase, and partial
-        results above `MOST_HELD`, count, too."""
+        """Return how many messages count against the job's window.
+
+        This includes results waiting for the next phase, and any partial results above `MOST_HELD`.
+        """
         count = len(job.open_messages) + job.root.untaken + job.demanded
         if job.phase is not None:
             count += len(job.phase.backlog) + max(0, job.phase.reduction.held - MOST_HELD)
         return count
 
-    # -- over ---------------------------------------------------------------------------------------------------------
+    # -- ending
+    # -----------------------------------------------------------------------------------------------------------
 
     def behind(self, job: JobState) -> list[JobState]:
-        """The jobs that this job opened for its phases and rounds, at any depth."""
+        """Return the hidden jobs of this job's phases and rounds, recursively."""
         phase = job.phase
         if phase is None:
             return []
@@ -354,7 +360,7 @@ class ReductionPipeline:
         return [each for one in own if one is not None for each in (one, *self.behind(one))]
 
     def cancel(self, job: JobState) -> list[Effect]:
-        """End the messages that are in partial results: no result will come of them."""
+        """Cancel the messages that have been absorbed into partial results."""
         phase = job.phase
         if phase is None or not phase.absorbed:
             return []

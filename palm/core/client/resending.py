@@ -1,14 +1,13 @@
-"""Sends messages again that were lost, refused or delayed.
+"""Resends messages that were lost, rejected or not answered in time.
 
-    instance_gone   the instance that had it is gone: at once, and a few at a time if one may have killed it
-    lost_behind     a later stage reports that an instance died with it: at once; after a death, few at a time
-    bounced         it never left this process: at once, to another instance
-    turned_away     an instance was busy: after a pause; or drains: at once, to another one
-    overdue         no answer came, and no instance says that it has it: after 5, 10, then every 20 s
+    instance_gone   its instance died: resend at once, or a few at a time if they are suspects
+    lost_behind     an instance of a later stage died: the same
+    bounced         the message never left this process: resend at once to another instance
+    turned_away     the instance is busy or draining: resend to an instance that has room
+    overdue         there is no answer and no instance holds the message: resend after 5 s, 10 s, then every 20 s
 
-Each puts the message into `JobState.waiting`, `JobState.suspects` or `JobState.quarantine`, from where
-`LoadBalancer.dispatch` sends it. A message ends here instead if it must not run twice, if too many instances died with
-it, or if it had no answer too often.
+Each case puts the message back into one of the job's queues, from which `LoadBalancer.dispatch` sends it. The message
+fails instead if it is at-most-once, if too many instances died holding it, or if too many attempts got no answer.
 """
 
 from __future__ import annotations
@@ -27,13 +26,16 @@ from palm.core.scheduling.send_window import REFUSAL_PAUSE
 from palm.core.store_data.protocol import FUNCTION as STORE
 
 MAX_ATTEMPTS = 12
-"""A message is dead-lettered after this many sendings without an answer, if all instances were idle meanwhile."""
+"""A message is dead-lettered after this many unanswered attempts, provided that the route's instances are idle."""
 
 Outcomes = Callable[[JobState, Sequence[int], list[Payload], Sequence[int]], list[Effect]]
 
 
 class Resending:
-    """`outcomes` ends messages with evidence, `end` without."""
+    """Decides whether to resend a message or give up on it.
+
+    `outcomes` is called to end messages with a `Failure`, and `end` to end them with only a status.
+    """
 
     def __init__(
         self,
@@ -48,11 +50,13 @@ class Resending:
         self._end = end
 
     def instance_gone(self, job: JobState, link: Link, *, died: bool) -> list[Effect]:
-        """The instance is gone: send its messages to others. `died`: its host says that the process ended. Otherwise,
-        if it was heard a moment ago, it has lost its lease and is alive."""
+        """Resend the messages of an instance that has left the registry.
+
+        `died` means that its host reported that the process exited. Otherwise an instance that was still responding is
+        assumed to be alive and to have only lost its lease.
+        """
         instance = link.instance
-        # A leader runs nothing but when it is alone, and a store no code of a user's: that it died says nothing against
-        # what it had.
+        # A leader with workers runs no user code, and neither does a store, so their messages are not suspects.
         clean = (
             instance.role == "leader"
             or not (link.suspected or died)
@@ -62,13 +66,13 @@ class Resending:
         for sequence in job.moved_before(instance.peer):
             if not clean:
                 job.died_with(sequence, instance.server, instance.peer)
-        # What one that drained had is with the next stage: to ask another one for it would run it again.
+        # A drained instance has forwarded its results. Resending its messages elsewhere would run them again.
         if job.route[0].server != instance.server or (instance.draining and len(job.route) > 1):
             return []
         return self._lost_flights(job, [flight for flight in job.flights() if flight.link is link], link, clean)
 
     def _lost_flights(self, job: JobState, flights: list[Flight], link: Link, clean: bool) -> list[Effect]:
-        """These messages were at an instance that is gone. Send them to others, and suspects a few at a time."""
+        """Requeue the messages of a lost instance, as suspects unless `clean` is true."""
         effects: list[Effect] = []
         unknown: list[int] = []
         for flight in flights:
@@ -88,9 +92,11 @@ class Resending:
         return effects + self._end(job, unknown, Status.UNKNOWN_FATE)
 
     def lost_behind(self, job: JobState, word: LostMessages) -> list[Effect]:
-        """A stage reports that an instance of the next stage is gone, and had these messages. Send those that have not
-        ended again from the first stage: the stages before the loss answer from memory, and ignore what still runs
-        there. If the report is lost, the messages are sent again when they are overdue."""
+        """Handle a report that an instance of a later stage was lost while it held these messages.
+
+        The open messages are resent from the first stage. Earlier stages answer from their dedup tables, or ignore the
+        duplicate if it is still running. If the report itself is lost, the messages are resent when they time out.
+        """
         if word.kept:
             for sequence in job.open_messages.present(word.sequences):
                 job.died_with(sequence, word.server, word.instance)
@@ -108,8 +114,10 @@ class Resending:
         return []
 
     def silenced_behind(self, job: JobState, leader: Link) -> None:
-        """A leader of a later stage is silent here, and another instance replaced it. Earlier stages may still hear it,
-        and report no loss. So they are asked again for all messages, and send them to the new leader."""
+        """Resend all open messages after a silent leader of a later stage has been replaced.
+
+        Earlier stages may still be able to reach the old leader, in which case they report no loss.
+        """
         if not job.at_most_once and any(stage.server == leader.instance.server for stage in job.route[1:]):
             for group in job.take_back(job.open_messages.present(range(job.floor, job.sent))):
                 group.attempt += 1
@@ -119,7 +127,7 @@ class Resending:
         effects: list[Effect] = []
         for sequence in sequences:
             if sequence in job.quarantine:
-                continue  # a part of it, sent before its last death, was there: what is under way now is to blame
+                continue  # only a leftover part of it was there; blame the suspects that are in flight
             dead = job.died_with(sequence, word.server, word.instance)
             if dead is None:
                 continue
@@ -133,14 +141,14 @@ class Resending:
         return effects
 
     def _dead_letter(self, job: JobState, sequence: int, server: str, dead: list[Peer], attempt: int) -> list[Effect]:
-        """End the message as a dead letter, with the evidence."""
+        """Dead-letter the message, listing the instances that died."""
         function = next((stage.function for stage in job.route if stage.server == server), "")
         text = f"{len(dead)} instances of {server} died while they had this message: {', '.join(dead)}"
         failure = Failure("WORKER_LOST", "WorkerLost", text, "", server, function, dead[-1], attempt)
         return self._outcomes(job, [sequence], [failure], [Status.DEAD_LETTERED])
 
     def bounced(self, job: JobState, peer: Peer, sequences: Sequence[int]) -> None:
-        """These messages certainly did not arrive, so another instance may have them at once."""
+        """Requeue messages that certainly did not arrive, so that another instance can get them at once."""
         for group in job.take_back(sequences):
             if group.attempt > 1:  # an earlier copy may have arrived
                 job.moved_from(peer, group.sequences)
@@ -194,8 +202,10 @@ class Resending:
                 window.finished(0, len(refused), now)
 
     def late(self, job: JobState, flights: list[Flight], now: int) -> list[Effect]:
-        """A flight is overdue. Ask all instances which of its messages they have, as those are not sent again. Messages
-        that must not run twice are never sent again, so nobody is asked for them."""
+        """Handle overdue flights by asking the route's instances which of the messages they hold.
+
+        Messages that an instance holds are not resent. At-most-once messages are never resent, so they are not queried.
+        """
         asked: list[int] = []
         effects: list[Effect] = []
         for flight in flights:
@@ -212,18 +222,23 @@ class Resending:
         ]
 
     def accounted_for(self, job: JobState, sequences: Sequence[int], now: int) -> list[Effect]:
-        """An instance has these messages: give them time. A suspect among them may wait for an earlier message that
-        waits here for its place."""
+        """Extend the timeout of messages that an instance says it holds.
+
+        A suspect among them may be waiting for an earlier suspect that has not been sent yet, so make room for that
+        one.
+        """
         job.held(sequences, now)
         self._balancer.give_way(job, job.open_messages.present(sequences))
         return self._balancer.dispatch(job, now)
 
     def overdue(self, job: JobState, flight: Flight, now: int) -> list[Effect]:
-        """No instance has these messages. While an instance of the route still has work, that does not count against
-        them."""
+        """Resend or fail the messages of a flight that no instance has confirmed.
+
+        They do not fail for lack of an answer while an instance on the route still has work.
+        """
         working = self._route_works(job)
         if job.at_most_once:
-            if working or flight.waits < RETRY_LEVELS:  # others would have been sent again so often
+            if working or flight.waits < RETRY_LEVELS:  # wait as long as ordinary retries would
                 flight.waits += not working
                 job.wait_on(flight, now)
                 return []
@@ -245,8 +260,10 @@ class Resending:
         return []
 
     def _may_be_away(self, flight: Flight, link: Link) -> bool:
-        """Whether the question, the answer or the message itself may still be on its way, so that another copy would
-        only make a slow link slower. Never so for an instance that is gone."""
+        """Whether the message, the query or the reply may still be in transit to or from a live instance.
+
+        In that case another copy would only make a slow link slower.
+        """
         asked_at = flight.asked_at
         return self._links.get(link.instance.peer) is link and asked_at is not None and link.arrived_to <= asked_at
 

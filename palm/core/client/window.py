@@ -1,34 +1,34 @@
-"""The window of a job: how many messages and bytes of it may be under way at one time.
-
-A message counts from the moment its payload is asked of the source until the caller has taken its result.
-
-The default window follows the pace of the job: it doubles while a whole window passes quickly, and returns to its first
-size when that takes longer. So quick messages share frames and wake-ups, and slow ones do not queue up at an instance
-where a new one cannot get them.
-"""
+"""A job's window: the limit on its messages and bytes in flight."""
 
 from __future__ import annotations
 
 
 class Unset(int):
-    """A window that is the default, and was not chosen by the caller."""
+    """Marks a window size as the default rather than the caller's choice."""
 
 
 WINDOW = Unset(1024)
-"""The size of a window at first, and again when messages are slow."""
+"""The initial size of the default window, and its size while messages are slow."""
 
 MIN_WINDOW = 16
 
 MAX_WINDOW = 8_192
-"""The default window grows up to this: half of what an instance takes at one time, so that two such jobs fit."""
+"""The largest size of the default window. It is half of an instance's limit, so that two such jobs fit."""
 
 SLOW_START_INTERVAL_NS = 50_000_000
 
 FAST_WINDOW_NS = 25_000_000
-"""A window that passes in less time (ns) doubles. One that takes four times as long returns to its first size."""
+"""The window doubles if a full window finishes within this time, and resets if that takes four times as long."""
 
 
 class Window:
+    """Limits a job's memory by applying backpressure to its source.
+
+    A message counts from the time its payload is requested until the caller consumes its result. The default window
+    adapts to the job. It doubles while full windows finish quickly, so that fast messages share frames and wake-ups,
+    and returns to its initial size when they slow down.
+    """
+
     __slots__ = (
         "limit",
         "limit_bytes",
@@ -45,26 +45,26 @@ class Window:
         self.limit = int(limit)
         self.limit_bytes = limit_bytes
         self.size = self.limit
-        """0 < size <= _most: the present window."""
+        """The current limit on messages."""
         self._most = max(limit, MAX_WINDOW) if isinstance(limit, Unset) else limit
-        """Equal to `limit` where the caller chose that."""
+        """The upper bound for `size`. It equals `limit` if the caller chose the limit."""
         self._typical_bytes: int | None = None
         """The recent mean size of payloads; None before the first."""
         self.result_bytes: int | None = None
         """The recent mean size of results; None before the first."""
         self._begun_at: int | None = None
-        """When the first payloads came."""
+        """When the first payloads arrived."""
         self._through = 0
-        """The messages that had passed when `size` was last judged."""
+        """The number of messages that had finished when `size` was last reviewed."""
         self._since = 0
-        """When `size` was last judged."""
+        """When `size` was last reviewed."""
 
     def room(self, messages: int, used_bytes: int, demanded: int = 0) -> int:
-        """How many more messages fit beside `messages` that hold `used_bytes`; `demanded` of them have not come yet.
+        """Return how many more messages fit, given `messages` in flight that use `used_bytes`.
 
-        The limit in bytes is soft: it is judged by the recent sizes of payloads and results, and an empty window always
-        has room for one message, so that a payload larger than the window still passes. Before the first payload, there
-        is room for few.
+        `demanded` of those messages have been requested from the source and have not arrived. The byte limit is soft,
+        because it relies on recent payload and result sizes. An empty window always has room for one message, so that a
+        payload larger than the window can pass. Until the first payload arrives, the limit is `MIN_WINDOW`.
         """
         room = self.size - messages
         if self._typical_bytes is None:
@@ -75,20 +75,22 @@ class Window:
         return max(room, 1 if messages == 0 else 0)
 
     def slow_start_limit(self, now: int) -> int:
-        """How many messages may be under way before the first result has shown how large results are: few, and twice as
-        many after each `SLOW_START_INTERVAL_NS`, so that slow functions have work."""
+        """Return the limit on messages in flight while the size of results is still unknown.
+
+        It starts at `MIN_WINDOW` and doubles every `SLOW_START_INTERVAL_NS`, so that slow functions get enough work.
+        """
         if self.result_bytes is not None or self._begun_at is None:
             return self.size
         return min(self.size, MIN_WINDOW << min(32, (now - self._begun_at) // SLOW_START_INTERVAL_NS))
 
     def grows_at(self, now: int) -> int | None:
-        """When `slow_start_limit` is next larger; None where it does not limit the window."""
+        """Return when `slow_start_limit` next grows, or None if it no longer limits the window."""
         if self._begun_at is None or self.slow_start_limit(now) >= self.size:
             return None
         return now + SLOW_START_INTERVAL_NS - (now - self._begun_at) % SLOW_START_INTERVAL_NS
 
     def record_payloads(self, count: int, payload_bytes: int, now: int = 0) -> None:
-        """Payloads came from the source. Their mean size follows larger payloads quickly, and smaller ones slowly."""
+        """Update the mean payload size. It rises quickly and falls slowly."""
         self._typical_bytes = _followed(self._typical_bytes, count, payload_bytes)
         if self._begun_at is None:
             self._begun_at = now
@@ -97,7 +99,7 @@ class Window:
         self.result_bytes = _followed(self.result_bytes, count, total_bytes)
 
     def passed(self, through: int, now: int) -> None:
-        """`through` messages of the job have passed so far: the caller has taken their results."""
+        """Resize the window, given that the caller has consumed the results of `through` messages in total."""
         took = now - self._since
         if took >= 4 * FAST_WINDOW_NS:
             self.size = min(self.size, self.limit)

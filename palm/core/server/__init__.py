@@ -1,1 +1,1 @@
-"""The state machine of a single instance: what it runs, answers and sends on."""
+"""The state machine of a server instance: admitting messages, deduplicating them and forwarding their results."""

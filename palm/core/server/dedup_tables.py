@@ -1,4 +1,4 @@
-"""A server instance's memories of jobs: one for each stage of a job that runs here, until the job is over."""
+"""A server instance's dedup tables: one for each job and stage, kept until the job ends."""
 
 from __future__ import annotations
 
@@ -10,47 +10,49 @@ from palm.core.delivery.dedup import DedupTable
 from palm.core.message import Header, JobId, Payload, Peer
 
 OVER_REMEMBERED = 4_096
-"""How many jobs are remembered after their end, so that a late copy of one of their messages does not run."""
+"""Number of ended jobs to remember, so that a late duplicate of one of their messages does not run."""
 
 KEPT_BYTES = 64 << 20
-"""How many bytes of large results are kept for one client. If an earlier result is lost, the function runs again. So a
-client that reads slowly takes no more memory than this."""
+"""Limit on the large results cached for one client, so that a slow reader cannot exhaust the server's memory. If the
+client asks for an evicted result, the function runs again.
+"""
 
 LARGE = 4_096
-"""Results of this many bytes count as large. The number of smaller ones is bounded."""
+"""Results of at least this many bytes count as large. The job's window already limits the number of small ones."""
 
 Row = tuple[JobId, int, int]
 
 
 @dataclass(slots=True)
 class Large:
-    """The latest large results for one client."""
+    """The most recent large results cached for one client."""
 
     results: deque[tuple[Row, int, int]] = field(default_factory=deque)
-    """The memory, sequence and size of each, oldest first. Some of their messages have ended meanwhile."""
+    """The table key, sequence number and size of each result, oldest first. Some may be out of date."""
     total_bytes: int = 0
 
 
 def row_of(header: Header) -> Row:
-    """The key of a memory: the stage of a job, and at a worker also the task."""
+    """Return the key of the header's dedup table: the job, the stage and, on a worker, the task."""
     return header.job, header.stage, header.task
 
 
 class DedupTables:
+    """An index of all dedup tables of an instance, by key, job and client."""
+
     def __init__(self) -> None:
         self.by_row: dict[Row, DedupTable] = {}
-        """All memories."""
         self.jobs_of: dict[Peer, dict[JobId, None]] = {}
-        """By client: the jobs that have a memory. Has no client without a job."""
+        """The jobs that have a table, by client. Clients without jobs are removed."""
         self.rows_of: dict[JobId, list[Row]] = {}
-        """By job: its keys in `by_row`."""
+        """The keys of each job's tables."""
         self._large: dict[Peer, Large] = {}
-        """By client: its large results. A subset of the clients in `jobs_of`."""
+        """The large results of each client. Every key is also in `jobs_of`."""
         self.over: dict[JobId, None] = {}
-        """The latest jobs that are over, oldest first: len(over) <= OVER_REMEMBERED. None of them has a memory."""
+        """The most recently ended jobs, oldest first. None of them has a table."""
 
     def begin(self, header: Header) -> DedupTable:
-        """Make the memory for a stage of a job that has none."""
+        """Create the table for the header's job and stage."""
         row, job = row_of(header), header.job
         memory = self.by_row[row] = DedupTable(header)
         self.rows_of.setdefault(job, []).append(row)
@@ -58,8 +60,10 @@ class DedupTables:
         return memory
 
     def bound(self, header: Header, sequences: Sequence[int], payloads: Sequence[Payload]) -> None:
-        """These messages were answered with these payloads. Drop the oldest large results above the limit, but none of
-        messages that must not run twice."""
+        """Account for newly cached results, and evict the oldest large ones above `KEPT_BYTES`.
+
+        Results of at-most-once messages and of message parts are never evicted.
+        """
         if header.at_most_once or header.parts or max(map(len, payloads), default=0) < LARGE:
             return
         large, row = self._large.setdefault(header.job.client, Large()), row_of(header)
@@ -77,14 +81,13 @@ class DedupTables:
         return [self.by_row[row] for row in self.rows_of.get(job, ())]
 
     def end(self, job: JobId) -> None:
-        """The job is over. Call `forget`, too."""
+        """Record that the job has ended. The caller must also call `forget`."""
         self.over[job] = None
         if len(self.over) > OVER_REMEMBERED:
             del self.over[next(iter(self.over))]
 
     def forget(self, job: JobId) -> list[Row]:
-        """Forget the memories of the job, and return their keys. The job may come back if its client was only cut
-        off."""
+        """Delete the job's tables and return their keys. The job may reappear if its client was only disconnected."""
         jobs = self.jobs_of.get(job.client, {})
         jobs.pop(job, None)
         if not jobs:

@@ -32,11 +32,11 @@ MAX_EXPECTED_SERVERS = 64
 
 
 class Forwarder:
-    """An instance's side of the links to later stages.
+    """Sends results to the instances of the next stage, within their send windows.
 
-    `tables_behind` returns the dedup tables of the stages that give results under a header; none if the job is
-    forgotten. `max_in_flight` is this instance's limit, which other instances are assumed to share. The owner calls
-    `flush` after every event, if anything is in the outbox.
+    `tables_behind` returns the dedup tables of the stages that produce results for a header, or nothing if the job has
+    been forgotten. `max_in_flight` is this instance's limit, which other instances are assumed to share. The owner must
+    call `flush` after every event while the outbox is not empty.
     """
 
     def __init__(
@@ -53,9 +53,9 @@ class Forwarder:
         self._max_in_flight = max_in_flight
         self._balancer = Balancer(self._windows_of)
         self._followed: set[str] = set()
-        """Servers whose instances the registry reports."""
+        """Servers that are being watched in the registry."""
         self._listed: set[str] = set()
-        """Servers whose first list of instances is complete. Before that, a job's instance of a sink is unknown."""
+        """Servers whose initial list of instances has arrived. Until then, a job's sink instance cannot be chosen."""
 
     @property
     def deadline(self) -> int | None:
@@ -77,7 +77,7 @@ class Forwarder:
     # -- sending ------------------------------------------------------------------------------------------------------
 
     def send(self, table: DedupTable, batch: Batch, before: Peer | None, now: int) -> list[Effect]:
-        """Send results on, or queue them. If they were sent to `before` already, they go there again if possible."""
+        """Send or queue results. If they were already sent to `before`, they go there again if possible."""
         batch = self.outbox.without_waiting(batch)
         if not batch:
             return []
@@ -174,7 +174,7 @@ class Forwarder:
         return False
 
     def has_room(self, header: Header, count: int) -> bool:
-        """Whether to go on with a message that has many results, of which `count` are next."""
+        """Whether the next stage can accept `count` more results of a message that has many."""
         if header.is_result:
             return True
         line = self.outbox.lines.get(self._key(header))
@@ -184,12 +184,12 @@ class Forwarder:
         return not least or least + count <= open_to_all(self._max_in_flight)
 
     def ask(self, server: str, now: int) -> list[Effect]:
-        """Ask the server's instances of older releases how many messages they have. The others report it."""
+        """Ping the server's instances of older releases to learn their load. Newer ones report it unasked."""
         links = self._links.of(server).values()
         return [self._links.ping(link, now) for link in links if link.usable and link.instance.slots is None]
 
     def drain(self, now: int) -> list[Effect]:
-        """Tell the next stages to return nothing from now on. `flush` then sends everything, whatever the windows."""
+        """Tell later stages not to return any more messages. After this, `flush` ignores the send windows."""
         self._links.draining = True
         return [self._links.ping(link, now) for link in self._links if link.instance.slots is not None]
 

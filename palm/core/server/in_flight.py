@@ -1,4 +1,4 @@
-"""The messages of a server instance that user code has or is about to get, by the `Invoke` that handed them over."""
+"""Tracks the messages that an instance has accepted and not finished, grouped by the `Invoke` that started them."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from palm.core.server.receipts import Receipt
 
 @dataclass(slots=True)
 class Ticket:
-    """The messages of one `Invoke`. `left` counts those that have not ended."""
+    """The messages of one `Invoke`. `left` is the number that are unfinished."""
 
     header: Header
     memory: DedupTable
@@ -23,19 +23,21 @@ class Ticket:
     left: int
     batch: Batch
     sender: Peer | None
-    """The peer that sent them. None for messages that were joined here, which may be from several."""
+    """The peer that sent the messages. None for messages joined by this instance, which may have several senders."""
     receipt: Receipt | None
     """Set if the sender wants `Done` reports."""
 
 
 def open_to_all(most: int) -> int:
-    """How many of `most` messages any client may have. The last quarter is for clients that have less than their share,
-    so that those who came first keep out nobody."""
+    """Return how much of the limit is available to any client.
+
+    The last quarter is reserved for clients below their fair share, so that early clients cannot lock out later ones.
+    """
     return most - most // 4
 
 
 def withdrawals(tickets: Iterable[tuple[int, int]], recall: Recall) -> Iterator[Withdraw]:
-    """Yield the effects for a recall. `tickets` has the number and the unfinished messages of each, oldest first."""
+    """Yield the `Withdraw` effects for a recall, given (ticket, unfinished messages) pairs, oldest first."""
     keep = recall.keep
     for ticket, left in tickets:
         if left > keep:
@@ -44,25 +46,26 @@ def withdrawals(tickets: Iterable[tuple[int, int]], recall: Recall) -> Iterator[
 
 
 class InFlight:
+    """Counts an instance's unfinished messages, for admission control and for status reports."""
+
     def __init__(self, now: int) -> None:
         self.count = 0
-        """Messages that were taken and have not ended: the sum of `left` over `_tickets`."""
+        """The number of unfinished messages: the sum of `left` over all tickets."""
         self.occupied = Occupied("", now)
-        """A function that is busy in a process of its own, and since when."""
+        """The function, if any, that is running a long call in a child process."""
         self.unable = Unable(frozenset(), "")
-        """The functions that cannot run here for now."""
+        """The functions that currently cannot run here."""
         self._unable_since = now
         self.progress_at = now
-        """When a message last ended, or when the first one began."""
+        """When a message last finished, or when the instance last stopped being idle."""
         self._tickets: dict[int, Ticket] = {}
-        """By number of the `Invoke`. Each has messages that have not ended."""
+        """The tickets that have unfinished messages, by number."""
         self._of: dict[Peer, int] = {}
-        """By client: its share of `count`. Has no client without messages."""
+        """Each client's part of `count`. Clients without messages are removed."""
         self._next_ticket = 0
-        """Above all numbers in `_tickets`."""
 
     def begin(self, taken: Ticket, now: int) -> int:
-        """Returns the number for the `Invoke`."""
+        """Register a ticket, and return its number for the `Invoke`."""
         ticket = self._next_ticket
         self._next_ticket += 1
         self._tickets[ticket] = taken
@@ -82,17 +85,17 @@ class InFlight:
         return list(self._tickets.items())
 
     def has_some_of(self, client: Peer) -> bool:
-        """Whether messages of that client run."""
+        """Whether the client has unfinished messages here."""
         return client in self._of
 
     def room(self, client: Peer, most: int) -> int:
-        """How many more messages of that client fit if there may be `most` in all."""
+        """Return how many more messages the client may send, given the instance's overall limit."""
         here = self._of.get(client, 0)
         share = most // (len(self._of) + (not here))
         return max(0, open_to_all(most) - self.count, min(share - here, most - self.count))
 
     def end(self, ticket: int, count: int) -> Ticket:
-        """`count` messages of the `Invoke` have ended."""
+        """Record that `count` messages of the ticket have finished, and return the ticket."""
         taken = self._tickets[ticket]
         taken.left -= count
         if not taken.left:
@@ -106,8 +109,10 @@ class InFlight:
         self.unable = event
 
     def busy(self) -> tuple[str, int]:
-        """The function that runs ("" for none), and since when no message has ended. For a function in a process of its
-        own: since when that process has been busy, whatever else ends meanwhile."""
+        """Return the name of the running function ("" if idle) and the time of the last progress.
+
+        For a function in a child process, the time is when that process started its current call.
+        """
         if self.unable.why:
             return self.unable.why, self._unable_since
         function = next((taken.header.target.function for taken in self._tickets.values()), "")
@@ -116,9 +121,9 @@ class InFlight:
         return function, self.progress_at
 
     def rows(self) -> set[Row]:
-        """The stages of which messages run."""
+        """Return the keys of the dedup tables that have unfinished messages."""
         return {row_of(taken.header) for taken in self._tickets.values()}
 
     def is_once(self, job: JobId) -> bool:
-        """Whether messages of the job run that must not run twice."""
+        """Whether the job has unfinished at-most-once messages here."""
         return any(taken.header.at_most_once for taken in self._tickets.values() if taken.header.job == job)

@@ -1,5 +1,4 @@
-"""Holds the messages of a sink that wait for their turn or for other parts, and gives them up when another instance
-takes over. Also holds the parts that come to a reducer."""
+"""Buffers the messages that a sink or reducer cannot run yet, because earlier messages or other parts are missing."""
 
 from __future__ import annotations
 
@@ -14,7 +13,10 @@ from palm.core.server.siblings import Siblings
 
 
 class Joining:
-    """`join` is that of the sink; `pack` is set for a reducer. For all other servers nothing is ever held."""
+    """Holds one joiner for each job and stage, and releases its messages if another instance takes over the job.
+
+    `join` is the sink's join mode, and `pack` is set for a reducer. Other kinds of server never buffer anything.
+    """
 
     def __init__(self, join: Join, pack: Pack | None, siblings: Siblings, memories: DedupTables) -> None:
         self._join = join
@@ -22,9 +24,9 @@ class Joining:
         self._siblings = siblings
         self._memories = memories
         self._joiners: dict[Row, Zip | JoinInOrder] = {}
-        """What is held, by stage of a job. Each row has a memory."""
+        """The joiner of each job and stage. Every key also has a dedup table."""
         self.moved: set[Row] = set()
-        """Rows whose messages go to another instance from now on: moved <= _joiners."""
+        """The keys in `_joiners` whose messages now go to another instance."""
 
     def concerns(self, header: Header) -> bool:
         return self._join != "arrival" or (self._pack is not None and header.parts)
@@ -37,7 +39,7 @@ class Joining:
         return join
 
     def waiting(self, job: JobId) -> list[DedupTable]:
-        """The memories of the job's stages at which messages are joined."""
+        """Return the dedup tables of the job's stages that have a joiner."""
         memories = self._memories
         return [memories.by_row[row] for row in memories.rows_of.get(job, ()) if row in self._joiners]
 
@@ -48,8 +50,10 @@ class Joining:
     # -- other instances ----------------------------------------------------------------------------------------------
 
     def follow(self) -> list[Follow]:
-        """Follow the sink's other instances, which may take over a job. A reducer need not: parts are sent to the
-        worker that folds them."""
+        """Start watching the sink's other instances, which may take over a job.
+
+        A reducer does not need to, because its leader sends all parts of a message to one worker.
+        """
         return self._siblings.follow() if self._pack is None else []
 
     def is_elsewhere(self, header: Header) -> bool:
@@ -62,12 +66,14 @@ class Joining:
         }
 
     def leave(self) -> None:
-        """This instance drains: other instances take over all jobs."""
+        """Mark all jobs as moved, because this instance is draining."""
         self.moved.update(self._joiners)
 
     def release(self, running: set[Row]) -> list[tuple[DedupTable, Batch]]:
-        """Give up the messages that other instances take over, with their memories. Nothing is given up while messages
-        of the same stage run, so that the order is kept."""
+        """Remove and return the messages of moved jobs, each with its dedup table.
+
+        To preserve order, a stage is skipped while it has running messages.
+        """
         released = []
         for row in [row for row in self._joiners if row in self.moved and row not in running]:
             memory = self._memories.by_row[row]

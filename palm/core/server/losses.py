@@ -1,4 +1,4 @@
-"""Tells clients which messages went from here to an instance that is gone or silent, so that they send them again."""
+"""Tells clients which of their messages were forwarded to a dead or silent instance, so that they resend them."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from palm.core.server.results import ResultSender
 
 
 class Losses:
-    """The losses that an instance of `server` reports. `memories` know which instances its answers went to."""
+    """Builds the `LostMessages` reports of an instance of `server`. Its dedup tables record where results went."""
 
     def __init__(
         self, server: str, memories: DedupTables, callers: Callers, onward: Forwarder, results: ResultSender
@@ -27,8 +27,10 @@ class Losses:
         self._results = results
 
     def silenced(self, event: InstanceUp) -> list[Effect]:
-        """A silent leader was replaced. Tell each client which of its messages that leader has. Messages that must not
-        run twice wait for the silent leader's answer."""
+        """Report the messages held by a silent leader that has just been replaced.
+
+        At-most-once messages are not reported: they keep waiting for that leader's answer.
+        """
         effects: list[Effect] = []
         for silent in self._onward.silenced_by(event.instance):
             for (job, *_), memory in self._memories.by_row.items():
@@ -40,12 +42,11 @@ class Losses:
         return effects
 
     def gone(self, event: InstanceDown) -> list[Effect]:
-        """An instance is gone. Tell each client which of its messages that instance had, unless it drained: then it has
-        handed them over."""
+        """Report the messages held by an instance that left the registry, unless it drained and handed them over."""
         link = self._onward.link(event.peer)
         if link is None or link.leaving or link.instance.server != event.server:
             return []
-        # Who was heard a moment ago has lost a lease only, unless its host says that it died.
+        # An instance that was still responding has only lost its lease, unless its host reports that it exited.
         suspect = link.instance.role != "leader" and (link.suspected or event.died)
         effects: list[Effect] = []
         for (job, *_), memory in self._memories.by_row.items():
@@ -57,8 +58,10 @@ class Losses:
         return effects
 
     def died_with(self, worker: Peer, messages: Iterable[tuple[JobId, int]]) -> list[Effect]:
-        """A worker died with these messages, and others run them now. Clients count the death, so that the next leader
-        hears of it from them if this one dies, too."""
+        """Report that a worker died holding these messages, which have been reassigned.
+
+        Clients count the death, so that they can tell the next leader about it if this one dies too.
+        """
         of_job: dict[JobId, set[int]] = {}
         for job, sequence in messages:
             if job.client in self._callers:

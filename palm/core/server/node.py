@@ -1,9 +1,4 @@
-"""The node of a server instance: takes batches, runs each message once, and sends its results to the next stage.
-
-It keeps the answers to messages at or above the client's watermark, so a message that comes again is answered from
-memory. It keeps nothing else: messages belong to the client, which sends them again when this instance, or the next
-one, is lost.
-"""
+"""The state machine of a server instance."""
 
 from __future__ import annotations
 
@@ -79,6 +74,8 @@ from palm.core.text.names import BUILT_IN
 
 @dataclass(slots=True)
 class Counters:
+    """Message counts since the instance started, for status reports and metrics."""
+
     handled: int = 0
     failed: int = 0
     duplicates: int = 0
@@ -89,6 +86,16 @@ class Counters:
 
 
 class ServerNode:
+    """Accepts batches of messages, runs each message once, and sends its results to the next stage.
+
+    Clients resend a message whenever it may have been lost, so an instance must expect duplicates. It caches the result
+    of every message at or above the client's watermark, and answers a duplicate from that cache. It stores nothing
+    else: if this instance or the next one dies, the client resends the message.
+
+    Like every `Node`, it does no I/O. It asks for a function call with an `Invoke` effect, and learns the outcome from
+    a `Finished` event.
+    """
+
     def __init__(
         self,
         *,
@@ -102,26 +109,29 @@ class ServerNode:
         slots: Mapping[str, int] | None = None,
         now: int = 0,
     ) -> None:
-        """`pack` makes it the node of a reducer: it joins all parts of a message to one payload for the code that folds
-        them. `slots` says how many messages of each function can run at once; without it, no call is rejected."""
+        """Create the node.
+
+        `pack` makes it a reducer: all parts of a message are packed into one payload for the code that folds them.
+        `slots` says how many messages of each function can run at once; without it, no call is shed.
+        """
         self.peer = peer
         self.server = server
         self.functions = tuple(functions)
-        """The functions that clients may call, without those that are built in."""
+        """The functions that clients may call, not including the built-in ones."""
         self.counters = Counters()
         self.draining = False
-        """The instance takes no new messages."""
+        """True once the instance has stopped accepting new messages."""
         self.leads = True
-        """False for a worker of a parallel server: it takes messages from its leader only."""
+        """False for a worker of a parallel server, which accepts messages only from its leader."""
         self.leader: Peer | None = None
-        """The leader that this worker answers to."""
+        """This worker's leader."""
         self.leader_takes_back = False
-        """Whether messages can be returned to `leader`. Leaders of releases up to 0.2.0 do not take them."""
+        """Whether messages can be returned to `leader`. Leaders of releases up to 0.2.0 do not accept them."""
         self.shedder = Shedder(slots or {})
         self.worker_trip = 0
         """For a leader: the longest round-trip time to one of its workers (ns)."""
         self._has_drained = False
-        """`Drained` was returned: it is returned once."""
+        """Whether `Drained` has been emitted. It is emitted only once."""
         self._started = now
         self._max_in_flight = max_in_flight
         self._join = join
@@ -141,7 +151,7 @@ class ServerNode:
 
     @property
     def in_flight(self) -> int:
-        """Messages that were taken and have not ended."""
+        """The number of messages that have been accepted and have not finished."""
         return self._running.count
 
     def backlog(self) -> Mapping[str, int]:
@@ -161,7 +171,7 @@ class ServerNode:
     def handle(self, event: Event, now: int) -> list[Effect]:
         effects = self._react(event, now)
         if self.draining:
-            # Who has no link finds another instance, should it live.
+            # A disconnected client, if it is still alive, will find another instance.
             effects += self._presence.leave(now, gives_back=self._gives_back, patience=0)
             self._joining.leave()
         if self._joining.moved:
@@ -227,7 +237,7 @@ class ServerNode:
                 return []
 
     def pong(self, number: int, now: int) -> Pong:
-        """The present status of the instance."""
+        """Return the instance's current status."""
         counters = self.counters
         busy_in, since = self._running.busy()
         return Pong(
@@ -247,8 +257,10 @@ class ServerNode:
 
     @property
     def _gives_back(self) -> bool:
-        """Whether messages that were taken can be refused later. Not at a worker, as they belong to its leader, nor in
-        an ordered sink, as they have had their turn."""
+        """Whether accepted messages may still be rejected.
+
+        On a worker they belong to the leader, and in an ordered sink they have already had their turn.
+        """
         return self.leads and self._join != "order"
 
     @property
@@ -259,7 +271,7 @@ class ServerNode:
         return self._onward.link(peer) is not None
 
     def held(self, still_open: Container[JobId] = ()) -> list[str]:
-        """What it still holds for jobs that are not in `still_open`, in words."""
+        """Describe the state still held for jobs that are not in `still_open`. Used to detect leaks."""
         held = [
             f"remembers {len(memory)} messages of job {key[0].number}"
             for key, memory in self._memories.by_row.items()
@@ -272,15 +284,15 @@ class ServerNode:
         return self._onward.outbox.count + self._replies.count
 
     def missed(self, now: int) -> str:
-        """The leader of this server that a caller does not hear, while it hears this instance; "" for none."""
+        """Return this server's leader if a caller can reach this instance but not the leader, or else ""."""
         return self._callers.missed(now)
 
     def is_unheard(self, siblings: Mapping[Peer, Instance], now: int) -> bool:
-        """Whether another instance should lead in place of this one.
+        """Whether this leader should step down because others cannot reach it.
 
-        That is so if most other instances have a caller that does not hear this one. It is also so if most of them do
-        not hear it themselves, counting this instance as one of them unless all its callers are silent, too: where two
-        instances do not hear each other, clients decide which one leads.
+        It should if most other instances have a caller that cannot reach it, or if most instances cannot reach it
+        themselves. In the second count the leader votes for itself, unless all its callers are silent too. So if two
+        instances cannot reach each other, the one that clients can reach leads.
         """
         others = [sibling for sibling in siblings.values() if sibling.peer != self.peer and not sibling.draining]
         if 2 * sum(sibling.missed == self.peer for sibling in others) > len(others):
@@ -343,7 +355,7 @@ class ServerNode:
         effects: list[Effect] = []
         for client in self._callers.silent(now):
             if not self.leads and self._running.has_some_of(client):
-                self._callers.known_by_jobs(client, now)  # the leader may hear it, and waits for what runs here
+                self._callers.known_by_jobs(client, now)  # the leader may still be connected to it
             else:
                 effects += self._forget_client(client)
         return effects
@@ -354,7 +366,7 @@ class ServerNode:
         return [effect for job in list(self._memories.jobs_of.get(client, {})) for effect in self._forget(job)]
 
     def _forget_ended(self, client: Peer, ping: Ping) -> list[Effect]:
-        """A client's `Over` may be lost. So jobs that its heartbeat does not name any more are over, too."""
+        """End the jobs that the client's heartbeat no longer lists, in case its `Over` message was lost."""
         jobs = self._memories.jobs_of.get(client)
         if not jobs:
             return []
@@ -363,8 +375,7 @@ class ServerNode:
         return [effect for job in ended for effect in self._job_over(job)]
 
     def _go_on(self, client: Peer, ping: Ping, now: int) -> list[Effect]:
-        """Messages that wait in an ordered sink may have their turn now: those before them have ended, perhaps in
-        another instance."""
+        """Release the messages in an ordered sink whose predecessors have finished, possibly on another instance."""
         if self._join != "order" or not ping.watermark:
             return []
         effects: list[Effect] = []
@@ -381,7 +392,7 @@ class ServerNode:
         return self._forget(job)
 
     def _answer_who_has(self, client: Peer, asked: WhoHas) -> list[Effect]:
-        """Tell the client which of these messages wait or run here, so that it does not send them again."""
+        """Tell the client which of these messages are queued or running here, so that it does not resend them."""
         job = JobId(client, asked.incarnation, asked.number)
         memories = self._memories.of_job(job)
         held_back = self._onward.outbox.sequences_of(job)
@@ -393,8 +404,7 @@ class ServerNode:
         return [SendControl(client, Has(asked.incarnation, asked.number, tuple(has)))] if has else []
 
     def _given_up(self, word: Cancel) -> list[Effect]:
-        """Nobody waits for these messages. Those that have not begun need not run; for those that were sent on, tell
-        the instances that got them."""
+        """Skip the cancelled messages that have not started, and pass the cancellation on to later stages."""
         job, sequences = word
         effects: list[Effect] = [Abandon(job, frozenset(sequences))]
         self._onward.outbox.cancel(job, frozenset(sequences))
@@ -403,7 +413,7 @@ class ServerNode:
         return effects
 
     def _forget(self, job: JobId) -> list[Effect]:
-        """Forget the job. It may come back if its client was only cut off."""
+        """Drop all state of the job. It may reappear if its client was only disconnected."""
         for row in self._memories.forget(job):
             self._joining.forget(row)
         self._results.forget(job)
@@ -429,7 +439,7 @@ class ServerNode:
             self.counters.stale += len(batch)
             return []
         if not self.leads:
-            # Who leads will be known soon, and it may be this one, unless it leaves.
+            # BUSY invites another attempt, since this instance may be the next leader unless it is draining.
             self.counters.turned_away += len(batch)
             memory = None
             if header.at_most_once and not header.parts:
@@ -441,7 +451,7 @@ class ServerNode:
         return self._take(batch, peer, receipt, now)
 
     def hand(self, batch: Batch, now: int) -> list[Effect]:
-        """Take messages from the leader of this worker. There is no limit, as the leader knows how many it may send."""
+        """Accept messages from this worker's leader. No limit applies, because the leader enforces its own."""
         if batch.header.job in self._memories.over or batch.header.target.server != self.server:
             self.counters.stale += len(batch)
             return []
@@ -449,8 +459,7 @@ class ServerNode:
         return self._take(batch, self.leader, None, now)
 
     def release(self, ticket: int, sequences: Sequence[int], status: Status | None, now: int) -> list[Effect]:
-        """Messages of this `Invoke` will not run here. `status` is what the client is told: AWAY or BUSY; None:
-        nothing."""
+        """Give up messages of an `Invoke` that will not run here. `status` (AWAY or BUSY) is reported unless None."""
         taken = self._end(ticket, len(sequences), now)
         if status is not None and self._can_return(taken):
             return self._return(taken, sequences, status, now)
@@ -459,7 +468,7 @@ class ServerNode:
     def _give_back(self, taken: Ticket, sequences: Sequence[int], status: Status | None, now: int) -> list[Effect]:
         memory, header = taken.memory, taken.header
         if self._memories.by_row.get(row_of(header)) is not memory:
-            return []  # forgotten meanwhile: where its client is back, it has sent them again
+            return []  # the job was forgotten; if its client is back, it has resent them
         waited_for = list(filter(memory.runs, sequences))
         for sequence in waited_for:
             memory.untake(sequence)
@@ -499,14 +508,14 @@ class ServerNode:
         if header.leg or built_in:
             room = len(batch)
         if len(batch) > room:
-            # What fits is taken: else a batch over the whole bound would come again for ever.
+            # Accept the part that fits, or a batch larger than the limit would be resent forever.
             rest = picked(batch, list(range(room, len(batch))))
             effects += self._reject(Ticket(header, memory, _expires(rest, now), len(rest), rest, sender, None), now)
             batch = picked(batch, list(range(room)))
         return effects + (self._admit(memory, batch, now, sender, receipt) if len(batch) else [])
 
     def _received_to_join(self, memory: DedupTable, batch: Batch, now: int) -> list[Effect]:
-        """Take messages in a sink that joins. What may run depends on what else has come."""
+        """Accept messages in a sink or reducer that joins them, and run those that are now ready."""
         header = batch.header
         join = self._joining.of(header)
         effects: list[Effect] = [*self._joining.follow()]
@@ -537,14 +546,14 @@ class ServerNode:
         return effects
 
     def _hand_back(self, now: int) -> list[Effect]:
-        """This instance drains, or another one takes over a job: refuse the messages that wait here."""
+        """Reject the messages buffered for a join, because this instance is draining or the job has moved."""
         released = self._joining.release(self._running.rows())
         return [effect for memory, batch in released for effect in self._turn_away(memory, batch, now)]
 
     def _admit(
         self, memory: DedupTable, batch: Batch, now: int, sender: Peer | None = None, receipt: Receipt | None = None
     ) -> list[Effect]:
-        """Run the messages. Those that have ended at an earlier stage are sent on, and those that cannot run end."""
+        """Start the messages. Those that ended at an earlier stage pass through, and those that cannot run fail."""
         header = batch.header
         if batch.remaining is not None and batch.remaining <= 0:
             return self._settle(
@@ -585,7 +594,7 @@ class ServerNode:
         return [Invoke(self._running.begin(taken, now), batch, taken.expires, self._takes_retries(taken))]
 
     def _end(self, ticket: int, count: int, now: int, succeeded: int = 0, failed: int = 0) -> Ticket:
-        """Record that `count` messages of the ticket are no longer here. The function has run for some of them."""
+        """Record that `count` messages of the ticket have left. `succeeded` and `failed` count those that ran."""
         taken = self._running.end(ticket, count)
         if taken.receipt is not None:
             taken.receipt.succeeded += succeeded
@@ -631,7 +640,7 @@ class ServerNode:
         return self._can_return(taken) and bool(taken.header.leg or self._callers.takes_back(taken.sender))
 
     def _reject(self, taken: Ticket, now: int) -> list[Effect]:
-        """Refuse new messages. If their client is the reason, it is told, and not the stage before."""
+        """Reject new messages. If their client is the cause, it is told instead of the previous stage."""
         client = taken.header.job.client
         if self._can_return(taken) and not (self._callers.is_gone(client) or self._replies.has_enough(client)):
             return self._return(taken, taken.batch.sequences, Status.AWAY if self.draining else Status.BUSY, now)
@@ -681,13 +690,12 @@ class ServerNode:
         return effects + (self._onward.bounced(event.peer, rest, now) if rest else [])
 
     def _is_once(self, effect: Effect) -> bool:
-        """Whether the effect would refuse messages that must not run twice, so that their client would send them
-        again."""
+        """Whether the effect would reject at-most-once messages, which would make their client resend them."""
         return isinstance(effect, Abandon) and self._running.is_once(effect.job)
 
     def _takes_nothing_of(self, header: Header) -> bool:
-        # What a worker is handed is its leader's business: that one may hear the client. And what may run once only
-        # goes out once: to turn it away would have it sent again.
+        # The client's state is ignored on a worker, whose leader may still be connected to the client. It is also
+        # ignored for at-most-once messages, because rejecting one would make the client send it again.
         client = header.job.client
         if header.target.function in self._running.unable.functions and self._gives_back:
             return True
@@ -695,8 +703,7 @@ class ServerNode:
         return self.draining or (self.leads and not header.at_most_once and has_enough)
 
     def _turn_away(self, memory: DedupTable, batch: Batch, now: int) -> list[Effect]:
-        """Refuse messages. Their client is told directly, also by a later stage, as it decides when to send them
-        again."""
+        """Reject messages. Even a later stage tells the client directly, because the client decides when to resend."""
         for sequence in batch.sequences:
             memory.untake(sequence)
         self.counters.turned_away += len(batch)
@@ -712,8 +719,11 @@ class ServerNode:
         now: int,
         retry: Retry | None = None,
     ) -> list[Effect]:
-        """The answer to messages that are refused. A later stage names itself, because the stages before it have run.
-        For messages that must not run twice it names the attempt, and a second copy of that attempt is refused, too."""
+        """Send a rejection to the client.
+
+        A later stage puts its name in the payload, because the stages before it have already run. For at-most-once
+        messages the rejection carries the attempt number, and any duplicate of that attempt is rejected too.
+        """
         attempts = None
         if memory is not None and header.at_most_once and not header.parts:
             attempts = memory.refuse(sequences)
@@ -725,7 +735,7 @@ class ServerNode:
         return self._replies.send(batch, now) if count else []
 
     def _answer_again(self, memory: DedupTable, batch: Batch, fresh: set[int], now: int) -> list[Effect]:
-        """These messages came before. Those that have an answer get it again; the others still run."""
+        """Answer duplicates from the dedup table. Those that are still running are ignored."""
         self.counters.duplicates += len(batch) - len(fresh)
         remaining = None if batch.remaining is None else now + batch.remaining
         ended: dict[Peer | None, tuple[list[int], list[Payload], list[int]]] = {}
@@ -789,14 +799,16 @@ class ServerNode:
         return effects + (self._skipped(taken, skipped, now) if skipped else [])
 
     def _skipped(self, taken: Ticket, sequences: list[int], now: int) -> list[Effect]:
-        """These messages were abandoned before they began. If a client still waits for them, it was away, and must send
-        them again."""
+        """Handle messages that were abandoned before they started.
+
+        A client that still wants them was only disconnected, and is told to resend them.
+        """
         if not taken.header.leg:
             return self._give_back(taken, sequences, Status.AWAY if self.draining else Status.BUSY, now)
         if self._memories.by_row.get(row_of(taken.header)) is not taken.memory:
             return []
         nothing: list[Payload] = [b""] * len(sequences)
-        # Their leader is told, or it would believe for ever that they are here.
+        # Tell the leader, or it would count them as running here forever.
         return self._settle(
             taken.memory, taken.header, sequences, nothing, [Status.EXPIRED] * len(sequences), None, now
         )
@@ -811,11 +823,15 @@ class ServerNode:
         expires: int | None,
         now: int,
     ) -> list[Effect]:
-        """Remember how messages ended here, and send that on. If a message has ended for the client meanwhile, nothing
-        is sent, except to a leader: it would believe for ever that its worker has the message."""
+        """Cache the outcomes of messages and forward them.
+
+        The outcome of a message that the client no longer wants is dropped, unless it goes to a leader, which would
+        otherwise count the message as running forever.
+        """
         kept = memory.answer_all(sequences, payloads, statuses)
         if self._pack is not None:
-            # Who asks again for what was folded asks for another run of messages: an old one would be refused for ever.
+            # A repeated request may fold a different range of messages, and the client would always reject the old
+            # table.
             memory.forget(sequences)
         elif self._join == "arrival":
             self._memories.bound(header, sequences, payloads)
@@ -834,13 +850,13 @@ class ServerNode:
         return [] if self.leader is None else [Send(self.leader, batch)]
 
     def _tables_behind(self, header: Header) -> list[DedupTable]:
-        """Return the dedup tables of the stages that give results under this header; none if the job is forgotten."""
+        """Return the dedup tables of the stages that produce results for this header, if the job is still known."""
         before = stages_before(header.route, header.stage)
         tables = (self._memories.by_row.get((header.job, stage, TaskKind.RUN)) for stage in before)
         return [table for table in tables if table is not None]
 
     def died_with(self, worker: Peer, messages: Iterable[tuple[JobId, int]]) -> list[Effect]:
-        """A worker of this leader died with these messages."""
+        """Tell clients that one of this leader's workers died holding these messages."""
         return self._losses.died_with(worker, messages)
 
 

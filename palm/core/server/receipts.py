@@ -24,19 +24,19 @@ class Receipt:
     sender: Peer
     header: Header
     unreported: int = 0
-    """Messages that have arrived and were in no report yet."""
+    """The number of messages that have arrived and have not been reported yet."""
     held: int = 0
-    """Those of them that are waiting or running here."""
+    """How many of the unreported messages are still waiting or running here."""
     succeeded: int = 0
     failed: int = 0
     largest_report: int = 0
-    """The most messages that one report has had."""
+    """The largest message count in any report so far."""
     report_at: int = 0
     """When the next report is sent whatever its size."""
 
 
 class Receipts:
-    """The receipts of one instance. `is_backed_up` says whether results of a header's flow are piling up."""
+    """Decides when to send `Done` reports. `is_backed_up` says whether the results of a flow are piling up."""
 
     def __init__(self, is_backed_up: Callable[[Header], bool]) -> None:
         self.deadline: int | None = None

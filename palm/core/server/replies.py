@@ -17,7 +17,7 @@ ENOUGH_BYTES = STANDING_BYTES // 2
 
 
 class Replies:
-    """Holds at most `most` results, and at most `QUEUED_BYTES` for each client."""
+    """Sends results to clients, and buffers up to a fixed count in total and `QUEUED_BYTES` for each client."""
 
     def __init__(self, callers: Callers, most: int) -> None:
         self.count = 0
@@ -27,7 +27,7 @@ class Replies:
         self._held: dict[Peer, list[Batch]] = {}
         self._bytes: dict[Peer, int] = {}
         self._full: set[Peer] = set()
-        """Connected clients that are not reading. Each gets more once it is heard from again."""
+        """Connected clients that have stopped reading. Sending resumes at their next heartbeat."""
 
     def send(self, batch: Batch, now: int) -> list[Effect]:
         client = batch.header.job.client
@@ -76,7 +76,7 @@ class Replies:
         return self._bytes.get(client, 0) > ENOUGH_BYTES
 
     def may_exit(self, now: int) -> bool:
-        """Whether all that is held is for clients that have gone away, and can be computed again."""
+        """Whether every buffered result is for a disconnected client and can be recomputed."""
         return all(
             self._callers.is_away(client, now) and not batch.header.at_most_once
             for client, batches in self._held.items()

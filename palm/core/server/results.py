@@ -1,6 +1,6 @@
-"""Sends results on: to the next stage, to the client, or to the leader that this instance works for.
+"""Routes results to the next stage, to the client, or to this worker's leader.
 
-If a message has thousands of results, they are sent a piece at a time, with other messages in between.
+If a message has thousands of results, they are sent in chunks, so that other messages are not held up.
 """
 
 from __future__ import annotations
@@ -18,12 +18,12 @@ from palm.core.server.replies import Replies
 from palm.core.server.spread import Columns, spread
 
 POLL_INTERVAL_NS = 50_000_000
-"""How long to wait before looking again whether there is room for the next piece (ns)."""
+"""How often to check whether the next stage has room for another chunk."""
 
 
 @dataclass(slots=True, eq=False)
 class _Spreading:
-    """Messages with many results, which are sent on piece by piece."""
+    """Messages whose many results are being sent in chunks."""
 
     memory: DedupTable
     header: Header
@@ -34,24 +34,27 @@ class _Spreading:
 
 
 class ResultSender:
-    """Routes results: `onward` sends to the next stage, `replies` to clients and `to_leader` to this worker's
-    leader."""
+    """Decides where each batch of results goes.
+
+    `onward` sends to the next stage, `replies` to clients, and `to_leader` to this worker's leader.
+    """
 
     def __init__(self, onward: Forwarder, replies: Replies, to_leader: Callable[[Batch], list[Effect]]) -> None:
         self._onward = onward
         self._replies = replies
         self._to_leader = to_leader
         self._headers: dict[JobId, dict[Header, Header]] = {}
-        """By job: the header under which messages came, and that under which their results go on."""
+        """For each job, a cache that maps the header of incoming messages to the header of their results."""
         self._spreading: dict[JobId, list[_Spreading]] = {}
-        """By job: messages with many results, oldest first. Jobs take turns; within a job the oldest message goes
-        first, as a client can use no result before it has all of that message."""
+        """For each job, the messages being sent in chunks, oldest first. Jobs take turns. Within a job the oldest
+        message goes first, because a client cannot use a message's results until it has all of them.
+        """
         self._due = 0
-        """When the next piece is sent, if there is one."""
+        """When to send the next chunk, if there is one."""
 
     @property
     def due(self) -> int | None:
-        """When `go_on` must be called next; None where nothing waits."""
+        """When `go_on` must be called next, or None if nothing is waiting."""
         return self._due if self._spreading else None
 
     def hurry(self, now: int) -> None:
@@ -59,13 +62,15 @@ class ResultSender:
         self._due = min(self._due, now)
 
     def under_way(self, memory: DedupTable) -> set[int]:
-        """Messages whose results are being sent to the client piece by piece. If the client asks for them again,
-        nothing is sent: a second copy would take still longer."""
+        """Return the messages whose results are still being sent to the client in chunks.
+
+        Duplicates of these are ignored, because a second copy of the results would only add to the delay.
+        """
         going = (one for line in self._spreading.values() for one in line if one.memory is memory)
         return {item for one in going if self._next_header(one.header).is_result for item in one.sequences}
 
     def are_once(self, job: JobId) -> bool:
-        """Whether messages of the job must not run twice."""
+        """Whether the job is at-most-once."""
         return any(header.at_most_once for header in self._headers.get(job, ()))
 
     def forget(self, job: JobId) -> None:
@@ -98,7 +103,7 @@ class ResultSender:
             sequences if isinstance(sequences, range) else list(sequences),
             payloads,
             None if expires is None else max(0, expires - now),
-            # A stage that turns it away names the attempt, and the client heeds the latest only.
+            # A stage that rejects a message echoes the attempt, and the client ignores all but the latest one.
             memory.attempts(sequences) if header.at_most_once else None,
             None if statuses is None else list(statuses),
             deaths,
@@ -119,7 +124,7 @@ class ResultSender:
         expires: int | None,
         now: int,
     ) -> list[Effect]:
-        """Begin to send messages of which some have many results."""
+        """Start sending a batch in which some messages have many results."""
         pieces = spread(header, sequences, payloads, statuses)
         one = _Spreading(memory, header, sequences, expires, next(pieces), pieces)
         self._spreading.setdefault(header.job, []).append(one)
@@ -128,12 +133,13 @@ class ResultSender:
         return []
 
     def _has_room(self, one: _Spreading) -> bool:
-        """Whether the next stage has room for the next piece. If it refused a part, the whole message would be sent
-        again."""
+        """Whether the next stage has room for the next chunk. If it rejected one part, the whole message would be
+        resent.
+        """
         return all(self._onward.has_room(header, len(items)) for header, (items, _, _) in one.piece.items())
 
     def _send_piece(self, one: _Spreading, now: int) -> list[Effect]:
-        """Send the next piece. A part that was sent before goes to the same instance again."""
+        """Send the next chunk. A part that was sent before goes to the same instance again."""
         memory, header, piece = one.memory, one.header, one.piece
         line = self._spreading.pop(header.job)
         following = next(one.rest, None)
@@ -159,7 +165,7 @@ class ResultSender:
         return effects
 
     def go_on(self, now: int) -> list[Effect]:
-        """Send the next piece of a message with many results, if there is room for one."""
+        """Send the next chunk that the next stage has room for, if any."""
         waiting = [one for line in self._spreading.values() for one in line]
         for one in waiting:
             if self._has_room(one):
@@ -182,7 +188,7 @@ class ResultSender:
 
 
 def latest_leg(memory: DedupTable, header: Header) -> Header:
-    """The header under which results go on: to whoever asked last for messages of this stage."""
+    """Return `header` readdressed to the client or leader that most recently sent messages for this stage."""
     latest = memory.header
     if (latest.leg, latest.term) == (header.leg, header.term):
         return header

@@ -1,7 +1,7 @@
-"""The other instances of a sink's server, and which of them gets the messages of a job.
+"""Tracks the other instances of a sink, to detect when one of them takes over a job.
 
-Senders choose the instance by their view of the registry, so a new instance may take over a job. Messages that wait in
-the old one would wait for ever for others that now go to the new one.
+Senders choose a job's sink instance from their view of the registry, so a new instance may take over. Messages buffered
+in the old instance would then wait forever for messages that go to the new one.
 """
 
 from __future__ import annotations
@@ -14,18 +14,19 @@ from palm.core.peers.links import Link
 
 
 class Siblings:
-    """The instances of `server`, as the instance `peer` sees them. Their links are only for `sink_instance_for`: none
-    is dialed."""
+    """The instances of `server`, as seen by the instance `peer`.
+
+    The `Link` objects exist only as input for `sink_instance_for`. No connections are opened.
+    """
 
     def __init__(self, peer: Peer, server: str) -> None:
         self.are_followed = False
-        """The registry was asked for them."""
+        """Whether the registry watch has been requested."""
         self._peer = peer
         self._server = server
         self._links: dict[Peer, Link] = {}
-        """One for each instance in the registry."""
         self._are_listed = False
-        """The first list of instances is complete."""
+        """Whether the initial list of instances has arrived."""
 
     def follow(self) -> list[Follow]:
         if self.are_followed:

@@ -1,6 +1,6 @@
-"""Makes batches for the next stages from messages with many results, or whose route has branches.
+"""Builds the batches for later stages when a message has many results or the route branches.
 
-The common case, one result for each message and one next stage, does not come here.
+The common case, with one result per message and a single next stage, bypasses this module.
 """
 
 from __future__ import annotations
@@ -12,15 +12,14 @@ from palm.core.message import Header, Payload, Split, Status
 from palm.core.route import branches_after, stage_after
 
 AT_ONCE = 2_048
-"""How many results are sent at a time. A message may have 65,536, and others must not wait for all of them."""
+"""The number of results in a chunk. One message can have 65,536, and must not hold up other messages."""
 
 Columns = tuple[list[int], list[Payload], list[int]]
-"""Identities, payloads, statuses."""
+"""Parallel lists of message ids, payloads and statuses."""
 
 
 def targets_of(header: Header) -> list[int]:
-    """The stages that results of this one go to, where the function does not choose: the next one, or the first of each
-    branch."""
+    """Return the default destinations of this stage's results: the next stage, or the first stage of each branch."""
     branches = branches_after(header.route, header.stage)
     return [branch.first for branch in branches] or [stage_after(header.route, header.stage)]
 
@@ -28,8 +27,10 @@ def targets_of(header: Header) -> list[int]:
 def spread(
     header: Header, items: Sequence[int], payloads: Sequence[Payload], statuses: Sequence[int]
 ) -> Iterator[dict[Header, Columns]]:
-    """The results to send under each header, in order, about `AT_ONCE` at a time. A message without a result skips the
-    branches, and goes to the stage where they meet."""
+    """Yield the results in order, grouped by header, in chunks of about `AT_ONCE`.
+
+    A message without a result skips the branches and goes to the stage that joins them.
+    """
     onward: dict[Header, Columns] = {}
     ahead = header.at(stage_after(header.route, header.stage))
     size = 0
