@@ -347,8 +347,9 @@ class ButterflyNode:
                 and event.peer in self._siblings
             ):
                 is_paced = self._siblings[event.peer].slots is not None
-                self.lead.wants(event.peer, event.control, now, is_paced=is_paced)
+                lost = self.lead.wants(event.peer, event.control, now, is_paced=is_paced)
                 self._count_workers(self.lead)
+                effects += self._settle(lost, now)
         if event.peer in self.leader_link:
             effects += self._of_leader_link(self.leader_link.heard(event.peer, event.control, now))
         return effects + self._serve(event, now)

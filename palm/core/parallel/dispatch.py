@@ -538,6 +538,15 @@ class Dispatch:
         pieces = self.workers[worker].pieces
         self._drop([piece for piece in pieces if not piece.wanted and piece.since < before])
 
+    def lost_in_transit(self, worker: Peer, before: int) -> list[AdmissionEnded]:
+        """End the at-most-once messages that an idle worker was given earlier than `before`.
+
+        They, or their answers, were lost with a connection. They are never sent again, so they would otherwise stay in
+        the worker's send window forever.
+        """
+        pieces = self.workers[worker].pieces
+        return self._drop([piece for piece in pieces if piece.header.at_most_once and piece.since < before])
+
     def _pieces(self) -> list[WorkUnit]:
         given = [piece for worker in self.workers.values() for piece in worker.pieces]
         return [*given, *self._queue, *self._once, *self._again, *(piece for _, _, piece in self._delayed)]

@@ -36,6 +36,10 @@ from palm.core.server.in_flight import withdrawals
 REPEAT_AFTER_NS = 2_000_000_000
 """When a client sends a message again, it is sent to its worker again if the worker has had it for this long (ns)."""
 
+LOST_IN_TRANSIT_AFTER_NS = 20_000_000_000
+"""An at-most-once message counts as lost if its worker is idle this long (ns) after it was sent there. A large payload
+may need many seconds to arrive."""
+
 WORKER_WAIT_NS = 3_000_000_000
 """A new leader waits this long (ns) for a worker that is registered before it runs messages itself, so that a message
 that kills workers does not kill the leader, too."""
@@ -120,18 +124,21 @@ class Lead:
             self._heard_at[peer] = now
             self.dispatch.workers[peer].paused = False
 
-    def wants(self, peer: Peer, pull: Pull, now: int, *, is_paced: bool = False) -> None:
-        """A worker says how many messages it may have, and how many it has."""
+    def wants(self, peer: Peer, pull: Pull, now: int, *, is_paced: bool = False) -> list[Finished]:
+        """A worker says how many messages it may have, and how many it has. Returns those that turn out to be lost."""
         if pull.unable:
             self._is_unable(peer, now, is_paced=is_paced)
-            return
+            return []
         self._heard_at[peer] = now
         self._expects_until = None
         worker = self.dispatch.wants(peer, pull.credit)
         worker.paused, worker.is_paced, worker.destination.trip = False, is_paced, pull.trip_us * 1_000
-        if not pull.has:
-            self.dispatch.is_idle(peer, now - REPEAT_AFTER_NS)
         self.dispatch.wants(self._me, 0)
+        if pull.has:
+            return []
+        self.dispatch.is_idle(peer, now - REPEAT_AFTER_NS)
+        lost = self.dispatch.lost_in_transit(peer, now - LOST_IN_TRANSIT_AFTER_NS)
+        return self._over([_unknown_fate(ended, "it or its answer was lost in transit") for ended in lost], now)
 
     def _is_unable(self, peer: Peer, now: int, *, is_paced: bool) -> None:
         """Go on as if the worker were not there. A paced one returns what it has not started by itself."""
@@ -397,14 +404,13 @@ def _outcomes_of(lost: LostPieces) -> list[PieceOutcome]:
         text = f"{len(deaths)} instances of {server} died while they had this message: {', '.join(deaths)}"
         failure = _failure(ended, text, deaths[-1], len(deaths))
         outcomes.append(PieceOutcome(ended.ticket, ended.header, ended.sequences, [failure], Status.DEAD_LETTERED))
-    for ended in lost.unknown:
-        failure = _failure(ended, "its worker was lost, and it must not run twice: it may or may not have run", "", 1)
-        outcomes.append(
-            PieceOutcome(
-                ended.ticket, ended.header, ended.sequences, [failure] * len(ended.sequences), Status.UNKNOWN_FATE
-            )
-        )
-    return outcomes
+    return outcomes + [_unknown_fate(ended, "its worker was lost") for ended in lost.unknown]
+
+
+def _unknown_fate(ended: AdmissionEnded, cause: str) -> PieceOutcome:
+    failure = _failure(ended, f"{cause}, and it must not run twice: it may or may not have run", "", 1)
+    payloads: list[Payload] = [failure] * len(ended.sequences)
+    return PieceOutcome(ended.ticket, ended.header, ended.sequences, payloads, Status.UNKNOWN_FATE)
 
 
 def _failure(ended: AdmissionEnded, text: str, instance: str, attempt: int) -> Failure:
