@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated, Any, Mapping
 
+from palm.core.limits import MAX_PRIORITY
 from palm.core.route import MAX_STAGES, Route, RouteText, parse_route, parse_stage
 from palm.errors import BadRequest
 from palm.scenario.cpu import CLIENT_CPU
@@ -150,6 +151,9 @@ class JobBlock:
     ordered: Annotated[bool, FieldKey("ordered", FLAG)] = False
     deadline_ns: Annotated[int | None, FieldKey("deadline", DURATION)] = None
     at_most_once: Annotated[bool, FieldKey("at_most_once", FLAG)] = False
+    priority: Annotated[int, FieldKey("priority", whole(-MAX_PRIORITY, MAX_PRIORITY))] = 0
+    calls: Annotated[bool, FieldKey("calls", FLAG)] = False
+    """Whether each message is a single call, as from `client.call`. `window` is then the number of callers."""
     line: int = 0
 
     def shares_client(self, other: JobBlock) -> bool:

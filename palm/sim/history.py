@@ -29,6 +29,7 @@ class EntryKind(Enum):
     FAILED = "failed"
     """The message failed. `detail` is the error."""
     EXPIRED = "expired"
+    """`detail` is `OVERLOADED` if the message was rejected because it could not have met its deadline."""
     DEAD_LETTERED = "dead-lettered"
     ABSORBED = "absorbed"
     """The message was merged into a partial result of a reduction."""
@@ -80,6 +81,8 @@ class EntryKind(Enum):
     served as store primary. `detail` is its term.
     """
 
+
+OVERLOADED = "overloaded"
 
 ENDS = {
     EntryKind.DELIVERED: "delivered",

@@ -8,9 +8,10 @@ from typing import Any, Callable
 from palm.core.effect import Absorbed, Deliver, Effect, Invoke, PublishRole, Send, Settled
 from palm.core.event import BatchReceived, Event, Finished, Offered
 from palm.core.message import Batch, Failure, Header, JobId, Leg, Status
+from palm.core.overload import read_overloaded
 from palm.core.store.replica import FUNCTION as COPY
 from palm.core.store_data.protocol import FUNCTION as STORE
-from palm.sim.history import Entry, EntryKind
+from palm.sim.history import OVERLOADED, Entry, EntryKind
 from palm.sim.kernel import Clock
 from palm.wire.failure import decode_failure
 
@@ -239,7 +240,8 @@ class ClientInstrument:
         for sequence, status, payload in zip(effect.sequences, effect.statuses, effect.payloads, strict=True):
             kind = ENDS_OF.get(Status(status))
             if kind is not None:
-                self._recorder.add(kind, job, sequence, detail=why_of(payload) if status == Status.FAILED else "")
+                detail = why_of(payload) if status == Status.FAILED else OVERLOADED if read_overloaded(payload) else ""
+                self._recorder.add(kind, job, sequence, detail=detail)
 
 
 def why_of(payload: Any) -> str:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from palm.scenario.checks.checkers import Verdict
 from palm.scenario.checks.promises import at_most_once, converged, deadline_honest, goodput, per_key_order, stale_route
 from palm.scenario.units import Rate
-from palm.sim.history import Entry, EntryKind, History, Interval
+from palm.sim.history import OVERLOADED, Entry, EntryKind, History, Interval
 
 HOLDS, BROKEN, INCONCLUSIVE = Verdict.HOLDS, Verdict.BROKEN, Verdict.INCONCLUSIVE
 S = 10**9
@@ -61,6 +61,7 @@ def test_deadline_check_rejects_late_early_and_missing_endings():
     assert verdict(ended(EntryKind.DELIVERED, 12)) is BROKEN
     assert verdict(ended(EntryKind.EXPIRED, 9)) is BROKEN
     assert verdict(ended(None, 0)) is BROKEN
+    assert verdict(history(entry(0, EntryKind.SENT, 0), entry(1, EntryKind.EXPIRED, 0, life=OVERLOADED))) is HOLDS
 
 
 def test_goodput_is_measured_in_the_requested_interval():

@@ -10,7 +10,7 @@ from typing import Mapping, Sequence
 
 from palm.scenario.checks.verdict import CheckResult, broken, holds, late, message, ms, of, some, unclear, window
 from palm.scenario.units import Rate, moment, show_duration
-from palm.sim.history import ENDS, Entry, EntryKind, History
+from palm.sim.history import ENDS, OVERLOADED, Entry, EntryKind, History
 
 GONE = (EntryKind.DEREGISTERED, EntryKind.LEASE_EXPIRED)
 
@@ -45,7 +45,10 @@ def per_key_order(history: History, *, job: str, keys: Sequence[bytes]) -> Check
 
 
 def deadline_honest(history: History, *, job: str, deadline_ns: int, grace_ns: int) -> CheckResult:
-    """Check that every message ended within its deadline plus the grace period, and that none expired early."""
+    """Check that every message ended within its deadline plus the grace period, and that none expired early.
+
+    An overloaded server may reject a message before its deadline.
+    """
     name = "deadline-honest"
     sent = {entry.sequence: entry.at for entry in of(history, job, EntryKind.SENT)}
     latest = 0
@@ -54,7 +57,7 @@ def deadline_honest(history: History, *, job: str, deadline_ns: int, grace_ns: i
         latest = max(latest, took)
         if took > deadline_ns + grace_ns:
             return broken(name, f"{message(entry)} ended as {entry.kind.value} after {ms(took)}: {_limit(deadline_ns)}")
-        if entry.kind is EntryKind.EXPIRED and took < deadline_ns:
+        if entry.kind is EntryKind.EXPIRED and took < deadline_ns and entry.detail != OVERLOADED:
             return broken(name, f"{message(entry)} expired after {ms(took)} already: {_limit(deadline_ns)}")
     silent = [sequence for sequence, at in sent.items() if history.end_ns - at > deadline_ns + grace_ns]
     if silent:

@@ -70,6 +70,8 @@ class JobLoad:
             window_bytes=WINDOW_BYTES,
             deadline=self.job.deadline_ns,
             at_most_once=self.job.at_most_once,
+            endless=self.job.calls,
+            priority=self.job.priority,
         )
 
     def cancel(self) -> int:
@@ -86,6 +88,7 @@ class JobLoad:
 
     def ready(self) -> None:
         self._began_at = self._clock.now
+        self._allow_calls(self.job.window or WINDOW)
 
     def demand(self, count: int, until_bytes: int) -> None:
         self._allowed += count
@@ -110,6 +113,7 @@ class JobLoad:
             if counts:
                 self._came(sequence, status)
         self._engine.taken(self._number, len(sequences), sum(status in DELIVERED for status in ok), size)
+        self._allow_calls(len(sequences))
 
     def _keep(self, sequences: Sequence[int], payloads: list[Payload], statuses: Sequence[int], in_order: bool) -> None:
         assert self.received is not None, "a check needs the results"
@@ -134,6 +138,7 @@ class JobLoad:
         if counts:
             self._came(sequence, status)
         self._engine.taken(self._number, 1, int(status in DELIVERED), size)
+        self._allow_calls(1)
         if self._untaken:
             self._take_next()
         elif self._is_over:
@@ -175,6 +180,11 @@ class JobLoad:
         return f"job {self.name}: {self._engine.describe(self._number)}"
 
     # -- the source ---------------------------------------------------------------------------------------------------
+
+    def _allow_calls(self, count: int) -> None:
+        """Let this many more calls begin. The engine asks only for the messages of batch jobs."""
+        if self.job.calls:
+            self._clock.call_soon(lambda: self.demand(count, 0))
 
     def _send(self) -> None:
         """Send the messages that are due at the job's rate, or all that the window allows if it has no rate."""
