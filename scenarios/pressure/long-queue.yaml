@@ -10,13 +10,13 @@ world:
   hosts: {edge: {zone: a}, one: {zone: a}, two: {zone: b}}
   servers:
     clean: {run: "../../examples/text/clean.py:Clean", hosts: [one], service: 100us}
-    count: {run: "../../examples/text/count.py:Count", hosts: [two], service: 100ms}
-    primes: {run: "../../examples/parallel/primes.py:Primes", host: one, workers: 3, functions: [below], service: 250ms}
+    count: {run: "../../examples/text/count.py:Count", hosts: [two], service: 2s}
+    primes: {run: "../../examples/parallel/primes.py:Primes", host: one, workers: 3, functions: [below], service: 2500ms}
 links:
   - {between: "* <-> *", delay: {lognormal: {p50: 400us, p99: 3ms}}}
 load:
-  - {id: main, client: edge, route: [clean.line, count.words], messages: {count: 70, payload: words}}
-  - {id: parallel, client: edge, route: [primes.below], messages: {count: 90, file: ../../examples/parallel/limits.txt}}
+  - {id: main, client: edge, route: [clean.line, count.words], messages: {count: 4, payload: words}}
+  - {id: parallel, client: edge, route: [primes.below], messages: {count: 5, file: ../../examples/parallel/limits.txt}}
 expect:
   finally:
     - {check: exactly-once, job: main}

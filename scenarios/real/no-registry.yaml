@@ -18,7 +18,8 @@ links:
 load:
   - {id: main, client: edge, route: [shelf.look, primes.below], messages: {count: 400, file: examples/parallel/limits.txt}, rate: 20/s, deadline: 40s}
 script:
-  - {id: dark, at: 2s, do: registry.down, for: 12s}
+  - {id: slow-start, when: {event: sent, job: main, nth: 1}, do: busy, who: shelf, by: 2s, for: 1s}
+  - {id: dark, after: {step: slow-start, plus: 1500ms}, do: registry.down, for: 12s}
   - {id: die, when: {event: handling, server: shelf, nth: 5, during: dark}, do: crash, who: that}
 expect:
   always:

@@ -16,7 +16,7 @@ links:
 load:
   - {id: main, client: edge, route: [patient.ask_long], messages: {count: 600, payload: words}, window: 600}
 script:
-  - {id: stop, when: {event: handling, server: patient, nth: 60}, do: cut, link: "one <-> *", for: 8s}
+  - {id: stop, when: {event: handling, server: patient, nth: 20}, do: cut, link: "one <-> *", for: 8s}
 expect:
   finally:
     - {check: exactly-once, job: main}

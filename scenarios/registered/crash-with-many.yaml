@@ -15,7 +15,7 @@ links:
 load:
   - {id: main, client: edge, route: [patient.ask], messages: {count: 600, payload: words}, window: 600}
 script:
-  - {id: die, when: {event: handling, server: patient, nth: 70}, do: crash, who: that, memory: lost}
+  - {id: die, when: {event: handling, server: patient, nth: 300}, do: crash, who: that, memory: lost}
 expect:
   finally:
     - {check: exactly-once, job: main}

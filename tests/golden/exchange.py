@@ -36,7 +36,9 @@ MS = 1_000_000
 ROUTE = ["one.clean", "two.count"]
 CLIENT = Peer("client-000000000")
 INSTANCES = {
-    server: Instance(server=server, peer=Peer(f"{server}-000000000000"), address=f"sim://{server}:1", functions=(name,))
+    server: Instance(
+        server=server, peer=Peer(f"{server}-000000000000"), address=f"sim://{server}:1", functions=(name,), slots=(2,)
+    )
     for server, name in (("one", "clean"), ("two", "count"))
 }
 NAMES: dict[object, str] = {CLIENT: "client", **{instance.peer: server for server, instance in INSTANCES.items()}}

@@ -8,12 +8,21 @@ from __future__ import annotations
 
 from contextlib import AbstractContextManager
 
-from palm.lab.planted import leaders, messages, registry, results, simulator, stores, user_code
+from palm.lab.planted import leaders, messages, registry, results, scheduling, simulator, stores, user_code
 from palm.lab.planted.bug import Planted
 
 __all__ = ["PLANTED", "Planted", "planted"]
 
-PLANTED = (*messages.BUGS, *leaders.BUGS, *results.BUGS, *registry.BUGS, *stores.BUGS, *user_code.BUGS, *simulator.BUGS)
+PLANTED = (
+    *messages.BUGS,
+    *scheduling.BUGS,
+    *leaders.BUGS,
+    *results.BUGS,
+    *registry.BUGS,
+    *stores.BUGS,
+    *user_code.BUGS,
+    *simulator.BUGS,
+)
 
 
 def planted(name: str) -> AbstractContextManager[None]:

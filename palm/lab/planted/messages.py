@@ -105,10 +105,13 @@ BUGS = (
     ),
     Planted(
         "given-back-and-run",
-        "runtime.user_code.runner:Runner.skips",
-        never("abandoned"),
+        "core.server.node:ServerNode._recall",
+        first(
+            "held = [taken for _, taken in self._running.tickets() if taken.header.flow == recall.flow]\n"
+            "return [effect for one in held for effect in self._return(one, one.batch.sequences, Status.BUSY, 0)]"
+        ),
         "an instance runs messages that it has given back, so they run twice",
-        {"registered/behind-a-long-one": "at-most-once"},
+        {"load/recall": "at-most-once"},
     ),
     Planted(
         "finds-the-next-server-late",
@@ -188,14 +191,14 @@ BUGS = (
         "core.server.node:ServerNode._refuse",
         never("stage"),
         "a rejection by a later stage is attributed to the first stage",
-        {"restart/unseen": "at-most-once"},
+        {"pressure/full-sink": "at-most-once"},
     ),
     Planted(
         "refused-without-an-attempt",
         "core.server.results:ResultSender.forward",
         instead("attempts", "None"),
         "a rejection by a later stage does not say which attempt it refers to",
-        {"restart/unseen": "drained"},
+        {"pressure/full-sink": "drained"},
     ),
     Planted(
         "headers-kept",

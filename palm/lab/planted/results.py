@@ -42,8 +42,8 @@ BUGS = (
     ),
     Planted(
         "filtered-without-a-word",
-        "runtime.user_code.outcomes:Outcomes.judged",
-        first("if outcome is Status.EMPTY: return Status.CANCELLED"),
+        "core.server.results:ResultSender.forward",
+        first("if statuses is not None and Status.EMPTY in statuses: return []"),
         "the client is not told that a message was filtered out",
         {"flow/filter": "exactly-once"},
     ),
@@ -143,8 +143,8 @@ BUGS = (
     ),
     Planted(
         "expired-and-run",
-        "runtime.user_code.outcomes:Outcomes.has_passed",
-        first("return False"),
+        "core.server.node:_expires",
+        result("None"),
         "user code runs for messages whose deadline has passed",
     ),
     Planted(

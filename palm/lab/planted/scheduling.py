@@ -1,0 +1,125 @@
+"""Planted bugs in send windows, fair queues, load shedding and outlier ejection."""
+
+from __future__ import annotations
+
+from palm.lab.mutation import Function, first, instead, never, result, without
+from palm.lab.planted.bug import Planted
+
+
+def _trust_every_return(function: Function) -> None:
+    """Remove both tests for a duplicate: the instance that has the message now, and the attempt."""
+    instead("last_sent_to", "peer")(function)
+    instead("at_most_once", "False")(function)
+
+
+BUGS = (
+    # -- fairness ------------------------------------------------------------------------------------------------------
+    Planted(
+        "turns-are-free",
+        "core.scheduling.fair_queue:FairQueue.charge",
+        first("return"),
+        "the client that came first keeps its turn for as long as it has messages",
+        {"load/fairness": "custom"},
+    ),
+    Planted(
+        "calls-queue-like-jobs",
+        "core.message:urgency_of",
+        result("2 * priority"),
+        "a single call takes turns with batch jobs instead of going first",
+        {"load/calls-first": "latency"},
+    ),
+    Planted(
+        "low-priority-starves",
+        "core.scheduling.fair_queue:FairQueue.first",
+        never("MAX_SKIPPED_TURNS"),
+        "a job gets no turn while a more urgent one has messages",
+        {"load/priority": "custom"},
+    ),
+    # -- send windows --------------------------------------------------------------------------------------------------
+    Planted(
+        "work-waits-at-the-instance",
+        "core.message:Instance.slots_for",
+        result("0"),
+        "a sender gives a whole job to the instances that are running, so new ones get nothing",
+        {"load/scale-out": "goodput"},
+    ),
+    Planted(
+        "round-trip-ignored",
+        "core.scheduling.send_window:SendWindow.finished",
+        first("self.destination.trip = 0"),
+        "a send window is too small for a link with a long round trip",
+        {"load/long-link": "goodput"},
+    ),
+    Planted(
+        "backpressure-across-stages",
+        "core.server.forwarder:Forwarder.is_backed_up",
+        result("bool(self.outbox.count)"),
+        "a stage withholds its reports because of an earlier stage's results, so a route that returns to it stalls",
+        {"load/twice": "goodput"},
+    ),
+    Planted(
+        "rate-per-instance",
+        "runtime.scheduler:Scheduler.on_registry_event",
+        without("interval"),
+        "each instance uses the whole rate limit of its server",
+        {"load/rate-limit": "custom"},
+    ),
+    # -- returned messages ---------------------------------------------------------------------------------------------
+    Planted(
+        "drain-returns-nothing",
+        "core.server.node:ServerNode.withdraw",
+        result("[]"),
+        "a draining instance runs its whole queue instead of returning it",
+        {"load/drain-first-stage": "custom"},
+    ),
+    Planted(
+        "returned-and-dropped",
+        "core.server.forwarder:Forwarder.returned",
+        without("_requeue"),
+        "a stage drops the messages that the next stage returns",
+        {"load/drain-later-stage": "exactly-once"},
+    ),
+    Planted(
+        "leader-ignores-returns",
+        "core.parallel.dispatch:Dispatch.refused",
+        first("return"),
+        "a leader believes that a worker still has the messages that it has returned",
+        {"load/drain-parallel": "exactly-once"},
+    ),
+    Planted(
+        "duplicate-return-believed",
+        "core.server.forwarder:Forwarder.returned",
+        _trust_every_return,
+        "a stage sends a message on once for each copy of its return, so it runs twice",
+        {"load/returns-on-bad-links": "at-most-once"},
+    ),
+    Planted(
+        "lost-between-leader-and-worker",
+        "core.parallel.dispatch:Dispatch.lost_in_transit",
+        result("[]"),
+        "a leader waits forever for an at-most-once message that was lost on its way to a worker",
+        {"load/lost-once-parallel": "drained"},
+    ),
+    # -- overload and failing instances --------------------------------------------------------------------------------
+    Planted(
+        "nothing-is-shed",
+        "core.scheduling.throughput:Throughput.excessive_wait",
+        first("return None"),
+        "calls that cannot meet their deadline wait in a queue until they expire",
+        {"load/overload": "custom"},
+    ),
+    Planted(
+        "outlier-stays-in",
+        "core.scheduling.outliers:Health.is_outlier",
+        result("False"),
+        "an instance that fails every message at once gets most of a job",
+        {"load/outlier": "custom"},
+    ),
+    Planted(
+        "retry-stays-at-the-instance",
+        "core.server.node:ServerNode._takes_retries",
+        result("False"),
+        "a message is retried on the broken instance until it has no retries left",
+        {"load/outlier-with-retries": "exactly-once"},
+    ),
+)
