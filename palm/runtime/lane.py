@@ -42,7 +42,7 @@ class Cost:
         self._count = 0.0
         self._seen = 0
 
-    def record(self, count: int, took: int, slots: int) -> None:
+    def record(self, count: int, took: int, slots: int, *, may_prefetch: bool) -> None:
         """Record that `count` messages have used `took` ns of slot time. A slowdown takes effect at once."""
         is_slowdown = took > QUANTUM_NS and took > 4 * count * self.each and self.each < QUANTUM_NS / 2
         kept = 0.0 if is_slowdown else min(1.0, 4 * slots / (self._count or 1))
@@ -50,7 +50,7 @@ class Cost:
         self._seen += count
         # Trust grows with the evidence: at most four times as many messages as have finished are passed on at once.
         mean = self._time / self._count
-        most = QUANTUM_NS / 2 if slots == 1 and mean < MAX_PREFETCH_NS else QUANTUM_NS
+        most = QUANTUM_NS / 2 if may_prefetch and mean < MAX_PREFETCH_NS else QUANTUM_NS
         self.each = min(most, max(mean, QUANTUM_NS * slots / (4 * self._seen), 100))
 
 
@@ -91,9 +91,10 @@ class Slice:
 
 
 class Lane:
-    """The queue for one function, or for all plain functions together."""
+    """The queue for one function, or for all plain functions together. With `in_order`, nothing is taken back."""
 
-    def __init__(self, capacity: Capacity) -> None:
+    def __init__(self, capacity: Capacity, *, in_order: bool) -> None:
+        self._in_order = in_order
         self.capacity = capacity
         self.queue: FairQueue[Slice] = FairQueue()
         self.waiting = 0
@@ -159,14 +160,14 @@ class Lane:
         since = max(admission.charged_until, self.progress_at) if calls == 1 else admission.charged_until
         took = (now - since) * min(calls or 1, started)
         admission.charged_until = self.progress_at = now
-        admission.cost.record(ran, took, calls or 1)
+        admission.cost.record(ran, took, calls or 1, may_prefetch=calls == 1 and not self._in_order)
         header = admission.invoke.batch.header
         if self.waiting:
             self.queue.charge(header, max(0.0, took - work))
             if admission.invoke.expires is not None:
                 durations = self._durations.setdefault((admission.function, header.urgency), deque(maxlen=5))
                 durations.append(now - admission.started_at)
-        if not calls or self.capacity.batch or took < ran * QUANTUM_NS // 10:
+        if not calls or self.capacity.batch or self._in_order or took < ran * QUANTUM_NS // 10:
             return False
         surplus = sum(one.started for one in self.running) - calls
         return surplus > 0 and surplus * took > 4 * QUANTUM_NS * calls * ran
@@ -176,8 +177,10 @@ class Lane:
 
         There are none unless the message that is running is less urgent too. Otherwise they could starve.
         """
+        if self.capacity.calls != 1 or self.capacity.batch or self.interval or self._in_order or len(self.running) > 2:
+            return []
         running = list(self.running)
-        if sum(one.started for one in running) != 2 or self.capacity.calls != 1 or self.capacity.batch:
+        if sum(one.started for one in running) != 2:
             return []
         return running if all(one.invoke.batch.header.urgency < urgency for one in running) else []
 

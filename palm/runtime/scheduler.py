@@ -44,9 +44,10 @@ class Scheduler:
         self._host = host
         self._server = server
         self._post = post
-        self._in_order = in_order
-        plain = Lane(Capacity(calls=1, batch=0, rate=0, is_plain=True))
-        self._lanes = {name: plain if one.is_plain else Lane(one) for name, one in capacities.items()}
+        plain = Lane(Capacity(calls=1, batch=0, rate=0, is_plain=True), in_order=in_order)
+        self._lanes = {
+            name: plain if one.is_plain else Lane(one, in_order=in_order) for name, one in capacities.items()
+        }
         self._admissions: dict[int, Admission] = {}
         """By ticket."""
         self._of_job: dict[JobId, dict[Admission, None]] = {}
@@ -75,9 +76,8 @@ class Scheduler:
             lane.start(admission, count, count, now)
             self.invoker.invoke(invoke)
             return
-        if not self._in_order and not lane.interval and len(lane.running) <= 2:
-            for one in lane.overtaken_by(header.urgency):
-                self._preempt(one)
+        for one in lane.overtaken_by(header.urgency):
+            self._preempt(one)
         self._enqueue(Slice(admission, range(count), invoke.batch.tries))
         self._pump(lane)
         if lane.interval and not lane.capacity.calls and invoke.returnable:
@@ -255,7 +255,7 @@ class Scheduler:
     def _finished(self, admission: Admission, event: Finished) -> Finished:
         lane, count, statuses = admission.lane, len(event.sequences), event.statuses
         ran = count if statuses is None else count - sum(map(statuses.count, _NOT_RUN))
-        if lane.finish(admission, count, ran, self._host.now()) and not self._in_order:
+        if lane.finish(admission, count, ran, self._host.now()):
             for one in list(lane.running):
                 self._preempt(one)
         if statuses is not None and (Status.BUSY in statuses or (admission.is_preempted and ran < count)):

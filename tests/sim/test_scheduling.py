@@ -159,6 +159,68 @@ def test_call_waits_only_for_the_running_message(layout, clients):
             job.cancel()
 
 
+def nap(self, message):
+    time.sleep(0.02)
+    return message
+
+
+class ArrivalSink(palm.SinkServer):
+    run = nap
+
+
+class OrderedSink(palm.SinkServer):
+    join = "order"
+    run = nap
+
+
+class Scattering(palm.ScatterGatherServer):
+    run = nap
+
+    def scatter(self, message):
+        yield message
+
+    def gather(self, results):
+        return results[0]
+
+
+class InChild(RegisteredServer):
+    @palm.function(process=True)
+    def run(self, message):
+        return nap(self, message)
+
+
+class Threaded(RegisteredServer):
+    @palm.function(concurrency=2)
+    def run(self, message):
+        return nap(self, message)
+
+
+class Coroutine(RegisteredServer):
+    @palm.function(concurrency=1)
+    async def run(self, message):
+        await asyncio.sleep(0.02)
+        return message
+
+
+@pytest.mark.parametrize("kind", [ArrivalSink, OrderedSink, Scattering, InChild, Threaded, Coroutine])
+def test_call_is_fast_beside_ten_jobs_on_every_kind_of_server(kind):
+    with Simulation() as sim:
+        sim.link("* <-> *", Link(delay=Fixed(200_000)))
+        sim.serve(kind, name="work", instances=3 if kind is Scattering else 1, functions=["run"], service_s=0)
+        sim.run(2)
+        batch, caller = sim.client(), sim.client()
+        jobs = [batch.submit(batch.job([b""] * 200, "work.run")) for _ in range(10)]
+        sim.run(1)
+        waits = []
+        for _ in range(15):
+            begin = sim.now
+            caller.call("work.run", b"")
+            waits.append(sim.now - begin)
+        assert 0.02 < statistics.median(waits) <= 0.06 and max(waits) <= 0.2
+        for results in jobs:
+            results.job.cancel()
+
+
 @everywhere
 def test_call_goes_ahead_when_a_fast_job_turns_slow(layout):
     with cluster(layout, workers=1) as work:
