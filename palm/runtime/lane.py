@@ -13,6 +13,7 @@ from statistics import median_low
 from typing import Sequence
 
 from palm.core.effect import Invoke
+from palm.core.message import Header, TaskKind
 from palm.core.scheduling.fair_queue import FairQueue
 from palm.core.scheduling.send_window import TARGET_NS
 from palm.runtime.user_code.capacity import Capacity
@@ -22,6 +23,9 @@ QUANTUM_NS = 10_000_000
 
 MAX_PREFETCH_NS = 50_000_000
 """A single thread is given its next message in advance if messages take less than this, so that it never waits."""
+
+FOLLOW_UP_NS = 3_000_000
+"""After scattering a call or running a part of it, a single thread waits this long for the call's next task."""
 
 MIN_SAMPLES = 3
 MAX_MARGIN_NS = 50_000_000
@@ -108,17 +112,22 @@ class Lane:
         self.interval = 1e9 / capacity.rate if capacity.rate else 0.0
         """The time between calls that this instance's share of the rate limit allows (ns)."""
         self.next_call_at = -inf
+        self._reserved_for = 0
+        """The urgency of the call whose next task is expected."""
+        self._reserved_until = -inf
         self._durations: dict[tuple[str, int], deque[int]] = {}
         """By function and urgency: how long the last messages took once user code had them."""
 
-    def room(self, cost: Cost, now: int) -> int:
-        """Return how many messages with this cost user code may be given now."""
+    def room(self, admission: Admission, now: int) -> int:
+        """Return how many messages of the admission user code may be given now."""
+        if now < self.reserved_until(admission):
+            return 0
         calls, batch = self.capacity.calls, self.capacity.batch
         free = QUANTUM_NS * calls - self.work
         if batch:
             room = int(free + 1 >= QUANTUM_NS)
         else:
-            room = ceil((free - 1) / cost.each) if calls else _UNLIMITED
+            room = ceil((free - 1) / admission.cost.each) if calls else _UNLIMITED
         if self.interval:
             # Calls that are late make up for at most one quantum, so that a pause is not followed by a burst.
             self.next_call_at = max(self.next_call_at, now - QUANTUM_NS)
@@ -126,6 +135,12 @@ class Lane:
         if self.capacity.folds and room > 0 and not self.interval:
             return _UNLIMITED  # splitting would only make more partial results
         return max(0, room) * (batch or 1)
+
+    def reserved_until(self, admission: Admission) -> float:
+        """Return until when the admission must leave the thread free for the next task of a more urgent call."""
+        if self._reserved_until < 0 or admission.invoke.batch.header.urgency >= self._reserved_for:
+            return -inf
+        return self._reserved_until
 
     def start(self, admission: Admission, count: int, calls: float, now: int) -> float:
         """Record that user code is given `count` messages, which make up `calls` calls. Returns their estimated
@@ -135,6 +150,8 @@ class Lane:
         if not admission.started:
             admission.charged_until = now
         work = calls * (QUANTUM_NS if self.capacity.batch else admission.cost.each)
+        if self.capacity.is_plain and _has_next_task(admission.invoke.batch.header):
+            self._reserved_for, self._reserved_until = admission.invoke.batch.header.urgency, inf
         self.running[admission] = None
         self.work += work
         self.next_call_at += calls * self.interval
@@ -155,6 +172,8 @@ class Lane:
         if not admission.started:
             del self.running[admission]
         self.work = self.work - work if self.running else 0.0
+        if self._reserved_until == inf and not any(_has_next_task(one.invoke.batch.header) for one in self.running):
+            self._reserved_until = now + FOLLOW_UP_NS
         if not ran:
             return False
         since = max(admission.charged_until, self.progress_at) if calls == 1 else admission.charged_until
@@ -195,3 +214,7 @@ class Lane:
             return 0
         usual = median_low(durations)
         return usual + min(usual // 2, MAX_MARGIN_NS)
+
+
+def _has_next_task(header: Header) -> bool:
+    return header.task in (TaskKind.SCATTER, TaskKind.PART) and header.is_call

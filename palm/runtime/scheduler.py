@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 from functools import partial
-from math import ceil
+from math import ceil, inf
 from typing import Callable, Mapping, Sequence
 
 from palm.core.effect import Abandon, Invoke, Withdraw
@@ -55,7 +55,7 @@ class Scheduler:
         """By job, then by stage and task."""
         self._pumping: set[Lane] = set()
         self._sleeping: set[Lane] = set()
-        """Lanes that have a timer for their rate limit."""
+        """Lanes that have a timer for their rate limit or a reservation."""
         self._siblings: dict[Peer, Instance] = {}
 
     # -- from the node ------------------------------------------------------------------------------------------------
@@ -72,7 +72,7 @@ class Scheduler:
         now = self._host.now()
         admission = self._admissions[invoke.ticket] = Admission(invoke, function, lane, cost, now, count)
         self._of_job.setdefault(header.job, {})[admission] = None
-        if not lane.waiting and not lane.capacity.batch and lane.room(cost, now) >= count:
+        if not lane.waiting and not lane.capacity.batch and lane.room(admission, now) >= count:
             lane.start(admission, count, count, now)
             self.invoker.invoke(invoke)
             return
@@ -164,9 +164,9 @@ class Scheduler:
         try:
             while (first := self._first(lane)) is not None:
                 now = self._host.now()
-                room = lane.room(first.admission.cost, now)
+                room = lane.room(first.admission, now)
                 if not room:
-                    self._sleep(lane, now)
+                    self._sleep(lane, max(lane.next_call_at, lane.reserved_until(first.admission)), now)
                     break
                 self._start(lane, room, now)
         finally:
@@ -218,10 +218,10 @@ class Scheduler:
                 part = replace(part, tries=one.tries)
             self.invoker.invoke(Invoke(invoke.ticket, part, invoke.expires, queued=now - admission.arrived_at))
 
-    def _sleep(self, lane: Lane, now: int) -> None:
-        if lane.next_call_at > now and lane not in self._sleeping:
+    def _sleep(self, lane: Lane, until: float, now: int) -> None:
+        if now < until < inf and lane not in self._sleeping:
             self._sleeping.add(lane)
-            self._host.call_at(ceil(lane.next_call_at), partial(self._wake, lane))
+            self._host.call_at(ceil(until), partial(self._wake, lane))
 
     def _wake(self, lane: Lane) -> None:
         self._sleeping.discard(lane)

@@ -83,6 +83,8 @@ class Dispatch:
         self.workers: dict[Peer, Worker] = {}
         """All that have asked for work. The leader itself is one of them."""
         self._beside = beside
+        self._expects_next_task: Peer | None = None
+        """The worker that has just scattered a call or run a part of one. It stays free for the call's next task."""
         self._queue = Backlog()
         """Messages that no worker has, and that were with no worker when it died."""
         # One message each, of those that were with a worker when it died: once, or as often as may be.
@@ -242,6 +244,10 @@ class Dispatch:
         full: set[int] = set()
         while open_workers and (head := self._next(full)) is not None:
             windows = [self._window(worker, head.header) for worker in open_workers]
+            if head.header.task in GOES_ON and head.header.is_call and head.avoid is None:
+                expecting = (one for one in windows if one.destination.peer == self._expects_next_task)
+                windows = [one for one in expecting if one.room(now) and not one.health.failures] or windows
+                self._expects_next_task = None
             chosen = self.balancer.choose(head.header, windows, now, head.avoid)
             if chosen is None:
                 full.add(head.flow)
@@ -404,6 +410,8 @@ class Dispatch:
             if ran > 0:
                 state.destination.windows[flow].finished(max(0, ran - failed), failed, now)
             self.balancer.hurry(now)
+            if header.task in (TaskKind.SCATTER, TaskKind.PART) and header.is_call and not failed:
+                self._expects_next_task = worker
         if not rows:
             del self._rows[header]
         if self._deaths:
