@@ -50,6 +50,16 @@ class FixedSeats(Seats):
         return bool(self.sql.execute("SELECT 1 FROM bookings WHERE guest = ?", [guest]).fetchall())
 
 
+class Guests(Seats):
+    """Like `Seats`, but each message has a row of its own."""
+
+    async def book(self, guest: str) -> bool:
+        if not self.sql.execute("SELECT 1 FROM bookings WHERE guest = ?", [guest]).fetchall():
+            await asyncio.sleep(0.01)
+            self.sql.execute("INSERT INTO bookings VALUES (NULL, ?)", [guest])
+        return True
+
+
 CACHE = {}
 
 

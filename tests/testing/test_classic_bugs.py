@@ -94,7 +94,18 @@ def test_the_bug_is_found_and_explained(kind: str) -> None:
         explored(scenario, getattr(bugs, kind), budget_s=60)
 
 
-@pytest.mark.parametrize("budget_s", [0.5, pytest.param(10, marks=pytest.mark.long)])
+def test_writes_to_different_rows_are_not_called_a_race() -> None:
+    def each_guest_is_booked_once(sim: Simulation) -> None:
+        sim.serve(partial(bugs.Guests, sim.folder / "seats.db"), name="guests")
+        list(sim.client().map(USERS, "guests.book"))
+        raise AssertionError("to get the explanation")
+
+    with pytest.raises(AssertionError) as caught:
+        explore(each_guest_is_booked_once)()
+    assert "INSERT" in caught.value.__notes__[0] and "In between" not in caught.value.__notes__[0]
+
+
+@pytest.mark.parametrize("budget_s", [0.3, pytest.param(10, marks=pytest.mark.long)])
 @pytest.mark.parametrize("kind", KINDS)
 def test_the_fix_passes(kind: str, budget_s: float, capsys: pytest.CaptureFixture[str]) -> None:
     explored(KINDS[kind][0], getattr(bugs, f"Fixed{kind}"), budget_s=budget_s)

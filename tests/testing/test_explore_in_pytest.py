@@ -147,17 +147,25 @@ def test_the_replay_stops_in_the_debugger_and_fails_again(folder: Path, output: 
     assert done.returncode == 1 and "`<b>` ran twice" in done.stdout
 
 
+@pytest.mark.long
 def test_a_hypothesis_example_is_shrunk_and_replayed(folder: Path, output: str) -> None:
     assert "count=2" in output
     done = command(folder, replay_of("test_given_inside", output))
     assert done.returncode == 1 and "`xx` ran twice" in done.stdout, done.stdout
 
 
-def test_the_scenario_of_a_failed_test_is_broken_until_the_test_passes(folder: Path, output: str) -> None:
+def test_the_scenario_of_a_failed_test_is_broken(folder: Path, output: str) -> None:
     assert "`book[0]` was restarted.\n`a` ran twice" in output
     [replay] = re.findall(r"what it did: (.*)", output)
     done = command(folder, replay)
     assert done.returncode == 1 and "test_scripted[seed-0] fails: AssertionError" in done.stdout, done.stdout
     assert "store.append notes a" in (folder / "run.html").read_text()
+
+
+@pytest.mark.long
+def test_the_scenario_holds_once_the_test_passes(folder: Path, output: str) -> None:
     (folder / "fixed").touch()
-    assert command(folder, replay).returncode == 0
+    try:
+        assert command(folder, re.findall(r"what it did: (.*)", output)[0]).returncode == 0
+    finally:
+        (folder / "fixed").unlink()

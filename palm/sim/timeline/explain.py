@@ -22,6 +22,8 @@ MAX_CODE_CHARACTERS = 70
 MAX_COMPARED_EXECUTIONS = 200
 """Executions are compared in pairs, so only those nearest to the fault are searched for races."""
 
+_OVERWRITING = ("store.put", "SET", "HSET", "PUT", "UPDATE", "REPLACE")
+
 Fact = tuple[str, Sequence[Execution]]
 """A sentence, and the executions that it is about."""
 
@@ -62,8 +64,9 @@ def explain(timeline: Timeline, reference: Timeline | None = None) -> Explanatio
         _failures(executions),
     ):
         facts += islice(found, 1)
-    # Messages overtake each other in most runs, so that is only worth telling if nothing else has happened.
-    facts = facts or list(islice(_overtaken(executions[:MAX_COMPARED_EXECUTIONS]), 1))
+    # Messages overtake each other in most runs. Tell it only if one overwrote the other, or if nothing else happened.
+    overtaken = _overtaken(executions[:MAX_COMPARED_EXECUTIONS])
+    facts += islice((fact for fact in overtaken if not facts or _overwrites(*fact[1])), 1)
     told = [f"{step.description[0].upper()}{step.description[1:]}." for step in faults[:MAX_FAULTS_TOLD]]
     involved = {*hit, *(one for _, about in facts for one in about)}
     return Explanation(timeline, [*told, *(sentence for sentence, _ in facts)], involved)
@@ -133,8 +136,10 @@ def _races(executions: list[Execution]) -> Iterator[Fact]:
             if read.writes or not write.writes:
                 continue
             for other in executions:
-                rivals = [step for step in _writes(other) if _has_same_target(step, write)] if other is not one else []
-                for rival in rivals:
+                # An SQL statement or a file has no key, so the two must have asked the same question.
+                if other is one or not (_key(write) or any(it.description == read.description for it in other.steps)):
+                    continue
+                for rival in [step for step in _writes(other) if _has_same_target(step, write)]:
                     if _is_between(rival, read, write):
                         text = (
                             f"{_who(one)} read at {cite(read)} and wrote at {cite(write)}. "
@@ -230,6 +235,12 @@ def _groups(executions: list[Execution], key: Callable[[Execution], Hashable]) -
 
 def _writes(execution: Execution) -> list[Step]:
     return [step for step in execution.steps if step.writes and step.is_done and step.outcome != STORE_NOT_READY]
+
+
+def _overwrites(one: Execution, other: Execution) -> bool:
+    """Whether both set the same key without reading it first."""
+    blind = [step for step in one.effects[:1] if step.description.partition(" ")[0] in _OVERWRITING]
+    return any(_has_same_target(step, rival) for step in blind for rival in _writes(other))
 
 
 def _took_effect(execution: Execution) -> float:

@@ -17,6 +17,7 @@ STYLE = """
 .user-code th, .user-code td { text-align: left; vertical-align: top; padding: 0.2rem 0.6rem; overflow-wrap: anywhere;
   border-bottom: 1px solid #8884; }
 .user-code td:nth-child(-n+2) { white-space: nowrap; }
+.user-code td:nth-child(3) { min-width: 8rem; }
 .user-code tr.involved { background: #e5b00022; }
 .user-code tr.fault { background: #e5303033; font-weight: 600; }
 .user-code summary { cursor: pointer; font-weight: 600; margin: 1rem 0 0.4rem; }
