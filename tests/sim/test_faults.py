@@ -38,7 +38,7 @@ def under(step: str, **changes: str) -> Result:
     text = SMALL.replace("STEP", step)
     for old, new in changes.items():
         text = text.replace(old, new)
-    return run(parse(text, str(ROOT / "scenarios" / "small.yaml")), 7)
+    return run(parse(text, str(ROOT / "scenarios" / "small.yaml")), 8)
 
 
 @pytest.mark.parametrize(
