@@ -1,1 +1,1 @@
-"""The protocol without I/O: identities, routes, and what the state machines share."""
+"""PALM's protocol as state machines without I/O, and the values that they share."""

@@ -1,4 +1,4 @@
-"""What a node asks its driver to do. Effects are values; `palm.runtime.driver` performs them."""
+"""Effects: the actions that a node asks its driver to perform. See `palm.runtime.driver`."""
 
 from __future__ import annotations
 
@@ -12,42 +12,48 @@ from palm.errors import PalmError
 
 
 class Send(Struct):
-    """Send the batch to `peer`. The driver owns the batch now, and may join it with others under the same header."""
+    """Send a batch to `peer`. The driver takes ownership of it, and may merge it with others that share its header."""
 
     peer: Peer
     batch: Batch
 
 
 class SendControl(Struct):
+    """Send a control message to `peer`."""
+
     peer: Peer
     control: Control
 
 
 class Dial(Struct):
+    """Open a connection to `peer` at `address`."""
+
     peer: Peer
     address: Address
 
 
 class HangUp(Struct):
+    """Close the connection to `peer`."""
+
     peer: Peer
 
 
 class Follow(Struct):
-    """Report the instances of that server from now on."""
+    """Watch the server's instances in the registry, and report changes as events."""
 
     server: str
 
 
-# -- servers' ---------------------------------------------------------------------------------------------------------
+# -- servers ----------------------------------------------------------------------------------------------------------
 
 
 class Invoke(Struct):
-    """Run the function on each item. `Finished` events with this ticket have the outcomes."""
+    """Run the function on each message of the batch, and report the outcomes as `Finished` events with this ticket."""
 
     ticket: int
     batch: Batch
     expires: int | None
-    """Items that have not begun at this time (by the node's clock) must not run."""
+    """Messages that have not started by this time, on the node's clock, must not run."""
     returnable: bool = False
     """The sender takes messages back, so a retry is left to it: report such messages as BUSY with a `Retry`."""
     queued: int = 0
@@ -65,42 +71,45 @@ class Withdraw(Struct):
 
 
 class Abandon(Struct):
-    """Messages of that job that have not begun need not run. They still get a `Finished` event, with CANCELLED."""
+    """Skip the job's messages that have not started. They still get a `Finished` event, with CANCELLED."""
 
     job: JobId
     sequences: frozenset[int] | None = None
-    """Only these messages; None: all of the job."""
+    """The messages to skip, or None for the whole job."""
     is_over: bool = True
-    """False: the client is away, and may come back."""
+    """False if the client is only disconnected and may return."""
 
 
 class SeekClient(Struct):
-    """The link of this client is closed. Answer with `ClientGone` once the registry has no record of it."""
+    """Watch a disconnected client's registry record, and report `ClientGone` when it disappears."""
 
     client: Peer
 
 
 class Drained(Struct):
-    """Every message that was taken has ended."""
+    """The instance is draining, and every message that it accepted has ended."""
 
 
 class Retire(Struct):
-    """A client asks this instance to drain and end, as SIGTERM would. The fields are those of its `Leave`."""
+    """Drain and exit at a client's request, as on SIGTERM. The fields come from its `Leave` message."""
 
     restart: int = 0
     start_timeout_ms: int = 0
 
 
 class ActivityReport(Struct):
-    """Send this status to the client that asked, with the counts of all functions."""
+    """Add per-function statistics to this status, and send it to the peer that asked."""
 
     peer: Peer
     pong: Pong
 
 
 class PublishRole(Struct):
-    """Publish the role of this instance in the registry; `term` if it leads. `unheard`: its leader, if that has fallen
-    silent. `missed`: the leader, if a caller does not hear it and hears this instance."""
+    """Publish this instance's role in the registry, with its `term` if it is the leader.
+
+    `unheard` names the leader if this instance cannot reach it. `missed` names the leader if one of this instance's
+    callers cannot reach it.
+    """
 
     role: Role
     term: int
@@ -109,21 +118,23 @@ class PublishRole(Struct):
 
 
 class StepAside(Struct):
-    """Let another instance lead, as the others do not hear this one."""
+    """Resign as the leader, because other instances or callers cannot reach this one."""
 
 
-# -- of instances with a store ----------------------------------------------------------------------------------------
+# -- stores -----------------------------------------------------------------------------------------------------------
 
 
 class LookUp(Struct):
-    """Ask the registry for the record of this server's store, for its leader in that term. Answer with `StoreFound`."""
+    """Read this server's store record from the registry, as the leader of `term`, and report `StoreFound`."""
 
     term: int
 
 
 class WriteReplicaSet(Struct):
-    """Write this record of the store, if this instance leads in that term and the present record has `revision`. Answer
-    with `Enlisted`."""
+    """Write the store record, and report `Enlisted`.
+
+    The write succeeds only if this instance still leads `term` and the current record is at `revision`.
+    """
 
     term: int
     record: StoreRecord
@@ -131,35 +142,37 @@ class WriteReplicaSet(Struct):
 
 
 class Persist(Struct):
-    """Write these rows to disk, all or none, and answer with `Persisted` when they will survive a crash. The rows may
-    be millions; they are read once, on any thread."""
+    """Write the rows to disk atomically, and report `Persisted` once they are durable.
+
+    There may be millions of rows. They are iterated once, on any thread.
+    """
 
     ticket: int
     rows: Iterable[Row]
 
 
 class LogWarning(Struct):
-    """A warning for whoever runs the cluster."""
+    """Log a warning for the cluster's operator."""
 
     text: str
 
 
-# -- clients' ---------------------------------------------------------------------------------------------------------
+# -- clients ----------------------------------------------------------------------------------------------------------
 
 
 class Ready(Struct):
-    """All servers on the route of the job are there."""
+    """Every server on the job's route has a live instance."""
 
     number: int
 
 
 class Demand(Struct):
-    """The window of the job has room for `count` more payloads."""
+    """Request up to `count` more payloads from the job's source."""
 
     number: int
     count: int
     until_bytes: int
-    """Give no more once all payloads of the job have this many bytes. One payload always fits."""
+    """Stop once the total size of the job's payloads reaches this. At least one payload is always allowed."""
 
 
 class Deliver(Struct):
@@ -169,23 +182,23 @@ class Deliver(Struct):
     sequences: Sequence[int]
     payloads: list[Payload]
     statuses: list[int] | None
-    """None: all are results."""
+    """None if every message succeeded."""
     emitted: bool = False
-    """They are results of a reduction, or failures of such. No message of the source ends with them."""
+    """True if these are the results or failures of a reduction, rather than outcomes of the source's messages."""
     in_order: bool = True
-    """`sequences` are places in the order of results: each comes once, and none is left out."""
+    """True if `sequences` are positions in the ordered output, where each occurs exactly once."""
     keys: dict[int, bytes] | None = None
-    """By sequence here: the key of a reduction's result that failed later."""
+    """The reduction key of each result that failed in a later phase, by sequence number."""
 
 
 class DeliverEarly(Struct):
-    """Results of a message that has not ended. `Deliver` has them again, with all others."""
+    """Pass the caller early results of a message that is still running. The final `Deliver` includes them again."""
 
     results: Early
 
 
 class Absorbed(Struct):
-    """`count` messages of the job, from `first` on, are in a partial result."""
+    """The job's `count` messages starting at `first` have been folded into a partial result."""
 
     number: int
     first: int
@@ -193,7 +206,7 @@ class Absorbed(Struct):
 
 
 class Settled(Struct):
-    """`count` absorbed messages of the job have ended with this status; `Status.OK` for delivered."""
+    """A number of absorbed messages have ended with this status. `Status.OK` means delivered."""
 
     number: int
     count: int
@@ -201,7 +214,7 @@ class Settled(Struct):
 
 
 class Ended(Struct):
-    """Every message of the job has ended, and so has its source. `error` is set where the whole job was refused."""
+    """The job's source and all its messages have ended. `error` is set if the whole job was rejected."""
 
     number: int
     error: PalmError | None = None

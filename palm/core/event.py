@@ -1,4 +1,4 @@
-"""What can happen to a node. Events carry batches; the node never sees bytes of the wire, sockets or clocks."""
+"""Events: the inputs of a node. They carry decoded values, so a node never touches frames, sockets or clocks."""
 
 from __future__ import annotations
 
@@ -26,13 +26,13 @@ class ControlReceived(Struct):
 
 
 class Malformed(Struct):
-    """Bytes arrived from `peer` that are no valid frame. They were dropped."""
+    """An invalid frame arrived from `peer` and was dropped."""
 
     peer: Peer
 
 
 class Bounced(Struct):
-    """A batch for `peer` was not sent: it certainly did not arrive."""
+    """A batch for `peer` could not be sent, so it definitely did not arrive."""
 
     peer: Peer
     batch: Batch
@@ -40,37 +40,36 @@ class Bounced(Struct):
 
 
 class LinkClosed(Struct):
-    """A control message for `peer` could not be sent. The peer had dialed this process, and its link is closed."""
+    """A control message could not be sent to `peer`, because its incoming connection has closed."""
 
     peer: Peer
 
 
 class ClientGone(Struct):
-    """The registry has no record of that client: its lease has run out."""
+    """The client's registry record is gone, because its lease has expired."""
 
     peer: Peer
 
 
 class Listed(Struct):
-    """The registry's first list of the instances of this server is complete. An `InstanceUp` for each came before."""
+    """The registry's initial list of the server's instances is complete. Each has been reported as `InstanceUp`."""
 
     server: str
 
 
 class InstanceUp(Struct):
-    """An instance appeared in the registry, or its record changed (it now drains)."""
+    """An instance appeared in the registry, or its record changed."""
 
     instance: Instance
 
 
 class InstanceDown(Struct):
-    """An instance left the registry: its lease ended, or it deregistered. In the second case its record showed
-    `draining` before."""
+    """An instance left the registry: its lease expired, or it deregistered after its record showed `draining`."""
 
     server: str
     peer: Peer
     died: bool = False
-    """Its host says that the process ended. Otherwise only its lease did, which also happens to living instances."""
+    """True if its host reports that the process exited. Otherwise the instance may be alive without a lease."""
 
 
 class Tick(Struct):
@@ -81,7 +80,7 @@ class Tick(Struct):
 
 
 class Finished(Struct):
-    """User code has finished some items of an `Invoke`. Three columns."""
+    """User code has finished some messages of an `Invoke`. The three lists are parallel; no statuses means all OK."""
 
     ticket: int
     sequences: Sequence[int]
@@ -90,47 +89,48 @@ class Finished(Struct):
 
 
 class Yielded(Struct):
-    """A function has given results for a message of that client, and goes on."""
+    """A function that is still running has yielded results for a message of this client."""
 
     client: Peer
     results: Early
 
 
 class Occupied(Struct):
-    """That function, in a process of its own, has been busy with one message since then; "": none has been for long."""
+    """A function in a child process has been running one call since `since`. An empty name clears the report."""
 
     function: str
     since: int
 
 
 class Unable(Struct):
-    """No process starts for these functions, and `why`. Without functions: all can run again."""
+    """These functions cannot run, because no child process can be started. An empty set means that all can run
+    again.
+    """
 
     functions: frozenset[str]
     why: str
 
 
 class DrainAsked(Struct):
-    """Take no new messages, and finish those that were taken."""
+    """The instance is to drain: accept no new messages, return the unstarted ones, and finish the rest."""
 
 
 # -- for instances that elect a leader ---------------------------------------------------------------------------------
 
 
 class Elected(Struct):
-    """This instance leads its server, and its lease lasts at least until `until`. Repeated when the lease is
-    renewed."""
+    """This instance is the leader, and its lease lasts at least until `until`. Repeated at each renewal."""
 
     term: int
     until: int
 
 
 class Deposed(Struct):
-    """This instance does not lead any more."""
+    """This instance is no longer the leader."""
 
 
 class InTouch(Struct):
-    """The registry answers this instance, and counts as reachable until `until`; 0: it does not answer."""
+    """The registry counts as reachable until `until`. Zero means that it is unreachable."""
 
     until: int
 
@@ -139,8 +139,11 @@ class InTouch(Struct):
 
 
 class StoreFound(Struct):
-    """The registry's record of this server's store, as asked in that term; None where there is none. `is_old`: the
-    registry has lost data since it was written. `is_young`: the registry was started a moment ago."""
+    """The reply to `LookUp`. `record` is None if the server has no store record.
+
+    `is_old` means that the registry has lost data since the record was written. `is_young` means that the registry has
+    only just started.
+    """
 
     term: int
     record: StoreRecord | None
@@ -150,7 +153,7 @@ class StoreFound(Struct):
 
 
 class Enlisted(Struct):
-    """This record for that term was written as `revision`; None: it was not, or the outcome is unknown."""
+    """The reply to `WriteReplicaSet`. `revision` is None if the write failed or its outcome is unknown."""
 
     term: int
     record: StoreRecord
@@ -168,35 +171,34 @@ class Persisted(Struct):
 
 
 class Opened(Struct, kw_only=True):
-    """The caller opens a job. `number` is the client's count. Messages are sent once all servers on the route are
-    there."""
+    """The caller has opened a job with this `number`. It starts once every server on the route has an instance."""
 
     number: int
     route: Route
     window: int
     window_bytes: int
     deadline: int | None
-    """The time that each message has from its first sending (ns)."""
+    """The time limit for each message (ns), counted from when it leaves the source."""
     at_most_once: bool
     trace: bytes = b""
     session: str = ""
-    """The session that its functions use in stores; "" for none."""
+    """The store session for the job's functions, or "" for none."""
     endless: bool = False
-    """The source never ends: the job is for single calls."""
+    """True for a job that carries single calls, whose source never ends."""
     early: bool = False
-    """The caller wants results while the function of the last stage goes on."""
+    """True if the caller wants results while the last stage's function is still running."""
     priority: int = 0
 
 
 class Offered(Struct):
-    """Payloads from the source of the job, at most as many as were demanded."""
+    """The job's source has produced payloads, no more than were requested."""
 
     number: int
     payloads: list[bytes]
     deadline: int | None = None
-    """The time that these messages have (ns), if it differs from that of the job."""
+    """The time limit for these messages (ns), if it differs from the job's."""
     withheld: int = 0
-    """This many more were demanded and do not come, because of `Demand.until_bytes`."""
+    """The number of requested payloads that will not be sent, because `Demand.until_bytes` was reached."""
 
 
 class SourceEnded(Struct):
@@ -206,7 +208,7 @@ class SourceEnded(Struct):
 
 
 class Taken(Struct):
-    """The caller took this many outcomes of the job since the last event. `delivered` of them are results."""
+    """The caller has consumed more of the job's `outcomes`, of which `delivered` were successful results."""
 
     number: int
     outcomes: int
@@ -215,7 +217,7 @@ class Taken(Struct):
 
 
 class Cancelled(Struct):
-    """The caller cancels the job: messages in flight end as failed."""
+    """The caller has cancelled the job. Its open messages count as failed."""
 
     number: int
     sequences: tuple[int, ...] | None = None

@@ -1,6 +1,7 @@
-"""What each kind of server does. Code that treats one kind unlike another asks its `Kind`.
+"""The behaviour of each kind of server.
 
-`KINDS` has all of them. An instance's record in the registry has the name of its kind.
+Code that depends on the kind reads a flag of its `Kind` instead of comparing names. An instance's registry record
+contains the name of its kind, which is a key of `KINDS`.
 """
 
 from __future__ import annotations
@@ -21,30 +22,30 @@ PARTIALS: tuple[Partial, ...] = ("fail", "skip", "show")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Policy:
-    """What happens to a message if one of its parts fails.
+    """How a scatter-gather server handles a failed part.
 
-    "fail": it fails like that part. "skip": `gather` gets the other results. "show": `gather` gets a `PartFailed` in
-    the place of the part.
+    With "fail", the message fails with the part's error. With "skip", `gather` gets only the other results. With
+    "show", `gather` gets a `PartFailed` in place of the result.
     """
 
     partial: Partial = "fail"
     part_deadline: int | None = None
-    """The time that parts have from the answer of `scatter` (ns). A part that takes longer has failed."""
+    """The time limit for parts (ns), counted from when `scatter` returns. A part that takes longer fails."""
 
 
 class Traits(NamedTuple):
-    """The attributes of a server class, checked."""
+    """The validated attributes of a server class."""
 
     kind: Kind
     join: Join = "arrival"
     consume: bool = False
     outputs: tuple[tuple[str, tuple[str, ...]], ...] = ()
     scatter: Policy | None = None
-    """None: messages are not split."""
+    """None if the server does not scatter messages."""
     every: int = 0
-    """A reduction gives a result for so many messages each; 0: at the end of the job."""
+    """The number of messages per result of a reduction, or 0 for a single result at the end of the job."""
     key: Callable[[Any], object] | None = None
-    """The user's function that gives the key of a payload; None: all payloads have the same key."""
+    """The user's function that returns a payload's key, or None if all payloads share one key."""
     max_payload_bytes: int = MAX_PAYLOAD_BYTES
     """The limit for each result."""
 
@@ -114,7 +115,7 @@ def _outputs(server: object) -> tuple[tuple[str, tuple[str, ...]], ...]:
 
 
 def _is_users(server: object, name: str) -> bool:
-    """Whether the user defined that attribute, and not PALM's base class."""
+    """Whether the attribute was defined by the user rather than by PALM's base class."""
     home = next((kind for kind in type(server).__mro__ if name in vars(kind)), object)
     return home is not object and home.__module__.partition(".")[0] != "palm"
 
@@ -124,24 +125,25 @@ def _is_users(server: object, name: str) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class Kind:
+    """The capabilities of one kind of server."""
+
     name: str
-    """The name of the class in `palm.server.servers`. It is in the registry."""
+    """The name of the class in `palm.server.servers`, as published in the registry."""
     _: KW_ONLY
     parallel: bool = False
-    """The leader takes all messages and hands them to workers. For other kinds the leader only keeps the store."""
+    """Whether the leader receives all messages and distributes them. Otherwise it is only the store's primary."""
     splits: bool = False
-    """Branches of a route may begin after it."""
+    """Whether a route may branch after this server."""
     names_branches: bool = False
-    """Its functions may name the branch for a result."""
+    """Whether its functions may choose the branch for a result."""
     meets: bool = False
-    """All messages of a job go to the same instance, so branches may meet there."""
+    """Whether all messages of a job go to one instance, which lets branches join there."""
     folds: bool = False
-    """Its functions make one payload of two, and the client makes one result of many messages. Branches may meet
-    there."""
+    """Whether its functions reduce two payloads to one. Branches may join at such a server."""
     hooks: tuple[str, ...] = ()
-    """Methods that PALM calls and clients cannot. Other kinds may have functions of these names."""
+    """Methods that PALM calls and clients cannot. Other kinds may use these names for ordinary functions."""
     read: Callable[[Kind, object], Traits] = _plain
-    """Checks the attributes of a server of this kind before it serves. `BadRequest` says what is wrong."""
+    """Validates a server's attributes at start-up, and raises `BadRequest` if one is invalid."""
 
 
 KINDS = {
@@ -158,7 +160,7 @@ KINDS = {
 
 
 def kind_named(name: str) -> Kind:
-    """The kind of that name. An unknown one, of a later release, counts as a kind without any special behaviour."""
+    """Return the kind with this name. An unknown kind, from a later release, has no special behaviour."""
     return KINDS.get(name) or Kind(name)
 
 
@@ -172,5 +174,5 @@ def traits_of(server: object) -> Traits:
 
 
 def processes(workers: int, *, parallel: bool) -> int:
-    """How many processes `--workers` starts. A parallel server with several workers has one more, which leads."""
+    """Return how many processes `--workers` starts. A parallel server with several workers also needs a leader."""
     return workers + 1 if parallel and workers > 1 else workers

@@ -1,4 +1,4 @@
-"""The limits that several parts of PALM share. A limit of a single part stands beside its code."""
+"""Limits shared by several parts of PALM. A limit used by one module is defined in that module."""
 
 from __future__ import annotations
 
@@ -6,28 +6,31 @@ MAX_PAYLOAD_BYTES = 32 * 1024 * 1024
 """The default limit for a message, and for each result. Half of a frame, so that there is room for the header."""
 
 MAX_FRAME_BYTES = 64 * 1024 * 1024
-"""The largest unit that travels between two processes. ZeroMQ allocates what a peer announces, so this is also the most
-memory that one stranger can take."""
+"""The largest frame sent between two processes. ZeroMQ allocates the size that a peer announces, so this also limits
+the memory that an unknown peer can claim.
+"""
 
 MOST_PAYLOAD_BYTES = MAX_FRAME_BYTES - 1024 * 1024
-"""How far a client or a server may raise the payload limit: a frame also holds the header."""
+"""The highest payload limit that a client or server may set. The rest of the frame is reserved for the header."""
 
 WINDOW_BYTES = 64 * 1024 * 1024
 """The default limit for payloads and results of one job in a client's memory."""
 
 QUEUED_BYTES = 256 * 1024 * 1024
-"""What a process keeps for one peer that does not read. This is four windows, or four of the largest frames: a peer
-that keeps to its window does not come near it."""
+"""Limit on the data queued for one peer. It is four default windows or four maximum frames, so a peer that respects its
+window stays far below it.
+"""
 
 STANDING_BYTES = 16 * 1024 * 1024
-"""The same for a peer that has read nothing for `STANDING_NS`."""
+"""Limit on the data queued for a peer that has read nothing for `STANDING_NS`."""
 
 STANDING_NS = 100_000_000
-"""After this time without progress, a peer counts as one that does not read. On a slower link, progress may not be
-seen; but what is on its way lasts until the client is heard again and gets more."""
+"""A peer counts as stalled after this long without progress. A slow link may look stalled, but the data already queued
+keeps it busy until the client's next heartbeat.
+"""
 
 MAX_IN_FLIGHT = 16_384
-"""How many messages an instance takes at one time before it answers BUSY."""
+"""The most messages that an instance holds. It rejects further ones with BUSY."""
 
 MAX_PRIORITY = 100
 """The highest `priority` of a job or call. The lowest is its negative."""

@@ -1,7 +1,7 @@
-"""Identities, headers and batches: the values that nodes exchange.
+"""The values that nodes exchange: ids, headers, batches and control messages.
 
-On the hot path a message has no object of its own. Messages that travel together under one header are one `Batch` of
-columns, so that the cost of a step is shared by all of them.
+On the hot path there is no object per message. Messages that share a header travel as one `Batch` of parallel lists,
+which spreads the cost of each step over all of them.
 """
 
 from __future__ import annotations
@@ -18,20 +18,21 @@ from palm.core.route import NOWHERE, Route, Stage
 from palm.core.text.names import BUILT_IN
 
 Peer = NewType("Peer", str)
-"""The id of one life of one process: 16 to 64 characters of `[A-Za-z0-9_-]`. Its ASCII bytes are the ZeroMQ routing
-id."""
+"""The id of one incarnation of a process: 16 to 64 characters from `[A-Za-z0-9_-]`. It is also the ZeroMQ routing
+id.
+"""
 
 Address = str
-"""`tcp://host:port` on the real network; `sim://host:port` in the simulator. One that encrypts names its key before the
-host (`palm.core.peers.address`)."""
+"""`tcp://host:port` on a real network, or `sim://host:port` in the simulator. An encrypted address has a public key
+before the host (see `palm.core.peers.address`).
+"""
 
 Frame = tuple[bytes] | tuple[bytes, bytes]
-"""What a transport carries: an envelope, or an envelope and one large payload, which is not copied."""
+"""The unit that a transport sends: an envelope, optionally followed by one large payload that is not copied."""
 
 
 class JobId(NamedTuple):
-    """The identity of a job for all time: the client's peer id, the registry revision at which the client registered,
-    and the client's count."""
+    """A job's unique id: the client's peer id, the revision at which it registered, and its job counter."""
 
     client: Peer
     incarnation: int
@@ -39,7 +40,7 @@ class JobId(NamedTuple):
 
 
 class Status(IntEnum):
-    """How an item ended. Numbers below 16 travel on the wire; those above exist only in clients."""
+    """The outcome of a message. Values below 16 are sent on the wire; the others are used only within a process."""
 
     OK = 0
     FAILED = 1
@@ -50,17 +51,18 @@ class Status(IntEnum):
     UNKNOWN_FATE = 6
     EMPTY = 7
     MANY = 8
-    """It has no result, one or several. In a server the payload is a `Split`, for a caller the tuple of results.
-    Travels only from a worker to its leader."""
+    """The message has any number of results. The payload is a `Split` in a server, and a tuple of results in a client.
+    On the wire it is sent only from a worker to its leader.
+    """
     FOLDED = 9
-    """The partial result of several messages in a reduction: the identity is a `Span`, the payload their table."""
+    """A reduction's partial result for several messages. The id is a `Span`, and the payload is a table."""
     CANCELLED = 17
     WITHIN = 18
-    """In a reducer: the message is in the table of an earlier message, and has no answer of its own."""
+    """In a reducer, the message was folded into an earlier message's table and has no answer of its own."""
 
 
 class Leg(IntEnum):
-    """The way of an item between a leader and its workers."""
+    """The direction of a message between a leader and a worker. NONE is used for all other traffic."""
 
     NONE = 0
     TO_WORKER = 1
@@ -68,10 +70,10 @@ class Leg(IntEnum):
 
 
 class TaskKind(IntEnum):
-    """What a leader wants done with an item."""
+    """The task that a leader asks a worker to perform on a message."""
 
     RUN = 0
-    """Run the function of the route on the message. Most servers know only this task."""
+    """Run the route's function on the message. Most servers have no other task."""
     SCATTER = 1
     PART = 2
     """Run the function of the route on one of the parts that SCATTER made."""
@@ -85,32 +87,33 @@ class PayloadForm(IntEnum):
     PARTS = 1
     """All parts of one message, which a leader has gathered for its worker."""
     TABLES = 2
-    """Partial results of one reduction, one after the other, to be folded into one."""
+    """Concatenated partial results of one reduction, to be folded into one."""
 
 
 @dataclass(frozen=True, slots=True)
 class Header:
-    """What all messages of one job have in common at one stage. Headers are equal by value; the codec keeps one of
-    each."""
+    """The fields shared by all messages of one job at one stage. Headers compare by value; the codec interns them."""
 
     job: JobId
     route: Route
     stage: int
-    """The index of the stage that runs it; `len(route)` for a result on its way to the client."""
+    """The index of the destination stage, or `len(route)` for a result on its way to the client."""
     at_most_once: bool = False
     trace: bytes = b""
     parts: bool = False
-    """Whether all items are parts of messages (`palm.core.delivery.parts.Part`). Otherwise none is."""
+    """Whether the messages are parts (`palm.core.delivery.parts.Part`). A batch never mixes parts and whole
+    messages.
+    """
     leg: int = Leg.NONE
     term: int = 0
-    """The term of the leader that handed it out; 0 where `leg` is NONE."""
+    """The term of the leader that assigned the messages, or 0 if `leg` is NONE."""
     task: int = TaskKind.RUN
     """Always RUN, except between a leader and its workers."""
     form: int = PayloadForm.PLAIN
     session: str = ""
-    """The session whose keys functions use in the store; "" where the caller named none."""
+    """The store session for the job's functions, or "" for none."""
     early: bool = False
-    """The client wants results while the function of the last stage goes on."""
+    """Whether the client wants results while the last stage's function is still running."""
     urgency: int = field(default=0, compare=False)
     """Messages with a higher value run first: see `urgency_of`. Releases up to 0.2.0 drop it from the headers that they
     send on, so it is not part of a header's identity."""
@@ -119,11 +122,11 @@ class Header:
     job."""
     is_result: bool = field(init=False, repr=False, compare=False)
     target: Stage = field(init=False, repr=False, compare=False)
-    """The stage that runs it. For a result, a stage without a name."""
+    """The destination stage, or `NOWHERE` for a result."""
     _hash: int = field(init=False, repr=False, compare=False)
 
     def __post_init__(self) -> None:
-        # Headers are interned and read for each message: what follows of one is worked out once.
+        # Headers are interned and read for every message, so derived fields are computed once.
         is_result = self.stage == len(self.route)
         object.__setattr__(self, "is_result", is_result)
         object.__setattr__(self, "target", NOWHERE if is_result else self.route[self.stage])
@@ -152,19 +155,20 @@ class Header:
         )
 
     def of(self, item: int) -> Header:
-        """The header for this item: parts have one of their own."""
+        """Return this header with `parts` set to match the message id."""
         parts = isinstance(item, Part)
         if parts == self.parts:
             return self
         return replace(self, parts=parts)
 
     def on(self, leg: Leg, term: int) -> Header:
-        """The header for the same stage between a leader of that term and a worker. `Leg.NONE` and 0 give the client's
-        header."""
+        """Return this header for traffic between a leader and a worker. `Leg.NONE` and 0 restore the client's
+        header.
+        """
         return replace(self, leg=leg, term=term)
 
     def doing(self, task: TaskKind, item: int) -> Header:
-        """The header under which a leader has this task done for the item, or for a part of it."""
+        """Return the header with which a leader sends this task for a message or part."""
         return replace(self, parts=isinstance(item, Part), task=task)
 
     def formed(self, form: PayloadForm) -> Header:
@@ -183,7 +187,7 @@ def _flow_id(route: Route, stage: int, urgency: int) -> int:
 
 
 class Failure(NamedTuple):
-    """Why a message failed. The payload of an item with `Status.FAILED`; the wire encodes it."""
+    """The reason why a message failed. It is the payload for `Status.FAILED`, and is encoded on the wire."""
 
     reason: str
     """One of HANDLER_RAISED, BAD_RESULT, NO_FUNCTION, TOO_LARGE, BAD_REQUEST, WORKER_LOST, TIMED_OUT."""
@@ -197,10 +201,10 @@ class Failure(NamedTuple):
 
 
 class Split(NamedTuple):
-    """The results that one execution made of one message, each with the stage that it goes to."""
+    """The results of one execution of a message, each paired with the index of its destination stage."""
 
     fork: int
-    """The number of the execution: `palm.core.delivery.parts.fork_of`."""
+    """The id of the execution. See `palm.core.delivery.parts.fork_of`."""
     results: tuple[tuple[int, bytes], ...]
 
 
@@ -229,11 +233,10 @@ Joined = tuple[bytes | None | PartFailed, ...]
 
 
 class DeadLetterPayload(NamedTuple):
-    """What a client keeps of a dead-lettered message."""
+    """A dead-lettered message's original payload, with the reason for giving up on it."""
 
     payload: bytes
     failure: bytes | Failure
-    """Why it was given up."""
 
 
 class Retry(NamedTuple):
@@ -246,20 +249,21 @@ class Retry(NamedTuple):
 
 
 Payload = bytes | Failure | Split | Results | Joined | DeadLetterPayload | Retry
-"""What an item carries: data, or with `Status.FAILED` the failure, encoded once it has travelled. `Split` and `Results`
-go with `Status.MANY`, `Joined` with functions that join, `DeadLetterPayload` with `Status.DEAD_LETTERED` in a
-client."""
+"""The content of a message: its data or, with `Status.FAILED`, a `Failure` (as bytes once it has crossed the wire).
+`Split` and `Results` go with `Status.MANY`, `Joined` is the input of a function that joins parts, and a client uses
+`DeadLetterPayload` with `Status.DEAD_LETTERED`.
+"""
 
 
 def results_bytes(payload: Payload, status: int) -> int:
-    """The size of all results of one message; 0 where it has none."""
+    """Return the total size of a message's results, or 0 if it has none."""
     if status == Status.OK:
         return len(payload)
     return sum(len(result) for result in payload if isinstance(result, bytes)) if status == Status.MANY else 0
 
 
 class Death(NamedTuple):
-    """An instance died while it had a message."""
+    """An instance that died while it held a message."""
 
     server: str
     instance: Peer
@@ -267,22 +271,22 @@ class Death(NamedTuple):
 
 @dataclass(slots=True)
 class Batch:
-    """Items under one header, in columns of equal length. The receiver owns it."""
+    """Messages that share a header, stored as parallel lists. Whoever receives a batch may modify it."""
 
     header: Header
     watermark: int
     """All messages of the job below this sequence have ended."""
     sequences: Sequence[int]
-    """The identities of the items: sequences, or `Part`s if the header says so. A range where many are consecutive."""
+    """The message ids: sequence numbers, or `Part`s if `header.parts` is set. Many consecutive ids are a `range`."""
     payloads: list[Payload]
     remaining: int | None = None
-    """The time until the deadline of all items (ns); None where there is none."""
+    """The time left until the messages' deadline (ns), or None if they have none."""
     attempts: list[int] | None = None
-    """The attempt of each item; None: all are at their first."""
+    """The attempt number of each message, or None if all are first attempts."""
     statuses: list[int] | None = None
-    """None: each is `Status.OK`."""
+    """The status of each message, or None if all are `Status.OK`."""
     deaths: tuple[Death, ...] = ()
-    """The instances that died with the message, or with the parts that a leader made of one message."""
+    """The instances that died holding the message, or the message that these parts came from."""
     tries: int = 0
     """How often this stage's function has raised for these messages, on any instance."""
     delay: int = 0
@@ -304,7 +308,7 @@ def column(values: Sequence[Value], places: Sequence[int]) -> Sequence[Value]: .
 
 
 def column(values: Sequence[Value], places: Sequence[int]) -> Sequence[Value]:
-    """The values at these places; a range of a range, where the places follow each other."""
+    """Return the values at these indices. Consecutive indices into a `range` give a `range`."""
     if places and places[-1] - places[0] + 1 == len(places):
         whole = range(places[0], places[-1] + 1)
         if places == whole or places == list(whole):
@@ -313,7 +317,7 @@ def column(values: Sequence[Value], places: Sequence[int]) -> Sequence[Value]:
 
 
 def picked(batch: Batch, indices: Sequence[int]) -> Batch:
-    """The batch with only these items; the same batch if these are all."""
+    """Return a batch with only the messages at these indices, or the same batch if that is all of them."""
     if len(indices) == len(batch):
         return batch
     return Batch(
@@ -330,64 +334,71 @@ def picked(batch: Batch, indices: Sequence[int]) -> Batch:
     )
 
 
-# -- talk about links and jobs ----------------------------------------------------------------------------------------
+# -- control messages -------------------------------------------------------------------------------------------------
 
 
 class Hello(NamedTuple):
+    """The first message on a connection. `expects` is the peer that the sender means to reach."""
+
     version: int
     expects: Peer
     cluster: str
     name: str
     term: int = 0
-    """The latest term of the receiver's server that the sender has heard of."""
+    """The highest term of the receiver's server that the sender has seen."""
     paced: bool = False
     """The sender keeps send windows: it wants `Done` reports and takes messages back. False up to release 0.2.0."""
 
 
 class Welcome(NamedTuple):
+    """Accepts a `Hello`."""
+
     version: int
 
 
 class Refused(NamedTuple):
+    """Rejects a `Hello`, or a message from a peer that has not sent one."""
+
     why: str
     """One of STRANGER, NOT_ME, VERSION, CLUSTER."""
     text: str
 
 
 class Ping(NamedTuple):
-    """A heartbeat. A client's names its open jobs; its other jobs below `next_job` are over."""
+    """A heartbeat. A client lists its open jobs, which implies that its other jobs below `next_job` have ended."""
 
     number: int
     open_jobs: tuple[int, ...] = ()
     next_job: int = 0
     counts: bool = False
-    """Asks what each function has done. Such a Ping has number 0 and is no heartbeat."""
+    """Requests per-function statistics. Such a ping has number 0 and does not count as a heartbeat."""
     watermark: tuple[int, ...] = ()
-    """For each open job: its lowest message that has not ended. Empty where no sink keeps the order of messages."""
+    """The lowest open message of each open job. Empty unless a job uses an ordered sink."""
     unheard: str = ""
-    """Sent to an instance: the leader of its server, if the caller waits for that leader and does not hear it."""
+    """The leader of the receiver's server, if the sender is waiting for that leader and cannot reach it."""
     onward: tuple[str, ...] = ()
-    """The servers to which results of this one go in the client's open jobs."""
+    """The servers that follow the receiver on the routes of the client's open jobs."""
     draining: bool = False
     """The sender is an instance that is about to exit, so messages must not be returned to it."""
 
 
 class FunctionCounts(NamedTuple):
-    """What one function has done since its instance started. Times are sums over messages (microseconds)."""
+    """The statistics of one function since its instance started. Times are totals in microseconds."""
 
     name: str
     ended: int = 0
     failed: int = 0
     in_flight: int = 0
     took_us: int = 0
-    """From the arrival at the function to the end."""
+    """The time from each message's arrival until it ended."""
     ran_us: int = 0
-    """The part of that time in the function itself."""
+    """The part of `took_us` that was spent inside the function."""
     by_length: tuple[int, ...] = ()
-    """How many messages took a time (ns) with so many binary digits, from 0 on."""
+    """A latency histogram. Item i counts the messages whose duration in ns has a bit length of i."""
     error: str = ""
-    """The last error of a message, on one line, with the user's file and line. Empty if there was none, or if who asks
-    may not read it."""
+    """The most recent error on one line, with the user's file and line number. Empty if there was none or the requester
+    may not read it.
+    """
     error_ago_us: int = 0
 
 
@@ -405,9 +416,9 @@ class Pong(NamedTuple):
     bad_frames: int = 0
     uptime_us: int = 0
     functions: tuple[FunctionCounts, ...] = ()
-    """Set where the Ping asked for counts."""
+    """Set if the ping requested statistics."""
     unable: tuple[str, ...] = ()
-    """Functions that cannot run there for now. Messages for them are refused."""
+    """The functions that currently cannot run on the instance. It rejects messages for them."""
     held: tuple[tuple[int, int], ...] = ()
     """For each flow of the pinging peer, the number of its messages that no `Done` has reported yet."""
     worker_trip_us: int = 0
@@ -439,23 +450,21 @@ class Recall(NamedTuple):
 
 
 class Over(NamedTuple):
-    """The client's job is over: forget it."""
+    """Tells an instance that the client's job has ended, so that its state can be dropped."""
 
     incarnation: int
     number: int
 
 
 class Cancel(NamedTuple):
-    """Nobody waits for these messages of the job any more. Sent by the client, and by instances that have sent the
-    messages on."""
+    """Cancels messages of a job. The client sends it, and instances pass it on to wherever they forwarded them."""
 
     job: JobId
     sequences: tuple[int, ...]
 
 
 class WhoHas(NamedTuple):
-    """The client has no answer to these messages of its job: which of them does the instance have? It answers `Has`. An
-    instance of an earlier release does not answer."""
+    """Asks an instance which of these unanswered messages it holds. It replies with `Has`; older releases do not."""
 
     incarnation: int
     number: int
@@ -463,7 +472,7 @@ class WhoHas(NamedTuple):
 
 
 class Has(NamedTuple):
-    """Those of the messages that wait or run in the instance, so they are not lost."""
+    """Lists the queried messages that are queued or running on the instance, and so are not lost."""
 
     incarnation: int
     number: int
@@ -471,8 +480,10 @@ class Has(NamedTuple):
 
 
 class GiveBack(NamedTuple):
-    """Another instance is idle: answer BUSY to those of these messages that have not begun. An instance of an earlier
-    release keeps them."""
+    """Asks an instance to reject with BUSY those of these messages that have not started.
+
+    Only clients of release 0.2.0 send it. Newer ones send `Recall`.
+    """
 
     incarnation: int
     number: int
@@ -480,15 +491,15 @@ class GiveBack(NamedTuple):
 
 
 class Pull(NamedTuple):
-    """A worker to the leader of that term: send me up to `credit` messages at one time. I have `has` of them now."""
+    """Tells the leader of `term` that a worker accepts up to `credit` messages at a time, and now holds `has`."""
 
     term: int
     credit: int
     has: int = 0
     in_touch_ms: int = 0
-    """For how much longer the worker considers the registry reachable; 0: the registry does not answer it."""
+    """How much longer the worker considers the registry reachable, or 0 if it is unreachable."""
     unable: bool = False
-    """It can run nothing for now, so others may have its messages. A leader of an earlier release leaves them there."""
+    """True if the worker cannot run anything, so that its messages should be reassigned. Older leaders ignore it."""
     trip_us: int = 0
     """The round-trip time to the leader; 0 if it is unknown."""
 
@@ -517,8 +528,10 @@ class RestartStatus(NamedTuple):
 
 
 class LostMessages(NamedTuple):
-    """A stage tells the client that an instance is gone without having drained, and had these of its messages. Each of
-    them may be lost, may have been sent on, or may have ended. This report may itself be lost."""
+    """Tells a client that an instance left without draining after these messages were sent to it.
+
+    Each message may be lost, forwarded or finished. The report itself can be lost too.
+    """
 
     incarnation: int
     number: int
@@ -526,20 +539,19 @@ class LostMessages(NamedTuple):
     instance: Peer
     sequences: tuple[int, ...]
     suspect: bool
-    """One of the messages may have killed the instance. Not so for a leader with workers, which runs nothing itself."""
+    """Whether one of the messages may have crashed the instance. False for a leader with workers, which runs none."""
     kept: bool = False
-    """The sender has given the messages to another instance, or is about to. The client only counts the death."""
+    """True if the sender has reassigned the messages or is about to, so the client only counts the death."""
 
 
 class Early(NamedTuple):
-    """Results of a message whose function goes on, for a client that wants them. Any of these words may be lost: the
-    answer has all results."""
+    """Results from a function that is still running. Losing this is harmless, as the final answer has all results."""
 
     incarnation: int
     number: int
     sequence: int
     first: int
-    """The place of the first of these among all results of the message."""
+    """The index of the first of these among all results of the message."""
     results: tuple[bytes, ...]
 
 
@@ -572,13 +584,14 @@ Control = (
 PROTOCOL_VERSION = 1
 
 Role = Literal["", "alone", "leader", "worker", "keeper"]
-"""Of an instance of a parallel server: it leads and works (`alone`), leads others (`leader`), or works for a leader
-(`worker`). Of any other server the leader only keeps the store (`keeper`), and the other instances have no role."""
+"""An instance's role. In a parallel server it is `leader`, `worker`, or `alone` for a leader without workers. In other
+servers the elected instance is the store's primary (`keeper`), and the rest have no role.
+"""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Instance:
-    """An instance as the registry shows it."""
+    """An instance's record in the registry."""
 
     server: str
     peer: Peer
@@ -588,26 +601,26 @@ class Instance:
     host: str = ""
     pid: int = 0
     started_ms: int = 0
-    """Unix time in milliseconds by the instance's own clock, for people."""
+    """The start time as Unix time in milliseconds, by the instance's own clock. For display only."""
     draining: bool = False
     protocol: int = PROTOCOL_VERSION
     role: Role = ""
     term: int = 0
-    """The term of its election, while it leads."""
+    """Its term if it is the leader, or else 0."""
     unheard: str = ""
-    """Of a worker: its leader, if that has fallen silent."""
+    """For a worker, its leader if that has stopped responding."""
     missed: str = ""
-    """The leader of its server, if a caller waits for that leader and hears only this instance."""
+    """The server's leader, if a caller that can reach this instance is waiting for that leader and cannot reach it."""
     once: tuple[str, ...] = ()
-    """Its functions that never run a message again if it may have run."""
+    """The names of its at-most-once functions."""
     join: str = ""
-    """How a sink joins; "" for other servers."""
+    """The join mode of a sink, or "" for other servers."""
     outputs: tuple[tuple[str, tuple[str, ...]], ...] = ()
-    """For functions that declare them: the names of their outputs."""
+    """The output names of each function that declares them."""
     every: int = 0
-    """For a reduction: a result comes for so many messages each; 0: at the end of the job."""
+    """The number of messages per result of a reduction, or 0 for a single result at the end of the job."""
     moving: bool = False
-    """It listens at a new address, and some links to the previous one are still open."""
+    """True if it has a new address and some connections to the previous one are still open."""
     restart: RestartStatus | None = None
     """None if it does not understand `palm restart`, and would take the request for a plain drain."""
     monitoring: bool = False
@@ -618,12 +631,12 @@ class Instance:
 
     @property
     def place(self) -> Address:
-        """Its address without the public key, for people."""
+        """The address without its public key, for display."""
         return without_key(self.address)[0]
 
     @property
     def takes_messages(self) -> bool:
-        """Whether clients send messages to it. Not so for a worker: they go to its leader."""
+        """Whether clients send messages to this instance. A worker gets its messages from its leader instead."""
         return self.role != "worker"
 
     def has(self, function: str) -> bool:

@@ -1,8 +1,4 @@
-"""The Node protocol and its three laws: no clock, no I/O, no bytes of the wire.
-
-A node is a plain object. Time comes in as `now`, everything it wants done goes out as effects, and `deadline` says when
-it wants to hear `Tick` at the latest. So a run *is* the list of (time, node, event, effects).
-"""
+"""The interface of PALM's state machines."""
 
 from __future__ import annotations
 
@@ -13,12 +9,20 @@ from palm.core.event import Event
 
 
 class Node(Protocol):
+    """A state machine that reads no clock, does no I/O and never sees wire formats.
+
+    The current time is passed in as `now`, and actions are returned as effects for a driver to perform. The same node
+    therefore runs unchanged in production and in the simulator, and a run is fully described by its events.
+    """
+
     @property
     def deadline(self) -> int | None:
-        """When `Tick` is due, in nanoseconds of the host's clock; None for never. May change with each event."""
+        """When the node needs a `Tick`, in ns on the host's clock, or None. Any event may change it."""
         ...
 
     def handle(self, event: Event, now: int) -> list[Effect]:
-        """Take one event at `now`; what is to be done about it, in order. Never raises on anything that came from a
-        socket, a user's function or the registry."""
+        """Handle one event, and return the effects to perform in order.
+
+        It never raises because of input from a socket, a user's function or the registry.
+        """
         ...

@@ -1,7 +1,7 @@
-"""Parses routes: from what users write to a tuple of stages, and which stage follows which.
+"""Parses the routes that users write, and answers which stage follows which.
 
-A route is flat: its stages are in the order in which they are written, so a stage is identified by its index. A route
-with branches is a `Branching`, which also knows what follows each stage.
+A route is a flat tuple of stages in written order, so a stage is identified by its index. A route with branches is a
+`Branching`, which also records the structure.
 """
 
 from __future__ import annotations
@@ -30,12 +30,14 @@ class Stage(NamedTuple):
 
 
 NOWHERE = Stage("", "")
-"""The target of results: no server."""
+"""The placeholder destination of results that go to the client."""
 
 
 class Branch(NamedTuple):
-    """One branch: its name, and the index of its first stage. By default it is named like its first stage. If two
-    branches begin with the same stage, they have no name."""
+    """A branch's name and the index of its first stage.
+
+    The default name is that of the first stage. Branches that would share a name get an empty one.
+    """
 
     name: str
     first: int
@@ -71,22 +73,23 @@ _PAYLOADS = (bytes, bytearray, Iterator, AsyncIterator)
 """Arguments that users confuse with a route."""
 
 RouteText = str | Sequence["str | Sequence[RouteText] | Mapping[str, RouteText] | Collection[str]"]
-"""What users write: a stage, or a list of stages. The list may contain lists of branches, or mappings from names to
-branches. `Collection[str]` is what mypy makes of a stage beside such a mapping."""
+"""A route as users write it: one stage, or a list of stages. The list may contain lists of branches, or mappings from
+names to branches. `Collection[str]` is the type that mypy infers for a list that mixes stages and mappings.
+"""
 
 
 def stage_after(route: Route, stage: int) -> int:
-    """The index of the next stage, or `len(route)` for the caller. Skips branches."""
+    """Return the index of the next stage, skipping over branches, or `len(route)` for the caller."""
     return route.after[stage] if isinstance(route, Branching) else stage + 1
 
 
 def branches_after(route: Route, stage: int) -> tuple[Branch, ...]:
-    """The branches after that stage; usually none."""
+    """Return the branches that start after the stage, if any."""
     return route.branches.get(stage, ()) if isinstance(route, Branching) else ()
 
 
 def servers_after(routes: Iterable[Route]) -> dict[str, tuple[str, ...]]:
-    """For each server of these routes that sends results on: the servers that get them."""
+    """Return, for each server on these routes, the servers that it sends results to."""
     after: dict[str, dict[str, None]] = {}
     for route in dict.fromkeys(routes):
         for index, stage in enumerate(route):
@@ -98,7 +101,7 @@ def servers_after(routes: Iterable[Route]) -> dict[str, tuple[str, ...]]:
 
 
 def stages_before(route: Route, stage: int) -> Sequence[int]:
-    """The stages that may send to this one."""
+    """Return the stages that may send to this one."""
     if not isinstance(route, Branching):
         return (stage - 1,)
     return [
@@ -109,7 +112,7 @@ def stages_before(route: Route, stage: int) -> Sequence[int]:
 
 
 def cut_route(route: Route, stage: int) -> tuple[Route, Route]:
-    """The route up to and including that stage, and the rest, which may be empty. Not for stages in branches."""
+    """Split the route after `stage`, which must not be inside a branch. The second half may be empty."""
     if not isinstance(route, Branching):
         return route[: stage + 1], route[stage + 1 :]
     assert stage not in route.within, "a branch has no end of its own"
@@ -121,7 +124,7 @@ def cut_route(route: Route, stage: int) -> tuple[Route, Route]:
 
 
 def parse_stage(text: object) -> Stage:
-    """Parse `"server.function"`. `BadRequest` shows the text and the form."""
+    """Parse `"server.function"`. Raises `BadRequest` for anything else."""
     if isinstance(text, _PAYLOADS):
         raise BadRequest(
             f"{text!r:.80} is no stage of a route, which is text, 'server.function'. Are route and payloads in the "
@@ -136,8 +139,11 @@ def parse_stage(text: object) -> Stage:
 
 
 def parse_route(route: RouteText) -> Route:
-    """Parse a route of 1 to 256 stages. A server may appear more than once. Branches are a list of routes after the
-    stage that splits, or a mapping from names to routes. They meet in the stage after them, or at the caller."""
+    """Parse a route of 1 to 256 stages. A server may appear more than once.
+
+    Branches follow the stage that splits, as a list of routes or a mapping from names to routes. They join at the next
+    stage, or at the caller.
+    """
     if isinstance(route, str):
         return _single(route)
     stages: list[Stage] = []
@@ -147,12 +153,12 @@ def parse_route(route: RouteText) -> Route:
 
 @lru_cache(maxsize=1024)
 def _single(text: str) -> Route:
-    """Cached, as callers of single calls use the same route again and again."""
+    """Parse a route of one stage. This is cached, because single calls repeat the same route."""
     return (parse_stage(text),)
 
 
 def build_route(stages: Sequence[Stage], shape: str = "") -> Route:
-    """The route with these stages. `BadRequest` if `shape` does not fit them. An empty shape means no branches."""
+    """Build a route from its stages and shape ("" for no branches). Raises `BadRequest` if they do not match."""
     if not 1 <= len(stages) <= MAX_STAGES:
         raise BadRequest(f"a route has 1 to {MAX_STAGES} stages, this one has {len(stages)}")
     if "[" not in shape:
@@ -185,7 +191,7 @@ def _write(route: object, stages: list[Stage], depth: int) -> str:
 
 
 class _Reader:
-    """Reads a shape once, and notes which stage follows which."""
+    """Parses a shape string, and records which stage follows which."""
 
     def __init__(self, stages: Sequence[Stage], shape: str) -> None:
         self._stages = stages
@@ -266,7 +272,7 @@ class _Reader:
         return ends
 
     def _name(self) -> str:
-        """The name of the branch; "" if it has none of its own."""
+        """Read the branch's explicit name, or return "" if it has none."""
         end = min((at for sign in ".[|]" if (at := self._shape.find(sign, self._at)) >= 0), default=len(self._shape))
         name = self._shape[self._at : end]
         if not name:

@@ -1,8 +1,4 @@
-"""The driver: brings events from the host to a node, and performs its effects. Written once, for both worlds.
-
-Only here do frames become batches and batches frames, and messages that go to one peer at one moment are put together.
-The driver never waits: everything that happens is posted to it.
-"""
+"""Connects a node to its host. The same driver runs in production and in the simulator."""
 
 from __future__ import annotations
 
@@ -22,29 +18,34 @@ from palm.wire.codec import MAX_ITEMS, Codec
 from palm.wire.control import encode_control
 
 REDIAL_INTERVAL_NS = 1_000_000_000
-"""How long to wait before a link is opened again that had no free descriptor (ns)."""
+"""How long to wait before retrying a connection that failed for lack of file descriptors."""
 
 TURN_BYTES = 4 * 1024 * 1024
-"""What is sent in one turn of the host's loop. To copy that takes a hundredth of a second; a message
-may have 256 MiB of results, and heartbeats and the lease must not wait for all of them."""
+"""The most data sent in one turn of the host's event loop; copying it takes about 10 ms. A message can have 256 MiB of
+results, which must not hold up heartbeats and lease renewals.
+"""
 
 
 class Instrument(Protocol):
-    """Sees every step of a node, in both worlds. Must not change what it sees."""
+    """Observes every step of a node, in production or in the simulator. It must not modify its arguments."""
 
     def step(self, now: int, event: Event, effects: list[Effect]) -> None: ...
 
     def begins(self, header: Header, sequence: int, attempt: int) -> None:
-        """User code is about to run for one message. May be called on any thread."""
+        """Record that user code is about to run for a message. May be called on any thread."""
         ...
 
     def marks(self, name: str, header: Header | None, sequence: int) -> None:
-        """User code has reached a mark, with the present message if there is one. May be called on any thread."""
+        """Record that user code has reached a mark, with the current message if any. May be called on any thread."""
         ...
 
 
 class Driver:
-    """`perform_own` gets the effects that do not concern links: the owner of the node performs them."""
+    """Decodes incoming frames into events for a node, and performs the effects that it returns.
+
+    Batches sent to the same peer in one step are merged into as few frames as possible. The driver never blocks.
+    Effects that do not concern connections are passed to `perform_own`, which the node's owner provides.
+    """
 
     def __init__(
         self,
@@ -60,29 +61,31 @@ class Driver:
         self._codec = Codec()
         self._inbox: deque[Event] = deque()
         """Events that the node has not handled yet."""
-        # What is to go to each peer: batches by header, in order of first use; control words before them.
+        # The outgoing batches for each peer, by header, in order of first use. Control messages are sent before them.
         self._outbox: dict[Peer, dict[Header, Batch]] = {}
         self._later: dict[Peer, deque[Iterator[Frame]]] = {}
-        """What is sent in later turns, as this one had sent enough: nothing for that peer goes before it."""
+        """Frames deferred to later turns because this one reached `TURN_BYTES`. Later frames for the peer queue behind
+        them.
+        """
         self._left = TURN_BYTES
-        """What may still be sent in this turn."""
+        """The number of bytes that may still be sent in this turn."""
         self._said: tuple[Control | None, Frame] = (None, (b"",))
         """The last control message, and its frame."""
         self._stepping = False
-        """The node is handling events. New ones wait in the inbox, and are handled before the step ends."""
+        """True while the node is handling events. New events wait in the inbox, and are handled in the same step."""
         self._scheduled = False
-        """The host will call for a step."""
+        """True if a step has been scheduled on the host."""
         self._timer: Timer | None = None
         self._timer_at = 0
-        """When the timer rings, if there is one: never after the node's deadline."""
+        """When the timer fires, if one is set. This is never later than the node's deadline."""
         self._closed = False
-        """Nothing more is handled or sent."""
+        """True once the driver has stopped handling events and sending."""
         self._undialed: dict[Peer, Dial] = {}
-        """Links that had no free descriptor, and are tried again."""
+        """Connections to retry because no file descriptor was available."""
         self.may_send: Callable[[Peer, Header | Control], bool] | None = None
-        """Decides whether a peer may say that; None: every peer may say anything."""
+        """Decides whether a peer is allowed to send a message. If it is None, everything is allowed."""
         self.on_gone: Callable[[Peer, bool], None] = lambda peer, was_up: None
-        """Called with each peer whose host refuses connections, and whether it was linked a moment ago."""
+        """Called with each peer whose host refuses connections, and whether it was connected a moment ago."""
         self.on_monitoring: Callable[[Peer, bytes], None] = lambda peer, body: None
         """Called with the sender and body of each `Monitoring` message."""
 
@@ -90,7 +93,7 @@ class Driver:
         self._host.transport.start(self._arrive)
 
     def close(self) -> None:
-        """Give the node no more events, and the transport all that waits to be sent."""
+        """Stop handling events, and pass all pending frames to the transport."""
         self._closed = True
         for peer, waiting in self._later.items():
             for frame in chain.from_iterable(waiting):
@@ -104,15 +107,17 @@ class Driver:
         return not self._closed
 
     def post(self, event: Event) -> None:
-        """Give the node an event, soon. Call it on the host's thread."""
+        """Queue an event for the node's next step. Must be called on the host's thread."""
         self._inbox.append(event)
         if not self._stepping and not self._scheduled and not self._closed:
             self._scheduled = True
             self._host.call_soon(self._scheduled_step)
 
     def post_now(self, *events: Event) -> None:
-        """Give the node these events before this returns. For calls from the host, not from within an effect. All
-        messages to one peer that follow from them go in one frame."""
+        """Have the node handle these events before returning, and merge the resulting messages to each peer.
+
+        Call this from the host, never while performing an effect.
+        """
         self._inbox += events
         if not self._stepping:
             self._step()
@@ -127,7 +132,7 @@ class Driver:
                 for frame in arrival.frames:
                     self._decode(peer, frame)
                     if len(frame) == 2 and not self._stepping:
-                        # Nothing is gathered with a large payload: what comes of it goes while the next is read.
+                        # A large payload is never merged with others, so send its effects while the next one is read.
                         self._step()
             elif isinstance(arrival, Gone):
                 self.on_gone(arrival.peer, arrival.was_up)
@@ -192,7 +197,7 @@ class Driver:
                     self._perform(effect)
             self._flush()
         finally:
-            self._stepping = False  # a user's signal handler may raise anywhere, when a caller runs the loop
+            self._stepping = False  # a user's signal handler can raise anywhere if the caller runs the loop
         self._arm(now)
 
     def _arm(self, now: int) -> None:
@@ -200,7 +205,7 @@ class Driver:
         if deadline is None or self._closed:
             return
         if self._timer is not None:
-            # A timer that comes too early is cheap; moving it with each message is not.
+            # A timer that fires early is cheaper than resetting it for every message.
             if self._timer_at <= deadline:
                 return
             self._timer.cancel()
@@ -214,7 +219,7 @@ class Driver:
             self._send(effect.peer, effect.batch)
         elif isinstance(effect, SendControl):
             if isinstance(effect.control, Ping) and effect.peer in self._outbox:
-                self._flush_peer(effect.peer)  # its answer says that this has arrived
+                self._flush_peer(effect.peer)  # the pong must confirm these batches too
             self._transmit(effect.peer, (self._frame_of(effect.control),))
         elif isinstance(effect, Dial):
             self._dial(effect)
@@ -227,7 +232,7 @@ class Driver:
             self._perform_own(effect)
 
     def _dial(self, effect: Dial) -> None:
-        """Open a link. If the process has no free descriptor, try again later: that is no reason to end."""
+        """Open a connection. Running out of file descriptors is not fatal: the attempt is repeated later."""
         try:
             self._host.transport.connect(effect.peer, effect.address)
         except OSError:
@@ -240,7 +245,7 @@ class Driver:
             self._dial(effect)
 
     def _frame_of(self, control: Control) -> Frame:
-        """The frame of a control message. A heartbeat sends the same one to all links."""
+        """Encode a control message. The last frame is cached, because a heartbeat goes to every peer."""
         said, frame = self._said
         if control is not said:
             frame = (encode_control(control),)
@@ -255,14 +260,14 @@ class Driver:
         if first is None:
             waiting[batch.header] = batch
         elif first.remaining != batch.remaining or first.deaths != batch.deaths or first.tries or batch.tries:
-            # One run has one deadline, and the same deaths behind it: what is before it goes first.
+            # Merged batches must share their deadline and deaths, so send the earlier batch first.
             self._flush_peer(peer)
             self._outbox[peer] = {batch.header: batch}
         else:
             _append(first, batch)
             batch = first
         if len(batch) >= MAX_ITEMS:
-            # A frame is full: the far side can work on it while we go on.
+            # Send a full frame at once, so that the peer can start on it.
             self._flush_peer(peer)
 
     def _flush(self) -> None:
@@ -273,7 +278,7 @@ class Driver:
         self._transmit(peer, self._codec.encode(self._outbox.pop(peer).values()))
 
     def _transmit(self, peer: Peer, frames: Iterable[Frame]) -> None:
-        """Send these, after all that waits for that peer. What is too much for this turn goes on in the next."""
+        """Send frames after any already deferred for the peer, and defer what does not fit into this turn."""
         waiting, rest = self._later.get(peer), iter(frames)
         if waiting is not None:
             waiting.append(rest)
@@ -283,7 +288,7 @@ class Driver:
             self._later[peer] = deque([rest])
 
     def _send_all(self, peer: Peer, frames: Iterator[Frame]) -> bool:
-        """False where this turn has sent enough before their end."""
+        """Send frames until this turn's limit is reached. Returns whether all of them were sent."""
         send = self._host.transport.send
         for frame in frames:
             send(peer, frame)
@@ -293,7 +298,7 @@ class Driver:
         return True
 
     def _go_on(self) -> None:
-        """Another turn: send more of what waits, to who has waited longest."""
+        """Start a new turn, and send deferred frames to the peers that have waited longest."""
         self._left = TURN_BYTES
         while self._later and self._left > 0:
             peer = next(iter(self._later))

@@ -1,5 +1,4 @@
-"""One server instance on a host: its node and driver, the user's code, its record in the registry, and its view of
-other instances."""
+"""Assembles and runs one server instance on a host."""
 
 from __future__ import annotations
 
@@ -66,36 +65,47 @@ POLL_INTERVAL_NS = 10_000_000
 HOOK_POLL_INTERVAL_NS = 1_000_000
 
 CLIENT_LOOKUP_INTERVAL_NS = 1_000_000_000
-"""How often the registry is asked whether a client that is away still has its record (ns)."""
+"""How often to check whether a disconnected client is still in the registry."""
 
 ON_STOP_TIMEOUT_NS = 10_000_000_000
-"""How long `on_stop` may run (ns), as somebody waits for the process to end."""
+"""The time limit for `on_stop`, which delays the process's exit."""
 
 HANDOVER_TIMEOUT_NS = 500_000_000
-"""How long a draining leader waits for messages at its workers before the next leader takes over (ns)."""
+"""How long a draining leader waits for its workers to finish before it resigns."""
 
 DEREGISTER_TIMEOUT_NS = 1_000_000_000
-"""How long a leaving instance waits for the registry, in all (ns). What is not done by then ends with its lease."""
+"""The total time that an exiting instance waits for the registry. After that, it leaves its keys to expire."""
 
 LINGER_NS = 200_000_000
-"""How long a drained instance stays to tell peers that have not heard of it (ns)."""
+"""How long a drained instance keeps answering peers that do not know yet that it is leaving."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ServingSettings:
+    """The settings of a `ServerInstance`."""
+
     cluster: str = "palm"
     traits: Traits = Traits(kind_named("RegisteredServer"))
     lease_ttl_s: int = LEASE_TTL_S
     renew: int = RENEW_INTERVAL_NS
     max_in_flight: int = MAX_IN_FLIGHT
     max_payload_bytes: int | None = None
-    """Limit for each result. None: the one of the server's class."""
+    """The size limit for each result, or None to use the server class's limit."""
     drain_s: float = 30.0
-    """How long a draining instance waits for the messages that it has."""
+    """How long a draining instance waits for its messages to finish."""
     pid: int = 0
 
 
 class ServerInstance:
+    """A running server instance: a node and everything that it needs to act on the world.
+
+    Nodes only make decisions. This class performs their effects: it runs the user's functions, keeps the instance's
+    registry record and lease, takes part in elections, watches other servers and persists the store. It reaches the
+    outside only through `host`, so the same code runs in production and in the simulator.
+
+    Call `start` to begin serving. To stop, call `drain` and then `aclose`.
+    """
+
     def __init__(
         self,
         host: Host,
@@ -114,11 +124,17 @@ class ServerInstance:
         start_child: StartChild | None = None,
         guarding: SecureListener | None = None,
     ) -> None:
-        """`lifecycle`: the user's hooks, which run where functions run. `on_retire` is called, perhaps several times,
-        when somebody asks the instance to drain and end. `hooks`: by name, the methods that this kind of server needs
-        beside its functions. `storage` keeps the copy of the store; None: it is in memory. `warn` gets what the
-        cluster's operators should know. `start_child` starts a child process for functions with `process=True`. Without
-        `guarding`, the instance listens to anybody, whatever the registry says."""
+        """Create an instance that has not started yet.
+
+        Args:
+            lifecycle: The user's `on_start` and `on_stop` hooks, which run where the functions run.
+            on_retire: Called, possibly several times, when a peer asks the instance to drain and exit.
+            hooks: The methods, other than functions, that this kind of server needs, by name.
+            storage: Persists the store's replica. If it is None, the replica is kept in memory.
+            warn: Receives messages for the cluster's operators.
+            start_child: Starts a child process for functions with `process=True`.
+            guarding: Enforces secure mode. Without it, the instance accepts any peer, whatever the registry says.
+        """
         peer = host.transport.peer
         self.name = name
         self.host = host
@@ -181,11 +197,11 @@ class ServerInstance:
         self._term = 0
         """The highest term in which this instance has led."""
         self._drained = False
-        """The node has no messages left."""
+        """True once the node has no messages left."""
         self._record: Instance | None = None
         """The record that the registry should show for this instance. None until it starts."""
         self._patience = DEREGISTER_TIMEOUT_NS
-        """How long the instance may still wait for the registry while it leaves (ns)."""
+        """The time left (ns) for registry requests during shutdown."""
         most_bytes = settings.max_payload_bytes or traits.max_payload_bytes
         self.health = InstanceHealth(self.driver.post)
         self._invoker = self._scheduler.invoker = Invoker(
@@ -237,10 +253,14 @@ class ServerInstance:
                 inside.marks = at_hand(instrument.marks)
 
     async def start(self) -> str:
-        """Run `on_start`, listen, and register. Returns the address.
+        """Run `on_start`, listen and register. Returns the listening address.
 
-        Raises StartFailed for an error in `on_start` or in a child process, OSError for the address, RegistryError for
-        the registry, StorageError for the disk, and NameTaken if servers of another kind have the name.
+        Raises:
+            StartFailed: `on_start` raised, or a child process could not start.
+            OSError: The address could not be bound.
+            RegistryError: The registry request failed.
+            StorageError: The store could not be read from disk.
+            NameTaken: A different kind of server already uses the name.
         """
         settings, host, traits = self.settings, self.host, self.settings.traits
         if self._has_disk:
@@ -291,7 +311,7 @@ class ServerInstance:
         self.registration.on_return = self._reload_registry_views
         if self._guarding is not None:
             self._guarding.membership.on_roll_call = self.registration.rewrite
-        # At most three instances of a server have a copy. Whoever leads next asks them for it.
+        # At most three instances of a server hold a replica. The next leader fetches the data from them.
         self.registration.is_awaited = lambda: self.store.copy.store.epoch > 0
         await self.registration.start()
         if traits.kind.parallel or self._scheduler.has_rate_limits:
@@ -311,7 +331,7 @@ class ServerInstance:
         return address
 
     def _unable(self, why: str) -> None:
-        """No child process starts, and why; "" once one has."""
+        """Report why no child process can start, or "" once one has started."""
         reason = why and f"starting a child process (the last one {why})"
         self.health.report(CHILDREN, self._invoker.outcomes.duty.functions, reason)
         if not why:
@@ -323,7 +343,7 @@ class ServerInstance:
             self._guarding.membership.reload()
 
     def _move(self, address: Address, moving: bool) -> None:
-        """Show a new address in the registry. Peers dial it, and use their present links until they have a new one."""
+        """Publish a new address. Peers connect to it, and keep using their old connections until then."""
         if self._record is None or self.registration is None:
             return
         record = replace(self._record, address=address, moving=moving)
@@ -337,10 +357,10 @@ class ServerInstance:
         return max(of_store, self.node.leadership.latest) if isinstance(self.node, ButterflyNode) else of_store
 
     async def drain(self) -> bool:
-        """Take no new messages, finish those that are here, and run `on_stop`. False if `drain_s` was not enough.
+        """Stop accepting messages, finish the running ones, and run `on_stop`. Returns False if `drain_s` ran out.
 
-        A leader makes way for the next one as soon as its workers have nothing left, or after `HANDOVER_TIMEOUT_NS`,
-        but not before the next one can have the store.
+        A leader resigns as soon as its workers are idle, or after `HANDOVER_TIMEOUT_NS`, but not before another
+        instance has a replica of the store.
         """
         self.driver.post(DrainAsked())
         self._health_checks.stop()
@@ -377,7 +397,7 @@ class ServerInstance:
         return drained
 
     async def _say_goodbye(self, words: Coroutine[object, object, None]) -> None:
-        """Run something that needs the registry, for as long as `_patience` allows."""
+        """Run a registry request during shutdown, within the time that is left for those."""
         said = self.host.spawn(words, "say goodbye")
         now = begin = self.host.now()
         while not said.done and now < begin + max(POLL_INTERVAL_NS, self._patience):
@@ -387,7 +407,7 @@ class ServerInstance:
         self._patience -= now - begin
 
     async def _resign(self, election: Election) -> None:
-        """Let another instance lead. If the store's data end with this instance, the store's record says so first."""
+        """Give up leadership. If the store's data is lost with this instance, record that in the registry first."""
         last = self.store.last_copy()
         if last is not None:
             if self.store.copy.store.items:
@@ -418,7 +438,7 @@ class ServerInstance:
         return self._invoker.state()
 
     def _log(self, text: str) -> None:
-        """Log a line of PALM's own about this instance."""
+        """Log one of PALM's own messages about this instance."""
         self._say(text)
         self.ring.add(LogLine(self.host.wall() // 1_000_000, logging.INFO, "palm.server", text))
 
@@ -438,7 +458,7 @@ class ServerInstance:
             await self.registration.update(encode_instance(self._record))
 
     async def aclose(self, linger_s: float = 1.0) -> None:
-        """Leave the registry, send what is still to be sent, and release everything."""
+        """Deregister, flush pending messages, and release all resources."""
         self._health_checks.stop()
         await self.directory.aclose()
         if self._guarding is not None:
@@ -492,8 +512,10 @@ class ServerInstance:
             self.store_io.perform(effect)
 
     async def _seek(self, client: Peer) -> None:
-        """Report the client as gone once its lease is over: until then, a drain waits for it. If it comes back, the
-        node notices that by itself."""
+        """Report `ClientGone` once the client's lease has expired. A drain waits for the client until then.
+
+        If the client reconnects instead, the node notices by itself.
+        """
         key = client_key(self.settings.cluster, client)
         while self.driver.is_open:
             with suppress(RegistryError):

@@ -1,8 +1,7 @@
-"""Turns batches into frames and back. Only this module and its neighbours in `palm.wire` know protobuf.
+"""Encodes batches as frames, and decodes frames. Only `palm.wire` knows about protobuf.
 
-A header is serialised once, and both ends know it by its bytes from then on. Each frame has a table with its headers.
-All that `decode` returns was checked field by field: names, lengths, counts and ranges. Whatever fails a check is a
-`BadFrame`.
+Each frame carries its own headers, but both ends cache them by their bytes, so each is serialised and parsed only once.
+`decode` validates every name, length, count and range, and raises `BadFrame` if one is invalid.
 """
 
 from __future__ import annotations
@@ -45,24 +44,26 @@ from palm.wire.palm_pb2 import Single, Table
 from palm.wire.workers import decode_joined, decode_split, encode_joined, encode_split
 
 MAX_ITEMS = 2_048
-"""Limit for the messages in a frame. Each frame costs as much as hundreds of small messages, in system calls, wake-ups
-and code that the processor's caches have forgotten."""
+"""The most messages in a frame. It is high because a frame costs as much as hundreds of small messages, in system
+calls, wake-ups and CPU cache misses.
+"""
 
 MAX_SPANS = 128
-"""Limit for folded messages in a frame. It is lower, as earlier releases in the same cluster take no more."""
+"""The most spans of folded messages in a frame. Earlier releases accept no more."""
 
 MAX_TABLE_BYTES = 112 * 1024
-"""Payloads that travel together in a frame, in all. With the rest of the frame, they are no more than the first part of
-a large payload (`palm.wire.fragments`): a slow link can carry that. A larger payload gets a frame of its own."""
+"""Limit on the total size of the payloads that share a frame. It keeps the frame within the first fragment of a large
+payload (`palm.wire.fragments`), which a slow link can carry. A larger payload gets its own frame.
+"""
 
 MAX_ITEMS_TAKEN = 4_096
 MOST_DEATHS = 16
 HEADERS_KEPT = 4_096
 KEPT_HEADER_BYTES = 4 * 1024
-"""Longer headers are not kept, but parsed each time. Else a hostile peer could fill the memory with them."""
+"""Longer headers are parsed every time rather than cached, so that a hostile peer cannot exhaust memory."""
 
 MANY = 16
-"""From so many messages on, nodes gain from knowing that their sequences are consecutive."""
+"""The fewest consecutive sequence numbers that are worth decoding as a `range`."""
 
 _SEQUENCE = Table.DESCRIPTOR.fields_by_name["sequence"].number
 
@@ -88,7 +89,7 @@ _Value = TypeVar("_Value")
 
 
 class Codec:
-    """Each node has its own, as it keeps the headers that it knows. Not to be shared between threads."""
+    """Encodes and decodes frames for one node, and caches its headers. It is not thread-safe."""
 
     def __init__(self) -> None:
         self._bytes_of: dict[Header, bytes] = {}
@@ -97,8 +98,10 @@ class Codec:
     # -- out ----------------------------------------------------------------------------------------------------------
 
     def encode(self, batches: Collection[Batch]) -> Iterable[Frame]:
-        """Encode all that goes to one peer at one moment, in order, in as few frames as the limits allow. Frames are
-        made one by one, so that the first is sent while the next is made."""
+        """Encode the batches for one peer, in order, in as few frames as the limits allow.
+
+        Frames are produced lazily, so that the first can be sent while the next is being encoded.
+        """
         if len(batches) == 1:
             (batch,) = batches
             if len(batch.sequences) == 1 and len(payload := _payload_bytes(batch)[0]) <= MAX_TABLE_BYTES:
@@ -115,7 +118,7 @@ class Codec:
                 is_plain
                 and 0 < len(payloads) <= MAX_ITEMS - items
                 and (more := sum(map(len, payloads))) <= MAX_TABLE_BYTES - size
-            ):  # the common case: all of it fits
+            ):  # the common case: the whole batch fits
                 table.append((batch, 0, len(payloads)))
                 items += len(payloads)
                 size += more
@@ -138,7 +141,7 @@ class Codec:
                     payload = payloads[start]
                     yield (self._large if len(payload) > MAX_TABLE_BYTES else self._lone)(batch, start, payload)
                     stop += 1
-                if stop < len(payloads) or stop == start:  # what comes next does not fit
+                if stop < len(payloads) or stop == start:  # the next payload does not fit
                     yield from self._tables(table)
                     table, items, size = [], 0, 0
                 start = stop
@@ -207,7 +210,7 @@ class Codec:
             attempt=1 if batch.attempts is None else batch.attempts[index],
             payload=payload,
         )
-        # Most have none of these, and to give a field its default costs as much as to give it a value.
+        # These fields are usually unset, and setting a default costs as much as setting any other value.
         if batch.remaining is not None:
             single.remaining_us = _remaining_us(batch)
         if header.parts:
@@ -231,7 +234,7 @@ class Codec:
     # -- in -----------------------------------------------------------------------------------------------------------
 
     def decode(self, frame: Frame) -> list[Batch] | Control:
-        """The contents of a frame. Raises `BadFrame` if it is malformed."""
+        """Return the contents of a frame. Raises `BadFrame` if it is malformed."""
         kind, body = unpack(frame[0])
         try:
             if kind == Body.CONTROL and len(frame) == 1:
@@ -274,7 +277,7 @@ class Codec:
         )
 
     def _decode_table(self, table: Table, body: bytes) -> list[Batch]:
-        # Slices are lists at once; `list(...)` would take item by item.
+        # Slicing a repeated field copies it in one step, while `list(...)` iterates.
         sequences, payloads = _sequences(table, body), table.payload[:]
         attempts, statuses = table.attempt[:], table.status[:]
         headers, columns, counts = table.header[:], table.run_header[:], table.run_count[:]
@@ -296,7 +299,7 @@ class Codec:
         if not tried or not _TRAVELLING.issuperset(statuses):
             raise BadFrame("status or attempt out of range")
         batches: list[Batch] = []
-        column_of_payloads: list[Payload] = payloads  # type: ignore[assignment]  # nobody else has it
+        column_of_payloads: list[Payload] = payloads  # type: ignore[assignment]  # this list is not shared
         if statuses or table.span:
             sequences = list(sequences)
             _put_spans(sequences, column_of_payloads, statuses, table.span[:])
@@ -340,7 +343,7 @@ class Codec:
 
 
 def messages_in(frame: Frame) -> int:
-    """Number of messages in a frame. 0 for a control message or a malformed frame."""
+    """Return the number of messages in a frame, or 0 for a control message or a malformed frame."""
     try:
         kind, body = unpack(frame[0])
         return len(Table.FromString(body).sequence) if kind == Body.TABLE else int(kind == Body.SINGLE)
@@ -349,7 +352,7 @@ def messages_in(frame: Frame) -> int:
 
 
 def _sequences(table: Table, body: bytes) -> Sequence[int]:
-    """The sequences of all items: a range where `_tables` has written one."""
+    """Return the table's sequence numbers, as a `range` if `_tables` encoded them from one."""
     if len(table.run_count) == 1 and len(table.sequence) >= MANY and not table.status:
         first = table.sequence[0]
         whole = range(first, first + len(table.sequence))
@@ -364,7 +367,7 @@ def _path_message(part: int) -> PathMessage:
 
 
 def _part(sequence: int, message: PathMessage) -> Part:
-    # Slices are lists at once: to look at a field of protobuf item by item takes twice as long.
+    # Slice the repeated fields, because reading them item by item takes twice as long.
     stages, forks, places, parts = message.stage[:], message.fork[:], message.place[:], message.parts[:]
     if (
         not 1 <= len(forks) <= MAX_STAGES
@@ -390,7 +393,10 @@ def _spans(sequences: Sequence[int], statuses: Sequence[int]) -> list[int]:
 
 
 def _put_spans(sequences: list[int], payloads: Sequence[Payload], statuses: Sequence[int], spans: list[int]) -> None:
-    """Give what is folded its identity, in place. No more of it than one frame of ours has: a leader spells it out."""
+    """Replace the ids of folded messages with their spans, in place.
+
+    The number and size of spans are limited, because a leader expands them into individual messages.
+    """
     if not spans and Status.FOLDED not in statuses:
         return
     places = [place for place, status in enumerate(statuses) if status == Status.FOLDED]
@@ -427,12 +433,12 @@ def _payload_bytes(batch: Batch) -> list[bytes]:
             elif isinstance(payload, Split):
                 payloads[index] = encode_split(payload)
             elif isinstance(payload, tuple):
-                payloads[index] = encode_joined(payload)  # type: ignore[arg-type]  # those before are tuples, too
-    return payloads  # type: ignore[return-value]  # bytes only, from here on
+                payloads[index] = encode_joined(payload)  # type: ignore[arg-type]  # the types handled above are tuples too
+    return payloads  # type: ignore[return-value]  # every payload is now bytes
 
 
 def _opened(batch: Batch) -> Batch:
-    """Decode payloads that are special values between a leader and its workers."""
+    """Decode the structured payloads that a leader and its workers exchange."""
     header, statuses, payloads = batch.header, batch.statuses, batch.payloads
     if statuses is None and not header.task:
         return batch

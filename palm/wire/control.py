@@ -38,17 +38,17 @@ _MAX_FLOWS = 4_096
 _MOST_CREDIT = 4_096
 _LONGEST_TOUCH_MS = 60_000
 _MOST_FUNCTIONS = 4_096
-"""Limit for functions in a message. The record of an instance has no room for more."""
+"""The most functions in one control message. An instance's registry record has no room for more."""
 
 LONGEST_ERROR = 500
 """Limit for the last error of a function, in characters."""
 
 MOST_EXPOSED = 16_384
-"""Limit for sequences in one message. More of them need several messages."""
+"""The most sequence numbers in one control message. Longer lists are split over several messages."""
 
 
 def encode_control(word: ControlWord) -> bytes:
-    """The whole frame, with its prefix."""
+    """Return the frame for a control message, including its prefix."""
     match word:
         case Ping():
             body = pb.Control(ping=pb.Ping(**word._asdict()))
@@ -76,7 +76,7 @@ def encode_control(word: ControlWord) -> bytes:
             job = word.job
             cancel = pb.Cancel(client=job.client, incarnation=job.incarnation, pipeline=str(job.number))
             cancel.sequence.extend(word.sequences[:MOST_EXPOSED])
-            # A word of its own would be a bad frame to instances that do not know it. They answer this as a heartbeat.
+            # Older releases would reject a new message type as a bad frame. They answer this as a plain heartbeat.
             body = pb.Control(ping=pb.Ping(cancel=cancel))
         case WhoHas():
             body = pb.Control(ping=pb.Ping(who_has=_held(word)))

@@ -1,4 +1,4 @@
-"""Encodes headers: what all messages of one job at one stage have in common."""
+"""Encodes and decodes message headers."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def is_peer(text: str) -> bool:
 
 
 def encode_header(header: Header) -> bytes:
-    """Equal headers have the same bytes in every process."""
+    """Encode a header. Equal headers give the same bytes in every process."""
     return Message(
         pipeline=str(header.job.number),
         client=header.job.client,
@@ -45,7 +45,7 @@ def encode_header(header: Header) -> bytes:
 
 
 def decode_header(raw: bytes) -> Header:
-    """Checks each field. Raises BadFrame, or DecodeError if the bytes are no protobuf message."""
+    """Decode and validate a header. Raises `BadFrame`, or `DecodeError` if the bytes are not valid protobuf."""
     if len(raw) > LONGEST_HEADER_BYTES:
         raise BadFrame(f"a header of {len(raw)} bytes")
     message = Message.FromString(raw)

@@ -1,7 +1,4 @@
-"""What a server remembers of the messages of one job at one stage, so that a message that is sent twice runs once.
-
-It holds the sequences at or above the client's watermark, so the client's window bounds it. It does not send answers.
-"""
+"""The table that lets a server run a message only once, however often it arrives."""
 
 from __future__ import annotations
 
@@ -14,35 +11,44 @@ from palm.core.message import Header, Payload, Peer, Status
 
 
 class Answer(NamedTuple):
-    """How a message ended at this stage. Kept until the message has ended for the client."""
+    """The outcome of a message at this stage. It is cached until the client's watermark passes the message."""
 
     payload: Payload
     status: int
 
 
 class DedupTable:
+    """Records which messages of one job and stage are running here, and caches the outcomes of finished ones.
+
+    A duplicate of a running message is ignored, and a duplicate of a finished one is answered from the cache. The table
+    also records where each result was sent, so that the client can be told if that instance dies.
+
+    It holds only messages at or above the client's watermark, so the client's window limits its size.
+    """
+
     __slots__ = ("floor", "header", "_runs", "_row_of", "_went_to", "_were", "_parts", "_asked", "_refused")
 
     def __init__(self, header: Header) -> None:
         self.floor = 0
-        """The client's watermark: nothing below it is kept."""
+        """The client's watermark. Nothing below it is stored."""
         self.header = header
-        """The header of the latest request: whoever asked last gets the answers."""
+        """The header of the latest request. Results go to whoever sent it."""
         self._runs: SequenceRanges[Peer | None] = SequenceRanges()
-        """Messages to which the same happens, with their answers, and the instance that got these if one did. They move
-        to the two tables below when one of them is treated alone: use `_rows` and `_went`."""
-        # sequence -> payload where it is OK (the common case, without an object of its own), Answer where it is not,
-        # None while it runs.
+        """Ranges of messages that share their state, with their results and the instance that those were sent to. A
+        range is broken up into the two dicts below when one of its messages is handled alone, so read the dicts through
+        `_rows` and `_went`.
+        """
+        # The value is None while the message runs, the bare payload if it succeeded (which saves an object in the
+        # common case), and an Answer otherwise.
         self._row_of: dict[int, bytes | Answer | None] = {}
         self._went_to: dict[int, Peer] = {}
-        """By message: the server instance that its answer was last sent to."""
-        # Messages that were sent on more than once: who had them before.
+        """The instance that each message's result was last sent to."""
+        # For results that were sent more than once: the messages that each earlier destination received.
         self._were: dict[Peer, set[int]] = {}
-        # Of messages that must not run twice: the attempt at which each was asked for, where it was not the first, and
-        # the one at which it was turned away.
+        # For at-most-once messages: the latest attempt received (if above 1), and the latest attempt rejected.
         self._asked: dict[int, int] = {}
         self._refused: dict[int, int] = {}
-        # Parts by their message: a range of sequences does not find them.
+        # The parts of each message, which a lookup by sequence number would not find.
         self._parts: dict[int, list[int]] = {}
 
     @property
@@ -58,13 +64,13 @@ class DedupTable:
         return self._went_to
 
     def _rows_with(self, sequences: Sequence[int]) -> dict[int, bytes | Answer | None]:
-        """The table of single messages, with these in it if they are known."""
+        """Return the dict of individual entries, after moving these messages into it from their ranges."""
         if self._runs and sequences:
             self._part_runs(sequences)
         return self._row_of
 
     def _part_runs(self, sequences: Sequence[int] | None = None) -> None:
-        """Give each message of the runs an entry of its own; with `sequences`, only where these are among them."""
+        """Break up all ranges, or those that contain `sequences`, into individual entries."""
         for run in self._runs.take_out(sequences):
             self._row_of.update(zip(run.sequences, run.payloads or repeat(None), strict=False))
             if run.where is not None:
@@ -98,14 +104,14 @@ class DedupTable:
                 del attempts[sequence]
 
     def take(self, sequence: int) -> bool:
-        """Note that the message runs from now on. False where it is running, has been answered, or has ended."""
+        """Mark the message as running. Returns False if it is already running, answered or below the watermark."""
         if sequence < self.floor or sequence in self._rows_with((sequence,)):
             return False
         self._row_of[sequence] = None
         return True
 
     def take_all(self, sequences: Sequence[int]) -> Sequence[int]:
-        """`take` each message. Returns the indices of those that are new."""
+        """Mark the messages as running, and return the indices of those that were new."""
         if (
             isinstance(sequences, range)
             and sequences.start >= self.floor
@@ -122,19 +128,18 @@ class DedupTable:
         return [i for i, sequence in enumerate(sequences) if self.take(sequence)]
 
     def knows(self, item: int) -> bool:
-        """Whether the message runs here or was answered."""
+        """Whether the message is running here or has been answered."""
         return item in self._rows
 
     def untake(self, sequence: int) -> None:
-        """The message was taken and will not run."""
+        """Remove a message that was marked as running and will not run after all."""
         if self._rows.get(sequence, b"") is None:
             del self._rows[sequence]
 
     def give_up(self, sequences: Iterable[int]) -> dict[Peer, list[int]]:
-        """Nobody waits for these messages any more. Returns the peers that their answers were sent to, each with its
-        messages.
+        """Mark the messages as cancelled, and return those that were forwarded, by destination.
 
-        Each is returned once: otherwise a route that visits a server twice would send the news in circles.
+        Each is returned only once, or a route that visits a server twice would pass the cancellation around forever.
         """
         onward: dict[Peer, dict[int, None]] = {}
         for sequence in sequences:
@@ -147,81 +152,86 @@ class DedupTable:
         return {peer: list(went) for peer, went in onward.items()}
 
     def forget(self, sequences: Sequence[int]) -> None:
-        """Forget these messages, as if they had never come."""
+        """Remove the messages, as if they had never arrived."""
         _drop(self._rows, sequences)
 
     def let_go(self, sequence: int) -> None:
-        """Drop the kept result. If the client asks for it again, the function runs again."""
+        """Evict a cached result. If the client resends the message, the function runs again."""
         if isinstance(self._rows.get(sequence), bytes):
             del self._rows[sequence]
 
     def ask(self, sequences: Sequence[int], attempts: Sequence[int] | None) -> list[int]:
-        """The indices of the messages that may run at this attempt. The others were refused at it: this is a second
-        copy, and the client may have sent them to another instance meanwhile."""
+        """Return the indices of the messages whose attempt has not been rejected before.
+
+        A duplicate of a rejected attempt must not run, because the client may have sent the message to another instance
+        since.
+        """
         if not self._refused:
             return list(range(len(sequences)))
         attempts = attempts or [1] * len(sequences)
         return [i for i, sequence in enumerate(sequences) if attempts[i] > self._refused.get(sequence, 0)]
 
     def asked(self, items: Sequence[int], attempts: Sequence[int] | None) -> None:
-        """Note the attempts at which these messages came."""
+        """Record the attempt numbers with which these messages arrived."""
         for item, attempt in [] if attempts is None else zip(items, attempts, strict=True):
             if attempt > self._asked.get(int(item), 1):
                 self._asked[int(item)] = attempt
 
     def attempts(self, items: Sequence[int]) -> list[int]:
-        """The latest attempts of these messages."""
+        """Return the latest attempt number of each message."""
         return [self._asked.get(int(item), 1) for item in items]
 
     def refuse(self, sequences: Sequence[int]) -> list[int]:
-        """Refuse these messages, and return the attempts that the refusal is for."""
+        """Mark the latest attempt of each message as rejected, and return those attempt numbers."""
         attempts = self.attempts(sequences)
         self._refused.update(zip(sequences, attempts, strict=True))
         return attempts
 
     def answer(self, sequence: int, payload: Payload, status: int) -> bool:
-        """Keep how the message ended. False where it was not running here: it was forgotten or answered meanwhile."""
+        """Cache the outcome of a message. Returns False if the message was not marked as running."""
         rows = self._rows_with((sequence,))
         if rows.get(sequence, b"") is not None:
             return False
         plain = status == Status.OK and isinstance(payload, bytes)
-        rows[sequence] = payload if plain else Answer(payload, status)  # type: ignore[assignment]  # plain says bytes
+        rows[sequence] = payload if plain else Answer(payload, status)  # type: ignore[assignment]  # plain implies bytes
         return True
 
     def answer_all(
         self, sequences: Sequence[int], payloads: Sequence[Payload], statuses: Sequence[int] | None
     ) -> Sequence[int]:
-        """`answer` each message; without statuses all are OK. Returns the indices of those that were running here."""
+        """Cache the outcomes, and return the indices of the messages that were running. No statuses means all OK."""
         runs = self._runs.find(sequences) if statuses is None else []
         if runs and not any(run.payloads for run in runs):
             for run in runs:
                 place = run.start - sequences[0]
-                run.payloads = payloads[place : place + len(run)]  # type: ignore[assignment]  # what is OK is bytes
+                run.payloads = payloads[place : place + len(run)]  # type: ignore[assignment]  # OK payloads are bytes
             return range(len(sequences))
         rows = self._rows_with(sequences)
         if statuses is None and list(map(rows.get, sequences, repeat(b""))).count(None) == len(sequences):
-            rows.update(zip(sequences, payloads, strict=True))  # type: ignore[arg-type]  # what is OK is bytes
+            rows.update(zip(sequences, payloads, strict=True))  # type: ignore[arg-type]  # OK payloads are bytes
             return range(len(sequences))
         statuses = statuses or [Status.OK] * len(sequences)
         return [i for i, sequence in enumerate(sequences) if self.answer(sequence, payloads[i], statuses[i])]
 
     def recall(self, sequence: int) -> Answer | None:
-        """The kept answer; None where there is none."""
+        """Return the cached outcome of the message, or None."""
         row = self._rows.get(sequence)
         if row is None or isinstance(row, Answer):
             return row
         return Answer(row, Status.OK)
 
     def running(self) -> list[int]:
-        """The messages that run here."""
+        """Return the messages that are running here."""
         return [item for item, row in self._rows.items() if row is None]
 
     def runs(self, sequence: int) -> bool:
         return self._rows.get(sequence, b"") is None
 
     def note_sent(self, sequences: Sequence[int], peer: Peer) -> None:
-        """The answers of these messages were sent to `peer`. Repeated answers go there, too, and the messages are
-        reported as lost when that peer dies."""
+        """Record that the results of these messages were sent to `peer`.
+
+        Results for duplicates go to the same peer, and the messages are reported as lost if it dies.
+        """
         runs = self._runs.find(sequences)
         for run in runs:
             run.where = peer
@@ -230,12 +240,12 @@ class DedupTable:
             self._went_to.update(dict.fromkeys(filter(rows.__contains__, sequences), peer))
 
     def note_parts(self, parts: Sequence[int]) -> None:
-        """Remember that these are parts, so that they are forgotten with their message."""
+        """Index these parts by message, so that they are removed with it."""
         for part in parts:
             self._parts.setdefault(int(part), []).append(part)
 
     def note_parts_sent(self, parts: Sequence[int], peer: Peer) -> None:
-        """As `note_sent`, for parts. They may have been made here."""
+        """Like `note_sent`, but for parts, including ones that this stage created."""
         for part in parts:
             if part >= self.floor:
                 if part not in self._went:
@@ -252,25 +262,25 @@ class DedupTable:
         return self._went.get(sequence)
 
     def note_sent_before(self, items: Sequence[int], peer: Peer) -> None:
-        """The answers of these messages went to `peer` before, and are sent to another instance now."""
+        """Record that these results were sent to `peer` earlier and are being sent again."""
         self._were.setdefault(peer, set()).update(map(int, items))
 
     def note_unsent(self, items: Sequence[int], peer: Peer) -> None:
-        """The answers of these messages never reached `peer`, so its death does not count for them."""
+        """Record that these results never started at `peer`, so that its death does not count against them."""
         for item in items:
             if self._went.get(item) == peer:
                 del self._went[item]
 
     def may_have_had(self, items: Sequence[int], peer: Peer) -> bool:
-        """Whether `peer` may have had all of these messages before."""
+        """Whether `peer` may have received all of these messages earlier."""
         return self._were.get(peer, set()).issuperset(map(int, items))
 
     def messages_at(self, peer: Peer) -> list[int]:
-        """The messages whose answer, or a part of it, last went to `peer`, in order. Some may have ended meanwhile."""
+        """Return the messages whose result, or part of it, was last sent to `peer`, in order. Some may have ended."""
         return sorted({int(item) for item, went in self._went.items() if went == peer})
 
     def moved_from(self, peer: Peer) -> list[int]:
-        """The messages whose answers went to `peer` and later to another instance. Forgets them, as `peer` is gone."""
+        """Remove and return the messages whose results went to the dead `peer` first and to another instance later."""
         were = self._were.pop(peer, set()).difference(self.messages_at(peer))
         return sorted(sequence for sequence in were if sequence >= self.floor)
 

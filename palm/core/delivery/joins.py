@@ -1,8 +1,8 @@
-"""How a sink joins messages: which may run now, in what order, and together with which parts.
+"""The join modes of a sink, which decide when a message may run.
 
-`Zip` waits for all parts of a message and makes one call of them. `JoinInOrder` lets messages through in the order in
-which the client sent them. If a message does not come, the client sends it again. Both hold only messages above the
-watermark, so the client's window bounds them.
+`Zip` waits for all parts of a message and passes them to one call. `JoinInOrder` releases messages in the order in
+which the client sent them. Neither needs a timeout, because the client resends a missing message. Both hold only
+messages above the watermark, so the client's window limits their size.
 """
 
 from __future__ import annotations
@@ -23,8 +23,10 @@ JOINS: tuple[Join, ...] = ("arrival", "order", "zip")
 
 
 def sink_instance_for(job: JobId, links: Iterable[Link], function: str) -> Link | None:
-    """The instance of a sink that gets all messages of the job. All who have the same view of the registry choose the
-    same one (highest random weight; Thaler and Ravishankar 1998)."""
+    """Choose the sink instance that receives all messages of the job.
+
+    Senders with the same view of the registry choose the same one (rendezvous hashing; Thaler and Ravishankar 1998).
+    """
     candidates = [link for link in links if link.instance.has(function) and not link.leaving]
     weight = f"/{job.client}/{job.number}"
     return max(candidates, key=lambda link: crc32((link.instance.peer + weight).encode()), default=None)
@@ -32,13 +34,13 @@ def sink_instance_for(job: JobId, links: Iterable[Link], function: str) -> Link 
 
 @dataclass(slots=True)
 class Joined:
-    """What to do with the messages of a batch."""
+    """The result of adding a batch to a joiner."""
 
     again: list[int] = field(default_factory=list)
-    """Messages that are known: answer them from memory."""
+    """Duplicates, to be answered from the dedup table."""
     stale: int = 0
     ready: list[Batch] = field(default_factory=list)
-    """Messages to run now, in this order. `DedupTable.take` was called for them."""
+    """Messages to run now, in this order. They are already marked as running in the dedup table."""
 
     def add(
         self, header: Header, item: int, payload: Payload, status: int, watermark: int, remaining: int | None
@@ -55,14 +57,14 @@ class Joined:
 
 
 class Zip:
-    """Makes one call for each message that was split, with all its results."""
+    """Collects the parts of each split message, and passes all of them to one call."""
 
     def __init__(self) -> None:
         self._open: dict[int, dict[int, Gathering[tuple[Payload, int]]]] = {}
-        """By message, then by the message or part that the parts are joined to: the parts that have come."""
+        """The parts received so far, by sequence number and then by the message or part that they join into."""
 
     def base(self, header: Header, item: int) -> tuple[int, Path]:
-        """The message or part that this part is joined to, and its path from there."""
+        """Return the message or part that `item` joins into, and the path from there to `item`."""
         return _base(header, item)
 
     def knows(self, header: Header, memory: DedupTable, item: int) -> bool:
@@ -96,20 +98,20 @@ class Zip:
             del self._open[sequence]
 
     def release(self, memory: DedupTable) -> list[int]:
-        """Give up all messages that wait for parts, and return them."""
+        """Remove and return all messages that are waiting for parts."""
         held = [base for waiting in self._open.values() for base in waiting]
         self._open = {}
         return held
 
 
 class JoinInOrder:
-    """Lets one message after another through, each with its parts in the order of their paths."""
+    """Releases messages in sequence order, each with its parts in path order."""
 
     def __init__(self) -> None:
         self._next = 0
-        """The message whose turn it is: all messages below it went through."""
+        """The next message to release. All earlier ones have been released."""
         self._held: dict[int, Gathering[tuple[int, Payload, int, int | None]]] = {}
-        """Messages that came before their turn."""
+        """Messages that arrived early."""
 
     def knows(self, header: Header, memory: DedupTable, item: int) -> bool:
         return memory.knows(item)
@@ -128,7 +130,7 @@ class JoinInOrder:
             else:
                 _take(memory, item)
                 if item < self._next:
-                    # Another attempt at a message that went through before: its turn has been.
+                    # This is another attempt at a message that was already released, so it need not wait.
                     taken.add(header, item, payload, status, batch.watermark, batch.remaining)
                     continue
                 gathering = self._held.setdefault(int(item), Gathering())
@@ -147,26 +149,25 @@ class JoinInOrder:
             del self._held[sequence]
 
     def release(self, memory: DedupTable) -> list[int]:
-        """Give up all messages that wait for their turn, and return them. Call it only when no message runs that had
-        its turn."""
+        """Remove and return all waiting messages. Call this only while no released message is running."""
         self._held = {}
         return memory.running()
 
 
 def joiner(join: Join) -> Zip | JoinInOrder:
-    """Joins one job at one stage, for sinks with `join = "order"` or `"zip"`."""
+    """Return a joiner for one job and stage of a sink with `join = "order"` or `"zip"`."""
     return Zip() if join == "zip" else JoinInOrder()
 
 
 def denial_reason(join: Join, header: Header) -> str:
-    """Why a sink cannot join at this place of the route; "" where it can."""
+    """Return why a sink cannot use this join mode at this stage of the route, or "" if it can."""
     if join == "order" and isinstance(header.route, Branching) and header.stage in header.route.within:
         return _in_a_branch(header.target)
     return ""
 
 
 def unfit(route: Branching, stage: int, instance: Instance) -> str:
-    """Why this instance cannot serve at this place of the route, by what its record declares; "" where it can."""
+    """Return why the instance's registry record rules it out for this stage of the route, or "" if it does not."""
     if instance.join == "order" and stage in route.within:
         return _in_a_branch(route[stage])
     declared = dict(instance.outputs).get(route[stage].function)
@@ -198,9 +199,11 @@ def _take(memory: DedupTable, item: int) -> None:
 
 
 def _base(header: Header, item: int) -> tuple[int, Path]:
-    """What this part is joined to, and its path from there. Where branches meet: the message or part that was split
-    into them. Within a branch: what came into the branch. Without branches: the whole message. The stages of a path
-    only rise."""
+    """Return the message or part that `item` joins into, and the path from there to `item`.
+
+    At the end of branches, that is whatever was split into them. Inside a branch, it is whatever entered the branch.
+    Otherwise it is the whole message. Stage indices increase along a path.
+    """
     path, route = path_of(item), header.route
     cut = 0
     if path and isinstance(route, Branching):
@@ -212,8 +215,11 @@ def _base(header: Header, item: int) -> tuple[int, Path]:
 
 
 def _joined(gathering: Gathering[tuple[Payload, int]]) -> tuple[Payload, int]:
-    """The payloads of all parts, with None for those without a result. If a part failed or expired, the message ends as
-    the first such part; if no part has a result, it has none."""
+    """Return the payloads of all parts, with None for those without a result, and the message's status.
+
+    If any part failed or expired, the first such outcome is returned instead. If no part has a result, the message has
+    none.
+    """
     ends: Sequence[tuple[Payload, int]] = list(gathering.values())
     for payload, status in ends:
         if status not in (Status.OK, Status.EMPTY):

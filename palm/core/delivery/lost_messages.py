@@ -1,7 +1,7 @@
-"""Reports to clients which messages an instance had when it died, and the rule that three deaths make a dead letter.
+"""Builds the reports that tell clients which of their messages an instance held when it died.
 
-The client counts the deaths of its messages, also those that it hears of from leaders, and names them when it sends a
-message again.
+The client counts the deaths of each message, including those that leaders report, and lists them when it resends the
+message.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from palm.core.effect import Effect, SendControl
 from palm.core.message import JobId, LostMessages, Peer
 
 MAX_DEATHS = 3
-"""A message that this many instances died with is dead-lettered: it may have killed them."""
+"""A message is dead-lettered once this many instances have died holding it, since it probably crashed them."""
 
 AT_ONCE = 4_096
 """The most messages in one report."""
@@ -26,7 +26,7 @@ def is_poison(deaths: Sequence[object]) -> bool:
 def report_lost(
     job: JobId, sequences: Sequence[int], server: str, instance: Peer, *, suspect: bool, kept: bool = False
 ) -> list[Effect]:
-    """The reports to the client. The flags are those of `LostMessages`."""
+    """Return the `LostMessages` reports for the job's client. See that class for the flags."""
     return [
         SendControl(
             job.client,

@@ -1,9 +1,9 @@
-"""Parts of messages, and when all parts of a message have come, without a coordinator.
+"""Identifies the parts of a split message, and detects without a coordinator when all of them have arrived.
 
-A message has a share of one. A function that makes `count` parts of it divides the share evenly, so the share of a part
-is one divided by the product of the numbers on its path: exact at any depth, and in any order of arrival. All parts
-have come when their shares add up to one. A step of the path also names the execution that made it, so parts of two
-attempts are never added up together.
+A whole message has weight 1. Splitting it into `count` parts divides its weight evenly, so a part's weight follows from
+the counts on its path. The message is complete when the weights of the received parts add up to 1, whatever the depth
+and the order of arrival. Each step of a path also identifies the execution that produced it, so parts from different
+attempts are never mixed.
 """
 
 from __future__ import annotations
@@ -12,30 +12,30 @@ from hashlib import blake2b
 from typing import Generic, Iterator, NamedTuple, Sequence, TypeVar
 
 MAX_PARTS = 65_536
-"""Parts that one execution may make of one message."""
+"""The most parts into which one execution may split a message."""
 
 Value = TypeVar("Value")
 
 
 class FanOut(NamedTuple):
-    """One step on the path of a part: number `place` of the `parts` that stage `stage` made in one execution."""
+    """One step of a part's path: index `place` among the `parts` results of one execution of `stage`."""
 
     stage: int
     fork: int
-    """The execution, in 64 bits: see `fork_of`."""
+    """The 64-bit id of the execution. See `fork_of`."""
     place: int
     parts: int
 
 
 Path = tuple[FanOut, ...]
-"""All steps to a part, the first one first. Empty: the whole message."""
+"""The splits that produced a part, in order. A whole message has an empty path."""
 
 
 class Part(int):
-    """The identity of a part. As a number it is the sequence of its message, and compares as such, but it equals only
-    itself.
+    """The id of a part: its message's sequence number with a path attached.
 
-    So a column of identities is a column of numbers, and stages that never see a part need not know of parts.
+    It orders like that integer, but is equal only to a `Part` with the same path. So code that handles lists of
+    sequence numbers also handles parts, without knowing about them.
     """
 
     path: Path
@@ -45,7 +45,7 @@ class Part(int):
         part.path = path
         return part
 
-    def __getnewargs__(self) -> tuple[int, Path]:  # type: ignore[override]  # an int's has one
+    def __getnewargs__(self) -> tuple[int, Path]:  # type: ignore[override]  # int has one argument
         return int(self), self.path
 
     def __eq__(self, other: object) -> bool:
@@ -59,18 +59,17 @@ class Part(int):
 
 
 def path_of(item: int) -> Path:
-    """The path of an identity; that of a whole message is empty."""
+    """Return the path of a message id, which is empty for a whole message."""
     return item.path if isinstance(item, Part) else ()
 
 
 def item_at(sequence: int, path: Path) -> int:
-    """The identity of the part at `path` of a message; the sequence itself where the path is empty."""
+    """Return the id of the message's part at `path`, or the plain sequence number if the path is empty."""
     return Part(sequence, path) if path else int(sequence)
 
 
 def divide(item: int, stage: int, fork: int, count: int, places: Sequence[int] | None = None) -> list[int]:
-    """The identities of `count` parts of `item`, or only of those at `places`. A single part keeps the identity of
-    `item`."""
+    """Return the ids of the `count` parts of `item`, or of those at `places`. A single part keeps the id of `item`."""
     if count == 1:
         return [item]
     path = path_of(item)
@@ -78,33 +77,33 @@ def divide(item: int, stage: int, fork: int, count: int, places: Sequence[int] |
 
 
 def fork_of(peer: str, ticket: int) -> int:
-    """A number of 64 bits for one execution, from the process's peer id and its count of invocations."""
+    """Return a 64-bit id for one execution, derived from the process's peer id and the ticket."""
     return int.from_bytes(blake2b(f"{peer}/{ticket}".encode(), digest_size=8).digest())
 
 
 class Gathering(Generic[Value]):
-    """Collects the parts of one message, or of one part.
+    """Collects the parts of one message or part.
 
-    A tree: a node is complete when its own value has come, or when all parts of one execution that split it are
-    complete. Then their shares add up to that of the node. Shares of different executions are never added.
+    The parts form a tree. A node is complete when its own value has arrived, or when all parts from one execution that
+    split it are complete. Parts from different executions are never combined.
     """
 
     __slots__ = ("_value", "_forks", "_chosen")
 
     def __init__(self) -> None:
         self._value: Value | None = None
-        """The value of this node itself."""
-        # By execution: how many parts it made, how many of them are complete, and what has come of each.
+        """This node's own value, if it was not split."""
+        # For each (execution, part count): the number of complete parts, and the nodes by part index.
         self._forks: dict[tuple[int, int], tuple[list[int], dict[int, Gathering[Value]]]] = {}
         self._chosen: dict[int, Gathering[Value]] | None = None
-        """The parts of the first execution that was complete. If this is set, `_value` is None."""
+        """The parts of the first execution to complete. If this is set, `_value` is None."""
 
     @property
     def is_complete(self) -> bool:
         return self._value is not None or self._chosen is not None
 
     def add(self, path: Path, value: Value) -> bool:
-        """Add the value of the part at `path`. False where it is known, or another attempt is complete already."""
+        """Add the value of the part at `path`. Returns False for a duplicate, or if another attempt is complete."""
         trail: list[tuple[Gathering[Value], tuple[int, int]]] = []
         node = self
         for step in path:
@@ -133,7 +132,7 @@ class Gathering(Generic[Value]):
         return True
 
     def values(self) -> Iterator[Value]:
-        """The values in the order of paths, of the attempt that is complete. Requires `is_complete`."""
+        """Yield the values of the completed attempt in path order. Requires `is_complete`."""
         if self._chosen is None:
             assert self._value is not None, "only what is complete has values"
             yield self._value
@@ -141,6 +140,6 @@ class Gathering(Generic[Value]):
         for index in sorted(self._chosen):
             part = self._chosen[index]
             if part._value is not None:
-                yield part._value  # by far the most: a generator for each would take longer than all else
+                yield part._value  # the common case: a generator for each leaf would dominate the run time
             else:
                 yield from part.values()

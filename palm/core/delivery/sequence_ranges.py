@@ -1,7 +1,7 @@
-"""Messages with consecutive sequences that came together, and have gone the same way since.
+"""Stores consecutive messages that share their state as one range.
 
-A node remembers such a run as one thing, as long as nothing befalls a single message of it: with an entry for each
-message, half of a quick server's processor time went into tables.
+A range is kept whole until something happens to one of its messages alone. With an entry per message, a fast server
+would spend half its CPU time updating tables.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ Where = TypeVar("Where")
 
 
 class SequenceRange(Generic[Where]):
-    """`payloads` has one for each message, or none at all. `where` is where the messages are."""
+    """Consecutive messages at the same location, `where`. `payloads` is empty or has one item per message."""
 
     __slots__ = ("start", "stop", "payloads", "where")
 
@@ -32,7 +32,7 @@ class SequenceRange(Generic[Where]):
         return range(self.start, self.stop)
 
     def cut(self, sequence: int) -> SequenceRange[Where]:
-        """End before `sequence`, and return the rest."""
+        """Truncate this range before `sequence`, and return the remainder."""
         rest = SequenceRange(range(sequence, self.stop), self.payloads[sequence - self.start :], self.where)
         del self.payloads[sequence - self.start :]
         self.stop = sequence
@@ -43,9 +43,11 @@ _start = attrgetter("start")
 
 
 class SequenceRanges(Generic[Where]):
+    """A sorted set of ranges that do not overlap."""
+
     def __init__(self) -> None:
         self._runs: list[SequenceRange[Where]] = []
-        """In order, none empty, none with a message of another."""
+        """Sorted by start. No range is empty."""
 
     def __len__(self) -> int:
         return len(self._runs)
@@ -54,7 +56,7 @@ class SequenceRanges(Generic[Where]):
         return iter(self._runs)
 
     def add(self, run: SequenceRange[Where]) -> bool:
-        """False if one of its messages is in another run: then it is not added."""
+        """Add the range. Returns False, and adds nothing, if it overlaps another one."""
         at = bisect_right(self._runs, run.start, key=_start)
         if at and self._runs[at - 1].stop > run.start:
             return False
@@ -64,26 +66,28 @@ class SequenceRanges(Generic[Where]):
         return True
 
     def of(self, sequence: int) -> SequenceRange[Where] | None:
-        """The run with this message."""
+        """Return the range that contains the message, or None."""
         at = bisect_right(self._runs, sequence, key=_start)
         return self._runs[at - 1] if at and self._runs[at - 1].stop > sequence else None
 
     def find(self, sequences: Sequence[int]) -> list[SequenceRange[Where]]:
-        """The runs of just these messages, cut out of longer ones if need be. Empty if one of them is in no run."""
+        """Return ranges that cover exactly these messages, splitting longer ones, or [] if any message is missing."""
         if not isinstance(sequences, range) or not sequences or not self._runs:
             return []
         at = bisect_left(self._runs, sequences.start, key=_start)
-        if at < len(self._runs) and self._runs[at].sequences == sequences:  # as mostly
+        if at < len(self._runs) and self._runs[at].sequences == sequences:  # the common case
             return [self._runs[at]]
         runs = self._runs[self._edge(sequences.start) : self._edge(sequences.stop)]
         return runs if sum(map(len, runs)) == len(sequences) else []
 
     def drop(self, sequences: range) -> None:
-        """Forget these messages."""
+        """Remove these messages."""
         del self._runs[self._edge(sequences.start) : self._edge(sequences.stop)]
 
     def take_out(self, sequences: Iterable[int] | None = None) -> list[SequenceRange[Where]]:
-        """Give up all runs; or those between the lowest and the highest of these messages, with both."""
+        """Remove and return all ranges, or those that overlap the span from the lowest to the highest of
+        `sequences`.
+        """
         if sequences is None:
             first, end = 0, len(self._runs)
         else:
@@ -97,7 +101,7 @@ class SequenceRanges(Generic[Where]):
         return runs
 
     def _edge(self, sequence: int) -> int:
-        """The place of the first run from `sequence` on. A run with messages on both sides is cut there."""
+        """Return the index of the first range at or after `sequence`, splitting a range that straddles it."""
         at = bisect_left(self._runs, sequence, key=_start)
         if at and self._runs[at - 1].stop > sequence:
             self._runs.insert(at, self._runs[at - 1].cut(sequence))

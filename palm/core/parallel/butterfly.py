@@ -1,10 +1,4 @@
-"""The node of a butterfly server's instance: it leads, leads and works, or works for the instance that leads.
-
-One `ServerNode` is at the heart of it in all roles, with one memory: as the leader's it takes what clients send, as a
-worker's what the leader hands over. So a worker that is elected answers what it has run before from memory. What is
-added here is who runs a message (`palm.core.parallel.leader`), for whom (`palm.core.parallel.worker`), and whether this
-instance may act at all (`palm.core.peers.terms`).
-"""
+"""The state machine of an instance of a parallel server (butterfly, scatter-gather or reduce)."""
 
 from __future__ import annotations
 
@@ -53,8 +47,18 @@ from palm.core.text.names import BUILT_IN
 
 
 class ButterflyNode:
-    """`concurrent`: the functions are coroutines. `scatter`: messages are split into parts and gathered again. The
-    owner must follow this server in the registry."""
+    """Acts as the leader or as a worker of a parallel server, and switches roles after each election.
+
+    Clients send every message to the leader, which distributes the messages among the other instances. Any instance can
+    be elected, so one `ServerNode` serves both roles and keeps its dedup tables. A worker that becomes the leader
+    therefore does not rerun messages that it has already answered.
+
+    This class redirects that node's effects: to `Lead` while it is the leader, and to `LeaderLink` while it is a
+    worker. `Leadership` decides whether it may still act as the leader.
+
+    `concurrent` means that functions run several messages at once. `scatter` is set if messages are split into parts
+    and gathered again. The owner must watch this server's instances in the registry.
+    """
 
     def __init__(
         self,
@@ -83,7 +87,7 @@ class ButterflyNode:
         self.server.leads = False
         self._slots = slots
         self._own_credit = MAX_CREDIT
-        """How many messages it accepts as a leader without workers."""
+        """How many messages it runs itself while it leads without workers."""
         self.leadership = Leadership()
         self.outage = Outage()
         self._doubt = StepDownPolicy()
@@ -95,21 +99,21 @@ class ButterflyNode:
         self._scatter = scatter
         self._concurrent = concurrent
         self._siblings: dict[Peer, Instance] = {}
-        """The living instances of this server, with this one."""
+        """The live instances of this server, including this one."""
         self._server_follows_own = False
-        """The server node asked to hear of instances of this server, too: it is the next stage of a route."""
-        # Of what it runs as a leader: each number once in its life, whatever the term. What two executions make of a
-        # message is told apart by it (`palm.core.delivery.parts.fork_of`), and so is what still runs from before.
+        """Whether the server node also watches this server, which it does if the server is a later stage of a route."""
+        # The leader's own invocations get negative tickets, which are never reused, even across terms. That keeps the
+        # parts of two executions apart (see `fork_of`), and identifies calls left over from an earlier term.
         self._next_ticket = -1
         self._running = 0
-        """_running >= 0: messages in user code here, whichever leader sent them."""
+        """The number of messages in user code here, whichever leader sent them."""
         self._aside: set[int] = set()
-        """Tickets of built-in functions, which count as no work."""
+        """The tickets of built-in functions, which do not count as work."""
         self._stood = PublishRole("worker", 0)
         self._server_has_drained = False
-        """The server node has drained. This node has drained when also `_running` is 0."""
+        """Whether the server node has drained. This node has drained once `_running` is also 0."""
         self._has_drained = False
-        """`Drained` was returned: it is returned once."""
+        """Whether `Drained` has been emitted. It is emitted only once."""
 
     # -- the Node protocol --------------------------------------------------------------------------------------------
 
@@ -127,11 +131,11 @@ class ButterflyNode:
     def handle(self, event: Event, now: int) -> list[Effect]:
         effects: list[Effect] = []
         if self.lead is not None and not self.leadership.holds(now):
-            # Before anything else: what has happened meanwhile is no business of ours any more.
+            # Check this first: once the term has expired, the event must not be handled as a leader.
             effects += self._time_is_up(now)
         effects += self._react(event, now)
         if self.lead is not None:
-            if self.server.draining:  # what workers have returned is for the next leader
+            if self.server.draining:  # leave returned messages to the next leader
                 effects += self._release(self.lead, Status.AWAY, now)
             effects += self._hand_out(self.lead, now)
         effects += self._stand(now)
@@ -152,7 +156,7 @@ class ButterflyNode:
             case Bounced() if event.batch.header.leg:
                 if self.lead is not None and event.batch.header.term == self.lead.term:
                     self.lead.returned(event.peer, event.batch, now)
-                return []  # an answer: the leader, where it lives, asks again
+                return []  # a lost answer: the leader will ask again if it is alive
             case InstanceUp() if event.instance.server == self._name:
                 return self._sibling_up(event, now)
             case InstanceDown() if event.server == self._name:
@@ -213,7 +217,7 @@ class ButterflyNode:
         return self._sorted(self.server.handle(event, now), now)
 
     def _sorted(self, effects: list[Effect], now: int) -> list[Effect]:
-        """Redirect effects of the server node that concern the workers or the leader, and return the others."""
+        """Redirect the server node's effects that concern the workers or the leader, and return the rest."""
         out: list[Effect] = []
         for effect in effects:
             match effect:
@@ -240,7 +244,7 @@ class ButterflyNode:
 
     def _to_run(self, invoke: Invoke, now: int) -> list[Effect]:
         if invoke.batch.header.target.function in BUILT_IN:
-            self._aside.add(invoke.ticket)  # a leader's own business, and nobody's work
+            self._aside.add(invoke.ticket)  # the leader runs built-in functions itself
             return [invoke]
         if invoke.batch.header.leg:
             return [self._began(invoke)]
@@ -265,7 +269,7 @@ class ButterflyNode:
         return [effect for event in ended for effect in self._serve(event, now)]
 
     def _show_siblings(self, now: int) -> list[Effect]:
-        """Tell the server node of all instances of this server, now and from now on."""
+        """Report this server's instances to the server node, now and whenever they change."""
         self._server_follows_own = True
         return [effect for sibling in list(self._siblings.values()) for effect in self._serve(InstanceUp(sibling), now)]
 
@@ -314,7 +318,7 @@ class ButterflyNode:
         return effects
 
     def _handed(self, peer: Peer, batch: Batch, now: int) -> list[Effect]:
-        """A leader sends messages to run. They are refused where another instance leads, or a later term is known."""
+        """Accept messages from a leader, unless it is not the current one or its term is out of date."""
         leader = self.leader_link.leader
         if (
             self.lead is not None
@@ -360,7 +364,7 @@ class ButterflyNode:
         self.server.worker_trip = max((worker.destination.trip for worker in workers), default=0)
 
     def _of_leader_link(self, effects: list[Effect]) -> list[Effect]:
-        """Without hang-ups on peers that the server node is linked to as well."""
+        """Filter out `HangUp` effects for connections that the server node also uses."""
         server = self.server
         return [effect for effect in effects if not (isinstance(effect, HangUp) and server.has_dialed(effect.peer))]
 
@@ -391,8 +395,11 @@ class ButterflyNode:
         return effects
 
     def _time_is_up(self, now: int) -> list[Effect]:
-        """The lease may have ended. While nobody reaches a registry to elect another leader, this one goes on until the
-        next look. But after a sleep it does not know whether that is still so, and stops."""
+        """Step down because the lease may have expired.
+
+        If no instance can reach the registry, no other leader can be elected, so the term is extended by one heartbeat
+        instead. That does not apply after the process was paused, when its knowledge may be out of date.
+        """
         term, has_slept = self.leadership.term, now >= self.leadership.until + WAKE_UP_GRACE_NS
         if not has_slept and self.outage.holds(now) and self.leadership.take(term, now + HEARTBEAT_INTERVAL_NS, now):
             return []
@@ -400,7 +407,7 @@ class ButterflyNode:
         return self._step_down(now)
 
     def _in_touch(self, event: InTouch, now: int) -> list[Effect]:
-        """The registry answers this instance, or has stopped answering."""
+        """Handle the registry becoming reachable or unreachable."""
         self.outage.adrift = not event.until
         self.leader_link.in_touch(event.until)
         alone = all(peer == self.peer for peer in self._siblings)
@@ -408,17 +415,21 @@ class ButterflyNode:
         return self._elected(Elected(term, now + HEARTBEAT_INTERVAL_NS), now) if term else []
 
     def _look_around(self, lead: Lead, now: int) -> list[Finished]:
-        """Do what is due. While the registry is away, a worker that has been silent for as long as a lease counts as
-        lost."""
+        """Run the leader's timers. While the registry is unavailable, drop workers that stay silent for a full
+        lease.
+        """
         over = lead.tick(now)
         for worker in lead.silent(now) if self.outage.adrift else []:
-            # It may live: clients hear of its death from the registry, once that is back.
+            # The worker may be alive, so clients are not told. They learn its fate when the registry is back.
             over += lead.lost(worker, now, died=True)[0]
         return over
 
     def _step_down(self, now: int) -> list[Effect]:
-        """Stop leading. Messages that no worker has are refused, so their clients send them to the next leader. Of the
-        others nothing is known here, and clients send them again."""
+        """Stop leading.
+
+        Queued messages are rejected, so that their clients send them to the next leader. The outcome of messages at
+        workers is unknown, and clients will resend those too.
+        """
         lead, self.lead = self.lead, None
         if lead is None:
             return []
@@ -426,8 +437,8 @@ class ButterflyNode:
         self.server.leads = False
         effects = self._release(lead, Status.BUSY, now)
         for ended in lead.give_up():
-            # One that hands over says so of what its workers still run: the next leader asks them. What must not run
-            # twice is left to its silence.
+            # A draining leader also rejects the messages that workers are running, and the next leader asks the workers
+            # for the results. At-most-once messages get no answer, so that they are not resent.
             status = Status.AWAY if self.server.draining and not ended.header.at_most_once else None
             effects += self._sorted(self.server.release(ended.ticket, ended.sequences, status, now), now)
         return effects + self._find_leader(now)
@@ -441,13 +452,12 @@ class ButterflyNode:
         return effects
 
     def _drain(self, event: DrainAsked, now: int) -> list[Effect]:
-        """Drain. A leader first gives back the messages that no worker has, so that the next leader gets them at
-        once."""
+        """Start draining. A leader first returns its queued messages, so that the next leader gets them at once."""
         effects = [] if self.lead is None else self._release(self.lead, Status.AWAY, now) + self.lead.recall_all()
         return effects + self._of_leader_link(self.leader_link.leave(now)) + self._serve(event, now)
 
     def _stand(self, now: int) -> list[Effect]:
-        """Publish the role of this instance where it changed."""
+        """Publish this instance's role if it has changed."""
         if self.lead is None:
             missed = self.server.missed(now) if self.leader_link.hears_leader(now) else ""
             stands = PublishRole("worker", 0, self.leader_link.unheard, missed)
@@ -486,7 +496,7 @@ class ButterflyNode:
         return effects + (self._serve(event, now) if self._server_follows_own else [])
 
     def _find_leader(self, now: int) -> list[Effect]:
-        """Work for the sibling that was elected last."""
+        """Start working for the instance with the highest term."""
         leaders = [sibling for sibling in self._siblings.values() if sibling.term and sibling.peer != self.peer]
         leader = max(leaders, key=_term_of, default=None)
         if leader is not None and leader.term < self.leadership.latest:

@@ -1,13 +1,11 @@
-"""Chooses the worker for each message of a leader: holds the queue, what each worker has and may have, and what happens
-to messages whose worker is lost.
+"""A leader's queue: assigns messages to workers, and reassigns them when a worker is lost.
 
-`palm.core.scheduling.balancer` chooses among the workers, and each has a send window for each flow. A queue is shared
-equally among the workers, so that they finish at about the same time.
+`palm.core.scheduling.balancer` chooses among the workers, each of which has a send window for each flow. The queue is
+divided equally, so that the workers finish at about the same time.
 
-A message that a worker had when it died is a suspect. Messages with one death are sent a few at a time, as in
-`palm.core.delivery.quarantine`; a message with two deaths begins alone. So a message that kills workers is found at its
-third death, and no other message then has more than two. But a suspect may run for minutes, or wait for another
-message, so its worker gets no others for a moment only. This file knows no links and no terms.
+Messages that a worker held when it died are suspects, and are retried under the rule in
+`palm.core.delivery.quarantine`. A suspect may run for minutes or wait for another message, so here its isolation has a
+time limit. This module knows nothing about connections or terms.
 """
 
 from __future__ import annotations
@@ -24,15 +22,17 @@ from palm.core.scheduling.balancer import Balancer
 from palm.core.scheduling.send_window import Destination, SendWindow
 
 CRASH_WINDOW_NS = 500_000_000
-"""A message that kills its worker mostly does so within this time (ns). Until then, other messages do not begin beside
-a suspect if another worker can take them."""
+"""A message that crashes its worker usually does so within this time. Until then, other messages go to other workers if
+possible.
+"""
 
 MAX_ISOLATION_NS = 20_000_000_000
-"""A message with two deaths is the only suspect of its worker for at most this time (ns), as it may wait for another
-suspect."""
+"""The longest time for which an isolated suspect keeps other suspects off its worker. It may be waiting for one of
+them.
+"""
 
 MAX_UNIT_MESSAGES = 512
-"""The most messages in one piece."""
+"""The most messages in one `WorkUnit`."""
 
 LAST = MAX_DEATHS - 1
 """A message with this many deaths is dead-lettered at the next one."""
@@ -41,7 +41,7 @@ _HOOK_OF_TASK: dict[int, str] = {TaskKind.SCATTER: "scatter", TaskKind.GATHER: "
 
 
 class AdmissionEnded(NamedTuple):
-    """Messages of one admission that workers need not run any more."""
+    """Messages of one ticket that workers no longer need to run."""
 
     ticket: int
     header: Header
@@ -49,15 +49,18 @@ class AdmissionEnded(NamedTuple):
 
 
 class Assigned(NamedTuple):
-    """A piece that `worker` is to run."""
+    """A work unit for `worker` to run."""
 
     worker: Peer
     piece: WorkUnit
 
 
 class LostPieces(NamedTuple):
-    """What a lost worker had: `dead` messages, with the workers that died with them; messages of `unknown` fate, which
-    must not run twice; and `marked` ones, which others run now and which count one more death."""
+    """The fate of a lost worker's messages.
+
+    `dead` messages are dead-lettered, and are listed with the workers that died holding them. `unknown` messages are
+    at-most-once and may have run. `marked` messages have been requeued and count one more death.
+    """
 
     dead: list[tuple[AdmissionEnded, list[Peer]]]
     unknown: list[AdmissionEnded]
@@ -81,27 +84,27 @@ class Dispatch:
         """A heap of the retries that are waiting for their backoff."""
         self._delays = 0
         self.workers: dict[Peer, Worker] = {}
-        """All that have asked for work. The leader itself is one of them."""
+        """Every worker that has asked for work, including the leader itself."""
         self._beside = beside
         self._expects_next_task: Peer | None = None
         """The worker that has just scattered a call or run a part of one. It stays free for the call's next task."""
         self._queue = Backlog()
-        """Messages that no worker has, and that were with no worker when it died."""
-        # One message each, of those that were with a worker when it died: once, or as often as may be.
+        """Waiting messages that are not suspects."""
+        # Waiting suspects, one message per unit: those with one death, and those that must be isolated.
         self._once = Backlog()
         self._again = Backlog()
-        # Who runs the suspects, while others can go on with everything else.
+        # The worker that runs the suspects, so that the others can run everything else.
         self._ward: Peer | None = None
         self._owes_a_turn = False
-        """The only worker had a suspect last, so another message is next."""
+        """Whether the only worker was last given a suspect, in which case an ordinary message goes next."""
         self._deaths: dict[tuple[Header, int], list[Peer]] = {}
-        """By message: the workers that died with it."""
+        """The workers that died holding each message."""
         self._rows: dict[Header, dict[int, WorkUnit]] = {}
-        """The piece of each message that has not ended."""
+        """The work unit of each unfinished message."""
 
     @property
     def queued(self) -> int:
-        """How many messages wait for a worker, without suspects."""
+        """The number of messages waiting for a worker, not counting suspects."""
         return self._queue.count
 
     @property
@@ -129,13 +132,13 @@ class Dispatch:
     # -- the workers ---------------------------------------------------------------------------------------------------
 
     def wants(self, worker: Peer, credit: int) -> Worker:
-        """The worker may have up to `credit` messages at one time."""
+        """Add or update a worker that accepts up to `credit` messages at a time."""
         state = self.workers.get(worker) or self.workers.setdefault(worker, Worker(Destination(worker)))
         state.credit = credit
         return state
 
     def lost(self, worker: Peer, *, died: bool) -> LostPieces:
-        """The worker is gone. `died`: it did not leave by itself, so the messages that it had are suspects."""
+        """Remove a worker and requeue its messages. If it `died` rather than drained, they become suspects."""
         gone = self.workers.pop(worker, None)
         lost = LostPieces([], [], [])
         for piece in [] if gone is None else list(gone.pieces):
@@ -183,7 +186,7 @@ class Dispatch:
     def add(self, ticket: int, batch: Batch, expires: int | None) -> None:
         whole = WorkUnit(ticket, batch, expires)
         for first in range(0, len(batch), MAX_UNIT_MESSAGES):
-            # Who takes some of a piece moves the rest of it.
+            # Splitting a unit copies the remainder, so keep units small.
             some = range(first, min(len(batch), first + MAX_UNIT_MESSAGES))
             self._add(whole if len(batch) <= MAX_UNIT_MESSAGES else whole.part(some), batch)
 
@@ -193,7 +196,7 @@ class Dispatch:
         if piece.deaths:
             self._suspects(piece).append(piece)
         elif batch.header.task == TaskKind.GATHER:
-            # The last task of its message, before the parts of others: results come as soon as they can.
+            # A gather finishes its message, so it goes ahead of the parts of other messages.
             self._queue.appendleft(piece)
         else:
             self._queue.append(piece)
@@ -206,7 +209,7 @@ class Dispatch:
             self.heard_of(batch.header, piece.sequences, batch.deaths)
 
     def heard_of(self, header: Header, sequences: Iterable[int], deaths: Sequence[Death]) -> None:
-        """Instances died with these messages, perhaps before this leader was elected."""
+        """Record the deaths that a client reports for these messages, which may predate this leader."""
         rows = self._rows.get(header, {})
         instances = _of_workers(header, deaths)
         for sequence in filter(rows.__contains__, sequences) if instances else ():
@@ -214,8 +217,11 @@ class Dispatch:
             known += [instance for instance in instances if instance not in known]
 
     def repeat(self, header: Header, sequences: Iterable[int], before: int) -> list[Assigned]:
-        """A client asks again for these messages. Those that a worker was given earlier than `before` are sent to the
-        same worker once more: either they or the answers may have been lost on the way."""
+        """Return the assignments to repeat because a client has resent these messages.
+
+        A message assigned earlier than `before` goes to the same worker again, since it or its answer may have been
+        lost.
+        """
         rows = self._rows.get(header)
         if rows is None or header.at_most_once:
             return []
@@ -229,8 +235,7 @@ class Dispatch:
     # -- messages out -------------------------------------------------------------------------------------------------
 
     def assign(self, now: int) -> tuple[list[Assigned], list[AdmissionEnded]]:
-        """Give messages to the workers that have room. Also returns the messages that have expired while they
-        waited."""
+        """Assign messages to the workers that have room. Returns the assignments and the messages that have expired."""
         given: list[Assigned] = []
         expired: list[AdmissionEnded] = []
         workers = {peer: worker for peer, worker in self.workers.items() if worker.credit and not worker.paused}
@@ -308,8 +313,7 @@ class Dispatch:
     def _take(
         self, backlog: Backlog, head: WorkUnit, most: int, now: int
     ) -> tuple[WorkUnit | None, AdmissionEnded | None]:
-        """Take up to `most` messages of this piece, the first of its kind. If the piece has expired, all of it has
-        ended."""
+        """Dequeue up to `most` messages of `head`, the first unit of its flow. An expired unit ends as a whole."""
         backlog.popleft(head.flow, min(most, head.left))
         if head.expires is not None and head.expires <= now:
             return None, self._end(head, range(len(head.sequences)))
@@ -333,9 +337,9 @@ class Dispatch:
     def _try_suspects(
         self, workers: dict[Peer, Worker], given: list[Assigned], expired: list[AdmissionEnded], now: int
     ) -> set[Peer]:
-        """Give out the suspects that may be tried now. Returns the workers that get no other messages for the moment.
+        """Assign the suspects that may run now, and return the workers that must not get other messages yet.
 
-        One worker, the ward, tries suspects. Others do so only when they have nothing else to do.
+        One worker is set aside for suspects. The others run them only when the queue is empty.
         """
         on = {peer: [piece for piece in worker.pieces if piece.deaths] for peer, worker in workers.items()}
         closed = {peer for peer, tried in on.items() if _any(tried, LAST, now - CRASH_WINDOW_NS)}
@@ -368,7 +372,8 @@ class Dispatch:
             closed.add(self._ward)
         return closed
 
-    # -- messages over ------------------------------------------------------------------------------------------------
+    # -- finished messages
+    # ------------------------------------------------------------------------------------------------
 
     def answered(
         self,
@@ -378,8 +383,10 @@ class Dispatch:
         statuses: Sequence[int] | None = None,
         now: int = 0,
     ) -> list[tuple[int, list[int]]]:
-        """The worker has answered these messages. Returns the admissions that they belong to, each with the indices of
-        its messages. Messages that the worker no longer has, or that nobody waits for, are left out."""
+        """Record a worker's answers, and return their indices grouped by ticket.
+
+        Messages that were reassigned or cancelled are left out.
+        """
         rows = self._rows.get(header)
         state = self.workers.get(worker)
         if rows is None:
@@ -421,15 +428,17 @@ class Dispatch:
         return list(groups.items())
 
     def take_back(self, worker: Peer) -> None:
-        """The worker runs nothing: its messages wait again, but for those that must not run twice."""
+        """Requeue the messages of a worker that cannot run anything, except for at-most-once messages."""
         for piece in list(self.workers[worker].pieces):
             if not piece.header.at_most_once:
                 rows = self._rows[piece.header]
                 self.returned(worker, piece.header, [one for one in piece.sequences if rows.get(one) is piece])
 
     def returned(self, worker: Peer, header: Header, sequences: Sequence[int], before: int = 0) -> None:
-        """The batch did not reach the worker: its messages wait again. Those that the worker was given earlier than
-        `before` stay with it, as this was only a second copy of them."""
+        """Requeue the messages of a batch that did not reach the worker.
+
+        Messages assigned earlier than `before` stay with the worker, because the batch was only a repeat.
+        """
         state = self.workers[worker]
         rows = self._rows.get(header, {})
         for sequence in reversed(sequences):
@@ -481,18 +490,17 @@ class Dispatch:
             heappush(self._delayed, (now + retry.delay, self._delays, again))
 
     def drop(self, job: JobId | None = None) -> list[AdmissionEnded]:
-        """Forget all messages of the job; without a job, all messages."""
+        """Drop the messages of the job, or all messages if `job` is None."""
         return self._drop(piece for piece in self._pieces() if job is None or piece.header.job == job)
 
     def drop_queued(self, job: JobId | None = None, ticket: int | None = None) -> list[AdmissionEnded]:
-        """Forget the messages that no worker has: all of them, or those of one job or admission."""
+        """Drop unassigned messages: all of them, or those of one job or ticket."""
         queued = (piece for piece in self._pieces() if piece.worker is None)
         pieces = (piece for piece in queued if job in (None, piece.header.job) and ticket in (None, piece.ticket))
         return self._drop(piece for piece in pieces if piece.header.task not in GOES_ON)
 
     def cancel(self, job: JobId, sequences: Collection[int]) -> tuple[list[AdmissionEnded], list[Peer]]:
-        """The client waits for these messages no longer. Returns them as ended, and the workers that have some of
-        them."""
+        """Cancel these messages. Returns the messages that ended and the workers that hold any of them."""
         queued: list[WorkUnit] = []
         ended: list[AdmissionEnded] = []
         workers: dict[Peer, None] = {}
@@ -526,8 +534,10 @@ class Dispatch:
             del pieces[piece]
 
     def withdraw(self, header: Header, sequences: Iterable[int]) -> None:
-        """Nobody waits for these messages any more, nor for the rest of their pieces. They still count as work of their
-        workers: otherwise a worker that hangs would get more and more."""
+        """Mark the units that contain these messages as no longer wanted.
+
+        Assigned units still count against their worker's window, or a hung worker would keep getting more.
+        """
         rows = self._rows.get(header, {})
         pieces = dict.fromkeys(rows[sequence] for sequence in sequences if sequence in rows)
         self._drop(piece for piece in pieces if piece.worker is None)
@@ -536,13 +546,12 @@ class Dispatch:
             piece.payloads = [b""] * len(piece.sequences)
 
     def away(self, job: JobId, me: Peer) -> set[int]:
-        """The messages of the job that workers other than `me` have, or have a part of."""
+        """Return the job's messages that are wholly or partly assigned to workers other than `me`."""
         pieces = (piece for peer, worker in self.workers.items() if peer != me for piece in worker.pieces)
         return {int(item) for piece in pieces if piece.header.job == job for item in piece.sequences}
 
     def is_idle(self, worker: Peer, before: int) -> None:
-        """The worker says that it has no messages. Forget those that nobody waits for, if it was given them earlier
-        than `before`."""
+        """Drop the unwanted units, assigned earlier than `before`, of a worker that reports having no messages."""
         pieces = self.workers[worker].pieces
         self._drop([piece for piece in pieces if not piece.wanted and piece.since < before])
 
@@ -590,8 +599,10 @@ class Dispatch:
 
 
 def _of_workers(header: Header, deaths: Sequence[Death]) -> list[Peer]:
-    """The instances of the server that runs these messages. Deaths at other stages do not count here: one machine may
-    take an instance of each stage with it."""
+    """Return the dead instances that belong to the header's server.
+
+    Deaths at other stages do not count, because a failing host may take down an instance of every stage.
+    """
     return [death.instance for death in deaths if death.server == header.target.server]
 
 
@@ -600,5 +611,5 @@ def _has(one: tuple[Peer, Worker]) -> int:
 
 
 def _any(tried: list[WorkUnit], deaths: int, since: int) -> bool:
-    """Whether one of the pieces has at least that many deaths and began after `since`."""
+    """Whether any of the units has at least that many deaths and was assigned after `since`."""
     return any(piece.deaths >= deaths and piece.since > since for piece in tried)

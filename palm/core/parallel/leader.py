@@ -1,9 +1,4 @@
-"""What an instance does as the leader: it knows its workers, and hands out messages to them.
-
-Workers are the instances of the same server that have asked for work; the registry says which of them live. Without
-workers the leader runs messages itself. A silent worker gets nothing new, and its messages go to others once the
-registry says that it is gone. `ServerNode` handles the outcomes of messages.
-"""
+"""The leader's role in a parallel server: tracking workers and sending them messages."""
 
 from __future__ import annotations
 
@@ -34,26 +29,28 @@ from palm.core.peers.links import HEARTBEAT_INTERVAL_NS, SUSPECT_AFTER_NS
 from palm.core.server.in_flight import withdrawals
 
 REPEAT_AFTER_NS = 2_000_000_000
-"""When a client sends a message again, it is sent to its worker again if the worker has had it for this long (ns)."""
+"""When a client resends a message, the leader resends it to its worker if it was assigned at least this long ago."""
 
 LOST_IN_TRANSIT_AFTER_NS = 20_000_000_000
 """An at-most-once message counts as lost if its worker is idle this long (ns) after it was sent there. A large payload
 may need many seconds to arrive."""
 
 WORKER_WAIT_NS = 3_000_000_000
-"""A new leader waits this long (ns) for a worker that is registered before it runs messages itself, so that a message
-that kills workers does not kill the leader, too."""
+"""How long a new leader waits for a registered worker before running messages itself. Otherwise a message that crashes
+workers would crash the leader too.
+"""
 
 SUSPECT_WORKER_WAIT_NS = 10_000_000_000
-"""A leader without workers waits this long (ns) for one before it runs suspects itself: one of them may have killed the
-last worker."""
+"""How long a leader without workers waits for one before running suspects itself. A suspect may have crashed the last
+worker.
+"""
 
 WORKER_LOST_AFTER_NS = 5_000_000_000
-"""While the registry is away, a worker that is silent for this long (ns) is lost. As long as a lease."""
+"""While the registry is unavailable, a worker counts as lost after this much silence. It equals the lease time."""
 
 
 class PieceOutcome(NamedTuple):
-    """How messages of one `Invoke` of the server node ended, if not with a result."""
+    """Messages of one ticket that ended without a result."""
 
     ticket: int
     header: Header
@@ -66,9 +63,16 @@ class PieceOutcome(NamedTuple):
 
 
 class Lead:
-    """One term of this instance as the leader. `me` is its own peer id, under which it works for itself. `scatter`:
-    messages are split into parts and gathered again. `ticket`: the first ticket of what it runs itself; they count
-    down, and are below all earlier ones. `beside` and `slots` are those of `Dispatch`."""
+    """The state of one term as the leader.
+
+    Workers are the instances of the same server that have asked for work. Without any, the leader runs messages itself,
+    as the worker `me`. A silent worker gets no new messages, and its messages are reassigned once it leaves the
+    registry. Outcomes are returned as `Finished` events for the `ServerNode`.
+
+    `scatter` is set if messages are split into parts and gathered again. `ticket` is the first ticket for the leader's
+    own invocations; these count down. `expects` means that a worker is registered and should connect soon. `beside` and
+    `slots` are passed to `Dispatch`.
+    """
 
     def __init__(
         self,
@@ -87,22 +91,24 @@ class Lead:
         self.dispatch = Dispatch(slots, beside=beside)
         self.scatter = scatter
         self.stale = 0
-        """Answers that no message of this term waited for."""
+        """The number of answers that matched no message of this term."""
         self._me = me
         self._heard_at: dict[Peer, int] = {}
-        """The workers, each with the time when it was last heard. Empty: the leader works itself."""
+        """When each worker was last heard from. If this is empty, the leader runs messages itself."""
         self._beat_at = now + HEARTBEAT_INTERVAL_NS
-        """When silent workers are looked for next."""
-        # From then on it runs suspects itself, while it is alone. At once where there is nobody else.
+        """When to check for silent workers next."""
+        # When a leader without workers may start to run suspects: at once if no worker is registered.
         self._lonely_at = now + SUSPECT_WORKER_WAIT_NS if expects else now
         self._own_credit = credit
         self._expects_until: int | None = None
-        """Until then, the leader waits for a registered worker before it works itself; None: it does not wait."""
+        """Until when the leader waits for a registered worker before running messages itself; None if it is not
+        waiting.
+        """
         self.next_ticket = ticket
-        # What the leader itself runs: by ticket, the header and how many are left of it.
+        # The header and the number of unfinished messages of each of the leader's own invocations, by ticket.
         self._local: dict[int, tuple[Header, int]] = {}
         self._legs: dict[Header, Header] = {}
-        """The headers of clients, each with the header under which its messages go to workers."""
+        """A cache that maps a client's header to the header used for sending to workers."""
         self._work_alone(now)
         self._own.is_paced = True
         if expects:
@@ -125,7 +131,7 @@ class Lead:
             self.dispatch.workers[peer].paused = False
 
     def wants(self, peer: Peer, pull: Pull, now: int, *, is_paced: bool = False) -> list[Finished]:
-        """A worker says how many messages it may have, and how many it has. Returns those that turn out to be lost."""
+        """Handle a worker's `Pull`, and return the outcomes of any messages that it shows were lost in transit."""
         if pull.unable:
             self._is_unable(peer, now, is_paced=is_paced)
             return []
@@ -141,7 +147,7 @@ class Lead:
         return self._over([_unknown_fate(ended, "it or its answer was lost in transit") for ended in lost], now)
 
     def _is_unable(self, peer: Peer, now: int, *, is_paced: bool) -> None:
-        """Go on as if the worker were not there. A paced one returns what it has not started by itself."""
+        """Stop using a worker that cannot run anything. A paced worker returns its unstarted messages by itself."""
         self.dispatch.wants(peer, 0)
         if not is_paced:
             self.dispatch.take_back(peer)
@@ -151,13 +157,12 @@ class Lead:
     def lost(
         self, peer: Peer, now: int, *, died: bool, proven: bool = False
     ) -> tuple[list[Finished], list[tuple[JobId, int]]]:
-        """The registry says that a worker is gone. Returns the messages that have ended, and those that others run now
-        and that count one more death."""
+        """Remove a worker. Returns the messages that ended, and those that were requeued with one more death."""
         heard_at = self._heard_at.pop(peer, 0)
         if peer not in self.dispatch.workers:
             return [], []
-        # One that was heard a moment ago has lost its lease, not its life: nothing speaks against what it had. Unless
-        # its host says that it died.
+        # A worker that responded recently has only lost its lease, so its messages are not suspects, unless its host
+        # reports that it exited.
         lost = self.dispatch.lost(peer, died=died and (proven or now - heard_at > 2 * HEARTBEAT_INTERVAL_NS))
         if not self._heard_at:
             self._lonely_at = now + SUSPECT_WORKER_WAIT_NS
@@ -165,18 +170,20 @@ class Lead:
         return self._over(_outcomes_of(lost), now), lost.marked
 
     def silent(self, now: int) -> list[Peer]:
-        """The workers that have been silent for as long as a lease."""
+        """Return the workers that have been silent for a full lease."""
         return [peer for peer, heard_at in self._heard_at.items() if now - heard_at > WORKER_LOST_AFTER_NS]
 
     def want(self, credit: int) -> None:
-        """How much the leader itself can run while it has no workers."""
+        """Set how many messages the leader runs itself while it has no workers."""
         self._own_credit = credit
         if not self._heard_at and self._expects_until is None:
             self.dispatch.wants(self._me, credit)
 
     def expect(self, now: int) -> None:
-        """A worker is registered: wait for it. Otherwise a message that kills whoever runs it would kill one new leader
-        after another."""
+        """Wait for a newly registered worker before running messages here.
+
+        Otherwise a poison message would crash one new leader after another.
+        """
         if not self._heard_at:
             self._expects_until = now + WORKER_WAIT_NS
             self.dispatch.wants(self._me, 0)
@@ -186,13 +193,13 @@ class Lead:
         self._own.takes_suspects = now >= self._lonely_at
 
     def tick(self, now: int) -> list[Finished]:
-        """Pause workers that have fallen silent, and end what is overdue."""
+        """Pause silent workers, and end the parts that have timed out."""
         if now >= self._beat_at:
             self._look(now)
         return [] if self.scatter is None else self._follow(self.scatter.overdue(now))
 
     def _look(self, now: int) -> None:
-        # Several beats late (a stopped process): the silence of that time is ours.
+        # If this tick is late, this process was paused, and the silence is not the workers' fault.
         overslept = now - self._beat_at > HEARTBEAT_INTERVAL_NS
         self._beat_at = now + HEARTBEAT_INTERVAL_NS
         for peer, heard_at in self._heard_at.items():
@@ -241,7 +248,7 @@ class Lead:
         return list(withdrawals(own, recall))
 
     def heard_of(self, batch: Batch) -> None:
-        """A client has sent these messages again, and names the instances that died with them."""
+        """Record the deaths listed in a batch that a client has resent."""
         if self.scatter is None:
             self.dispatch.heard_of(batch.header, batch.sequences, batch.deaths)
             return
@@ -249,13 +256,13 @@ class Lead:
             self.dispatch.heard_of(task, items, batch.deaths)
 
     def repeat(self, header: Header, sequences: Sequence[int], now: int) -> list[Effect]:
-        """A client asks again for messages that workers have."""
+        """Resend to their workers the messages that a client has resent."""
         tasks = [(header, sequences)] if self.scatter is None else self.scatter.tasks_of(header, sequences)
         given = [one for task, items in tasks for one in self.dispatch.repeat(task, items, now - REPEAT_AFTER_NS)]
         return self._effects(given, now, again=True)
 
     def at_hand(self, client: Peer, has: Has) -> Has:
-        """Without the messages that workers have: only the worker knows whether it still has one."""
+        """Remove from a `Has` reply the messages that are at workers, since only a worker knows if it holds one."""
         away = self.dispatch.away(JobId(client, has.incarnation, has.number), self._me)
         return has._replace(sequences=tuple(sequence for sequence in has.sequences if sequence not in away))
 
@@ -270,18 +277,17 @@ class Lead:
             batch.header = leg
             if worker != self._me:
                 effects.append(Send(worker, batch))
-            elif not again:  # what is here cannot be lost on the way
+            elif not again:  # local messages cannot be lost in transit
                 self._local[self.next_ticket] = (header, len(batch))
                 effects.append(Invoke(self.next_ticket, batch, piece.expires, returnable=True))
                 self.next_ticket -= 1
         return effects
 
     def returned(self, worker: Peer, batch: Batch, now: int) -> None:
-        """The batch did not reach the worker. Others may have its messages, and the worker gets nothing until it is
-        heard again.
+        """Requeue a batch that did not reach the worker, and pause the worker until it responds again.
 
-        If the worker had been sent a message before, that first copy may have killed it: such a message stays with the
-        worker until it counts as lost.
+        If the batch was a repeat, the first copy may have crashed the worker. Those messages stay assigned to it until
+        it is declared lost.
         """
         state = self.dispatch.workers.get(worker)
         if state is not None:
@@ -289,7 +295,7 @@ class Lead:
             self.dispatch.returned(worker, batch.header.on(Leg.NONE, 0), batch.sequences, now - REPEAT_AFTER_NS)
 
     def answered(self, worker: Peer, batch: Batch, now: int) -> list[Finished]:
-        """A worker's answers, as events for the server node."""
+        """Convert a worker's answers into events for the server node."""
         header = batch.header.on(Leg.NONE, 0)
         payloads = batch.payloads
         if batch.delay:
@@ -299,8 +305,10 @@ class Lead:
         )
 
     def worked(self, event: Finished, now: int) -> list[Finished]:
-        """The leader itself has finished messages, or has not begun them. Returns events for the server node. Messages
-        of an earlier term are ignored."""
+        """Convert the outcomes of the leader's own invocations into events for the server node.
+
+        Invocations from an earlier term are ignored.
+        """
         known = self._local.pop(event.ticket, None)
         if known is None:
             return []
@@ -350,7 +358,7 @@ class Lead:
         return [one for outcome in outcomes for one in self._ended(outcome.header, outcome.event(), now)]
 
     def _ended(self, header: Header, event: Finished, now: int) -> list[Finished]:
-        """Events for the server node when workers are done with these tasks."""
+        """Return the events for the server node that follow from these finished tasks."""
         if self.scatter is None:
             return [event]
         return self._follow(self.scatter.over(header, event.sequences, event.payloads, event.statuses, now))
@@ -364,7 +372,7 @@ class Lead:
         return turn.ended
 
     def drop(self, job: JobId) -> list[Finished]:
-        """The job is over."""
+        """Drop the messages of a job that has ended."""
         for header in [header for header in self._legs if header.job == job]:
             del self._legs[header]
         dropped = self.dispatch.drop(job)
@@ -372,15 +380,14 @@ class Lead:
         return [_outcome(ended, Status.CANCELLED).event() for ended in gone]
 
     def cancel(self, job: JobId, sequences: Collection[int]) -> tuple[list[Finished], list[Peer]]:
-        """The client waits for these messages no longer. Returns how they ended, and the workers that have some of
-        them."""
+        """Cancel these messages. Returns their outcomes and the other workers that hold any of them."""
         dropped, workers = self.dispatch.cancel(job, sequences)
         gone = dropped if self.scatter is None else self.scatter.drop(job, sequences)
         over = [_outcome(ended, Status.CANCELLED).event() for ended in gone]
         return over, [worker for worker in workers if worker != self._me]
 
     def give_back(self, job: JobId | None = None, ticket: int | None = None) -> list[AdmissionEnded]:
-        """Forget the messages that no worker has: all of them, or those of one job or admission."""
+        """Remove and return unassigned messages: all of them, or those of one job or ticket."""
         ended = self.dispatch.drop_queued(job, ticket) if self.dispatch.waiting else []
         if self.scatter is not None:
             for one in ended:
@@ -388,7 +395,7 @@ class Lead:
         return ended
 
     def give_up(self) -> list[AdmissionEnded]:
-        """Forget all messages."""
+        """Remove and return all messages."""
         dropped = self.dispatch.drop()
         return dropped if self.scatter is None else self.scatter.drop()
 

@@ -1,9 +1,8 @@
-"""The open messages of a scatter-gather's leader: scatter, then the parts, then gather, each a task for a worker.
+"""Tracks each message of a scatter-gather server through its three steps: scatter, the parts, and gather.
 
-A state machine for each message, and nothing but that: who runs a task, and what becomes of one whose worker is lost,
-is `palm.core.parallel.dispatch`'s business. Parts come back in any order and are gathered in their own. A message is
-open until gather has answered, or until something ended it before; what its other parts bring then is late, and
-dropped.
+Each step is a task for a worker. `palm.core.parallel.dispatch` chooses the workers and reassigns tasks when one is
+lost. Parts may finish in any order, and are gathered in their original order. A message stays open until `gather`
+returns or the message fails. Parts that finish after that are dropped.
 """
 
 from __future__ import annotations
@@ -22,13 +21,13 @@ from palm.core.parallel.dispatch import AdmissionEnded
 from palm.core.server.spread import AT_ONCE
 
 GATHER_BYTES = MAX_PAYLOAD_BYTES
-"""The limit for the results of all parts of one message, which travel to `gather` as one payload."""
+"""Limit on the total size of one message's part results, which are sent to `gather` as one payload."""
 
 FAILED_BYTES = 1_024
-"""How much a failed part counts towards it, at most."""
+"""The most that a failed part counts towards `GATHER_BYTES`."""
 
 SPARE = 256
-"""How many messages that have ended may stay in the list of those whose parts have a time limit."""
+"""How many finished messages may remain in the queue of part deadlines before it is compacted."""
 
 
 class Todo(NamedTuple):
@@ -40,19 +39,19 @@ class Todo(NamedTuple):
 
 
 class Turn:
-    """What has to be done after an event."""
+    """The actions that result from one event."""
 
     __slots__ = ("todo", "needless", "late", "_ended")
 
     def __init__(self) -> None:
         self.todo: list[Todo] = []
-        """Tasks for the workers: parts, or gathers."""
+        """New tasks for the workers: parts or gathers."""
         self.needless: list[tuple[Header, list[int]]] = []
-        """Parts that nobody waits for any more."""
+        """Parts that are no longer needed."""
         self.late = 0
-        """How many answers nobody waited for."""
+        """The number of answers that arrived too late to be used."""
         self._ended: dict[int, tuple[list[int], list[Payload], list[int]]] = {}
-        """By ticket: messages that have ended, with results and statuses."""
+        """The ids, payloads and statuses of the messages that ended, by ticket."""
 
     @property
     def ended(self) -> list[Finished]:
@@ -67,7 +66,7 @@ class Turn:
 
 
 class OpenMessage:
-    """One message. `task` is what it waits for; RUN once it has ended."""
+    """The progress of one message. `task` is the step that it is waiting for, or RUN once it has ended."""
 
     __slots__ = (
         "ticket",
@@ -102,17 +101,17 @@ class OpenMessage:
         self.count = 0
         """The number of its parts."""
         self.payloads: Sequence[tuple[int, bytes]] = ()
-        """The payloads of all parts, with their stages, until the last part is handed out."""
+        """The stage and payload of every part. Cleared once the last part has been queued."""
         self.parts: list[int] = []
-        """The identities of the parts that were handed out, in order."""
+        """The ids of the parts queued so far, in order."""
         self.due: int | None = None
-        """When its parts are late, if that is before the message itself expires."""
+        """The deadline for its parts, if that is earlier than the message's own deadline."""
         self.came: dict[int, bytes | None | PartFailed] = {}
-        """By the place of the part: its result; None where it has none."""
+        """The results received so far, by part index. None stands for a part without a result."""
         self.size = 0
-        """The bytes of these results."""
+        """The total size of those results."""
         self.failure: tuple[Failure, int] | None = None
-        """The failure of the first part that failed, as the message would fail with it."""
+        """The failure and status of the first part that failed."""
 
     def todo(self, task: TaskKind, items: list[int], payloads: list[Payload]) -> Todo:
         self.task = task
@@ -123,7 +122,7 @@ class OpenMessage:
         return Todo(self.ticket, batch, expires)
 
     def waiting(self) -> tuple[Header, list[int]]:
-        """The tasks that it waits for, of those that were handed out."""
+        """Return the header and ids of its queued tasks that have not finished."""
         if self.task != TaskKind.PART:
             return self.header.doing(self.task, self.item), [self.item]
         items = [part for place, part in enumerate(self.parts) if place not in self.came]
@@ -136,13 +135,13 @@ class Scatter:
     def __init__(self, policy: Policy) -> None:
         self._policy = policy
         self._open: dict[tuple[JobId, int], dict[int, OpenMessage]] = {}
-        """By stage of a job, and by message: those that have not ended."""
-        # When the parts of which message are due. The time for parts is always the same, so this is in order.
+        """The open messages, by job and stage and then by id."""
+        # Messages with a deadline for their parts. All have the same time limit, so the queue is in deadline order.
         self._due: deque[tuple[int, OpenMessage]] = deque()
         self._unfolding: deque[OpenMessage] = deque()
-        """Messages with parts that are not handed out yet. Some of them may have ended."""
+        """Messages with parts that have not been queued yet. Some of the messages may have ended."""
         self._unfolds_at = 0
-        """When the next parts are handed out."""
+        """When to queue more parts."""
 
     @property
     def deadline(self) -> int | None:
@@ -154,7 +153,7 @@ class Scatter:
         return sum(map(len, self._open.values()))
 
     def begin(self, invoke: Invoke) -> Todo:
-        """New messages: `scatter` runs first."""
+        """Open new messages, and return their `scatter` task."""
         batch = invoke.batch
         rows = self._open.setdefault((batch.header.job, batch.header.stage), {})
         for index, item in enumerate(batch.sequences):
@@ -170,14 +169,14 @@ class Scatter:
         statuses: Sequence[int] | None,
         now: int,
     ) -> Turn:
-        """Tasks under this header have ended."""
+        """Record the outcomes of tasks, and return what to do next."""
         turn = Turn()
         rows = self._open.get((header.job, header.stage), {})
         for item, payload, status in zip(items, payloads, statuses or [Status.OK] * len(items), strict=True):
             row = rows.get(_message(header, item))
             if row is None or row.task != header.task:
                 turn.late += 1
-            elif status == Status.CANCELLED:  # not begun, and so given back with its message
+            elif status == Status.CANCELLED:  # the task never started, so its message is returned
                 self._end(row, payload, status, turn)
             elif header.task == TaskKind.SCATTER:
                 self._scattered(row, payload, status, turn, now)
@@ -188,7 +187,7 @@ class Scatter:
         return turn
 
     def overdue(self, now: int) -> Turn:
-        """End what is late, and hand out more parts."""
+        """Fail the parts that have timed out, and queue more parts."""
         turn = Turn()
         while self._due and self._due[0][0] <= now:
             row = self._due.popleft()[1]
@@ -222,10 +221,10 @@ class Scatter:
         self._unfold(row, turn, now)
 
     def _unfold(self, row: OpenMessage, turn: Turn, now: int) -> None:
-        """Hand out the next parts of a message. All 65,536 at once would delay everything else."""
+        """Queue the next chunk of a message's parts. Queuing 65,536 at once would delay everything else."""
         path, stage, first = path_of(row.item), row.header.stage, len(row.parts)
         some = row.payloads[first : first + AT_ONCE]
-        # Also one alone: what runs a part can tell its number.
+        # Even a single part gets a path, so that the function can read its index.
         places = range(first, first + len(some))
         parts: list[int] = [Part(row.item, (*path, FanOut(stage, row.fork, place, row.count))) for place in places]
         row.parts += parts
@@ -298,7 +297,7 @@ class Scatter:
         turn.end(row.ticket, row.item, payload, status)
 
     def _forget(self, row: OpenMessage, needless: list[tuple[Header, list[int]]]) -> None:
-        """Forget the message, and add the parts that nobody waits for now to `needless`."""
+        """Close the message, and add its unfinished parts to `needless`."""
         if row.task == TaskKind.PART:
             needless.append(row.waiting())
         row.task, row.came, row.parts, row.payloads = TaskKind.RUN, {}, [], ()
@@ -310,29 +309,30 @@ class Scatter:
         if len(self._due) > 2 * len(self) + SPARE:
             self._due = deque(one for one in self._due if one[1].task == TaskKind.PART)
 
-    # -- messages that are not run to their end here ------------------------------------------------------------------
+    # -- lost, returned and cancelled messages
+    # ----------------------------------------------------------------------------
 
     def heard_of(
         self, header: Header, sequences: Sequence[int], deaths: tuple[Death, ...]
     ) -> list[tuple[Header, list[int]]]:
-        """Instances died with these messages, or with parts of them. Returns the tasks to which these deaths count."""
+        """Record the deaths that a client reports for these messages, and return the tasks that they apply to."""
         rows = self._open.get((header.job, header.stage), {})
         for sequence in filter(rows.__contains__, sequences):
             rows[sequence].deaths = deaths
         return self.tasks_of(header, sequences)
 
     def tasks_of(self, header: Header, items: Iterable[int]) -> list[tuple[Header, list[int]]]:
-        """The tasks that these messages wait for."""
+        """Return the unfinished tasks of these messages."""
         rows = self._open.get((header.job, header.stage), {})
         return [rows[item].waiting() for item in items if item in rows]
 
     def abandon(self, header: Header, items: Iterable[int]) -> None:
-        """No worker has scattered these messages, nor will: forget them."""
+        """Close messages whose `scatter` task was dropped before it was assigned."""
         for item in items:
             self._forget(self._open[header.job, header.stage][item], [])
 
     def drop(self, job: JobId | None = None, sequences: Collection[int] | None = None) -> list[AdmissionEnded]:
-        """Forget the messages of the job, or only these; without a job, all messages."""
+        """Close the given messages of the job, all messages of the job, or all messages if `job` is None."""
         gone = [rows for key, rows in self._open.items() if job is None or key[0] == job]
         ended: list[AdmissionEnded] = []
         for row in [row for rows in gone for row in rows.values() if sequences is None or int(row.item) in sequences]:
@@ -342,7 +342,7 @@ class Scatter:
 
 
 def _message(header: Header, item: int) -> int:
-    """The message that the task belongs to."""
+    """Return the id of the message that a task belongs to."""
     return item_at(item, path_of(item)[:-1]) if header.task == TaskKind.PART else item
 
 

@@ -13,11 +13,11 @@ from palm.core.message import Batch, Payload, Peer, TaskKind
 from palm.core.scheduling.fair_queue import FairQueue
 
 GOES_ON = (TaskKind.PART, TaskKind.GATHER)
-"""Tasks that continue a message. Another task has begun it."""
+"""Tasks that continue a message that an earlier task has started."""
 
 
 class WorkUnit:
-    """Consecutive messages of one admission (`ticket`). `worker` has them; None while they wait."""
+    """Messages of one ticket that are queued or assigned together. `worker` is None while they are queued."""
 
     __slots__ = (
         "ticket",
@@ -49,22 +49,22 @@ class WorkUnit:
         self.expires = expires
         self.worker: Peer | None = None
         self.left = len(batch)
-        """Its messages that have not ended."""
+        """The number of its messages that have not ended."""
         self.since = 0
-        """When the worker got it."""
+        """When it was assigned to the worker."""
         self.wanted = True
-        """False where nobody waits for the messages any more. They only count as work of their worker then."""
+        """False once the messages are cancelled. They then only count against their worker's window."""
         self.deaths = 0
-        """The most workers that died with one of its messages."""
+        """The highest number of worker deaths recorded for any of its messages."""
         self.place = 0
-        """Its place in the backlog. Lower numbers come first."""
+        """Its position in the backlog. Lower numbers come first."""
         self.tries = batch.tries
         """How often the function has raised for its messages."""
         self.avoid: Peer | None = None
         """The worker on which it last raised. The retry goes to another one if there is any."""
 
     def split(self, indices: Sequence[int]) -> WorkUnit:
-        """Take these messages out, as a piece of their own."""
+        """Remove the messages at these indices, and return them as a new unit."""
         piece = self.part(indices)
         kept = sorted(set(range(len(self.sequences))).difference(indices))
         self.sequences = [self.sequences[i] for i in kept]
@@ -74,7 +74,7 @@ class WorkUnit:
         return piece
 
     def part(self, indices: Sequence[int]) -> WorkUnit:
-        """These messages as a new piece, which no worker has."""
+        """Return a copy of the messages at these indices as a new, unassigned unit."""
         piece = WorkUnit.__new__(WorkUnit)
         piece.ticket, piece.header, piece.flow, piece.watermark = self.ticket, self.header, self.flow, self.watermark
         piece.sequences = [self.sequences[i] for i in indices]
@@ -86,7 +86,7 @@ class WorkUnit:
         return piece
 
     def batch(self, now: int) -> Batch:
-        """The batch that is sent to the worker, under the client's header."""
+        """Return the batch to send to the worker, with the client's header."""
         return Batch(
             self.header,
             self.watermark,
@@ -107,12 +107,12 @@ class Backlog:
 
     def __init__(self) -> None:
         self.count = 0
-        """Messages in all queues."""
+        """The number of messages in all queues."""
         self.counts: dict[int, int] = {}
-        """The same by flow, without empty ones."""
+        """The number of messages in each flow that has any."""
         self._queues: dict[int, FairQueue[WorkUnit]] = {}
         self._first = self._last = 0
-        """The lowest and the highest place so far."""
+        """The lowest and highest positions used so far."""
 
     def __iter__(self) -> Iterator[WorkUnit]:
         return (piece for queue in self._queues.values() for piece in queue)
@@ -128,7 +128,7 @@ class Backlog:
         self._line(piece).appendleft(piece)
 
     def put_back(self, rest: WorkUnit) -> None:
-        """Put back the rest of a piece that was taken. It keeps its place."""
+        """Put back the remainder of a unit that was split. It keeps its position."""
         self._line(rest).appendleft(rest)
 
     def _line(self, piece: WorkUnit) -> deque[WorkUnit]:

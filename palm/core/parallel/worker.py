@@ -1,7 +1,7 @@
-"""What an instance does as a worker: its link to the leader, how much work it asks for, and its answers.
+"""The worker's role in a parallel server: connecting to the leader, asking for work and sending answers.
 
-Answers are sent together, as a frame for each would cost more than a short function does. They wait while the worker
-has other work, and never longer than `ANSWER_DELAY_NS`. `ServerNode` handles the messages themselves.
+Answers are batched, because a frame for each would cost more than a short function does. They are held only while the
+worker has other work, and for at most `ANSWER_DELAY_NS`. `ServerNode` handles the messages themselves.
 """
 
 from __future__ import annotations
@@ -28,15 +28,15 @@ class LeaderLink:
     def __init__(self, *, cluster: str, server: str, concurrent: bool = False) -> None:
         self._legacy_credit = LEGACY_CONCURRENT_CREDIT if concurrent else LEGACY_CREDIT
         self.leader: Instance | None = None
-        """The record of the leader; None while none is known."""
+        """The leader's registry record, or None if no leader is known."""
         self.left_silent = ""
-        """The previous leader, if it had fallen silent; otherwise ""."""
+        """The previous leader if it had stopped responding, or else ""."""
         self.leaving = False
-        """The worker drains, and asks for nothing more."""
+        """True while the worker is draining and asks for no more work."""
         self._able = True
-        """Its functions can run."""
+        """Whether the worker's functions can run."""
         self.runs = 0
-        """Messages that the worker has and has not finished."""
+        """The number of unfinished messages at the worker."""
         self._links = Links(cluster=cluster, name=server)
         self._in_touch_until = 0
         """Until then, this worker considers the registry reachable."""
@@ -57,7 +57,7 @@ class LeaderLink:
 
     @property
     def unheard(self) -> str:
-        """The leader if it has fallen silent; otherwise ""."""
+        """The leader if it has stopped responding, or else ""."""
         link = None if self.leader is None else self._links.get(self.leader.peer)
         return link.instance.peer if link is not None and link.suspected else ""
 
@@ -69,13 +69,13 @@ class LeaderLink:
     # -- the leader ---------------------------------------------------------------------------------------------------
 
     def work_for(self, leader: Instance | None, now: int) -> list[Effect]:
-        """Work for this leader from now on, or for none. Answers for the previous leader are dropped."""
+        """Switch to this leader, or to none. Unsent answers for the previous leader are dropped."""
         before = self.leader
         if before is not None:
             self.left_silent = self.unheard
         self.leader = leader
         if leader is not None and before is not None and (leader.peer, leader.term) == (before.peer, before.term):
-            return self._links.add(leader, now)  # it may listen elsewhere by now
+            return self._links.add(leader, now)  # its address may have changed
         effects: list[Effect] = []
         if before is not None and (leader is None or leader.peer != before.peer):
             effects += self._links.remove(before.peer, before.server)
@@ -86,22 +86,22 @@ class LeaderLink:
         return effects
 
     def heard(self, peer: Peer, control: Control | None, now: int) -> list[Effect]:
-        """The leader sent something."""
+        """Record that the leader has sent something, and handle it if it is a control message."""
         self._links.heard(peer, now)
         return [] if control is None else self._links.told(peer, control)
 
     def leave(self, now: int) -> list[Effect]:
-        """Ask for nothing more."""
+        """Tell the leader to send no more work."""
         self.leaving = True
         return self._pull(now)
 
     def is_able(self, able: bool, now: int) -> list[Effect]:
-        """Whether the worker can run anything. If not, its leader gives all that it has to others."""
+        """Tell the leader whether this worker can run anything. If it cannot, its messages are reassigned."""
         self._able = able
         return self._pull(now)
 
     def in_touch(self, until: int) -> None:
-        """The registry is reachable until then. The next `Pull` tells the leader."""
+        """Record until when the registry counts as reachable. The next `Pull` tells the leader."""
         self._in_touch_until = until
 
     def _pull(self, now: int) -> list[Effect]:
@@ -142,5 +142,5 @@ class LeaderLink:
         effects = self._links.tick(now)
         if not effects:
             return []
-        # Said again with each beat: a word may have been lost with a link.
+        # Repeat the Pull with every heartbeat, in case it was lost with a connection.
         return effects + self._pull(now)

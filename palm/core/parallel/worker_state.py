@@ -17,10 +17,10 @@ class Worker:
     credit: int = 0
     """The most messages that it accepts; 0 if it is draining or cannot run anything."""
     is_paced: bool = False
-    """It returns messages when they are recalled. Workers of releases up to 0.2.0 do not."""
+    """Whether it returns messages when they are recalled. Workers of releases up to 0.2.0 do not."""
     paused: bool = False
     takes_suspects: bool = True
-    """False for a leader that may still get workers."""
+    """False for the leader itself while it is still waiting for workers."""
     given_at: int = 0
     """When it last got messages."""
     pieces: dict[WorkUnit, None] = field(default_factory=dict)

@@ -1,4 +1,4 @@
-"""Addresses of who listens. One may name its public key: `tcp://KEY@host:port`. Without a key the link is open."""
+"""Listening addresses. An encrypted one includes the listener's public key: `tcp://KEY@host:port`."""
 
 from __future__ import annotations
 
@@ -11,26 +11,26 @@ _KEY: Final = re.compile(r"[0-9a-f]{64}")
 
 
 def is_key(text: object) -> bool:
-    """Whether it is a public key as PALM writes it: 32 bytes in hexadecimal digits."""
+    """Whether `text` is a public key in PALM's format: 32 bytes as lowercase hexadecimal."""
     return isinstance(text, str) and _KEY.fullmatch(text) is not None
 
 
 def with_key(address: str, key: str) -> str:
-    """`address` is one without a key."""
+    """Insert the key, if there is one, into a plain address."""
     scheme, _, place = address.partition("://")
     return f"{scheme}://{key}@{place}" if key else address
 
 
 def without_key(address: str) -> tuple[str, str]:
-    """The plain address, and the key ("" where the link is open)."""
+    """Split an address into the plain address and the key, which is "" if the address is not encrypted."""
     scheme, _, rest = address.partition("://")
     key, _, place = rest.rpartition("@")
     return f"{scheme}://{place}", key
 
 
-@lru_cache(256)  # each request to a gateway asks
+@lru_cache(256)  # called for every gateway request
 def is_loopback(host: str) -> bool:
-    """Whether the host is this machine only. False for names, which may be anywhere."""
+    """Whether the host is a loopback address or "localhost". Other names are not resolved."""
     try:
         return ip_address(host).is_loopback
     except ValueError:

@@ -1,8 +1,4 @@
-"""The peers that may send to an instance: those that said Hello and still send heartbeats, and clients that are known
-only by their jobs.
-
-A caller sends a heartbeat every half second. One that stays silent is forgotten, with all that is held for it.
-"""
+"""Tracks the peers that send messages to an instance."""
 
 from __future__ import annotations
 
@@ -11,30 +7,38 @@ from typing import Container
 from palm.core.message import PROTOCOL_VERSION, Hello, Peer, Refused, Welcome
 
 FORGET_SILENT_CALLER_NS = 30_000_000_000
-"""A caller that was silent this long (ns) is forgotten, with its jobs."""
+"""A caller is forgotten, with its jobs, after this much silence."""
 
 RECONNECT_GRACE_NS = 1_000_000_000
-"""A caller whose connection broke is heard again within this time (ns) of its last message: ZeroMQ dials again after
-0.1 s, and then the next heartbeat is due."""
+"""A live caller whose connection broke responds again within this time. ZeroMQ reconnects after 0.1 s, and a heartbeat
+follows.
+"""
 
 
 class Callers:
+    """Handles the handshake with callers, and detects when they disconnect or fall silent.
+
+    A caller must send `Hello` before anything else, and then sends a heartbeat every half second. Clients whose
+    messages arrive through another instance are tracked too. A silent caller is eventually forgotten, so that the state
+    held for it can be freed.
+    """
+
     def __init__(self, *, peer: Peer, server: str, cluster: str) -> None:
         self._peer = peer
         self._server = server
         self._cluster = cluster
         self._heard: dict[Peer, int] = {}
-        """The linked callers, each with the time when it was last heard."""
-        # Clients that have messages here and no link, with since when: they too are forgotten in time.
+        """When each connected caller was last heard from."""
+        # Clients that have messages here but no connection, and since when. They are eventually forgotten too.
         self._absent: dict[Peer, int] = {}
-        # Whose link is closed, with when they were heard last; and those of them that did not return.
+        # When each caller whose connection closed was last heard from.
         self._lost: dict[Peer, int] = {}
         self._gone: dict[Peer, None] = {}
-        """Callers that were in `_lost` and did not return in time."""
-        # Who waits for this server's leader and does not hear it, with whom it means. Each is in `_heard`.
+        """Callers that were in `_lost` and did not reconnect in time."""
+        # Connected callers that cannot reach this server's leader, with that leader's id.
         self._missing: dict[Peer, str] = {}
         self._paced: dict[Peer, bool] = {}
-        """The callers that keep send windows. False for one that is draining, and so takes no messages back."""
+        """The callers that use send windows. The value is False for one that is draining and takes no messages back."""
         self.deadline: int | None = None
         """When `silent` must be called next; None while there are no callers."""
 
@@ -73,7 +77,7 @@ class Callers:
         return None
 
     def heard(self, peer: Peer, now: int) -> bool:
-        """Note that the caller sent something. False where it never said Hello."""
+        """Record that the caller has sent something. Returns False if it has not sent `Hello`."""
         if peer not in self._heard:
             return False
         self._heard[peer] = now
@@ -92,19 +96,18 @@ class Callers:
             self._paced[peer] = False
 
     def known_by_jobs(self, client: Peer, now: int) -> None:
-        """The instance holds messages of this client. If the client has no link, the time until it is forgotten begins
-        now, unless it has begun already."""
+        """Record that this instance holds messages of the client. If it is not connected, start its silence timer."""
         if client not in self._heard:
             self._absent.setdefault(client, now)
             self._look_later(now)
 
     def heard_of(self, client: Peer, now: int) -> None:
-        """Another instance still sends messages of this client, so it is not forgotten yet."""
+        """Restart the silence timer of a client whose messages still arrive through another instance."""
         if client in self._absent:
             self._absent[client] = now
 
     def lost(self, peer: Peer, now: int) -> None:
-        """The link of this caller is closed. The caller may live, and dial again."""
+        """Record that the caller's connection has closed. It may still reconnect."""
         heard = self._heard.pop(peer, None)
         self._missing.pop(peer, None)
         if heard is not None:
@@ -112,27 +115,27 @@ class Callers:
             self._absent.setdefault(peer, now)
 
     def misses(self, peer: Peer, leader: str) -> None:
-        """The caller waits for `leader`, the leader of this server, and does not hear it. Empty: it misses nobody."""
+        """Record that the caller is waiting for `leader` and cannot reach it. An empty string clears the record."""
         if leader:
             self._missing[peer] = leader
         else:
             self._missing.pop(peer, None)
 
     def missed(self, now: int) -> str:
-        """The leader that one of the callers heard here does not hear; "" where there is none."""
+        """Return the leader that a responsive caller cannot reach, or "" if there is none."""
         return next((leader for peer, leader in self._missing.items() if not self.is_quiet(peer, now)), "")
 
     def is_quiet(self, peer: Peer, now: int) -> bool:
-        """Whether the peer has missed a heartbeat: its link may be closed."""
+        """Whether the peer has missed a heartbeat, so that its connection may be closed."""
         return now - self._heard.get(peer, now) >= RECONNECT_GRACE_NS
 
     def are_silent(self, now: int, *, but: Container[Peer]) -> bool:
-        """Whether there are callers beside those in `but`, and all of them missed a heartbeat or have no link."""
+        """Whether there are callers other than those in `but`, and all have missed a heartbeat or disconnected."""
         others = [peer for peer in (*self._heard, *self._absent) if peer not in but]
         return bool(others) and all(self.is_quiet(peer, now) for peer in others if peer in self._heard)
 
     def departed(self, now: int, patience: int = RECONNECT_GRACE_NS) -> list[Peer]:
-        """The callers whose links have been closed for `patience` (ns). Each is returned once."""
+        """Return the callers that have been disconnected for `patience` ns. Each is returned only once."""
         departed = [peer for peer, heard in self._lost.items() if now - heard >= patience]
         for peer in departed:
             del self._lost[peer]
@@ -140,11 +143,11 @@ class Callers:
         return departed
 
     def is_gone(self, peer: Peer) -> bool:
-        """Whether `departed` returned the peer and it has not come back."""
+        """Whether `departed` has returned the peer and it has not reconnected since."""
         return peer in self._gone
 
     def is_away(self, peer: Peer, now: int) -> bool:
-        """Whether it is gone, or known only by its jobs for longer than it takes to dial."""
+        """Whether the peer has departed, or has been without a connection for longer than it takes to connect."""
         return peer in self._gone or now - self._absent.get(peer, now) >= RECONNECT_GRACE_NS
 
     def silent(self, now: int) -> list[Peer]:

@@ -1,8 +1,4 @@
-"""The links that a node has dialed: greeting, heartbeats and suspicion.
-
-One beat serves all links. Every `beat` each link gets a Ping; a link that has not been heard for `suspect` is suspected
-until it is heard again. Nothing here decides that a peer is gone: the registry does.
-"""
+"""A node's outgoing connections: handshakes, heartbeats and failure detection."""
 
 from __future__ import annotations
 
@@ -31,21 +27,21 @@ HEARTBEAT_INTERVAL_NS = 500_000_000
 SUSPECT_AFTER_NS = 1_500_000_000
 
 STILL_US = 1_000_000
-"""If no message of an instance has ended for so long, it is busy with a long one."""
+"""An instance that has finished no message for this long counts as blocked by a long one."""
 
 MOST_PINGS = 64
 """How many unanswered pings a link remembers."""
 
 AHEAD_BYTES = 4 << 20
-"""How many bytes of large payloads may be on their way to one instance, or a single larger payload. The rest waits at
-the client: on a slow link, messages of other jobs would wait behind it."""
+"""The initial limit on large payloads in transit to one instance. A single payload may exceed it. The rest waits in the
+client, because on a slow link it would hold up the messages of other jobs.
+"""
 
 MOST_AHEAD_BYTES = 16 << 20
-"""The same where messages arrive quickly."""
+"""The highest that the limit on bytes in transit grows on a fast link."""
 
 SOON, LATE = 100_000_000, 250_000_000
-"""If messages arrive within `SOON` (ns), twice as many bytes may be on their way; after `LATE`, only as many as at
-first."""
+"""The limit on bytes in transit doubles if data arrives within `SOON`, and resets if it takes longer than `LATE`."""
 
 SLOW_LINK_NS = 1_000_000_000
 """A link on which large payloads take this long is limited by bytes in transit, and not by send windows."""
@@ -58,23 +54,27 @@ MAX_FIRST_TRIP_NS = 250_000_000
 
 
 class _Sent(NamedTuple):
-    """A ping. It waits behind all that was sent before it, so its answer says that this has arrived or is lost."""
+    """An unanswered ping. Connections are ordered, so its answer shows that earlier data has arrived or is lost."""
 
     number: int
     at: int
     behind_bytes: int
     sent: dict[int, int]
-    """By flow with a reported window that was not empty: how many messages had been sent."""
+    """For each non-empty window that gets `Done` reports, the total number of messages sent before the ping."""
 
 
 class Link:
-    """One dialed peer.
+    """The state of one outgoing connection.
 
-    `pong` is its latest status, None before the first. All that was sent before `arrived_to` has arrived or is lost; so
-    have the first `arrived_bytes` of `sent_bytes`, and at most `most_ahead_bytes` may lie between the two.
-    `outstanding` counts messages that were sent there and not answered. `outranked`: another instance of its server
-    leads by a later election. `functions` has its counts, if they were asked for: None before the answer, and empty
-    from a release that has none.
+    Attributes:
+        pong: The peer's latest status, or None before the first.
+        arrived_to: Everything sent before this time has arrived or is lost.
+        sent_bytes: The total size of the large payloads sent.
+        arrived_bytes: How much of `sent_bytes` has arrived or is lost.
+        most_ahead_bytes: The limit on the difference between those two.
+        outstanding: The number of messages sent to the peer and not yet answered.
+        outranked: Whether another instance of the peer's server has won a later election.
+        functions: The peer's statistics, if requested. None until it replies, and empty for older releases.
     """
 
     __slots__ = (
@@ -102,9 +102,9 @@ class Link:
         self.instance = instance
         self.heard_at = now
         self.has_spoken = False
-        """Whether it was heard at least once."""
+        """Whether the peer has ever responded."""
         self.suspected = False
-        """It was silent for too long, or a message to it came back."""
+        """True if the peer has been silent for too long or a message to it bounced."""
         self.pong: Pong | None = None
         self.arrived_to = now
         self.sent_bytes = 0
@@ -113,9 +113,9 @@ class Link:
         self.pings: deque[_Sent] = deque(maxlen=MOST_PINGS)
         """Unanswered pings, oldest first."""
         self.refused: Refused | None = None
-        """Set where it refuses this node, with the reason."""
+        """The peer's reason for refusing this node, if it did."""
         self.leaving = instance.draining
-        """It drains, and gets nothing new."""
+        """True if the peer is draining, so that it gets no new messages."""
         self.outranked = False
         self.outstanding = 0
         self.functions: tuple[FunctionCounts, ...] | None = None
@@ -186,16 +186,16 @@ class Link:
 
     @property
     def is_new(self) -> bool:
-        """Whether it was dialed after the last heartbeat."""
+        """Whether the connection was opened after the last heartbeat."""
         return self.pong is None and not self.pings
 
     @property
     def answers(self) -> bool:
-        """Whether it is heard, and does not refuse this node."""
+        """Whether the peer is responding and has not refused this node."""
         return not self.suspected and self.refused is None
 
     def is_unable(self, function: str) -> bool:
-        """Whether it refuses messages for this function. Nevertheless it may have them if all others do, too."""
+        """Whether the peer reports that it cannot run the function."""
         return self.pong is not None and function in self.pong.unable
 
     @property
@@ -204,12 +204,12 @@ class Link:
 
     @property
     def stands_still(self) -> bool:
-        """Whether it is busy with something long."""
+        """Whether the peer is blocked by a long message."""
         return self.pong is not None and self.pong.busy_us >= STILL_US
 
     @property
     def ahead_bytes(self) -> int:
-        """Bytes that were sent and may still be on their way."""
+        """The number of bytes that may still be in transit."""
         return self.sent_bytes - self.arrived_bytes
 
     @property
@@ -240,7 +240,7 @@ class Link:
                 self.most_ahead_bytes = min(2 * self.most_ahead_bytes, MOST_AHEAD_BYTES)
 
     def in_words(self, now: int, *, is_up: bool = False) -> str:
-        """How the peer is, for people. `is_up`: the process answers at the level of ZeroMQ."""
+        """Describe the peer's state for a user. `is_up` means that its process still answers ZeroMQ heartbeats."""
         instance, pong = self.instance, self.pong
         name = f"{instance.peer} on {instance.host or instance.place}"
         if self.refused is not None:
@@ -262,6 +262,12 @@ class Link:
 
 
 class Links:
+    """Connects to instances, pings them, and suspects those that stop responding.
+
+    All links are pinged together every `beat` ns. A peer that is silent for `suspect` ns is suspected until it responds
+    again. Suspicion only keeps new messages away from a peer; the registry decides whether it is gone.
+    """
+
     def __init__(
         self, *, cluster: str, name: str, beat: int = HEARTBEAT_INTERVAL_NS, suspect: int = SUSPECT_AFTER_NS
     ) -> None:
@@ -274,9 +280,9 @@ class Links:
         self._by_server: dict[str, dict[Peer, Link]] = {}
         """The same links, by server."""
         self._ordered: set[str] = set()
-        """Servers that run messages in the order sent."""
+        """The servers that are ordered sinks."""
         self._terms: dict[str, int] = {}
-        """The latest term of each server that anybody has led."""
+        """The highest term seen for each server."""
         self._beat_at: int | None = None
         """When all peers are pinged next; None without links."""
         self._number = 0
@@ -294,7 +300,7 @@ class Links:
         return self._links.get(peer)
 
     def of(self, server: str) -> dict[Peer, Link]:
-        """The dialed instances of that server, in the order in which they appeared. Do not change the result."""
+        """Return the server's links in the order in which they were added. Do not modify the result."""
         return self._by_server.get(server, {})
 
     def takers(self, stage: Stage) -> list[Link]:
@@ -306,13 +312,15 @@ class Links:
         return [link for link in usable if not link.is_unable(stage.function)] or usable
 
     def silenced_by(self, instance: Instance) -> list[Link]:
-        """Leaders of this server that are silent, and that this instance now replaces. They may be alive, and have
-        refused messages without being heard."""
+        """Return the silent leaders that `instance` has just replaced.
+
+        They may be alive, and may have sent rejections that never arrived.
+        """
         links = () if instance.role == "keeper" else self.of(instance.server).values()
         return [link for link in links if link.suspected and not link.outranked and link.instance.term < instance.term]
 
     def keep_order(self, route: Route) -> bool:
-        """Whether the route has a sink that runs messages in the order sent."""
+        """Whether the route includes an ordered sink."""
         return not self._ordered.isdisjoint(stage.server for stage in route)
 
     @property
@@ -320,10 +328,10 @@ class Links:
         return self._beat_at
 
     def add(self, instance: Instance, now: int) -> list[Effect]:
-        """Dial and greet a new instance, or note its changed record."""
+        """Connect to a new instance, or update the record of a known one."""
         known = self._links.get(instance.peer)
         if known is not None and known.instance.server != instance.server:
-            return []  # a life belongs to one server: whoever else claims it is not believed
+            return []  # a peer id belongs to one server, so ignore a record that claims otherwise
         if instance.join == "order":
             self._ordered.add(instance.server)
         if instance.term > self._terms.get(instance.server, 0):
@@ -343,7 +351,7 @@ class Links:
         return [Dial(instance.peer, instance.address), self._hello(link)]
 
     def remove(self, peer: Peer, server: str) -> list[Effect]:
-        """Hang up on that instance."""
+        """Close the connection to the instance."""
         if self._by_server.get(server, {}).pop(peer, None) is None:
             return []
         del self._links[peer]
@@ -353,7 +361,7 @@ class Links:
         return [HangUp(peer)]
 
     def heard(self, peer: Peer, now: int) -> bool:
-        """The peer sent something. True where it was suspected, or was never heard before."""
+        """Record that the peer has sent something. Returns True if it was suspected or had never responded."""
         link = self._links.get(peer)
         if link is None:
             return False
@@ -364,7 +372,7 @@ class Links:
         return is_news
 
     def told(self, peer: Peer, control: Control) -> list[Effect]:
-        """The peer sent a control message: Welcome, Pong, Done or Refused."""
+        """Handle a `Welcome`, `Pong`, `Done` or `Refused` from the peer."""
         link = self._links.get(peer)
         if link is None:
             return []
@@ -393,13 +401,15 @@ class Links:
         routes: Iterable[Route] = (),
         waits_for: Callable[[Instance], bool] = lambda leader: False,
     ) -> list[Effect]:
-        """Ping all peers when it is time, with what a client says of its jobs, and suspect those that are silent. Where
-        a suspected peer is a leader that the owner waits for, the pings tell the other instances of its server.
-        `routes` are those of the client's open jobs."""
+        """Send the heartbeats if they are due, and suspect the peers that are silent.
+
+        A client passes the numbers, watermarks and routes of its open jobs, which go into the pings. If the owner
+        `waits_for` a suspected leader, the pings report that leader to the other instances of its server.
+        """
         if self._beat_at is None or now < self._beat_at:
             return []
         self._number += 1
-        # Several intervals late (a frozen process): silence of that time is ours, not the peers'.
+        # If this tick is late, this process was paused, and the silence is not the peers' fault.
         overslept = now - self._beat_at > self._beat
         self._beat_at = now + self._beat
         for link in self._links.values():
@@ -420,13 +430,13 @@ class Links:
         ]
 
     def ping(self, link: Link, now: int) -> SendControl:
-        """Ping between two heartbeats, to know early what has arrived."""
+        """Send an extra ping between heartbeats, to find out sooner how much data has arrived."""
         self._number += 1
         link.pinged(self._number, now)
         return SendControl(link.instance.peer, Ping(self._number, draining=self.draining))
 
     def _rank(self, server: str) -> None:
-        """Mark leaders that were replaced. Their records may still call them leaders for a while."""
+        """Mark the leaders that have been replaced. Their registry records may lag behind."""
         links = self._by_server[server].values()
         latest = max(0 if link.instance.role == "keeper" else link.instance.term for link in links)
         for link in links:

@@ -1,8 +1,7 @@
-"""Watches whether the clients are still there whose messages an instance has. Messages that nobody waits for are not
-begun.
+"""Detects clients that have disconnected, so that an instance does not start messages that nobody is waiting for.
 
-A client whose link is closed may only have been cut off, and dial again. So its messages are refused and not dropped,
-and it hears of that when it is back. Silence alone means nothing: a client that keeps its GIL is silent, too.
+A disconnected client may reconnect. So its messages are rejected rather than dropped, and it receives the rejections
+when it is back. Silence alone is not enough, because a client that holds the GIL is silent too.
 """
 
 from __future__ import annotations
@@ -14,11 +13,11 @@ from palm.core.message import PROTOCOL_VERSION, JobId, Peer, Welcome
 from palm.core.peers.callers import RECONNECT_GRACE_NS, Callers
 
 CHECK_INTERVAL_NS = 500_000_000
-"""How often clients are checked (ns)."""
+"""How often clients are checked."""
 
 
 class Presence:
-    """`jobs_of` has the clients of which messages are here, each with its jobs."""
+    """Checks the clients in `jobs_of`, which maps each client with messages here to its jobs."""
 
     def __init__(self, callers: Callers, jobs_of: Mapping[Peer, Iterable[JobId]]) -> None:
         self._callers = callers
@@ -26,15 +25,18 @@ class Presence:
         self.deadline: int | None = None
         """When clients are checked next; None while no message runs."""
         self._sought: set[Peer] = set()
-        """Clients whose lease was asked for. Each is asked for once."""
+        """The clients whose lease has been looked up. Each is looked up only once."""
 
     def watch(self, now: int) -> None:
-        """Messages run here from now on."""
+        """Start the periodic checks, because messages are running."""
         if self.deadline is None:
             self.deadline = now + CHECK_INTERVAL_NS
 
     def look(self, now: int, *, gives_back: bool, goes_on: bool) -> list[Effect]:
-        """After a Tick: check for clients that are silent or have not come back. `goes_on`: messages still run here."""
+        """Probe silent clients and abandon the jobs of departed ones, if a check is due.
+
+        `goes_on` means that messages are still running, so another check is needed.
+        """
         if self.deadline is None or now < self.deadline:
             return []
         self.deadline = now + CHECK_INTERVAL_NS if goes_on else None
@@ -42,21 +44,21 @@ class Presence:
         return self.ask(quiet) + self.leave(now, gives_back=gives_back)
 
     def ask(self, clients: Iterable[Peer] | None = None) -> list[Effect]:
-        """Find out whether these clients (default: all) are there. They are sent a Welcome, which changes nothing and
-        comes back undelivered where nobody is."""
+        """Probe these clients, or all of them, with a `Welcome`. It has no effect, but bounces if the client is
+        gone.
+        """
         asked = self._jobs_of if clients is None else clients
         return [SendControl(client, Welcome(PROTOCOL_VERSION)) for client in asked if client in self._callers]
 
     def leave(self, now: int, *, gives_back: bool, patience: int = RECONNECT_GRACE_NS) -> list[Effect]:
-        """Stop beginning messages of clients whose link has been closed for `patience` (ns), if these can be sent
-        again."""
+        """Abandon the unstarted messages of clients that have been disconnected for `patience` ns, if `gives_back`."""
         departed = self._callers.departed(now, patience)
         if not gives_back:
             return []
         return [Abandon(job, is_over=False) for client in departed for job in self._jobs_of.get(client, ())]
 
     def seek(self, now: int) -> list[Effect]:
-        """Ask the registry whether clients that are gone still have a lease. Each is asked for once."""
+        """Ask the registry whether disconnected clients still have a lease."""
         away = [client for client in self._jobs_of if self._callers.is_away(client, now) and client not in self._sought]
         self._sought.update(away)
         return [SeekClient(client) for client in away]

@@ -1,56 +1,55 @@
-"""Terms: who may lead, until when, and whose commands are too old to be obeyed.
+"""Leadership terms: which instance may lead, for how long, and which commands are too old to obey.
 
-A term is the registry's revision at which a leader's key was created, so a later leader has a higher term. A registry
-that comes back empty or from a backup counts revisions anew. So each election also writes, in a key that stays, how
-terms are counted. An instance may find that this key is older than what it remembers, or that a leader's term is not
-above all that it has heard of. It then writes the highest of these terms there and deletes the leader's key, in one
-transaction. From then on a term is that number plus the revision, so the next leader's term is above every one that any
-living instance remembers. Instances of earlier releases write no such number: they follow these leaders, and where one
-of them is elected under such a number, its key is deleted so that another one leads. One gap is left: a newcomer that
-knows of nobody can get, by a revision that comes twice, the term of a leader that has not heard of the loss yet. Both
-act until an instance that knows of both looks at the registry, and starts a new election.
+A term is the registry revision at which the leader's key was created, so a later leader has a higher term. It serves as
+a fencing token (Kleppmann 2016). A leader times its lease on its own clock, from when it sent the last successful
+renewal, and stops before the registry can elect another. It may keep distributing work during a registry outage, since
+no election can happen then.
 
-A leader measures its time on its own clock, from the sending of the last renewal that was answered, and stops before
-the registry can let anyone else lead (locks without fencing are not safe; Kleppmann, 2016). Handing out work needs
-less: it goes on while nobody has a registry to elect anyone with. This file knows no registry.
+A registry that is wiped or restored from a backup reuses revisions. So each election also writes a term offset to a
+permanent key. An instance may find that this key is older than the one it remembers, or that the leader's term is not
+the highest it has seen. It then writes its highest term as the offset and deletes the leader's key, in one transaction.
+Later terms are the offset plus the revision, which exceeds every term that a live instance remembers. Instances of
+earlier releases write no offset. They can follow such a leader, but if one of them is elected, its key is deleted so
+that another instance leads.
+
+One gap remains. A new instance may get the same term as a leader that has not noticed the data loss yet. Both act as
+leaders until an instance that knows about both reads the registry and starts a new election.
 """
 
 from __future__ import annotations
 
 LEASE_MARGIN_NS = 500_000_000
-"""A leader stops this long (ns) before its lease can end."""
+"""A leader stops this long before its lease can expire."""
 
 STEP_DOWN_DELAY_NS = 2_000_000_000
-"""A leader that the registry does not answer goes on for this long (ns) after a sibling reaches it again: its own
-renewal may be on its way."""
+"""After a registry outage, how long a leader has to renew its lease once another instance reaches the registry."""
 
 WAKE_UP_GRACE_NS = 1_000_000_000
-"""This long (ns) after it slept, an instance has received all that came meanwhile."""
+"""How long an instance needs after a pause to receive everything that was sent to it in the meantime."""
 
 
 class Leadership:
-    """What one instance knows of the terms of its server."""
+    """Tracks the highest known term of a server, and whether this instance holds it."""
 
     __slots__ = ("latest", "term", "until")
 
     def __init__(self) -> None:
         self.latest = 0
-        """The highest term that was heard of, from anybody: term <= latest while this instance leads."""
+        """The highest term seen from any source."""
         self.term = 0
-        """The latest term in which this instance led; 0 where it never did."""
+        """The latest term that this instance has led, or 0."""
         self.until = 0
-        """The instance may lead until then, by its own clock."""
+        """When that term ends, by this instance's clock."""
 
     def heard_of(self, term: int) -> bool:
-        """Note a term. False where a later one is known: commands of that term must not be obeyed."""
+        """Record a term. Returns False if a later one is known, in which case its commands must be ignored."""
         if term < self.latest:
             return False
         self.latest = term
         return True
 
     def take(self, term: int, until: int, now: int) -> bool:
-        """The instance was elected, or its lease was renewed. Returns whether it leads now: the news may come too
-        late."""
+        """Record an election win or a lease renewal. Returns False if it is already out of date."""
         if now >= until or not self.heard_of(term):
             return False
         self.term, self.until = term, until
@@ -62,19 +61,24 @@ class Leadership:
 
 
 class StepDownPolicy:
-    """Decides whether a leader steps aside because others do not hear it. Such a leader may still reach the registry
-    and keep its lease, so the others say so in their records there, also for callers."""
+    """Decides when a leader should step down because other instances or callers cannot reach it.
+
+    Such a leader may still reach the registry and keep its lease, so the other instances report the problem in their
+    registry records.
+    """
 
     __slots__ = ("due", "_looked_at", "_heard_at")
 
     def __init__(self) -> None:
         self.due: int | None = None
-        """When to look again; None while everybody hears the leader."""
+        """When to check again, or None while the leader is reachable."""
         self._looked_at = self._heard_at = 0
 
     def lasts(self, unheard: bool, now: int) -> bool:
-        """Called at least once for each heartbeat. `unheard`: most do not hear the leader. Returns whether that has
-        lasted so long that it is not just the leader's own sleep."""
+        """Return whether the leader has been unreachable for too long to be explained by a pause of its own.
+
+        Call this at least once per heartbeat. `unheard` means that a majority currently cannot reach the leader.
+        """
         overslept = now - self._looked_at > WAKE_UP_GRACE_NS
         self._looked_at = now
         if overslept or not unheard:
@@ -85,25 +89,25 @@ class StepDownPolicy:
 
 
 class Outage:
-    """Tells a leader that the registry does not answer whether the registry is away or only this instance is cut off.
+    """Helps a leader that cannot reach the registry tell an outage from its own network failure.
 
-    The other instances say for how long they consider the registry reachable. Silent ones are not asked: they may be
-    dead. If they are not, two leaders hand out work for a while, which costs work that is done twice and nothing else.
+    Each worker reports how long the registry still counts as reachable for it. Silent workers are ignored, since they
+    may be dead. If they are alive, two leaders may distribute work for a while, which only causes duplicate work.
     """
 
     __slots__ = ("adrift", "_since", "_until", "_overslept", "_followed")
 
     def __init__(self) -> None:
         self.adrift = False
-        """The registry does not answer this instance."""
+        """True while this instance cannot reach the registry."""
         self._since = self._until = 0
         self._overslept = (0, 0)
-        """The term in which the leader may lead again, and when it stopped; 0 where there is none."""
+        """The term that this instance may resume (0 for none), and when it stopped leading."""
         self._followed = False
-        """Another instance still works for that term."""
+        """Whether a worker still follows that term."""
 
     def heard(self, term: int, in_touch: int, now: int) -> None:
-        """Another instance works for that term, and considers the registry reachable for at most `in_touch` (ns)."""
+        """Record that a worker follows `term` and considers the registry reachable for another `in_touch` ns."""
         if in_touch <= 0:
             self._followed |= term == self._overslept[0]
         else:
@@ -112,18 +116,22 @@ class Outage:
             self._until = max(self._until, now + in_touch)
 
     def holds(self, now: int) -> bool:
-        """Whether no instance that is heard reaches the registry, or only since a moment ago."""
+        """Whether the registry is unreachable for every responding instance, or was until a moment ago."""
         return self.adrift and (now >= self._until or now < self._since + STEP_DOWN_DELAY_NS)
 
     def retire(self, term: int, now: int) -> None:
-        """This instance stops leading. `term`: it may lead again in this term, because it slept when its time was over;
-        0: it may not."""
+        """Record that this instance has stopped leading.
+
+        Pass its `term` if it stopped only because it was paused and may resume, and 0 otherwise.
+        """
         self._overslept, self._followed = (term, now), False
 
     def returns(self, now: int, *, alone: bool) -> int:
-        """The term in which this instance leads again; 0 where it does not. It must have heard what came during its
-        sleep: nothing of a registry, and, unless it is `alone`, an instance that still works for its term. Silence is
-        not enough, as the others may have elected another leader while this one is cut off."""
+        """Return the term that this instance may resume after a pause, or 0.
+
+        It must have had time to catch up, and the outage must be continuing. Unless it is `alone`, a worker must still
+        follow its term. Silence is not enough, because the others may have elected a new leader while it was cut off.
+        """
         term, since = self._overslept
         if not self.adrift or now < since + WAKE_UP_GRACE_NS or not (alone or self._followed):
             return 0

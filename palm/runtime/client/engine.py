@@ -1,8 +1,4 @@
-"""A client on a host: its node, driver, registry record, view of the servers, and the sinks of its jobs.
-
-Everything here belongs to the host's thread. `palm.client.client` makes it usable for callers; the simulator's loads
-use it directly.
-"""
+"""Assembles and runs one client on a host."""
 
 from __future__ import annotations
 
@@ -32,27 +28,35 @@ from palm.wire.secure_record import State, caller_key, operator_key
 
 
 class JobSink(Protocol):
-    """Gets the effects of a job. Called on the host's thread, and must return at once."""
+    """Receives the effects of one job. Its methods are called on the host's thread and must not block."""
 
     def ready(self) -> None:
-        """All servers of the route are there."""
+        """Called when every server on the route has a live instance."""
         ...
 
     def demand(self, count: int, until_bytes: int) -> None:
-        """Call `offer` for up to that many more payloads, at once or little by little. `until_bytes`: see `Demand`. If
-        the sink stops because of it, it also offers the number of payloads that it withholds."""
+        """Called to request up to `count` more payloads, which the sink passes to `offer` in one or more calls.
+
+        If it stops early because of `until_bytes` (see `Demand`), it must tell `offer` how many it withheld.
+        """
         ...
 
     def deliver(self, outcomes: Deliver) -> None:
-        """Call `taken` once the caller has these."""
+        """Called with outcomes for the caller. The sink must call `taken` once the caller has consumed them."""
         ...
 
     def ended(self, error: PalmError | None) -> None:
-        """No more outcomes come. `error` is set if the job was refused before its first message."""
+        """Called after the last outcome. `error` is set if the job was rejected before its first message."""
         ...
 
 
 class ClientEngine:
+    """A running client: a `ClientNode` with its driver, its registry record and its view of the servers.
+
+    The engine passes each job's effects to that job's `JobSink`. It is not thread-safe, and must be used only on the
+    host's thread. `palm.client` wraps it in the public API, and the simulator's workloads use it directly.
+    """
+
     def __init__(
         self,
         host: Host,
@@ -67,8 +71,13 @@ class ClientEngine:
         membership: Membership | None = None,
         on_behalf: str = "",
     ) -> None:
-        """`warn` gets texts for a caller that waits. `membership`, not started yet, knows whether the cluster is
-        secure. `on_behalf`: the server in whose name it calls, if the registry allows that."""
+        """Create a client that has not registered yet.
+
+        Args:
+            warn: Receives warnings for a caller that is waiting.
+            membership: Tracks whether the cluster is secure. It must not have been started.
+            on_behalf: The server on whose behalf the client calls, if the registry allows that.
+        """
         self.host = host
         self.cluster = cluster
         self.name = name
@@ -98,13 +107,13 @@ class ClientEngine:
         if membership is not None:
             membership.on_roll_call = self.registration.rewrite
         self._sinks: dict[int, JobSink] = {}
-        """By job: its sink."""
+        """The sink of each job."""
         self._early: dict[int, Callable[[Early], None]] = {}
-        """By job: who gets results of messages that have not ended."""
+        """The callback for early results of each job that has one."""
         self._cancelled: dict[int, int] = {}
-        """By job: messages that the caller cancelled."""
+        """The number of messages of each job that the caller has cancelled."""
         self._abort_errors: dict[int, PalmError] = {}
-        """By job that `abort` is cancelling: the error that it ends with."""
+        """The error with which each job that `abort` is cancelling will end."""
         self.inbox = MonitoringInbox()
         self.driver.on_monitoring = self.inbox.on_message
         self.tally = Tally(self.node.jobs, self.ledger)
@@ -138,7 +147,7 @@ class ClientEngine:
 
     @property
     def operates(self) -> bool:
-        """Whether it is an operator of a secure cluster."""
+        """Whether this client is an operator of a secure cluster."""
         return self.registration.key == operator_key(self.cluster, self.host.transport.peer)
 
     @property
@@ -146,20 +155,19 @@ class ClientEngine:
         return self.membership is not None and self.membership.is_guarded
 
     async def revocation(self) -> str:
-        """Why nobody in a secure cluster hears this client; empty if its record stands, or the registry is away."""
+        """Return why a secure cluster ignores this client, or "" if it is still a member or the registry is down."""
         key = self.registration.key
         try:
             if (await self.host.registry.get(key)).records:
                 return ""
-        except AuthRefused as refused:  # the record may stand, but who revokes takes the user's right away first
+        except AuthRefused as refused:  # revocation removes the user's permissions before the record
             return f"this client may have been revoked: {refused}"
         except RegistryError:
             return ""
         return f"this client is no member of the secure cluster any more, since its record {key} was deleted"
 
     async def _rise(self) -> None:
-        """Move the record to the operators, or to the server in whose name this client calls, if the registry allows
-        it."""
+        """Register as an operator, or on behalf of a server, if the registry allows it."""
         peer = self.host.transport.peer
         places = [operator_key(self.cluster, peer)]
         if self.on_behalf:
@@ -180,7 +188,7 @@ class ClientEngine:
         await self.registration.aclose()
         self.driver.close()
         for link in self.node.instances():
-            if not link.has_spoken:  # nobody may be there, and then what is held for it would use up the time
+            if not link.has_spoken:  # the peer may not exist, and its queued frames would use up the linger time
                 self.host.transport.disconnect(link.instance.peer)
         await self.host.transport.aclose(linger_s)
         await self.host.registry.aclose()
@@ -188,7 +196,7 @@ class ClientEngine:
     # -- jobs ---------------------------------------------------------------------------------------------------------
 
     def new_number(self) -> int:
-        """The number of the next job."""
+        """Allocate the number for a new job."""
         return self.node.new_number()
 
     def open(
@@ -207,9 +215,12 @@ class ClientEngine:
         early: Callable[[Early], None] | None = None,
         priority: int = 0,
     ) -> None:
-        """Open a job. The sink gets `ready` and `demand` once all servers of the route are there, perhaps before this
-        returns. `early` gets results while the function of the last stage goes on; the sink gets them again at the end,
-        with all others."""
+        """Open a job.
+
+        The sink's `ready` and `demand` are called once every server on the route has an instance, possibly before this
+        returns. `early` receives results while the last stage's function is still running. The sink receives those
+        again in the final outcome.
+        """
         self._sinks[number] = sink
         if early is not None:
             self._early[number] = early
@@ -230,7 +241,7 @@ class ClientEngine:
         )
 
     def offer(self, number: int, payloads: list[bytes], deadline: int | None = None, withheld: int = 0) -> None:
-        """`deadline`, `withheld`: see `Offered`."""
+        """Submit payloads from the job's source. See `Offered` for `deadline` and `withheld`."""
         self.driver.post_now(Offered(number, payloads, deadline, withheld))
 
     def source_ended(self, number: int) -> None:
@@ -259,7 +270,7 @@ class ClientEngine:
         self.node.close(number)
 
     def forbids_repeats(self, number: int) -> bool:
-        """Whether messages of the job must not run twice. Known once the job is ready."""
+        """Whether the job is at-most-once. This is known once the job is ready."""
         job = self.node.jobs.get(number)
         return job is not None and job.at_most_once
 
@@ -283,16 +294,16 @@ class ClientEngine:
         ).with_cancelled(self._cancelled.get(number, 0))
 
     def emitted(self, number: int) -> int:
-        """How many results the reductions of the job have given."""
+        """Return how many results the job's reductions have produced."""
         job = self.node.jobs.get(number)
         return 0 if job is None else job.emitted
 
     def progress_at(self, number: int) -> int | None:
-        """When the job last made progress (host time); None if it is unknown."""
+        """Return when the job last made progress, in host time, or None for an unknown job."""
         return self.node.progress_at(number, self.host.now())
 
     def instances_of(self, server: str) -> int:
-        """How many instances of that server are known."""
+        """Return the number of known instances of the server."""
         return sum(link.instance.server == server for link in self.node.instances())
 
     def describe(self, number: int, *, counts: bool = True) -> str:
@@ -300,7 +311,7 @@ class ClientEngine:
         return self.node.describe(number, self.host.now(), lambda peer: link_state(peer) == "up", counts=counts)
 
     async def instances(self) -> list[Instance]:
-        """All instances of the cluster, as the registry shows them now."""
+        """Return all instances that are currently in the registry."""
         listing = await self.host.registry.get(instances_prefix(self.cluster))
         found = [decode_instance(record.key, record.value) for record in listing.records]
         return [instance for instance in found if instance is not None]
