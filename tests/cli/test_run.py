@@ -26,7 +26,10 @@ CLASS = "import palm\nclass S(palm.RegisteredServer): "
         ("def f(x): pass\n", ["server.py has no server: ", "run_server", "Functions are methods: class Name("]),
         (f"{CLASS}pass\n", ["offers no function"]),
         (f"{CLASS}\n def f(self): pass\n", ["'f' of class S does not take one payload", "def f(self, payload)"]),
-        (f"{CLASS}\n def f(self, x, y): pass\n", ["missing a required argument: 'y'", "a list, a dict or a dataclass"]),
+        (
+            f"{CLASS}\n def f(self, x, y): pass\n",
+            ["missing a required argument: 'y'", "one list, a dict or a dataclass"],
+        ),
         (
             f"{CLASS}\n def __init__(self, x): pass\n f = print\n",
             ["class S must be constructible without arguments", "'x'"],

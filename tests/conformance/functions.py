@@ -254,8 +254,8 @@ def log_can_be_queried(client: Client) -> None:
     assert [line["level"] for line in lines(level="error", text="three")][-1:] == ["ERROR"]
     assert len(lines(last=1)) == 1 and lines(last=0) == [] == lines(text="never said")
     for query, error in (
-        (b"[]", "no JSON object"),
-        (b"{", "no JSON"),
+        (b"[]", "not a JSON object"),
+        (b"{", "not valid JSON"),
         (b'{"lines": 1}', "no key 'lines'"),
         (b'{"last": -1}', "last is -1"),
         (b'{"last": "5"}', "last is '5'; int is needed"),

@@ -122,7 +122,7 @@ def test_message_for_a_frozen_child_goes_to_another_child(served: Cluster) -> No
         for child in children_of(server):
             os.kill(child, signal.SIGSTOP)
         assert list(client.map([b"0.0", b"0.00"], "stopped.overruns", ordered=True)) == [b"0.0", b"0.00"]
-    server.wait_for("nobody waits for that any more")
+    server.wait_for("its result is no longer needed")
     assert is_alive(server.pid)
 
 

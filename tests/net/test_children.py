@@ -101,7 +101,7 @@ def test_child_that_disconnects_or_fails_to_start_is_killed(
 def test_missing_child_program_is_reported() -> None:
     async def live() -> None:
         _, words = start("/no/such/program")
-        assert await words.get() == "cannot be made: [Errno 2] No such file or directory: '/no/such/program'"
+        assert await words.get() == "cannot be started: [Errno 2] No such file or directory: '/no/such/program'"
 
     asyncio.run(asyncio.wait_for(live(), 30))
 
@@ -116,7 +116,7 @@ def test_child_that_reports_an_unstarted_call_is_killed(sizes: list[int] | None)
         child.give("echo", [GIVEN, GIVEN], sizes)
         assert await words.get() == "ended 1"
         assert child.take_back() == 0
-        assert await words.get() == "was ended: it told of calls that it had not begun"
+        assert await words.get() == "was ended: it reported calls that it had not begun"
 
     asyncio.run(asyncio.wait_for(live(), 30))
 

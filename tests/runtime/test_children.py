@@ -207,7 +207,7 @@ def test_child_is_killed_a_second_after_its_call_is_abandoned(
         scene.invoker.abandon(JOB)
     scene.run(3)
     assert [when for what, when in child.told if what == "kill"] == ([] if killed_s is None else [killed_s])
-    assert [line.endswith(": nobody waits for that any more") for line in scene.warned] == [True] * bool(killed_s)
+    assert [line.endswith(": its result is no longer needed") for line in scene.warned] == [True] * bool(killed_s)
 
 
 def test_child_that_finishes_while_being_killed_gets_no_more_work() -> None:
@@ -289,7 +289,7 @@ def test_child_logs_reach_the_instance_log(caplog: pytest.LogCaptureFixture) -> 
     ("at_most_once", "deaths", "status", "said"),
     [
         (False, 3, Status.DEAD_LETTERED, "3 child processes died while they had this message: process 0 crashed, "),
-        (True, 1, Status.UNKNOWN_FATE, "it must not run twice, and process 0 crashed while it had it: it may "),
+        (True, 1, Status.UNKNOWN_FATE, "process 0 crashed while running this at-most-once message: it may "),
     ],
 )
 def test_child_crash_is_logged_and_eventually_ends_the_message(

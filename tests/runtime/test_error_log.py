@@ -123,7 +123,7 @@ def test_each_location_is_logged_once_in_ten_seconds(caplog: pytest.LogCaptureFi
     assert [record.getMessage().splitlines()[0] for record in caplog.records] == [
         "shop.price raised KeyError",
         "shop.price raised KeyError",
-        "shop.price raised KeyError, 2 times more since this was last said",
+        "shop.price raised KeyError, 2 more times since this was last logged",
     ]
     assert caplog.records[0].levelno == logging.ERROR and "\x1b" not in caplog.text
     assert "Traceback:" in caplog.text and vars(caplog.records[0])["palm_thrown"].kind == "KeyError"

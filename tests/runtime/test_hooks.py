@@ -43,7 +43,7 @@ def test_scatter_gather_server_has_a_policy_and_two_hooks() -> None:
     assert traits_of(server).scatter == Policy(partial="skip", part_deadline=1_500_000_000)
     assert sorted(hooks_of(server)) == ["gather", "scatter"]
     assert listed_by_default(server) == ["count"]
-    with pytest.raises(BadRequest, match="'gather' of class Words is no function"):
+    with pytest.raises(BadRequest, match="'gather' of class Words is a hook that PALM calls"):
         functions_of(server, ["count", "gather"])
 
 

@@ -215,7 +215,7 @@ def test_other_messages_run_when_one_raises(make: Callable[[BaseException], Any]
 
 
 def test_exception_whose_str_raises_is_described_by_its_type() -> None:
-    assert failure_of(raiser(Unprintable())).text == "<Unprintable whose text cannot be made>"
+    assert failure_of(raiser(Unprintable())).text == "<Unprintable whose str() failed>"
 
 
 @pytest.mark.parametrize(

@@ -40,7 +40,7 @@ REFUSED: list[tuple[dict[str, Any], str]] = [
     ({"retry_on": "ValueError"}, "'f': retry_on is 'ValueError'; an exception type is needed"),
     ({"retry_on": ()}, "'f': retry_on is (); an exception type is needed"),
     ({"callers": "one"}, "'f': callers is 'one'; a list of names is needed: ['one']"),
-    ({"at_most_once": True, "retries": 1}, "'f' has at_most_once and retries=1: it can have one of them"),
+    ({"at_most_once": True, "retries": 1}, "'f' has at_most_once and retries=1: use only one of them"),
 ]
 
 
@@ -153,8 +153,8 @@ class Lined(SinkServer):
 @pytest.mark.parametrize(
     ("name", "said"),
     [
-        ("again", "'again' of class Lined has retries=2, which lets later messages go before one that failed.*'order'"),
-        ("beside", "'beside' of class Lined has concurrency=4, which runs several messages beside each other.*arrival"),
+        ("again", "'again' of class Lined has retries=2, which lets later messages overtake one that failed.*'order'"),
+        ("beside", "'beside' of class Lined has concurrency=4, which runs messages concurrently.*arrival"),
     ],
 )
 def test_options_that_break_sink_order_are_rejected_at_startup(name: str, said: str) -> None:

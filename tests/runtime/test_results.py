@@ -24,7 +24,7 @@ def test_named_result_goes_to_its_branch_and_others_to_all() -> None:
     with pytest.raises(RefusedResult, match="named the output 'od'; the route has 'even', 'odd'"):
         outlets.of(("od", b"x"))
     plain = ResultRouter([1], (), limit=10, fork=9, most_bytes=20)
-    with pytest.raises(RefusedResult, match="the route has no branch of a name of its own behind this stage"):
+    with pytest.raises(RefusedResult, match="the route has no named branches after this stage"):
         plain.of(("odd", b"x"))
 
 

@@ -183,7 +183,7 @@ class Mixed(ReduceServer):
 )
 def test_reduction_with_mixed_types_is_rejected(function: str, said: str) -> None:
     """Its results become its arguments."""
-    with pytest.raises(BadRequest, match=f"'{function}' takes again what it gave.* its hints are {said}"):
+    with pytest.raises(BadRequest, match=f"'{function}' is a reduction.* its hints are {said}"):
         functions_of(Mixed(), [function])
 
 

@@ -166,7 +166,7 @@ def test_oversized_result_error_names_its_function(monkeypatch: pytest.MonkeyPat
 def test_invalid_reducer_class_is_rejected() -> None:
     """The error names the problem and the fix."""
     for make, said in (
-        (Wrong, "is async: a reduction folds one message after another"),
+        (Wrong, "is async: a reduction runs synchronously"),
         (Only, r"def three\(self, a, b\)"),
         (Never, "every = 0"),
         (Once, "'add' of Once has options"),

@@ -1,6 +1,6 @@
-"""What a child process in Python does all its life. `palm.net.children.python` starts it, and is the other end.
+"""The main loop of a Python child process. `palm.net.children.python` is the parent's side.
 
-It has one thread for user code, and needs no other: whatever that code does, heartbeats and leases are its parent's.
+The child runs user code on its only thread. Heartbeats and leases belong to the parent, so user code cannot delay them.
 """
 
 from __future__ import annotations
@@ -34,18 +34,18 @@ from palm.wire import worker
 _SIGNALS = (signal.SIGINT, signal.SIGTERM)
 
 NOTIFY_INTERVAL_NS = 2_000_000
-"""After as long (ns) it rings for what has ended, and does not wait for the rest."""
+"""The longest time that the child holds finished outcomes before it notifies the parent."""
 
-MOST_BYTES = 32 << 10
-"""What is written without a ring: the pipe may hold no more."""
+MAX_PENDING_BYTES = 32 << 10
+"""The most bytes written between notifications, because the pipe may not hold more."""
 
 
 After = Callable[[int], None]
-"""Told how long (ns) a call of a function took."""
+"""A callback that receives the duration (ns) of each function call."""
 
 
 class ParentChannel:
-    """How a child speaks to its instance, from any thread."""
+    """Sends control messages from a child to its instance. It is thread-safe."""
 
     def __init__(self, words: socket.socket) -> None:
         self._words = words
@@ -60,8 +60,14 @@ class ParentChannel:
 
 
 class ChildPipes(NamedTuple):
-    """File descriptors: where a child hears its instance and speaks to it; the turns of the calls that it may begin;
-    where it writes what became of them; and what ends with its instance."""
+    """The file descriptors that a child inherits.
+
+    Attributes:
+        words: The socket for control messages.
+        turns: The pipe from which the child reads one byte before each call, to claim it.
+        ended: The pipe to which the child writes outcomes.
+        lives: A pipe that closes when the instance exits.
+    """
 
     words: int
     turns: int
@@ -72,7 +78,11 @@ class ChildPipes(NamedTuple):
 
 
 class ChildLife:
-    """What a child process is born with, and does until its parent is gone or has no more for it to do."""
+    """The child's end of the worker protocol.
+
+    It reads the child's configuration from the parent, creates the server, and runs calls until the parent stops it or
+    exits.
+    """
 
     def __init__(self, ends: ChildPipes) -> None:
         for fd in ends:
@@ -87,20 +97,22 @@ class ChildLife:
         self._turns = ends.turns
         self._ended = ends.ended
         self._written = self._rung = 0
-        """So many bytes since the last ring, and when that was, or the work began."""
+        """The bytes written since the last notification, and the time of that notification or of the start of the
+        work.
+        """
         self.voice.send(worker.Offers("", "", ()))
         birth = next(self._orders)
-        assert birth is not None, "a child is born before it ends"
+        assert birth is not None, "the first order initializes the child"
         self._duty, self._level, self.settings = pickle.loads(birth[2])
 
     def fail(self, error: BaseException) -> int:
-        """Tell why there is no child; the exit code."""
+        """Report a startup error to the parent, and return the exit code."""
         place = place_in("".join(traceback.format_exception(error)))
         self.voice.send(worker.Failed(f"{type(error).__name__}: {error}" + f" ({place})" * bool(place)))
         return 1
 
     def serve(self, make: Callable[[], object], after: After | None = None) -> int:
-        """Do as the parent says, with the server object that is made so; the exit code."""
+        """Create the server with `make`, run the parent's calls, and return the exit code."""
         try:
             server = make()
             _log_to(self.voice, self._level)
@@ -109,7 +121,7 @@ class ChildLife:
             apart = ChildServer(server, self._duty, time.monotonic_ns, yields=yields, begins=begins)
             lifecycle = lifecycle_of(server)
             _run(lifecycle.on_start)
-        except (Exception, SystemExit) as error:  # whatever user code raises is why there is no child
+        except (Exception, SystemExit) as error:  # any error in user code is a startup failure
             return self.fail(error)
 
         try:
@@ -125,12 +137,12 @@ class ChildLife:
             return 1
         try:
             _run(lifecycle.on_stop)
-        except (Exception, SystemExit):  # a hook that raises stops nothing
+        except (Exception, SystemExit):  # an exception must not prevent the exit
             logging.getLogger("palm.server").exception("on_stop raised")
         return 0
 
     def _work(self, apart: ChildServer, after: After | None, function: str, payloads: list[bytes], rest: bytes) -> None:
-        """Make those calls that the instance does not take back."""
+        """Run each of the given calls that the instance has not withdrawn."""
         self._rung = time.monotonic_ns()
         messages, sizes = unpacked(payloads, rest)
         items = (item for one in messages for item in apart.items(one, self._is_cancelled))
@@ -158,14 +170,14 @@ class ChildLife:
         while True:
             try:
                 return os.read(self._turns, 1) == worker.GO
-            except BlockingIOError:  # the instance is taking some back, and leaves the word that there are no more
+            except BlockingIOError:  # the instance is withdrawing calls, and will write the final byte
                 select.select([self._turns], [], [])
 
     def _tell(self, outcome: bytes) -> None:
-        """It is with the kernel then, and heard once this rings, or dies."""
+        """Write an outcome to the pipe. The instance reads it at the next notification, or when this process dies."""
         size = len(outcome)
-        if self._written + size > MOST_BYTES:
-            self._ring(more=size > MOST_BYTES)
+        if self._written + size > MAX_PENDING_BYTES:
+            self._ring(more=size > MAX_PENDING_BYTES)
         self._written += size
         written = os.write(self._ended, outcome)
         while written < len(outcome):
@@ -184,13 +196,15 @@ def _frames(words: socket.socket) -> Iterator[bytes]:
 
 
 def _end_with(lives: int) -> None:
-    """Have this process killed, and all that it has started, once the other end of that pipe is closed: by the kernel,
-    whatever its code is at, where that can do so."""
+    """Arrange for this process group to be killed when the other end of the pipe closes.
+
+    Where possible the kernel sends the signal, so it works even while user code holds the GIL.
+    """
     if hasattr(fcntl, "F_SETSIG"):
         fcntl.fcntl(lives, fcntl.F_SETOWN, -os.getpgrp())
         fcntl.fcntl(lives, fcntl.F_SETSIG, signal.SIGKILL)
         fcntl.fcntl(lives, fcntl.F_SETFL, os.O_ASYNC)
-        _watch(lives, 0)  # it may have been closed before
+        _watch(lives, 0)  # it may already be closed
     else:
         threading.Thread(target=_watch, args=(lives,), name="palm-tether", daemon=True).start()
 
@@ -212,27 +226,27 @@ async def _awaited(ended: Any) -> None:
 
 
 def _log_to(voice: ParentChannel, level: int) -> None:
-    """What is logged here is the parent's to print and to keep."""
+    """Forward all log records to the parent, which prints and stores them."""
     root = logging.getLogger()
     root.setLevel(level)
     root.handlers = [_ToParent(voice)]
 
 
 def _part() -> None:
-    """In a forked child: signals are its own, and what it logs goes to stderr, as the pipe takes one speaker."""
+    """Reset signal handlers in a forked child, and log to stderr, because the socket cannot have two writers."""
     signal.signal(signal.SIGINT, signal.default_int_handler)
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
     logging.getLogger().handlers = [logging.StreamHandler()]
 
 
 class _ToParent(QueueHandler):
-    """Makes records fit to travel."""
+    """Makes log records picklable and sends them to the parent."""
 
     def __init__(self, voice: ParentChannel) -> None:
-        super().__init__(voice)  # type: ignore[arg-type]  # it only goes to `enqueue`
+        super().__init__(voice)  # type: ignore[arg-type]  # only used by `enqueue`
 
     def prepare(self, record: logging.LogRecord) -> logging.LogRecord:
-        thrown = exception_in(record)  # before it is only text
+        thrown = exception_in(record)  # before `prepare` flattens it to text
         prepared: logging.LogRecord = super().prepare(record)
         prepared.__dict__["palm_thrown"] = thrown
         return prepared

@@ -134,7 +134,7 @@ class WorkerDriver:
             count = 0 if keeps_all and not self._memory.begun() else self._memory.take_back()
         messages = sum(self._sizes.pop() for _ in range(count)) if self._sizes else count
         if messages > self._messages_left:
-            self._events.on_violation("it told of calls that it had not begun")
+            self._events.on_violation("it reported calls that it had not begun")
             return 0
         self._messages_left -= messages
         return count
@@ -169,7 +169,7 @@ class WorkerDriver:
             self._events.on_violation(str(error))
             return
         if over and self._messages_left:
-            self._events.on_violation("it said that it was through, and had told nothing of its last calls")
+            self._events.on_violation("it reported that it had finished without the outcomes of its last calls")
         elif over or outcomes:
             self._has_reported |= bool(outcomes)
             self._was_late = over and not self._has_reported
@@ -180,7 +180,7 @@ class WorkerDriver:
             return ()
         count = len(outcomes)
         if count > self._messages_left:
-            raise BadFrame("it told of calls that it was not given")
+            raise BadFrame("it reported calls that it was not given")
         self._messages_left -= count
         given: list[ChildMessages] = []
         while count:

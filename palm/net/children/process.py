@@ -59,7 +59,7 @@ class ChildProcess:
         try:
             connection = self._adapter.join()
         except OSError as error:
-            self._parent.died(f"cannot be made: {error}")
+            self._parent.died(f"cannot be started: {error}")
             return
         self._driver = WorkerDriver(self._loop, connection, self._adapter, self)
         with connection.open, connection.theirs:
@@ -81,7 +81,7 @@ class ChildProcess:
                     start_new_session=True,
                 )
             except OSError as error:
-                return f"cannot be made: {error}"
+                return f"cannot be started: {error}"
         self.name = f"process {self._process.pid}"
         if self._killed:
             self._process.kill()

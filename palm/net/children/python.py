@@ -1,8 +1,8 @@
-"""Child processes in Python: an interpreter each, started anew and never forked. Their end is
-`palm.net.children.child_main`.
+"""The parent's side of a Python child process. `palm.net.children.child_main` is the child's side.
 
-What both tell each other beyond the words for all languages are pickles, as they are one program of one user. One more
-pipe is never written to: it ends with the instance, and then so do the child and what that has started.
+Each child is a fresh interpreter, never a fork. Messages that are not part of the common worker protocol are pickled,
+which is safe because both sides are the same user's program. One extra pipe is never written to. It closes when the
+instance exits, which kills the child and its subprocesses.
 """
 
 from __future__ import annotations
@@ -23,15 +23,17 @@ from palm.wire.worker import Native, Outcome
 
 
 class Python:
-    """`palm.net.children.connection.LanguageAdapter`."""
+    """The `palm.net.children.connection.LanguageAdapter` for Python children."""
 
     def __init__(self, birth: Sequence[object], inherits: Sequence[int] = ()) -> None:
-        """The child reads `birth` first. `inherits` are descriptors that it has under the same numbers."""
+        """Create the adapter. `birth` is the child's configuration, and `inherits` are extra descriptors to pass on."""
         self._birth = birth
         self._inherits = inherits
 
     def join(self) -> ChildConnection:
-        """The process is given the numbers of its ends as last arguments: `palm.net.children.child_main.ChildPipes`."""
+        """Create the connection. The child gets its descriptors (see `ChildPipes`) as its last command-line
+        arguments.
+        """
         with ExitStack() as opened, ExitStack() as theirs:
             words, heard = socket.socketpair()
             opened.enter_context(words)
@@ -71,7 +73,7 @@ class Python:
         return [one if type(one) is bytes else _outcome(one) for one in outcomes]
 
     def heard(self, word: worker.Own, parent: Parent, say: Callable[[bytes], None]) -> None:
-        assert isinstance(word, Native), "its functions have a client of their own"
+        assert isinstance(word, Native), "a Python child makes requests through its own client"
         what, *rest = pickle.loads(word.data)
         match what:
             case "begun":
@@ -96,10 +98,10 @@ def _outcome(outcome: Outcome) -> Any:
 
 
 def packed(messages: Sequence[ChildMessages], sizes: Sequence[int] | None) -> tuple[list[bytes], bytes]:
-    """The payloads, and all else."""
+    """Split messages into their raw payloads and a pickle of everything else."""
     payloads: list[Any] = [payload for one in messages for payload in one.payloads]
     others = {}
-    if set(map(type, payloads)) != {bytes}:  # as `gather` has them
+    if set(map(type, payloads)) != {bytes}:  # for example the tuples of `gather`
         others = {i: payload for i, payload in enumerate(payloads) if type(payload) is not bytes}
         payloads = [payload if type(payload) is bytes else b"" for payload in payloads]
     rest = [one._replace(payloads=[]) for one in messages]
@@ -107,7 +109,7 @@ def packed(messages: Sequence[ChildMessages], sizes: Sequence[int] | None) -> tu
 
 
 def unpacked(payloads: list[Any], native: bytes) -> tuple[list[ChildMessages], Sequence[int] | None]:
-    """What `packed` was given."""
+    """Reverse `packed`."""
     rest, sizes, others = pickle.loads(native)
     for place, payload in others.items():
         payloads[place] = payload
@@ -121,7 +123,7 @@ def unpacked(payloads: list[Any], native: bytes) -> tuple[list[ChildMessages], S
 
 
 def told(outcome: Any) -> bytes | None | Native:
-    """What a child says of one message."""
+    """Encode the outcome of one message for the parent."""
     if type(outcome) is bytes:
         return outcome
     return None if outcome is Status.EMPTY else Native(pickle.dumps(outcome, pickle.HIGHEST_PROTOCOL))

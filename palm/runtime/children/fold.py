@@ -1,7 +1,7 @@
-"""A reduction whose functions run in child processes, in any language.
+"""Runs a reduction whose functions are in child processes, in any language.
 
-The rules are applied here, and only the user's functions are called there. Calls that do not depend on each other are
-made together and shared out like messages: see `palm.core.reduction.fold_rounds`.
+The folding logic stays in the instance, and only the user's functions run in the children. Independent calls are issued
+together and distributed like ordinary messages. See `palm.core.reduction.fold_rounds`.
 """
 
 from __future__ import annotations
@@ -24,13 +24,16 @@ from palm.wire.failure import encode_failure
 from palm.wire.fold import decode_parts, decode_tables
 
 Calls = tuple[str, Sequence[Payload], Sequence[int]]
-"""A function's name, and for each call its payload and the place of the message that it is for. What is made of several
-messages counts as being for the first of all."""
+"""A function's name, the payload of each call, and the index of each call's message. A call that combines several
+messages is attributed to the first message of the fold.
+"""
 Steps = Generator[Calls, list[Any], None]
-"""Yields calls, and is sent their outcomes."""
+"""A generator that yields calls and is sent their outcomes."""
 
 
 class FoldInChildren(RunningFold):
+    """The fold of one `Invoke`, performed as rounds of calls in child processes."""
+
     def __init__(
         self, context: CallContext, name: str, reducing: Reducing, queues: Mapping[str, ChildQueue], effect: Invoke
     ) -> None:
@@ -41,7 +44,7 @@ class FoldInChildren(RunningFold):
         self._ends = [None] * len(self.order)
         self._steps = self._fold()
         self._aside: OwnInvocation
-        """The calls under way."""
+        """The calls in progress."""
 
     def withdraw(self) -> None:
         """Make no more calls if all messages are abandoned."""
@@ -53,7 +56,7 @@ class FoldInChildren(RunningFold):
 
     def _go_on(self, came: list[Any]) -> None:
         for skipped in (Status.CANCELLED, Status.EXPIRED):
-            if skipped in came:  # what they are for has ended
+            if skipped in came:  # their messages have ended
                 self._ends, self._runs = [skipped] * len(self.order), ()
                 self._finish(self._runs)
                 return
@@ -79,7 +82,7 @@ class FoldInChildren(RunningFold):
         tables: dict[int, list[FoldEntry]] = {}
         for place, index in enumerate(self.order):
             payload = batch.payloads[index]
-            assert isinstance(payload, bytes), "what has no data is not run"
+            assert isinstance(payload, bytes), "failures never get here"
             self._ends[place] = self._begin(index)
             if self._ends[place] is not None:
                 continue
@@ -148,7 +151,7 @@ class FoldInChildren(RunningFold):
         while rows := lists.rows():
             lists.take((yield from self._called(rows)))
         for key, why in lists.failed.items():
-            failure: Failure = why.evidence if isinstance(why, Lost) else why  # type: ignore[assignment]  # as `_called` gives
+            failure: Failure = why.evidence if isinstance(why, Lost) else why  # type: ignore[assignment]  # see `_called`
             self.merge_failures[self.order[key[0]]] = failure
             failed[key] = encode_failure(failure._replace(text=f"key {key[1]!r:.200}: {failure.text}"))
         folded = lists.values

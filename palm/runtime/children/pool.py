@@ -1,7 +1,7 @@
-"""The child processes of one instance: who is there, who has what, and a new one for each that dies.
+"""The pool of child processes of one instance.
 
-They are made when they are needed and kept until the instance ends, any of them for any function; how many messages are
-given at one time is bounded by the queues. What becomes of a message whose child has died is the queue's business, too.
+Children start on demand, can run any function, and stay until the instance exits. The function queues limit how much
+work the pool gets, and decide what happens to a message whose child dies.
 """
 
 from __future__ import annotations
@@ -22,22 +22,24 @@ RESTART_BACKOFF = Backoff(first_ns=500_000_000, max_ns=30_000_000_000)
 """The delay before replacing a process that keeps dying."""
 
 START_TIMEOUT_NS = 30_000_000_000
-TIMES = 3
-"""How long a child may take to start (ns), or so many times as long as the slowest took: then it is ended."""
+START_TIMEOUT_FACTOR = 3
+"""A starting child is killed after `START_TIMEOUT_NS`, or this multiple of the slowest start if that is longer."""
 
 POLL_INTERVAL_NS = 5_000_000
 
 RECLAIM_AFTER_NS = 100_000_000
-"""From a child that is at one call for as long (ns) is taken what it has not begun: others may have time."""
+"""When a call has run for this long, the child's remaining calls are withdrawn so that other children can run them."""
 
 LONG_CALL_NS = 1_000_000_000
-"""One that is at it for as long is worth a word, and ended where nobody waits for that."""
+"""A call that has run for this long is reported as busy, and its child is killed if nobody is waiting for the
+result.
+"""
 
 Marks = Callable[[str, Header | None, int], None]
 
 
 class Assignment(Protocol):
-    """Calls of one function that one child is given together."""
+    """A batch of calls to one function, which is assigned to one child."""
 
     @property
     def function(self) -> str: ...
@@ -49,23 +51,23 @@ class Assignment(Protocol):
     def sizes(self) -> Sequence[int] | None: ...
 
     def begins(self, kill: Callable[[], None]) -> None:
-        """A child has it; `kill` ends that child."""
+        """Called when a child receives the calls. `kill` kills that child."""
         ...
 
     def ended(self, outcomes: Sequence[Any], took: int) -> None:
-        """One for each message of the next calls, which took so long (ns)."""
+        """Called with one outcome per message of the next calls, which took `took` ns."""
         ...
 
     def returned(self, count: int) -> None:
-        """The child has not begun the last so many calls, and is not going to."""
+        """Called when the last `count` calls have been withdrawn before they began."""
         ...
 
     def untaken(self) -> None:
-        """No child gets it."""
+        """Called if no child can be started to run the calls."""
         ...
 
     def over(self, how: str) -> None:
-        """The child has nothing of it any more. `how` says how it died; "" where it lives."""
+        """Called when the child has finished or died. `how` describes its death, and is "" if it is alive."""
         ...
 
     def is_cancelled(self) -> bool:
@@ -73,11 +75,17 @@ class Assignment(Protocol):
         ...
 
     def is_wanted(self, before: int) -> bool:
-        """Whether anybody waits for it who did at that moment."""
+        """Return whether any remaining message is uncancelled and has no deadline before the time `before`."""
         ...
 
 
 class Children:
+    """Starts, reuses and replaces the child processes of an instance, and assigns work to idle ones.
+
+    User code in a child can crash, hang or fail to start without taking the instance down. The pool restarts children
+    with a backoff, withdraws calls that are stuck behind a slow one, and kills a child whose work is no longer wanted.
+    """
+
     def __init__(
         self,
         host: Host,
@@ -88,8 +96,11 @@ class Children:
         begins: Callable[[Header, int, int], None] | None,
         preview: Callable[[Header, int], Preview],
     ) -> None:
-        """`ring` keeps what their code logs; `warn` says when one dies; `begins` hears of each message; `preview` makes
-        one for a message whose results are wanted early."""
+        """Create an empty pool.
+
+        `ring` stores the children's log records, and `warn` reports their deaths. `begins` is called for each message
+        that starts, and `preview` creates the sink for a message's streamed results.
+        """
         self._host = host
         self._start = start
         self._duty = duty
@@ -98,16 +109,16 @@ class Children:
         self.begins = begins
         self.preview = preview
         self.occupied: Callable[[str, int], None] = lambda function, since: None
-        """Told now and then which function has been at one message for longer than `LONG_CALL_NS`, and since when."""
+        """Called periodically with the function whose call has exceeded `LONG_CALL_NS`, and the call's start time."""
         self.unable: Callable[[str], None] = lambda why: None
-        """Told when nothing can run any more, as no child starts, and why; with "" once one has started."""
+        """Called with the reason when no child can start, and with "" once one has started again."""
         self._is_occupied = self._looks = False
         self.marks: Marks = lambda name, header, sequence: None
-        """Told of each place in user code that has a name."""
+        """Called when user code reaches a mark."""
         self._all: dict[_Place, None] = {}
-        """Those that live or start."""
+        """The children that are running or starting."""
         self._idle: list[_Place] = []
-        """Those of them that have nothing to do."""
+        """The children that are ready and have no work."""
         self._waiting: deque[Assignment] = deque()
         """Work for which no child was free."""
         self._failed_starts = 0
@@ -115,19 +126,19 @@ class Children:
         self._paused = False
         """A child just failed to start, and the backoff delay is not over yet."""
         self._slowest = 0
-        """How long a child took at most to start (ns)."""
+        """The longest time that a child has taken to start (ns)."""
         self._patience = 0
-        """How long the next one may take (ns): longer after each that was ended for it. 0: nobody can know yet."""
+        """The start timeout (ns), which doubles after a child exceeds it. 0 until the first child has started."""
         self._closing = False
-        """No more are made."""
+        """Whether the pool is closing, so that no more children are started."""
         self.why_not = ""
-        """What the last child said that could not start, until one could."""
+        """The error of the last child that failed to start. Cleared when one starts."""
 
     def now(self) -> int:
         return self._host.now()
 
     def run(self, work: Assignment) -> None:
-        """Give it to a child, as soon as there is one that has nothing to do."""
+        """Queue work for the next idle child."""
         self._waiting.append(work)
         self._go_on()
 
@@ -137,7 +148,7 @@ class Children:
         return self.why_not != "" and not any(place.was_ready for place in self._all)
 
     async def begin(self) -> str:
-        """Have one that is ready; what is returned says why there is none."""
+        """Start a child and wait until it is ready. Returns "" or the reason why it failed to start."""
         if not self._all:
             self._make()
         while not self._idle and not self.why_not:
@@ -145,7 +156,7 @@ class Children:
         return self.why_not
 
     async def aclose(self, timeout: int) -> None:
-        """End them all: at once those that are at work, or take longer than `timeout` (ns)."""
+        """Stop all children. Busy ones are killed immediately, and idle ones if they take longer than `timeout` ns."""
         self._closing = True
         for place in list(self._all):
             if place in self._idle:
@@ -169,7 +180,7 @@ class Children:
                 self._make()
 
     def look(self) -> None:
-        """After those that are at one thing for long, from now on until none has anything."""
+        """Start checking periodically for long calls, until no child is busy."""
         if not self._looks:
             self._looks = True
             self._host.call_at(self._host.now() + RECLAIM_AFTER_NS, self._look)
@@ -201,13 +212,13 @@ class Children:
         self._host.call_at(self._host.now() + after, lambda: self._has_had(place, after))
 
     def _has_had(self, place: _Place, after: int) -> None:
-        """It has had that time to start."""
+        """Handle the start timeout of a child, which expired after `after` ns."""
         if place not in self._all or place.was_ready:
             return
         if not self._patience:
-            self._warn(f"{self._duty.server}: child {place.child.name} has not been ready for {after / 1e9:g} s")
+            self._warn(f"{self._duty.server}: child {place.child.name} is still starting after {after / 1e9:g} s")
         else:
-            self._patience = max(self._patience, 2 * after)  # it may have been slow, and not stuck
+            self._patience = max(self._patience, 2 * after)  # it may have been slow rather than stuck
             place.why = f"took {after / 1e9:.3g} s and was ended"
             place.child.kill()
 
@@ -215,7 +226,7 @@ class Children:
         self._paused = False
         self._go_on()
         if not self._all and not self._closing:
-            self._make()  # nothing waits for it here: others have that
+            self._make()  # no work is waiting, because it was handed to other instances
 
     def _give_away(self) -> None:
         if self.is_unable:
@@ -224,13 +235,13 @@ class Children:
                 work.untaken()
             self.unable(self.why_not)
 
-    # -- told by places -----------------------------------------------------------------------------------------------
+    # -- called by children -------------------------------------------------------------------------------------------
 
     def is_ready(self, place: _Place) -> None:
         was_unable = self.why_not != ""
         self._failed_starts, self.why_not = 0, ""
         self._slowest = max(self._slowest, self._host.now() - place.since)
-        self._patience = max(START_TIMEOUT_NS, TIMES * self._slowest)
+        self._patience = max(START_TIMEOUT_NS, START_TIMEOUT_FACTOR * self._slowest)
         self.is_idle(place)
         if was_unable:
             self.unable("")
@@ -256,36 +267,36 @@ class Children:
             self._give_away()
             return
         doing = "" if work is None else f" while it ran {work.function}"
-        self._warn(f"{name} {how}{doing}" + ", as it was to be: nobody waits for that any more" * place.is_doomed)
+        self._warn(f"{name} {how}{doing}" + ", on purpose: its result is no longer needed" * place.is_doomed)
         if work is not None:
             if not self._all:
-                self._make()  # for what is behind
+                self._make()  # for the remaining work
             place.take_back()
             work.over(f"{place.child.name} {how}")
         self._give_away()
 
 
 class _Place:
-    """One child, and what it has. `palm.ports.child.Parent`."""
+    """One child process and its current work. Implements `palm.ports.child.Parent`."""
 
     child: Child
 
     def __init__(self, children: Children) -> None:
         self._children = children
         self.work: Assignment | None = None
-        """What it has; None while it is idle."""
+        """The current work, or None while the child is idle."""
         self.since = children.now()
-        """When it was given that, or told of the end of a part of it; at first, when it was made."""
+        """The time of its last progress: when it was started, was given work or reported outcomes."""
         self.why = ""
-        """Why it was ended, where that is not how it died."""
+        """The reason why the pool killed it, which is reported instead of its exit status."""
         self.was_ready = False
-        """It has been able to take work."""
+        """Whether it has finished starting."""
         self.is_doomed = False
-        """It was killed on purpose: what it says from then on does not count."""
+        """Whether it was killed on purpose, so that its further outcomes are ignored."""
         self.cancelled_at: int | None = None
         """When the child was told that its present work is cancelled."""
         self._preview: Preview | None = None
-        """Of the message that it is at, where its results are wanted early."""
+        """The sink for the streamed results of its current message, if any."""
 
     def take(self, work: Assignment) -> None:
         self.work, self.since, self.cancelled_at = work, self._children.now(), None
@@ -299,12 +310,12 @@ class _Place:
         return self._preview is not None and self.cancelled_at is not None and self.cancelled_at > cancelled_after
 
     def take_back(self) -> None:
-        """What it has not begun may be begun elsewhere."""
+        """Withdraw the calls that have not begun, so that another child can run them."""
         if self.work is not None and (count := self.child.take_back()):
             self.work.returned(count)
 
     def kill(self) -> None:
-        """End it for what it has."""
+        """Kill the child because its work has timed out or is no longer wanted."""
         self.is_doomed = True
         self.child.kill()
 
@@ -316,8 +327,8 @@ class _Place:
         self._end_preview()
         work = self.work
         if self.is_doomed:
-            return  # it was through at the last moment
-        assert work is not None, "a child has been given what it ends"
+            return  # it finished just as it was killed
+        assert work is not None, "only a child with work reports outcomes"
         self.since = self._children.now()
         if over:
             self.work = None

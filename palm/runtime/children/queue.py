@@ -1,8 +1,8 @@
-"""Hands messages to the child processes of a function with `process=True`, and their outcomes to the instance.
+"""The queue of a function with `process=True`, which sends its messages to child processes.
 
-To hand over a batch costs as much as a hundred of its messages, so a child gets about two milliseconds of work at a
-time. Messages stay in columns all the way, which costs little for each of them. It is known which message a child was
-working on when it died, so no other message is suspected.
+Handing over a batch costs as much as a hundred messages, so a child gets about two milliseconds of work at a time.
+Messages stay in columnar form, which keeps the cost per message low. If a child dies, only the message that it was
+running is suspected.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from palm.runtime.user_code.retries import Retries
 from palm.runtime.user_code.runner import Raised
 
 TARGET_BATCH_NS = 2_000_000
-"""A child gets calls that take about this long together (ns)."""
+"""The target duration of the calls that a child gets at one time."""
 MAX_BATCH_CALLS = 2_048
 """A child gets at most this many calls at one time."""
 
@@ -41,11 +41,11 @@ class MessageGroup:
     ) -> None:
         self.invocation = invocation
         self.places = places
-        """Their places in its batch."""
+        """The indices of the messages in the invocation's batch."""
         self.tries = tries
-        """How often the function was run for them."""
+        """How many times the function has run for them."""
         self.deaths = deaths
-        """One text for each child process that died while it had them: how it ended."""
+        """A description of each child process that died while running them."""
 
     def part(self, places: Sequence[int]) -> MessageGroup:
         return MessageGroup(self.invocation, places, self.tries, self.deaths)
@@ -75,7 +75,7 @@ class ChildQueue:
         self.retries_timeouts = options.retries_timeouts
         self.name = name
         self.batch = options.batch
-        """The most messages of one call. None: the function takes a single message, not a list."""
+        """The maximum number of messages per call, or None if the function takes a single message."""
         self.timeout_ns = options.timeout_ns
         self.retries = Retries(host, name, options, reporter.stats_of[name])
         self._children = children
@@ -86,7 +86,7 @@ class ChildQueue:
         self._each = TARGET_BATCH_NS
         """How long a recent call took (ns)."""
         self._size = 1
-        """1 <= _size <= MOST: the number of calls that take about `TARGET_BATCH_NS`."""
+        """The number of calls that take about `TARGET_BATCH_NS`, from 1 to `MAX_BATCH_CALLS`."""
 
     def submit(self, effect: Invoke) -> None:
         invocation = Invocation(effect, self.outcomes)
@@ -143,7 +143,7 @@ class ChildQueue:
                 self._children.run(ChildBatch(self, groups))
 
     def _give_away(self) -> None:
-        """No child starts: refuse what other instances can run."""
+        """Reject the messages that another instance could run, because no child can start here."""
         kept: deque[MessageGroup] = deque()
         for group in self._queue:
             if self._may_refuse(group.invocation):
@@ -162,19 +162,19 @@ class ChildQueue:
         return not (self._in_order or is_from_leader or isinstance(invocation, OwnInvocation))
 
     def record(self, calls: int, took: int) -> None:
-        """A child ran `calls` calls in `took` ns. 0: the time is unknown."""
+        """Update the batch size after a child ran `calls` calls in `took` ns. `took` is 0 if the time is unknown."""
         if calls and took and self.timeout_ns is None:
-            # The quickest of late: on a busy machine some wait for a processor, which says nothing of the next.
+            # Track the fastest recent call. Slow ones may only have been waiting for a CPU.
             self._each = min(took // calls, self._each + (self._each >> 3))
             self._size = max(1, min(MAX_BATCH_CALLS, TARGET_BATCH_NS // max(self._each, 1)))
 
     def over(self) -> None:
-        """A child has ended its batch."""
+        """Free a slot after a child has finished its batch."""
         self._free += 1
         self.pump()
 
     def raised(self, group: MessageGroup, place: int, outcome: Raised) -> None:
-        """The function may be run again for that message."""
+        """Handle a retriable exception from one message."""
         invocation, tries = group.invocation, group.tries + 1
         end = self.retries.decide(tries, outcome.failure, invocation.effect.expires)
         if isinstance(end, Retry) and isinstance(invocation, OwnInvocation):  # the scheduler does not know these calls
@@ -184,11 +184,11 @@ class ChildQueue:
             self.reporter.finish_soon(invocation, [place], [end])
 
     def lost(self, group: MessageGroup, how: str) -> None:
-        """A child has died with these messages: they run again, or end."""
+        """Retry or fail the messages that a child was running when it died."""
         invocation, deaths = group.invocation, (*group.deaths, how)
         if invocation.effect.batch.header.at_most_once:
             status = Status.UNKNOWN_FATE
-            text = f"it must not run twice, and {how} while it had it: it may or may not have run"
+            text = f"{how} while running this at-most-once message: it may or may not have run"
         elif is_poison(deaths):
             status = Status.DEAD_LETTERED
             text = f"{len(deaths)} child processes died while they had this message: {', '.join(deaths)}"
@@ -206,7 +206,7 @@ class ChildQueue:
         """Take up to `count` messages from the queue. Those that need not run any more end here."""
         groups: list[MessageGroup] = []
         while count and self._queue:
-            # What may have killed a process, or failed a whole batch, takes no other message with it.
+            # A message that may have killed a process or failed a whole batch is retried alone.
             if self._queue[0].deaths or (self.batch and self._queue[0].tries):
                 if groups:
                     break
@@ -326,10 +326,10 @@ class ChildBatch:
     def over(self, how: str) -> None:
         if self._timer is not None:
             self._timer.cancel()
-        assert how or not self._left, "who lives has told of everything"
+        assert how or not self._left, "a live child has reported all its outcomes"
         for group, outcomes in self._timed_out:
             self._tell(group, outcomes)
-        for group in reversed(self._left):  # those of the call that it was at
+        for group in reversed(self._left):  # the messages of the call that was running
             self._queue.lost(group, how)
         self._queue.over()
 

@@ -1,4 +1,4 @@
-"""The contents of a child process in either world: a server object of its own, and what runs its functions."""
+"""The code inside a real or simulated child process: its own server object, and the runners of its functions."""
 
 from __future__ import annotations
 
@@ -22,13 +22,15 @@ Yields = Callable[[Header, int, int, bytes], None]
 
 
 class _ToInstance:
-    """`palm.runtime.user_code.results.Preview`: the instance gets the results, and sends them on."""
+    """A `palm.runtime.user_code.results.Preview` that passes streamed results to the instance for forwarding."""
 
     def __init__(self, yields: Yields, header: Header, sequence: int) -> None:
         self._yields = partial(yields, header, sequence)
         self._place = 0
         self._has_room = True
-        """No result was too large to be sent early. Those after one that was would not be sent, either."""
+        """False once a result was too large to stream. Later results are then not streamed either, to keep their
+        order.
+        """
 
     def add(self, result: bytes) -> None:
         self._has_room = self._has_room and len(result) <= MOST_BYTES
@@ -37,7 +39,7 @@ class _ToInstance:
             self._place += 1
 
     def end(self) -> None:
-        """The instance hears of it by the outcome."""
+        """Do nothing: the outcome tells the instance that the stream has ended."""
 
 
 class _ChildInvocation(Invocation):
@@ -52,6 +54,8 @@ class _ChildInvocation(Invocation):
 
 
 class ChildServer:
+    """Runs the calls that a child process receives from its instance."""
+
     def __init__(
         self,
         server: object,
@@ -63,8 +67,11 @@ class ChildServer:
         ring: LogRing | None = None,
         wrap: Callable[[Function], Function] = lambda function: function,
     ) -> None:
-        """`yields` is `Parent.yielded`; None: nobody wants early results. `ring` keeps the log records of its code, if
-        they are kept in this process."""
+        """Prepare the server's functions.
+
+        `yields` is `Parent.yielded`, or None to disable streaming. `ring` stores log records, if this process keeps
+        them.
+        """
         hooks = hooks_of(server)
         named = [name for name in duty.functions if name not in hooks]
         own = functions_of(server, named) if named else {}

@@ -1,6 +1,6 @@
 """The functions that every server has: `_ping`, `_stats` and `_log_query`.
 
-For callers they are stages like any other. They are answered on the host's thread, also while user code is busy.
+Clients call them like any other function. They run on the host's thread, so they answer even while user code is busy.
 """
 
 from __future__ import annotations
@@ -50,10 +50,10 @@ class BuiltIns:
             "_stats": self.stats,
             "_log_query": self.log_query,
         }
-        assert self.functions.keys() == BUILT_IN, "who routes messages knows them by name"
+        assert self.functions.keys() == BUILT_IN, "BUILT_IN must list every built-in function"
 
     def ping(self, payload: bytes) -> bytes:
-        """The payload; for an empty one, the names of server, instance and host."""
+        """Echo the payload. For an empty payload, return the server, instance, host and pid as JSON."""
         return payload or _json(self._identity())
 
     def stats(self, payload: bytes) -> bytes:
@@ -78,8 +78,11 @@ class BuiltIns:
         )
 
     def log_query(self, payload: bytes) -> bytes:
-        """The last log records of the instance as JSON, oldest first. The payload is empty, or JSON with any of `last`
-        (how many), `level` (the lowest, by name), `text` (contained in the record) and `trace` (hexadecimal)."""
+        """Return the instance's most recent log records as JSON, oldest first.
+
+        The payload is empty, or a JSON object with any of `last` (a count), `level` (the lowest level, by name), `text`
+        (a substring) and `trace` (a trace id in hexadecimal).
+        """
         query = _query(payload)
         level = logging.getLevelNamesMapping().get(str(query.get("level", "NOTSET")).upper())
         if level is None:
@@ -106,9 +109,9 @@ def _query(payload: bytes) -> dict[str, Any]:
     try:
         query = json.loads(payload)
     except (ValueError, RecursionError) as error:
-        raise _bad(f"the query is no JSON: {error}") from error
+        raise _bad(f"the query is not valid JSON: {error}") from error
     if not isinstance(query, dict):
-        raise _bad("the query is no JSON object")
+        raise _bad("the query is not a JSON object")
     for key, value in query.items():
         wanted = _QUERY.get(key)
         if wanted is None:

@@ -1,6 +1,6 @@
-"""Sends the results of a function to its client while the function goes on.
+"""Streams a generator's results to the client while the generator is still running.
 
-They are a preview. The answer to the message has all results, whatever becomes of these.
+They are only a preview. The message's final reply contains all results, even if these are lost.
 """
 
 from __future__ import annotations
@@ -13,15 +13,16 @@ from palm.core.message import Early, Header
 from palm.ports.host import Host
 
 SEND_INTERVAL_NS = 50_000_000
-"""How often results are sent (ns). A quick function gives many in that time, and they travel together."""
+"""The interval at which results are sent. Results produced within one interval are batched."""
 
 MOST_BYTES = 64 * 1024
-"""Limit for the results in one word: 1.3 MB/s for each message. A larger result comes with the answer, and so do
-those after it."""
+"""The maximum size of one batch, which limits a stream to 1.3 MB/s. A larger result and all later ones are sent only
+with the final reply.
+"""
 
 
 class EarlyResults:
-    """The results that one run of a function gives for one message. `add` and `end` may be called on any thread."""
+    """Streams the results of one run of a generator. `add` and `end` are thread-safe."""
 
     def __init__(self, host: Host, post: Callable[[Yielded], None], header: Header, sequence: int) -> None:
         self._host = host
@@ -37,7 +38,7 @@ class EarlyResults:
         self._waiting.append(result)
 
     def end(self) -> None:
-        """The function has ended. What was not sent comes with the answer."""
+        """Stop streaming. Unsent results arrive with the final reply."""
         self._has_ended = True
 
     def _send(self) -> None:

@@ -1,7 +1,7 @@
-"""What a function may know of its message in addition to the payload: `self.message`.
+"""`self.message`: the metadata of the message that a function is handling.
 
-Each invocation is noted in a context variable, so every thread, coroutine and parked stack of the simulator sees its
-own. Values are computed when they are asked for.
+The current message is held in a context variable, so each thread, coroutine and simulated stack sees its own. Values
+are computed on access.
 """
 
 from __future__ import annotations
@@ -23,20 +23,22 @@ class Cancellable(Protocol):
 
 @dataclass(slots=True)
 class Work:
-    """What runs in one thread, task or stack: a batch, its time limit, and the index of the present message. Where the
-    messages of a batch run one after another, they share one Work, and only `index` changes."""
+    """The work of one thread, task or stack: a batch, its deadline, and the index of the current message.
+
+    Messages that run one after another share one `Work`, and only `index` changes.
+    """
 
     batch: Batch
     expires: int | None
     now: Callable[[], int]
     index: int = 0
     awaits: bool = False
-    """It runs in a coroutine, and must not block."""
+    """Whether it runs in a coroutine, and so must not block."""
     tries: int = 1
     together: Sequence[Work] = ()
-    """All messages of the batch; empty where there is no batch."""
+    """The work of every message in a batch call. Empty if the function does not take batches."""
     invocation: Cancellable | None = None
-    """None in a reduction, where a function has no message of its own."""
+    """The invocation, or None in a reduction, whose calls do not belong to a single message."""
     entered: int = 0
     """When the function was first called with this work (ns), or 0."""
 
@@ -49,11 +51,14 @@ class Work:
 
 
 CURRENT: ContextVar[Work | None] = ContextVar("palm.message", default=None)
-"""The present work."""
+"""The work that the current thread or task is running."""
 
 
 class Envelope:
-    """The message that a function works on. Read it in the function itself: other threads see none."""
+    """Metadata of the message that a function is handling.
+
+    Get it from `self.message` inside the function. Threads that the function starts do not have a current message.
+    """
 
     __slots__ = ("_work", "_index")
 
@@ -63,22 +68,22 @@ class Envelope:
 
     @property
     def client(self) -> str:
-        """The peer id of the client. A client has a new one after each start."""
+        """The client's peer id, which changes each time the client starts."""
         return self._work.batch.header.job.client
 
     @property
     def job(self) -> int:
-        """The number of the job, counted by the client."""
+        """The job's number, which is unique per client."""
         return self._work.batch.header.job.number
 
     @property
     def sequence(self) -> int:
-        """Its place in the job, counted from 0."""
+        """The message's index in its job, starting at 0."""
         return int(self._work.batch.sequences[self._index])
 
     @property
     def part(self) -> tuple[int, ...]:
-        """Which part of the message it is: its number at each split so far. Empty for a whole message."""
+        """The message's part number at each split so far. Empty for a whole message."""
         return tuple(step.place for step in path_of(self._work.batch.sequences[self._index]))
 
     @property
@@ -88,50 +93,53 @@ class Envelope:
 
     @property
     def attempt(self) -> int:
-        """How often the client has sent the message to the first stage. Later stages see 1."""
+        """How many times the client has sent the message to the first stage. Later stages always see 1."""
         attempts = self._work.batch.attempts
         return 1 if attempts is None else attempts[self._index]
 
     @property
     def tries(self) -> int:
-        """How often the function has run for it at this instance, with this time: see `@palm.function(retries=...)`."""
+        """How many times the function has run for this message, including now. See `@palm.function(retries=...)`."""
         return self._work.tries
 
     @property
     def deadline_s(self) -> float | None:
-        """The seconds left until its deadline, 0.0 after that; None if it has none."""
+        """The seconds left until the message's deadline, 0.0 once it has passed, or None if there is no deadline."""
         expires = self._work.expires
         return None if expires is None else max(0, expires - self._work.now()) / 1e9
 
     @property
     def cancelled(self) -> bool:
-        """Whether nobody waits for the result any more: the job was cancelled, its client has gone, or the time of
-        message or function is up. A long function looks here now and then, and returns."""
+        """Whether the result is no longer needed.
+
+        That is the case if the job was cancelled, its client has gone, or the deadline or the function's timeout has
+        passed. A long-running function should poll this and return early.
+        """
         work = self._work
         is_unwanted = work.invocation is not None and work.invocation.is_cancelled(self._index)
         return is_unwanted or self.deadline_s == 0
 
     @property
     def session(self) -> str:
-        """The session of the job; "" if it has none."""
+        """The job's session, or "" if it has none."""
         return self._work.batch.header.session
 
     @property
     def trace(self) -> bytes:
-        """The trace id, 16 bytes; empty if the job has none."""
+        """The job's 16-byte trace id, or empty if it has none."""
         return self._work.batch.header.trace
 
 
 def current() -> Envelope:
-    """The present message. Raises LookupError outside of a function."""
+    """Return the current message. Raises LookupError outside a function."""
     at_hand = CURRENT.get()
     if at_hand is None:
-        raise LookupError("there is no message here: `self.message` is for handlers, while they work on one")
+        raise LookupError("there is no message here: `self.message` is only available while a function is handling one")
     return Envelope(at_hand, at_hand.index)
 
 
 def all_current() -> list[Envelope]:
-    """The messages of the present batch, in order. For a function without batches, its one message."""
+    """Return the messages of the current batch in order, or the single message of a function without batches."""
     at_hand = CURRENT.get()
     if at_hand is None or not at_hand.together:
         return [current()]

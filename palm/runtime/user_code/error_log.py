@@ -1,5 +1,8 @@
-"""Logs exceptions of user code with their tracebacks: each place at once, and then at most every ten seconds, with how
-often it happened meanwhile."""
+"""Logs exceptions from user code with their tracebacks.
+
+The first exception from each source line is logged immediately. Repeats are logged at most every ten seconds, with a
+count.
+"""
 
 from __future__ import annotations
 
@@ -14,20 +17,21 @@ from palm.runtime.user_code.envelope import CURRENT
 LOG = logging.getLogger("palm.server")
 REPEAT_INTERVAL_NS = 10_000_000_000
 MAX_LOCATIONS = 1_000
-"""How many places are remembered."""
+"""The maximum number of source locations to remember."""
 
 
 class ErrorLog:
-    """The log of one instance. May be called on any thread."""
+    """The rate-limited exception log of one instance. It can be used from any thread."""
 
     def __init__(self, now: Callable[[], int]) -> None:
         self._now = now
         self._said: dict[tuple[str, str, str, bool], tuple[int, int]] = {}
-        """By function, type, place, and whether it was the last try: when it was last logged, and how often it has
-        happened since."""
+        """The time of the last log line and the number of repeats since, by function, exception type, location, and
+        whether it was the last try.
+        """
 
     def tell(self, failure: Failure, place: str, tries: int = 1, most: int = 1) -> None:
-        """`tries`: how often the function has run for the message, out of `most`."""
+        """Log a failure at the source location `place`, in try number `tries` of `most`."""
         now, key = self._now(), (failure.function, failure.kind, place, tries == most)
         at, more = self._said.get(key, (None, 0))
         if at is not None and now - at < REPEAT_INTERVAL_NS:
@@ -36,7 +40,7 @@ class ErrorLog:
         if len(self._said) >= MAX_LOCATIONS:
             self._said.clear()
         self._said[key] = now, 0
-        since = f", {more} times more since this was last said" if more else ""
+        since = f", {more} more times since this was last logged" if more else ""
         told = several_lines(failure.remote_traceback.rstrip() or f"{failure.kind}: {failure.text}")
         which, extra = _message_at_hand()
         extra["palm_thrown"] = LoggedException(failure.kind, failure.text, told)
@@ -47,7 +51,7 @@ class ErrorLog:
 
 
 def _message_at_hand() -> tuple[str, dict[str, object]]:
-    """The present message, in words, and with its trace id."""
+    """Describe the current message, as text and as extra fields for the log record."""
     work = CURRENT.get()
     if work is None:
         return "", {}

@@ -1,7 +1,7 @@
-"""Runs a reducer's functions: turns an `Invoke` into tables, whatever the user's `key` and function do.
+"""Runs a reducer's functions, turning the messages of an `Invoke` into tables of partial results.
 
-Messages of one invocation are folded in the order of their sequences. A message that cannot be folded fails, and the
-others go on. Messages that were folded together are one run: its first message carries the table.
+Messages are folded in sequence order. A message that cannot be folded fails without affecting the others. Messages that
+were folded together form a run, whose first message carries the table.
 """
 
 from __future__ import annotations
@@ -27,14 +27,14 @@ from palm.wire.fold import decode_parts, decode_tables, encode_table
 
 
 class Reducing(NamedTuple):
-    """What a reducer has beside its functions. Without `key`, all messages have the same key."""
+    """A reducer's `key` function and `every` setting. Without `key`, all messages have the same key."""
 
     key: Callable[[bytes], object] | None = None
     every: int = 0
 
     @classmethod
     def of(cls, traits: Traits) -> Reducing | None:
-        """None for a server that is no reducer."""
+        """Return the server's reduction settings, or None if it is not a reducer."""
         if not traits.kind.folds:
             return None
         return cls(None if traits.key is None else coded(traits.key, "key"), traits.every)
@@ -69,15 +69,16 @@ class RunningFold(Invocation, ABC):
         super().__init__(effect, context.outcomes)
         batch = effect.batch
         self.order = sorted(range(len(batch)), key=batch.sequences.__getitem__)
-        """All items, by rising sequence."""
+        """All items, in sequence order."""
         self._context = context
         self._name = name
         self._limit = context.outcomes.duty.max_payload_bytes
         self.merge_failures: dict[int, Failure] = {}
-        """By item that consists of tables: the failure of one of its keys."""
+        """For each item that is a table to merge, the failure of one of its keys."""
         self._ends: list[Any] = []
-        """By place in `order`, for the items that were handled. None: folded. Bytes: the table that this message of
-        tables came to. Else how the message ended."""
+        """The outcome of each handled item, parallel to `order`. It is None if the item was folded, bytes for the
+        result of merging tables, and otherwise the message's failure or status.
+        """
 
     @abstractmethod
     def start(self) -> None:
@@ -109,7 +110,7 @@ class RunningFold(Invocation, ABC):
     def _too_large(self, size_bytes: int, keys: int, attempt: int = 1) -> Failure:
         text = (
             f"gave a table of {size_bytes} bytes and {keys} keys, over the limits of {self._limit} and {MAX_KEYS} "
-            "(let `every` be less, or have fewer keys)"
+            "(lower `every`, or use fewer keys)"
         )
         return self._failure("TOO_LARGE", "PayloadTooLarge", text, attempt)
 
@@ -152,7 +153,7 @@ class FoldCall(RunningFold):
 
     def __init__(self, context: CallContext, name: str, reducing: Reducing, effect: Invoke) -> None:
         super().__init__(context, name, effect)
-        self._function: Callable[[bytes, bytes], Any] = context.outcomes.function(name)  # type: ignore[assignment]  # of two
+        self._function: Callable[[bytes, bytes], Any] = context.outcomes.function(name)  # type: ignore[assignment]  # a reducer takes two payloads
         self._key = reducing.key
         self._folding = Folding(
             self._called,
@@ -169,7 +170,7 @@ class FoldCall(RunningFold):
     # -- where user code runs -----------------------------------------------------------------------------------------
 
     def run(self, index: int) -> object:
-        """Fold one item. For what is returned see `_ends`."""
+        """Fold one item, and return its outcome as described for `_ends`."""
         context, batch = self._context, self.effect.batch
         if (skip := self._begin(index)) is not None:
             return skip
@@ -179,7 +180,7 @@ class FoldCall(RunningFold):
             CURRENT.set(self._work)
             RING.set(context.ring)
         payload = batch.payloads[index]
-        assert isinstance(payload, bytes), "what has no data is not run"
+        assert isinstance(payload, bytes), "failures never get here"
         try:
             if batch.header.form == PayloadForm.TABLES:
                 return self._fold_tables(index, payload, attempt)
@@ -209,7 +210,7 @@ class FoldCall(RunningFold):
         return result
 
     def _key_of(self, payload: bytes) -> bytes:
-        assert self._key is not None, "only asked where there are keys"
+        assert self._key is not None, "only called for a reducer with a key"
         key = self._key(payload)
         if isinstance(key, str):
             return key.encode()
@@ -224,10 +225,10 @@ class FoldCall(RunningFold):
         assert error is not None, "blame has a reason"
         return self._context.outcomes.raised("key" if blame.key is None else self._name, error, attempt)
 
-    # -- home ---------------------------------------------------------------------------------------------------------
+    # -- on the host's thread -----------------------------------------------------------------------------------------
 
     def done(self, outcomes: list[Any]) -> None:
-        """Take the outcomes of some items. The runs are known only once all items were handled."""
+        """Collect the outcomes of some items, and finish the fold once all have been handled."""
         self._ends += outcomes
         if len(self._ends) == len(self.order):
             self._finish(self._folding.runs)

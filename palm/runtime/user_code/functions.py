@@ -1,5 +1,7 @@
-"""Finds the functions of a user's server object that may be called. They are in a dictionary, so that no message can
-reach another attribute."""
+"""Finds and validates the functions that a server object offers.
+
+They are collected in a dictionary, so that a message can never reach any other attribute.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +32,7 @@ def called(header: Header) -> str:
 
 
 def hooks_of(server: object) -> dict[str, Function]:
-    """The methods that this kind of server needs beside its functions. Raises BadRequest if one is missing."""
+    """Return the hooks that this kind of server requires, such as `scatter`. Raises BadRequest if one is missing."""
     hooks: dict[str, Function] = {}
     kind = kind_of(server)
     for name in kind.hooks:
@@ -83,10 +85,10 @@ def functions_of(server: object, names: Iterable[str]) -> dict[str, Function]:
     for name in names:
         check_name("function", name)
         if name.startswith("_"):
-            raise BadRequest(f"function {name!r} begins with '_': such names are PALM's own")
+            raise BadRequest(f"function {name!r} begins with '_': such names are reserved for PALM")
         if name in traits.kind.hooks:
             raise BadRequest(
-                f"{name!r} of class {type(server).__name__} is no function: PALM calls it for each of them"
+                f"{name!r} of class {type(server).__name__} is a hook that PALM calls, not a function for clients"
             )
         function: Callable[..., object] | None = getattr(server, name, None)
         if not callable(function):
@@ -101,8 +103,8 @@ def functions_of(server: object, names: Iterable[str]) -> dict[str, Function]:
             functions[name] = coded_pair(function, name)
             if functions[name] is not function and options_of(function).process:
                 raise BadRequest(
-                    f"function {name!r} of {type(server).__name__} has process=True and type hints: a reduction takes "
-                    "and gives bytes in another process"
+                    f"function {name!r} of {type(server).__name__} has process=True and type hints: "
+                    "in a child process, a reduction must take and return bytes"
                 )
             continue
         _takes(function, name, server, 1)
@@ -116,20 +118,19 @@ def functions_of(server: object, names: Iterable[str]) -> dict[str, Function]:
 
 def _takes(function: Callable[..., object], name: str, server: object, payloads: int) -> None:
     """Raise BadRequest if the function cannot be called with this number of payloads."""
-    denial_reason = _objection(function, payloads)
-    if denial_reason:
+    problem = _signature_error(function, payloads)
+    if problem:
         wanted = "one payload" if payloads == 1 else "two payloads"
         form = "self, payload" if payloads == 1 else "self, a, b"
-        if payloads == 1 and denial_reason.startswith("missing"):
-            denial_reason += "; several values travel as one: a list, a dict or a dataclass"
+        if payloads == 1 and problem.startswith("missing"):
+            problem += "; pass several values as one list, a dict or a dataclass"
         raise BadRequest(
-            f"function {name!r} of class {type(server).__name__} does not take {wanted} ({denial_reason}): "
-            f"def {name}({form})"
+            f"function {name!r} of class {type(server).__name__} does not take {wanted} ({problem}): def {name}({form})"
         )
 
 
-def _objection(function: Callable[..., object], payloads: int) -> str:
-    """Python's error for a call with this number of payloads, or ""."""
+def _signature_error(function: Callable[..., object], payloads: int) -> str:
+    """Return Python's error for calling the function with this number of payloads, or "" if the call is valid."""
     try:
         signature = inspect.signature(function)
     except (TypeError, ValueError):
@@ -148,8 +149,8 @@ def _keeps_order(function: Callable[..., object], name: str, server: object) -> 
     if not beside and not options.retries:
         return
     wrong = f"concurrency={options.concurrency}" if beside else f"retries={options.retries}"
-    what = "runs several messages beside each other" if beside else "lets later messages go before one that failed"
-    way = "take it away" if beside else "try again within the function, or at a stage before this one"
+    what = "runs messages concurrently" if beside else "lets later messages overtake one that failed"
+    way = "remove the option" if beside else "retry inside the function or at an earlier stage"
     raise BadRequest(
         f"function {name!r} of class {type(server).__name__} has {wrong}, which {what}, and the class has "
         f"join = 'order': {way}, or join by 'arrival'"
@@ -172,7 +173,7 @@ def listed_by_default(server: object) -> list[str]:
             if callable(value) and not name.startswith("_") and not isinstance(value, type) and name not in hooks:
                 names[name] = None
     payloads = 2 if kind.folds else 1
-    return [name for name in names if not _objection(getattr(server, name), payloads)] or list(names)
+    return [name for name in names if not _signature_error(getattr(server, name), payloads)] or list(names)
 
 
 def _check_folds(kind: str, name: str, function: Callable[..., object]) -> None:
@@ -180,8 +181,8 @@ def _check_folds(kind: str, name: str, function: Callable[..., object]) -> None:
     options = options_of(function)
     if options.at_most_once or options.batch or not (options.are_plain or options.process):
         raise BadRequest(
-            f"function {name!r} of {kind} has options: a reduction folds what is there, and may fold it again; "
-            "it takes codec or process, and with the latter retries, timeout and concurrency"
+            f"function {name!r} of {kind} has options that a reduction does not support:"
+            "use only codec, or process with retries, timeout and concurrency"
         )
     if inspect.iscoroutinefunction(function) or inspect.isasyncgenfunction(function):
-        raise BadRequest(f"function {name!r} of {kind} is async: a reduction folds one message after another, use def")
+        raise BadRequest(f"function {name!r} of {kind} is async: a reduction runs synchronously, so use def")

@@ -1,4 +1,4 @@
-"""What PALM calls on a server object by itself: `on_start`, `on_stop`, `on_term`. Each may be `def` or `async def`."""
+"""Finds and runs the lifecycle hooks `on_start`, `on_stop` and `on_term`. Each may be `def` or `async def`."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ Hook = Callable[..., Any]
 
 
 class Lifecycle(NamedTuple):
-    """The hooks of one server object. None: its class does not define that hook."""
+    """The hooks of one server object. A hook is None if the class does not define it."""
 
     on_start: Hook | None = None
     """Runs before the instance registers. An exception ends the process."""
@@ -51,7 +51,7 @@ def run_hook(
         RING.set(ring)
         try:
             hook(*arguments)
-        except (Exception, SystemExit):  # a hook that raises stops nothing
+        except (Exception, SystemExit):  # reported through `done`
             return _last_traceback()
         return ""
 
@@ -59,7 +59,7 @@ def run_hook(
         RING.set(ring)
         try:
             await hook(*arguments)
-        except (Exception, SystemExit):  # as above
+        except (Exception, SystemExit):  # reported through `done`
             return _last_traceback()
         return ""
 
@@ -71,8 +71,9 @@ def run_hook(
 
 
 def _last_traceback() -> str:
-    """The traceback of the present exception, without PALM's own frame. Its last line also names the place, as it may
-    be shown alone."""
+    """Format the current exception without PALM's own frame. The last line includes the source location, because it may
+    be shown alone.
+    """
     error = sys.exception()
     assert error is not None and error.__traceback__ is not None, "only while one is handled"
     text = "".join(traceback.format_exception(type(error), error, error.__traceback__.tb_next)).rstrip()

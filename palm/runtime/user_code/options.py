@@ -1,6 +1,6 @@
-"""The options that a user gives a single function: `@palm.function(...)`.
+"""The `@palm.function(...)` decorator and its options.
 
-The decorator only notes the options on the function. `palm.runtime.user_code.function_queue` acts on them.
+The decorator only validates the options and attaches them to the function. The function's queue applies them.
 """
 
 from __future__ import annotations
@@ -33,14 +33,14 @@ class Options:
     timeout_ns: int | None = None
     at_most_once: bool = False
     concurrency: int | None = None
-    """None: plain functions run one at a time, coroutines without a limit."""
+    """The limit on concurrent calls. With None, plain functions run one at a time and coroutines have no limit."""
     batch: int | None = None
     codec: str = ""
-    """"": by the type hints of the function."""
+    """The codec's name, or empty to use the function's type hints."""
     process: bool = False
-    """It runs in a child process of the instance."""
+    """Whether the function runs in a child process of the instance."""
     callers: tuple[str, ...] | None = None
-    """Who may call it in a secure cluster; None: every member."""
+    """The names that may call the function in a secure cluster, or None for every member."""
     rate: float = 0.0
     """The most calls per second on all instances together; 0 for no limit."""
 
@@ -150,13 +150,13 @@ def function(
                 raise BadRequest(f"function {name!r} has batch={batch} and yields: return a list of lists instead")
         if process and (inspect.iscoroutinefunction(wanted) or inspect.isasyncgenfunction(wanted)):
             raise BadRequest(
-                f"function {name!r} has process=True and is async: a process is for code that keeps the processor, "
-                "so write `def`; or leave process out"
+                f"function {name!r} has process=True and is async: child processes are for CPU-bound code,"
+                "so use `def` or remove process=True"
             )
         if codec not in ("", *CODECS):
             raise BadRequest(f"function {name!r}: codec is {codec!r}; it takes {', '.join(map(repr, CODECS))}")
         if at_most_once and retries:
-            raise BadRequest(f"function {name!r} has at_most_once and retries={retries}: it can have one of them")
+            raise BadRequest(f"function {name!r} has at_most_once and retries={retries}: use only one of them")
         kinds = retry_on if isinstance(retry_on, tuple) else (retry_on,)
         if not kinds or not all(isinstance(kind, type) and issubclass(kind, BaseException) for kind in kinds):
             raise BadRequest(f"function {name!r}: retry_on is {retry_on!r}; an exception type is needed, or a tuple")

@@ -1,7 +1,4 @@
-"""Turns what a user's function did into an outcome: a result and where it goes, or a failure that says where and why.
-
-Whatever runs user code has one of these, in the instance's own process or in a child process.
-"""
+"""Converts what a user's function returned or raised into an outcome: routed results, or a `Failure`."""
 
 from __future__ import annotations
 
@@ -53,12 +50,18 @@ class RetriableForeignError(ForeignError, Exception):
 
 
 class Outcomes:
+    """Builds the outcomes of a server's functions, and logs their failures.
+
+    The instance and each of its child processes have one, so a result or exception is treated the same wherever the
+    function runs.
+    """
+
     def __init__(self, duty: ChildConfig, functions: Mapping[str, Function], now: Callable[[], int]) -> None:
         """`now` is the clock by which messages expire."""
         self.duty = duty
         self.now = now
         self.preview: Callable[[Header, int], Preview] | None = None
-        """Makes a preview for a message, where functions give several results."""
+        """Creates the sink for a message's streamed results."""
         self._functions = functions
         self._raised = ErrorLog(now)
 
@@ -69,11 +72,11 @@ class Outcomes:
         return expires is not None and self.now() >= expires
 
     def outlets(self, effect: Invoke) -> ResultRouter:
-        """Where the results of these messages may go."""
+        """Return the router for the results of these messages."""
         header, duty = effect.batch.header, self.duty
         fork = fork_of(duty.peer, effect.ticket)
         if header.task in (TaskKind.SCATTER, TaskKind.PART):
-            # Back to the leader, whatever is behind this stage.
+            # These results return to the leader, regardless of the following stages.
             return ResultRouter(
                 [header.stage],
                 (),
@@ -91,7 +94,7 @@ class Outcomes:
         )
 
     def _preview_of(self, effect: Invoke) -> Callable[[], Preview] | None:
-        """None where the results are not all that the client gets for the message, or not for the client."""
+        """Return a factory for streaming results, or None unless they are the message's complete, final results."""
         header, sequences = effect.batch.header, effect.batch.sequences
         is_last = targets_of(header) == [len(header.route)] and not self.duty.consume
         if self.preview is None or header.parts or not is_last or len(sequences) > 1:
@@ -99,13 +102,13 @@ class Outcomes:
         return partial(self.preview, header, sequences[0])
 
     def are_plain(self, header: Header) -> bool:
-        """Whether a single result of bytes is such a message's outcome without any change."""
+        """Return whether a single bytes result can be used as the message's outcome unchanged."""
         if header.task in (TaskKind.SCATTER, TaskKind.PART):
             return header.task == TaskKind.PART
         return not self.duty.consume and not branches_after(header.route, header.stage)
 
     def judged(self, effect: Invoke, outcome: bytes | Status | Split, outlets: ResultRouter) -> bytes | Status | Split:
-        """The outcome that this kind of server gives for what the function returned."""
+        """Apply the rules of this kind of server to a function's outcome. Raises RefusedResult if it breaks them."""
         task = effect.batch.header.task
         if task == TaskKind.SCATTER and isinstance(outcome, bytes):
             return outlets.split(outcome)
@@ -115,8 +118,10 @@ class Outcomes:
         return Status.EMPTY if self.duty.consume and not isinstance(outcome, Status) else outcome
 
     def raised(self, name: str, error: BaseException, attempt: int, tries: int = 1, most: int = 1) -> Failure:
-        """The failure for an exception. It is logged as well, unless the sender is to blame. `tries` and `most`: see
-        `ErrorLog.tell`."""
+        """Return the failure for an exception, and log it unless the request itself was invalid.
+
+        This was try number `tries` of `most`.
+        """
         if isinstance(error, ForeignError):
             return self.threw(name, error.kind, str(error), error.trace, attempt)
         if isinstance(error, RefusedResult):
@@ -137,7 +142,7 @@ class Outcomes:
         return failure
 
     def threw(self, name: str, kind: str, text: str, trace: str, attempt: int) -> Failure:
-        """The failure for an exception of another language. It is logged as well."""
+        """Log and return the failure for an exception from another language."""
         failure = self.failure("HANDLER_RAISED", kind, text, name, attempt, trace)
         self._raised.tell(failure, place_in(trace))
         return failure
@@ -145,16 +150,16 @@ class Outcomes:
     def _where(self, name: str) -> str:
         function = self._functions.get(name)
         code = None if function is None else getattr(inspect.unwrap(function), "__code__", None)
-        if code is None or code.co_filename.startswith(PACKAGE):  # that stands for one in another language
+        if code is None or code.co_filename.startswith(PACKAGE):  # a stub for a function in another language
             return ""
         return f" ({code.co_filename}, line {code.co_firstlineno})"
 
     def has_gone_on(self, effect: Invoke) -> bool:
-        """Whether the leader has gone on without this part, so that even its error does not matter."""
+        """Return whether this is a part whose deadline has passed, so that the leader would ignore even its error."""
         return effect.batch.header.task == TaskKind.PART and self.has_passed(effect.expires)
 
     def overdue(self, name: str, timeout_ns: int, attempt: int) -> Failure:
-        """The failure of a function that ran longer than its timeout. It is logged as well."""
+        """Log and return the failure of a function that exceeded its timeout."""
         text = (
             f"function {name!r} of server {self.duty.server!r} ran longer than its timeout of {timeout_ns / 1e9:g} s "
             f"(make it faster, or raise @palm.function(timeout=...)){self._where(name)}"
@@ -173,5 +178,5 @@ class Outcomes:
 def _text_of(error: BaseException) -> str:
     try:
         return str(error)
-    except Exception:  # an exception whose __str__ raises is still somebody's error message
-        return f"<{type(error).__name__} whose text cannot be made>"
+    except Exception:  # a user's __str__ may raise anything
+        return f"<{type(error).__name__} whose str() failed>"

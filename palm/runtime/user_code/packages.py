@@ -1,4 +1,4 @@
-"""Finds the package of a file that is run by its name, where the file asks for it by relative imports."""
+"""Makes relative imports work in a file that is run by its path, by finding its package."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ _RELATIVE = re.compile(rb"^\s*from\s*\.", re.MULTILINE)
 
 
 def name_in_package(path: str, source: bytes) -> tuple[str, str]:
-    """The folder in which `python -m` would look for the file, and its name there, as `shop.server`.
+    """Return the import root and the module name, such as `shop.server`, that `python -m` would need for the file.
 
-    Both are empty if it has no relative imports, or stands in no package: it is a script then.
+    Both are empty for a plain script, which has no relative imports or is not in a package.
     """
     folder, file = os.path.split(os.path.abspath(path))
     names = [file.removesuffix(".py")]
@@ -27,9 +27,10 @@ def name_in_package(path: str, source: bytes) -> tuple[str, str]:
 
 
 def enter_package(main: ModuleType, path: str, source: bytes) -> None:
-    """Let `main`, which is to run the file, find what it finds under `python -m`. So do processes that it spawns.
+    """Set up `main` and `sys.path` as `python -m` would, for this process and those that it spawns.
 
-    The file's folder is the first of `sys.path`, and becomes the last: a package may have a module `types`.
+    The file's directory moves from the front of `sys.path` to the back, so that a module such as `types` in the package
+    does not shadow the standard library.
     """
     folder, name = name_in_package(path, source)
     if name:

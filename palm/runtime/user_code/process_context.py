@@ -1,7 +1,6 @@
-"""`ProcessContext`: what `self.call`, `self.store` and `self.mark` use in one process of a server.
+"""The per-process state behind `self.call`, `self.store` and `self.mark`.
 
-There is one for each life of an instance. It knows no client: `palm.server.nested`, on the layer above, keeps its own
-here.
+This layer cannot import the client, so `palm.server.nested` stores its client here as a shared resource.
 """
 
 from __future__ import annotations
@@ -30,7 +29,7 @@ K = TypeVar("K", bound=SharedResources)
 
 
 def _nowhere(name: str) -> None:
-    """Ignores marks, as nobody listens before the instance serves."""
+    """Ignore a mark. Used until the instance starts serving."""
 
 
 def at_hand(marks: Callable[[str, Header | None, int], None]) -> Callable[[str], None]:
@@ -47,22 +46,24 @@ def at_hand(marks: Callable[[str, Header | None, int], None]) -> Callable[[str],
 
 
 class ProcessContext:
+    """The resources that the functions of one server process share. They are closed with the instance."""
+
     def __init__(self, world: Callable[[str], ClientWorld]) -> None:
-        """`world(name)` makes the world for a client in this process. It ends with the instance."""
+        """Create the context. `world(name)` creates the environment for a client in this process."""
         self.world = world
         self.marks: Callable[[str], None] = _nowhere
-        """Called when user code reaches a place that it has named."""
+        """Called when user code reaches a mark."""
         self.server = ""
         """The name under which the object is served."""
         self._kept: dict[type, SharedResources] = {}
-        """By type: the one resource of that type in this process."""
+        """The shared resources, one per type."""
 
     def keep(self, kind: type[K], make: Callable[[ProcessContext], K]) -> K:
         """Return the one resource of this type in this process, made at its first use. May be called from any
         thread."""
         kept = self._kept.get(kind)
         if kept is None:
-            kept = self._kept.setdefault(kind, make(self))  # of two made at one moment, one is never used
+            kept = self._kept.setdefault(kind, make(self))  # if two threads race, one result is discarded
         assert isinstance(kept, kind), "things are kept under their own kind"
         return kept
 
@@ -82,7 +83,7 @@ def bind(server: object, inside: ProcessContext) -> None:
     try:
         object.__setattr__(server, _NAME, inside)
     except AttributeError:
-        pass  # a class of its own making, with slots
+        pass  # the class uses __slots__
 
 
 def inside_of(server: object) -> ProcessContext:

@@ -1,5 +1,4 @@
-"""Turns what a function returned or yielded into an outcome: one result, none, or several, each with the stage that it
-goes to."""
+"""Validates the results that a function returns or yields, and routes each to its next stage."""
 
 from __future__ import annotations
 
@@ -14,12 +13,14 @@ from palm.runtime.user_code.envelope import CURRENT, Work
 from palm.wire.numpy_payloads import holds_array
 
 MAX_RESULTS_BYTES = 256 * 1024 * 1024
-"""Limit for all results of one message, as they are held until the function has ended."""
+"""The limit on the total size of one message's results, which are held in memory until the function ends."""
 
 
 class RefusedResult(Exception):
-    """A function gave something that cannot be a result. `reason` and `kind` are those of the Failure. The text
-    continues a sentence that begins with the function's name."""
+    """A function produced an invalid result.
+
+    `reason` and `kind` are copied to the Failure. The text is appended to the function's name to form a sentence.
+    """
 
     def __init__(self, reason: str, kind: str, text: str) -> None:
         super().__init__(text)
@@ -28,7 +29,7 @@ class RefusedResult(Exception):
 
 
 class Preview(Protocol):
-    """Gets the results of one run of a function while it goes on."""
+    """Receives a generator's results while it is still running."""
 
     def add(self, result: bytes) -> None: ...
 
@@ -36,7 +37,7 @@ class Preview(Protocol):
 
 
 class ResultRouter:
-    """Where the results of one function, at one stage of one route, may go."""
+    """Routes the results of one function at one stage of a route."""
 
     __slots__ = ("_targets", "_forks", "_branches", "_limit", "_fork", "_preview", "most_bytes")
 
@@ -54,9 +55,9 @@ class ResultRouter:
         a generator; None if nobody wants one."""
         self._targets = targets
         self._forks = bool(branches)
-        """There are branches behind this stage."""
+        """Whether the route branches after this stage."""
         self._branches = {branch.name: branch.first for branch in branches if branch.name}
-        """By branch name: the first stage of the branch."""
+        """The first stage of each named branch."""
         self._limit = limit
         self._fork = fork
         self._preview = preview
@@ -99,8 +100,9 @@ class ResultRouter:
         return gathered.outcome()
 
     def of(self, each: object) -> list[tuple[int, bytes]]:
-        """The stages that one result goes to, with its payload: a plain result goes into every branch, a named one into
-        its own."""
+        """Return the (stage, payload) pairs for one result. A plain result goes to every branch, and a named one only
+        to its own.
+        """
         if isinstance(each, tuple) and len(each) == 2 and isinstance(each[0], str):
             return [(self._named(each[0]), self._checked(each[1]))]
         payload = self._checked(each)
@@ -114,13 +116,13 @@ class ResultRouter:
         return Split(self._fork, tuple(results))
 
     def split(self, result: bytes) -> Split:
-        """A single result, in the form of several."""
+        """Wrap a single result as a `Split` with one part."""
         return Split(self._fork, ((self._targets[0], result),))
 
     def _named(self, name: str) -> int:
         stage = self._branches.get(name)
         if stage is None:
-            known = ", ".join(map(repr, self._branches)) or "no branch of a name of its own behind this stage"
+            known = ", ".join(map(repr, self._branches)) or "no named branches after this stage"
             raise RefusedResult("BAD_RESULT", "LookupError", f"named the output {name!r}; the route has {known}")
         return stage
 
@@ -156,7 +158,7 @@ class _Gathered:
     def __init__(self, outlets: ResultRouter) -> None:
         self._outlets = outlets
         self._results: list[tuple[int, bytes]] = []
-        """Each with the stage that it goes to."""
+        """The results, as (stage, payload) pairs."""
         self._bytes = 0
         """Size of all results: at most `most_bytes`."""
         self._preview: Preview | None = None

@@ -1,4 +1,4 @@
-"""Runs a user's script, and takes the arguments that it gives to `run_server` instead of serving."""
+"""Intercepts `run_server` while a user's script is loaded, to capture its arguments instead of serving."""
 
 from __future__ import annotations
 

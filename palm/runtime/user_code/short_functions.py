@@ -1,8 +1,8 @@
-"""`is_short`: decides from its bytecode whether a function may run on the event loop instead of in a thread.
+"""Decides from a function's bytecode whether it is safe to run on the event loop instead of in a thread.
 
-How long one took so far says nothing here. A function that was quick ten thousand times may wait for a lock or a slow
-server the next time, and everything that keeps its process alive in the eyes of others would wait with it. So the code
-itself is looked at, and what is not obvious counts as long: it runs in a thread, which costs some microseconds.
+Past timings are not enough. A function that was fast ten thousand times may block on a lock or a slow server the next
+time, and would then stall the heartbeats. Any function that is not obviously short therefore runs in a thread, which
+costs a few microseconds.
 """
 
 from __future__ import annotations
@@ -19,12 +19,12 @@ def is_short(function: Callable[..., Any]) -> bool:
     owner = getattr(function, "__self__", None)
     code = getattr(function, "__code__", None)
     if not isinstance(code, CodeType) or code.co_freevars or code.co_argcount != (1 if owner is None else 2):
-        return False  # what a closure holds, or a default, may be anything
+        return False  # closure variables and defaults could be anything
     names = set(code.co_names)
     own = {*getattr(function, "__globals__", ()), *dir(owner)}
     return (
         names <= _KNOWN
-        and names.isdisjoint(own)  # a `len` or a `find` of the user's own
+        and names.isdisjoint(own)  # the user may have shadowed `len` or `find`
         and not any(isinstance(constant, CodeType) for constant in code.co_consts)
         and not any("BACKWARD" in step.opname for step in dis.get_instructions(code))
     )

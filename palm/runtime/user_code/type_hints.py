@@ -1,6 +1,6 @@
-"""Wraps a user's function so that it gets and returns values instead of bytes, by its type hints or its `codec` option.
+"""Wraps a user's function to decode its payloads and encode its results, according to its type hints or `codec`.
 
-A function without hints, or with `bytes`, is not wrapped, so that it costs nothing.
+A function with no hints, or with `bytes` hints, is not wrapped and has no overhead.
 """
 
 from __future__ import annotations
@@ -35,15 +35,16 @@ from palm.wire.payloads import (
 Function = Callable[..., Any]
 
 TAKE = "_palm_take"
-"""Attribute of a wrapped function that takes batches: decodes one payload. The caller decodes each payload by itself,
-so that only the message with a bad one fails. Also set for a reducer's function, for a payload that is alone."""
+"""The attribute of a wrapped batch or reducer function that decodes one payload. Callers use it to decode each payload
+separately, so that a bad payload fails only its own message.
+"""
 
 
 def coded(function: Function, name: str, *, names: bool = False, zips: bool = False, parts: bool = False) -> Function:
-    """Wrap a function, so that it takes and returns bytes. Raises BadRequest for a type hint without a codec.
+    """Wrap a function so that it takes and returns bytes. Raises BadRequest for a type hint without a codec.
 
-    `names`: a result may be a pair with the name of its branch. `zips`: the payload is a tuple of parts. `parts`: the
-    results are parts, which may also come in a list.
+    With `names`, a result may be a (branch name, value) pair. With `zips`, the payload is a tuple of parts. With
+    `parts`, the results are parts, and may be returned as a list.
     """
     options = options_of(function)
     batched = options.batch is not None
@@ -59,12 +60,12 @@ def coded(function: Function, name: str, *, names: bool = False, zips: bool = Fa
     if batched and not is_array(bare(result)):  # an array's rows have its own type
         result = _items(result, name, way)[0]
     listed = items_hint(result) if parts else None
-    returns = not inspect.isasyncgenfunction(function)  # else it gives one result at a time
+    returns = not inspect.isasyncgenfunction(function)  # an async generator can only yield
     many = parts and bool(listed or gives_many(result)) and returns
     give = _giver(listed[0] if listed else result_hint(result), name, way, names=names)
     if give is _same and not many and all(take is _same for take in takes):
         return function
-    # Several results are yielded: what is returned is one, also where the hint of both is `Iterable[int]`.
+    # Only yielding gives several results. A returned list is one result, even if the hint is `Iterable[int]`.
     whole = give
     if gives_many(result) and returns:
         whole = _encoder(_codec(list[result_hint(result)], name, way))  # type: ignore[misc]  # a hint is any expression
@@ -76,8 +77,10 @@ def coded(function: Function, name: str, *, names: bool = False, zips: bool = Fa
 
 
 def coded_pair(function: Function, name: str) -> Function:
-    """As `coded`, for a reducer's function of two payloads. Its result is a payload of the next call, so BadRequest is
-    raised if the hints are not all of one type."""
+    """Like `coded`, for a reducer's function of two payloads.
+
+    Each result becomes a payload of the next call, so this raises BadRequest unless all hints have the same type.
+    """
     way: Way | None = options_of(function).codec or None  # type: ignore[assignment]  # checked by the decorator
     hints, result = _hints(function, name, way)
     one, other = [*hints, None, None][:2]
@@ -86,8 +89,8 @@ def coded_pair(function: Function, name: str) -> Function:
     if way is None and (is_typed and one != other or give is not _same and result != one):
         said = [in_words(hint) for hint in (one, other, result)]
         raise BadRequest(
-            f"function {name!r} takes again what it gave, as it reduces: its two payloads and its result have one "
-            f"type, and its hints are {said[0]}, {said[1]} -> {said[2]}"
+            f"function {name!r} is a reduction, so its two payloads and its result must have the same"
+            f"type, but its hints are {said[0]}, {said[1]} -> {said[2]}"
         )
     if take is give is _same:
         return function
@@ -100,11 +103,11 @@ def coded_pair(function: Function, name: str) -> Function:
     return fold
 
 
-# -- what the hints say ------------------------------------------------------------------------------------------------
+# -- type hints --------------------------------------------------------------------------------------------------------
 
 
 def _hints(function: Function, name: str, way: Way | None) -> tuple[list[Any], Any]:
-    """The hints of the payloads, and of the result. None: there is none."""
+    """Return the type hints of the payloads and of the result. A missing hint is None."""
     try:
         parameters = inspect.signature(function).parameters
     except (TypeError, ValueError):
@@ -112,7 +115,7 @@ def _hints(function: Function, name: str, way: Way | None) -> tuple[list[Any], A
     while isinstance(function, partial):
         function = function.func
     if not hasattr(function, "__annotations__"):
-        function = getattr(function, "__call__", function)  # noqa: B004  # of an object: its hints are wanted
+        function = getattr(function, "__call__", function)  # noqa: B004  # a callable object
     if way == "bytes":
         return [], None
     try:
@@ -128,8 +131,7 @@ def _hints(function: Function, name: str, way: Way | None) -> tuple[list[Any], A
 
 
 def _items(hint: Any, name: str, way: Way | None) -> list[Any]:
-    """The hint of the items, for a function that works on lists. Several hints for a tuple that names the type of each
-    place."""
+    """Return the item hints of a list or tuple hint: one hint, or one per position for a fixed-length tuple."""
     if hint is None or hint is Any:
         return [None]
     items = items_hint(hint)
@@ -165,7 +167,7 @@ def _taker(codec: ValueCodec | None) -> Callable[[Any], Any]:
 
 
 def _of_parts(takes: list[Callable[[Any], Any]], hint: Any) -> Callable[[Any], Any]:
-    """Decodes all parts of a message. `takes`: one decoder for all parts, or one for each."""
+    """Return a decoder for all parts of a message. `takes` has one decoder for all parts, or one for each."""
     written = _as_written(hint, tuple)
 
     def take(parts: Any) -> Any:
@@ -179,7 +181,7 @@ def _of_parts(takes: list[Callable[[Any], Any]], hint: Any) -> Callable[[Any], A
 
 
 def _as_written(hint: Any, usual: type) -> Callable[[Any], Any]:
-    """The type that the hint names, list or tuple; else `usual`."""
+    """Return `list` or `tuple` if the hint names one of them, and otherwise `usual`."""
     kind = get_origin(bare(hint)) or hint
     return list if kind is list else tuple if kind is tuple else usual
 
@@ -194,7 +196,7 @@ def _encoder(codec: ValueCodec | None) -> Callable[[Any], Any]:
     def encode(value: Any) -> bytes:
         try:
             return codec.encode(value)
-        except Exception as error:  # a value may be of any kind, and its encoding raise anything
+        except Exception as error:  # encoding an arbitrary value may raise anything
             text = f"returned a value that is not {codec.kind}: {error}"
             raise RefusedResult("BAD_RESULT", type(error).__name__, text) from error
 
@@ -202,7 +204,7 @@ def _encoder(codec: ValueCodec | None) -> Callable[[Any], Any]:
 
 
 def _giver(hint: Any, name: str, way: Way | None, names: bool) -> Callable[[Any], Any]:
-    """Encodes one result. `names`: a result may be a pair with the name of its output."""
+    """Return an encoder for one result. With `names`, a result may be a (branch name, value) pair."""
     if not names:
         return _encoder(_codec(hint, name, way))
     pairs, rest = named_hints(hint)
@@ -228,8 +230,10 @@ def _is_named(value: Any) -> bool:
 def _for_each(
     give: Callable[[Any], Any], many: bool, whole: Callable[[Any], Any] | None = None
 ) -> Callable[[Any], Any]:
-    """Encodes what a function returned: None, one result, or an iterator of several. `many`: a list holds several
-    results, too. Else a list is one result, which `whole` encodes."""
+    """Return an encoder for a return value: None, one result, or an iterator of results.
+
+    With `many`, a list also holds several results. Otherwise a list is one result, which `whole` encodes.
+    """
 
     def one(value: Any) -> Any:
         return None if value is None else give(value)
@@ -249,7 +253,7 @@ def _for_each(
 
 
 def _for_batches(give: Callable[[Any], Any]) -> Callable[[Any], Any]:
-    """Encodes what a function of batches returned: a list with the result or the exception of each message."""
+    """Return an encoder for a batch function's list, which has a result or an exception for each message."""
     all_of = _for_each(give, False)
 
     def each(value: Any) -> Any:
@@ -258,7 +262,7 @@ def _for_batches(give: Callable[[Any], Any]) -> Callable[[Any], Any]:
         try:
             return all_of(value)
         except RefusedResult as refused:
-            return refused  # of this message alone
+            return refused  # fails only this message
 
     return lambda values: (
         [each(value) for value in values] if isinstance(values, list | tuple) or holds_array(values) else values
