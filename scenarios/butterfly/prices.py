@@ -1,4 +1,4 @@
-"""A parallel server whose functions wait: for each other, and for a long time."""
+"""A parallel server with a function that makes a nested call, and one that sleeps for a long time."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from palm import ButterflyServer
 
 class Prices(ButterflyServer):
     async def offer(self, item: bytes) -> bytes:
-        """Asks its own server."""
+        """Call another function of this server."""
         self.mark("offers")
         return item + b" for " + await self.acall("prices.of", item)
 

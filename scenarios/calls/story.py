@@ -1,4 +1,4 @@
-"""A server that tells stories word by word, and one that listens, for `stream.yaml`."""
+"""A server that streams a story word by word, and one that consumes the stream, for `stream.yaml`."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ class Story(RegisteredServer):
 
 class Listener(RegisteredServer):
     def hear(self, message: bytes) -> bytes:
-        """Raises if it does not hear each word once and in its time."""
+        """Raise ValueError unless each word arrives once, in order, and while the generator is still running."""
         began = time.monotonic()
         heard = []
         for word in nested(self).client.stream("story.tell", message):

@@ -1,4 +1,4 @@
-"""Orders are checked by whoever is free, and written down in the order sent."""
+"""Orders are checked by any free instance, and then recorded in the order sent."""
 
 from __future__ import annotations
 

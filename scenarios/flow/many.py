@@ -1,4 +1,4 @@
-"""A server of messages with thousands of results, for `many-results.yaml`."""
+"""A server that yields thousands of results per message, for `many-results.yaml`."""
 
 from collections.abc import Iterator
 

@@ -1,4 +1,4 @@
-"""The servers of these scenarios: functions that fail by chance, and one that must not run twice."""
+"""Servers with a function that fails at random, and an at-most-once function."""
 
 import random
 

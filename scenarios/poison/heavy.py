@@ -1,4 +1,4 @@
-"""A server with a message that is too much for the machine: `no-registry.yaml` takes the power away at its mark."""
+"""A server for `no-registry.yaml`, which suspends the machine when an empty message reaches the mark."""
 
 from palm import ButterflyServer
 

@@ -1,4 +1,4 @@
-"""A server with a mark in its function, at which a scenario may let something happen."""
+"""A server with a mark in its function, at which a scenario can inject a fault."""
 
 from palm import RegisteredServer, run_server
 

@@ -1,4 +1,4 @@
-"""A server with a function that takes long, and one that does not."""
+"""A server with a slow function and a fast one."""
 
 import time
 

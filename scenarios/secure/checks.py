@@ -1,4 +1,4 @@
-"""What only these scenarios ask for."""
+"""Custom checks for the scenarios about secure mode."""
 
 from palm.sim.history import EntryKind, History
 
@@ -6,17 +6,20 @@ SECOND = 1_000_000_000
 
 
 def cut_off_within_a_second(history: History) -> str:
-    """The step `out` revokes the caller of the job `revoked`: messages of it ran before, and none a second later."""
+    """Check that the job `revoked` ran before step `out` revoked its client, and not more than a second after."""
     (out,) = history.active["out"]
     ran = [entry.at for entry in history.entries if entry.kind is EntryKind.HANDLING and entry.job == "revoked"]
     late = [at for at in ran if at > out.start + SECOND]
-    assert len(ran) > len(late), "nothing of it ran before"
+    assert len(ran) > len(late), "the job ran no message before the revocation"
     return f"{len(late)} messages ran later than a second after their caller was revoked" if late else ""
 
 
 def not_asked_while_denied(history: History) -> str:
-    """The step `lost` takes the record of `count[0]` away, and `denied` keeps it from writing another: it runs messages
-    before, none from a second later on, and some again afterwards."""
+    """Check that `count[0]` gets no work while it has no record.
+
+    Step `lost` removes its record, and step `denied` prevents it from writing another. It must run messages before and
+    after that period, but none during it, except in the first second.
+    """
     (lost,), (denied,) = history.active["lost"], history.active["denied"]
     ran = [entry.at for entry in history.entries if entry.kind is EntryKind.HANDLING and entry.instance == "count[0]"]
     late = [at for at in ran if lost.start + SECOND < at < denied.end]
@@ -25,6 +28,6 @@ def not_asked_while_denied(history: History) -> str:
 
 
 def all_changed_over(history: History) -> str:
-    """The step `locked` came to an end, and every instance followed it."""
+    """Check that step `locked` finished and switched every instance to secure mode."""
     followed, there = history.touched["locked"], sum(history.sizes.values())
     return "" if followed == there else f"{followed} of {there} instances changed over"

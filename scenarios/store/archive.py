@@ -11,7 +11,7 @@ class Archive(RegisteredServer):
         return message
 
     def look(self, message: bytes) -> bytes:
-        """What was kept under that name is there, and whole."""
+        """Assert that the value stored under this key is complete."""
         value = self.store.get(message.decode())
         assert value is not None and len(value) == PAGES
         return message

@@ -1,4 +1,4 @@
-"""A server that notes what it is sent, for `newcomer.yaml`."""
+"""A server that stores its payloads, for `newcomer.yaml`."""
 
 from palm import RegisteredServer
 
@@ -9,6 +9,6 @@ class Notes(RegisteredServer):
         return message
 
     def look(self, message: bytes) -> bytes:
-        """It was kept."""
+        """Assert that the payload was stored."""
         assert self.store.get(message.decode()) == message
         return message
