@@ -1,9 +1,9 @@
-# What this proves: two chained servers lose nothing, double nothing and leave nothing open while
-#   - the first stage cannot reach one host of the second, though answers still come back (a one-way cut),
-#   - another host of the second stage is cut off from the registry for longer than its lease,
-#   - an instance that runs there dies in mid-work, at the 250th handling during that, and comes back later,
-#   - a host is frozen for longer than its peers wait, and the registry is away for a while.
-# The ledger is exact at the end. Without retries, or without the memory of duplicates, it must break.
+# What this proves: two chained servers lose, duplicate and leak nothing under these faults:
+# - The first stage cannot reach one host of the second, although replies still get through (a one-way cut).
+# - Another host of the second stage is cut off from the registry for longer than its lease.
+# - An instance crashes at the 250th message handled during that cut, and restarts later.
+# - A host is frozen for longer than its peers wait, and the registry is down for a while.
+# The final ledger is exact. Without retries or without deduplication, the checks fail.
 palm: scenario/1
 name: partition
 about: A two-stage job loses nothing while the second stage is cut off, first one way, then from the registry.

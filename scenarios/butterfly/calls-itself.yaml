@@ -1,9 +1,9 @@
-# What this proves: functions that call their own server get their answers though a worker died with some of them, and one
-# worker is left to run all. What may have killed the dead one waits there for messages that nobody else can run: were it
-# alone for as long as it runs, both would wait for ever.
+# What this proves: functions that call their own server still get answers after a worker crashes while running some of
+# them, leaving one worker. The messages suspected of causing the crash wait for nested calls that only the same worker
+# can run. If a suspect had the worker to itself until it finished, they would deadlock.
 palm: scenario/1
 name: butterfly-calls-itself
-about: A worker dies with functions that call their own server; the one that is left runs these, and what they ask for.
+about: A worker crashes while its functions call their own server. The remaining worker also runs their nested calls.
 runs: {worlds: [sim, real], seeds: {pinned: [1, 2], sweep: 200}}
 clock: {limit: 30s, settle: 25s}
 world:

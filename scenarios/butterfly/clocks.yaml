@@ -1,9 +1,9 @@
-# What this proves: clocks that drift by 300 millionths, wall clocks that are set an hour forward and an
-# hour back, and processes that stop for 10 s never make two instances act in one role. Leases are judged by each one's own
-# monotonic clock, with a margin; wall clocks decide nothing. Without that clock the one that slept would act when it wakes.
+# What this proves: two instances never act as leader at once, despite clocks that drift by 300 ppm, wall clocks that
+# jump an hour either way, and a 10 s freeze. Each instance checks its lease against its own monotonic clock, with a
+# safety margin, and never uses the wall clock. Without that check, a frozen leader would act when it resumes.
 palm: scenario/1
 name: butterfly-clocks
-about: Drifting and jumping clocks and a long sleep, two holders of one role never both act.
+about: Two leaders never act at once, despite drifting clocks, clock jumps and a long freeze.
 runs: {worlds: [sim], seeds: {pinned: [3, 19], sweep: 200}}
 clock: {limit: 90s, settle: 30s}
 world:

@@ -1,10 +1,10 @@
-# What this proves: the leader of a butterfly crashes with messages in flight, and so does the next one.
-# Another instance is elected each time, by itself; clients send it what has not ended, workers that have run a message
-# answer from memory, and each message is delivered once. If the others did not watch the leader's key, the job would
-# stand still until an instance is started, and messages would be late.
+# What this proves: each message is delivered once when a leader crashes with messages in flight, and so does its
+# successor. A new leader is elected automatically, clients resend their unfinished messages to it, and workers answer
+# duplicates from their dedup tables. If the other instances did not watch the leader's key, the job would stall until
+# another instance started.
 palm: scenario/1
 name: butterfly-leader-crash
-about: The leader of a butterfly crashes with messages in flight, twice; the next one takes over.
+about: A ButterflyServer's leader crashes twice with messages in flight, and a new one takes over each time.
 runs: {worlds: [sim], seeds: {pinned: [3, 19], sweep: 200}}
 clock: {limit: 120s, settle: 40s}
 world:

@@ -1,10 +1,10 @@
-# What this proves: a leader that is stopped for longer than its lease does nothing more as one when it wakes,
-# though it has not yet heard that another one was elected: of two holders of one role, only one acts. The same for a
-# leader that is cut off from the registry and not from its workers. It is the leader's own clock that says so; without
-# asking it, the old leader would answer and hand out first, and hear of its end later.
+# What this proves: a leader that was frozen for longer than its lease does not act when it resumes, even before it
+# learns of the new election. The same holds for a leader that is cut off from the registry but not from its workers.
+# The leader checks the lease against its own clock. Otherwise it would dispatch and reply first, and learn that it was
+# deposed later.
 palm: scenario/1
 name: butterfly-leader-frozen
-about: A butterfly's leader sleeps through its own succession, and another is cut off from the registry; two never both act.
+about: One leader is frozen past its lease and another is cut off from the registry. Two leaders never act at once.
 runs: {worlds: [sim], seeds: {pinned: [3, 19], sweep: 200}}
 clock: {limit: 120s, settle: 40s}
 world:

@@ -1,9 +1,9 @@
-# What this proves: a caller that does not reach the host of a parallel server's leader, while it reaches the others, does not
-# wait for the end of the cut. It says so to the other instances, these say so in the registry, and the leader makes room for
-# one that is heard. What the first one had is asked for again at once, also where it is not the first stage.
+# What this proves: a client that can reach every instance except the leader does not have to wait for the partition to
+# heal. It tells the other instances, they report it in the registry, and the leader steps down in favour of a reachable
+# instance. The old leader's messages are resent immediately, even if the server is not the first stage.
 palm: scenario/1
 name: butterfly-leader-out-of-reach
-about: One of two callers and a butterfly's leader do not reach each other for 8 s; another one leads after 5 s at most.
+about: One of two clients is cut off from the leader for 8 s. A new leader takes over within 5 s.
 runs: {worlds: [sim], seeds: {pinned: [3, 19], sweep: 200}}
 clock: {limit: 60s, settle: 30s}
 world:

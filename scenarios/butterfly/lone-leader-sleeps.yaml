@@ -1,8 +1,9 @@
-# What this proves: what a leader without workers had when its lease ended is asked for again. Its record says "worker" by
-# the time it goes, and a worker has nothing of a client's; a client that went by that alone waited for ever.
+# What this proves: when a leader without workers loses its lease, the client resends the messages that it held. Its
+# registry record says "worker" by the time it is deleted, and workers hold no client messages, so a client that relied
+# on the record alone would wait forever.
 palm: scenario/1
 name: butterfly-lone-leader-sleeps
-about: The only instance of a butterfly sleeps for as long as its lease lasts, with a message at hand.
+about: The only instance of a ButterflyServer is frozen for one lease period while it handles a message.
 runs: {worlds: [sim], seeds: {pinned: [27], sweep: 200}}
 clock: {limit: 60s, settle: 30s}
 world:

@@ -1,8 +1,9 @@
-# What this proves: a worker dies with messages that take long, and the one that is left runs them again; meanwhile other
-# messages of that server do not stand still. Were a message that may kill alone for as long as it runs, they would.
+# What this proves: when a worker crashes with slow messages, the remaining worker reruns them without stalling the
+# server's other messages. They would stall if a message suspected of causing a crash had the worker to itself until it
+# finished.
 palm: scenario/1
 name: butterfly-long-suspects
-about: A worker dies with messages of 15 s; the worker that is left goes on with short ones beside them.
+about: A worker crashes while running 15 s messages. The remaining worker reruns them alongside short ones.
 runs: {worlds: [sim, real], seeds: {pinned: [1, 2], sweep: 200}}
 clock: {limit: 60s, settle: 40s}
 world:

@@ -1,10 +1,10 @@
-# What this proves: while the registry is away, for twelve times as long as a lease lasts, a butterfly's
-# job goes on at its rate. The leader, whose lease may have ended, hands out work for as long as none of its workers has
-# a registry either. A worker is frozen meanwhile, and no registry says that it is gone: what it had goes to others once it has been
-# silent for as long as a lease, else it would expire. All keep their roles and records when the registry is back.
+# What this proves: a ButterflyServer's job keeps its rate while the registry is down for twelve lease periods. The
+# leader, whose lease may have expired, keeps dispatching as long as none of its workers can reach the registry either.
+# A worker is frozen during the outage, and its messages are reassigned after one lease period of silence, before they
+# expire. All instances keep their roles and records when the registry returns.
 palm: scenario/1
 name: butterfly-no-registry
-about: The registry is away for 60 s; a butterfly's leader goes on, and gives away what a frozen worker had.
+about: The registry is down for 60 s. The leader keeps working and reassigns a frozen worker's messages.
 runs: {worlds: [sim, real], seeds: {pinned: [3, 19], sweep: 200}}
 clock: {limit: 120s, settle: 30s}
 world:

@@ -1,10 +1,9 @@
-# What this proves: a leader that dies comes back at once at its old address, as another life, while
-# clients and workers reconnect to that address by themselves and still take it for the former one. It tells them that it is
-# not, the leader that follows is found by the registry, and each message is delivered once. Without sending again what
-# the dead leader had, it would be lost.
+# What this proves: each message is delivered once when a leader crashes and restarts immediately at the same address.
+# Clients and workers reconnect automatically and mistake the new process for the old one. It corrects them, and they
+# find the new leader through the registry. Without resending, the crashed leader's messages would be lost.
 palm: scenario/1
 name: butterfly-old-address
-about: A leader restarts at its old address while everybody reconnects to it.
+about: A leader restarts at its old address while clients and workers reconnect to it.
 runs: {worlds: [sim], seeds: {pinned: [3, 19], sweep: 200}}
 clock: {limit: 90s, settle: 30s}
 world:

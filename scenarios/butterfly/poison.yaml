@@ -1,9 +1,9 @@
-# What this proves: a message that ends each worker that takes it is given up after three deaths, with
-# their names, and takes no other message with it: those that were beside it are sent again, each alone, and everything
-# else keeps flowing. If what a dead worker had went back to the queue like anything else, it would kill the last worker too.
+# What this proves: a message that crashes every worker that runs it is dead-lettered after three crashes, with the
+# names of those workers. The messages that shared a worker with it are retried one at a time, and everything else keeps
+# flowing. If a crashed worker's messages were simply requeued, the poison message would kill the last worker too.
 palm: scenario/1
 name: butterfly-poison
-about: An empty message kills the worker that takes it; after three deaths it is a dead letter, and nothing else is lost.
+about: An empty message crashes each worker that runs it. It is dead-lettered after three crashes, and nothing else is lost.
 runs: {worlds: [sim], seeds: {pinned: [3, 19], sweep: 200}}
 clock: {limit: 120s, settle: 40s}
 world:

@@ -1,8 +1,9 @@
-# What this proves: a stage that does not reach the leader of the next one, while everybody else does, says so as a caller does,
-# and another one leads. The stage also tells the client what went to the first one: the client hears that one, and would wait.
+# What this proves: a stage that alone cannot reach the next stage's leader reports this as a client would, and a new
+# leader is elected. The stage also tells the client which messages went to the old leader, because the client can still
+# reach that leader and would keep waiting.
 palm: scenario/1
 name: butterfly-stage-out-of-reach
-about: The stage before a butterfly and its leader do not reach each other for 8 s; another one leads after 5 s at most.
+about: The stage before a ButterflyServer is cut off from its leader for 8 s. A new leader takes over within 5 s.
 runs: {worlds: [sim], seeds: {pinned: [3, 19], sweep: 200}}
 clock: {limit: 60s, settle: 30s}
 world:

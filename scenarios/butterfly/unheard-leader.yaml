@@ -1,9 +1,9 @@
-# What this proves: a leader whose words are lost on the way to everybody but the registry keeps its lease, and would lead
-# for as long as that lasts. Its workers say in the registry that they do not hear it; it steps aside, and another one leads
-# within the time of a lease. What the first one had is asked for again at once, also by the stage before: it lives, so no registry says that it is lost.
+# What this proves: a leader whose outgoing frames reach only the registry is replaced within one lease period, although
+# it keeps its lease. Its workers report its silence in the registry, and it steps down. Its messages are resent
+# immediately, including those from the previous stage, even though the registry never reports the old leader as lost.
 palm: scenario/1
 name: butterfly-unheard-leader
-about: What a butterfly's leader sends to anybody but the registry is lost for 8 s; another one leads after 5 s at most.
+about: For 8 s, a leader's frames reach only the registry. A new leader takes over within 5 s.
 runs: {worlds: [sim], seeds: {pinned: [3, 19], sweep: 200}}
 clock: {limit: 60s, settle: 30s}
 world:

@@ -1,10 +1,9 @@
-# What this proves: a worker that crashes with messages in its hands, and another one that does,
-# cost nothing: what they had goes to the others as soon as the registry says that they are gone, and each message is
-# delivered once. The crashed come back and work again. Without giving away what a lost worker had, messages would
-# wait for their worker until their deadlines.
+# What this proves: each message is delivered once when two workers crash with messages in progress. The leader
+# reassigns those messages as soon as the registry reports the workers gone, and the workers rejoin after a restart.
+# Without reassignment, the messages would wait until their deadlines.
 palm: scenario/1
 name: butterfly-worker-crash
-about: Two workers of a butterfly crash in mid-work; what they had goes to others.
+about: Two workers crash while running messages, which are reassigned to other workers.
 runs: {worlds: [sim], seeds: {pinned: [3, 19], sweep: 200}}
 clock: {limit: 120s, settle: 40s}
 world:

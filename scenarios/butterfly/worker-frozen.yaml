@@ -1,9 +1,9 @@
-# What this proves: a worker that is stopped for longer than its lease loses what it had to others,
-# and what it answers when it wakes is nobody's business any more: each message is delivered once, and the frozen worker
-# takes part again. A leader that took an answer from whoever sends one would lose count of who has what.
+# What this proves: when a worker is frozen for longer than its lease, its messages are reassigned and its late replies
+# are ignored. Each message is delivered once, and the worker rejoins. A leader that accepted replies from any worker
+# would lose track of its assignments.
 palm: scenario/1
 name: butterfly-worker-frozen
-about: A worker of a butterfly is frozen past its lease, its messages are given away, then it wakes and answers.
+about: A worker is frozen past its lease and its messages are reassigned. It then resumes and replies late.
 runs: {worlds: [sim], seeds: {pinned: [3, 19], sweep: 200}}
 clock: {limit: 120s, settle: 40s}
 world:

@@ -1,8 +1,8 @@
-# What this proves: `workers: 3` is what `palm run --workers 3` starts on a machine: three processes that work, and one that leads
-# them. They keep up with 25 messages of 100 ms each second, also while one of them is dead. With one process less they do not.
+# What this proves: `workers: 3` matches `palm run --workers 3`, with three worker processes and one leader. They keep
+# up with 25 messages of 100 ms per second, even while one worker is down. One process fewer would not be enough.
 palm: scenario/1
 name: butterfly-workers
-about: Three workers under a leader on one host keep up with their load, and go on with two.
+about: Three workers and a leader on one host keep up with their load, even after one worker crashes.
 runs: {worlds: [sim, real], seeds: {pinned: [3, 19], sweep: 200}}
 clock: {limit: 60s, settle: 20s}
 world:

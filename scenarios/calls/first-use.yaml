@@ -1,9 +1,9 @@
-# What this proves: a function uses its store for the first time while the registry is away. That message fails, and says so; the
-# next ones connect anew once the registry is back. Were the first failure remembered, that instance would never reach its
-# store again.
+# What this proves: if a function first uses its store while the registry is down, that message fails with an error, and
+# later messages connect once the registry is back. If the first failure were cached, the instance would never reach its
+# store.
 palm: scenario/1
 name: first-use
-about: A function uses its store for the first time while the registry is away; later messages reach it.
+about: A function first uses its store while the registry is down. Later messages can still reach the store.
 runs: {worlds: [sim, real], seeds: {pinned: [1, 2], sweep: 200}}
 clock: {limit: 40s, settle: 25s}
 world:

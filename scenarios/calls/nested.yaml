@@ -1,11 +1,11 @@
-# What this proves: a handler that calls another server is as safe as a stage of a route, although the calls are made by
-# a client that lives in the server's process and dies with it:
-#   - the process that calls dies in the middle of a call, exactly when its code says that it has begun (a mark),
-#   - the servers that are called are cut off for a while, and one of them dies.
-# Every message is delivered, exactly once; what the dead caller had asked for is forgotten by those it had asked.
+# What this proves: a nested call from a function is as reliable as a stage of a route, although its client lives in the
+# server's process and dies with it. The faults are:
+# - The calling process crashes during a call, at a mark in its code.
+# - The called servers are cut off for a while, and one of them crashes.
+# Every message is delivered exactly once, and the called servers discard the crashed caller's state.
 palm: scenario/1
 name: nested
-about: Handlers that call other servers lose nothing when the caller dies in the middle of a call, or the called do.
+about: No message is lost when either the caller or the target of a nested call crashes.
 runs: {worlds: [sim], seeds: {pinned: [3, 11], sweep: 200}}
 clock: {limit: 180s, settle: 40s}
 world:
@@ -24,7 +24,7 @@ script:
   - {id: away, at: 2s, do: cut, link: "one <-> three", for: 2500ms}
   - {id: fall, when: {event: mark, name: counts, server: stock, nth: 450}, do: crash, who: that, memory: lost}
   - {id: rise, after: {step: fall, plus: 6s}, do: restart, who: "step:fall"}
-  # Who is asked forgets a silent caller within a minute: the run lasts until then.
+  # Servers forget a silent caller within a minute, so this step keeps the run going until then.
   - {id: compact, at: 80s, do: registry.compact}
 expect:
   finally:

@@ -1,8 +1,8 @@
-# What this proves: a caller gets the results of a message while the function goes on. Where its instance dies in the middle, another one
-# begins anew: the caller gets each result once, in order, and goes on where it was.
+# What this proves: a caller receives a generator's results while it is still running. If the instance crashes partway,
+# another one starts the message again, and the caller still receives each result once and in order.
 palm: scenario/1
 name: stream
-about: Instances die in the middle of messages whose callers have half of the results.
+about: Instances crash in the middle of streams whose callers have received half of the results.
 runs: {worlds: [sim], seeds: {pinned: [1, 2], sweep: 200}}
 clock: {limit: 60s, settle: 40s}
 world:

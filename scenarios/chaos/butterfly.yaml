@@ -1,9 +1,9 @@
-# What this proves: whatever befalls a butterfly, its leader, the network and the registry, as each seed draws it anew from the
-# whole mix, no message is lost, none is delivered twice, two leaders never both act, and nothing is left open. Without the
-# leader's own clock, one that slept would act beside its successor.
+# What this proves: under random faults of the processes, network and registry, a ButterflyServer loses no message,
+# delivers none twice, never has two active leaders, and leaks nothing. If the leader did not check its lease against
+# its own clock, it would act alongside its successor after a freeze.
 palm: scenario/1
 name: chaos-butterfly
-about: A butterfly under faults that each seed draws for itself.
+about: A ButterflyServer under random faults.
 runs: {worlds: [sim], seeds: {pinned: [6, 3], sweep: 200}}
 clock: {limit: 90s, settle: 60s}
 world:

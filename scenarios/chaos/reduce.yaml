@@ -1,9 +1,8 @@
-# What this proves: whatever befalls a word count, its reducers, the network and the registry, as each seed draws it anew from the
-# whole mix, the counts are those of a serial count, and two leaders never both act. Without the retry by time, what a
-# reducer took with it would be missing.
+# What this proves: under random faults of the reducers, network and registry, a word count matches a serial count, and
+# two leaders never act at once. Without timed retries, the messages on a crashed reducer would be missing.
 palm: scenario/1
 name: chaos-reduce
-about: A word count under faults that each seed draws for itself.
+about: A word count under random faults.
 runs: {worlds: [sim], seeds: {pinned: [1, 8], sweep: 200}}
 clock: {limit: 120s, settle: 80s}
 world:

@@ -1,9 +1,9 @@
-# What this proves: whatever befalls a scatter-gather, its leader, the network and the registry, as each seed draws it anew from
-# the whole mix, each message is gathered once, of all its parts, and two leaders never both act. If parts that a lost
-# worker had were not given to others, their messages would wait for ever.
+# What this proves: under random faults of the processes, network and registry, each message is gathered once with all
+# its parts, and two leaders never act at once. If a lost worker's parts were not reassigned, their messages would wait
+# forever.
 palm: scenario/1
 name: chaos-scatter
-about: A scatter-gather under faults that each seed draws for itself.
+about: A scatter-gather under random faults.
 runs: {worlds: [sim], seeds: {pinned: [3, 4], sweep: 200}}
 clock: {limit: 90s, settle: 60s}
 world:

@@ -1,9 +1,9 @@
-# What this proves: whatever befalls a server's store, its disks, the network and the registry, as each seed draws it anew from the
-# whole mix, what its clients see fits into one order, and two leaders never both keep it. Without the leader's own clock,
-# one that slept would answer beside its successor.
+# What this proves: under random faults of the processes, disks, network and registry, a store stays linearizable and
+# never has two active primaries. If the primary did not check its lease against its own clock, it would reply alongside
+# its successor after a freeze.
 palm: scenario/1
 name: chaos-store
-about: A server's store under faults that each seed draws for itself.
+about: A server's store under random faults.
 runs: {worlds: [sim], seeds: {pinned: [24, 40], sweep: 200}}
 clock: {limit: 120s, settle: 80s}
 world:

@@ -1,9 +1,9 @@
-# What this proves: whatever befalls two chained servers, the network and the registry, as each seed draws it anew from the
-# whole mix, no message is lost, none is delivered twice, nothing is left open, and all see the same in the end. Without the
-# retry by time, what a cut or a reset took would be lost.
+# What this proves: under random faults of the processes, network and registry, two chained servers lose no message,
+# deliver none twice, leak nothing, and end up with the same view of the registry. Without timed retries, messages
+# dropped by a cut or a reset would be lost.
 palm: scenario/1
 name: chaos-two-stages
-about: Two chained servers under faults that each seed draws for itself.
+about: Two chained servers under random faults.
 runs: {worlds: [sim], seeds: {pinned: [3, 19], sweep: 200}}
 clock: {limit: 90s, settle: 60s}
 world:

@@ -1,9 +1,9 @@
-# What this proves: a cancel that races the last answers. It comes the moment most messages have been
-# answered, with some of those answers still on their way: each message has ended once, as delivered or as failed, whichever came first. If the
-# client did not look whether a message has ended, the late answer would end it again.
+# What this proves: each message ends exactly once when a cancellation races with the last replies. It is delivered or
+# failed, whichever happens first. If the client did not check whether a message has already ended, a late reply would
+# end it again.
 palm: scenario/1
 name: cancel
-about: A job is cancelled while its last answers are on their way; every message ends once, and nothing is left open.
+about: A job is cancelled while its last replies are in transit. Every message ends once, and nothing leaks.
 runs: {worlds: [sim], seeds: {pinned: [3, 19], sweep: 200}}
 clock: {limit: 60s, settle: 20s}
 world:

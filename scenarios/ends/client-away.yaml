@@ -1,9 +1,9 @@
-# What this proves: a client that goes away, as one that is killed does, with ten seconds of work waiting for
-# it at a server. The next client does not wait for that: what nobody may wait for is not begun. And who was only cut off has every
-# result once it is back. If the server worked on for a client whose link is closed, the next one would be answered seconds later.
+# What this proves: when a client disappears with ten seconds of work queued at a server, other clients do not wait
+# behind that work. If the client was only cut off, it still gets every result when it returns. A server that kept
+# working for a disconnected client would delay the next client by seconds.
 palm: scenario/1
 name: client-away
-about: A client is cut off with its work waiting at a server; others are served at once, and it loses nothing.
+about: A client is cut off with work queued at a server. Other clients are served immediately, and it loses nothing.
 runs: {worlds: [sim], seeds: {pinned: [3, 19], sweep: 200}}
 clock: {limit: 60s, settle: 20s}
 world:

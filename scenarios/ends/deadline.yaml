@@ -1,9 +1,8 @@
-# What this proves: a deadline that passes in a queue. More is sent than can be done in time: what is
-# late ends as expired at its client, and is not run any more where it waits. If the instance did not look at the time left before
-# it begins, it would work on for nobody.
+# What this proves: messages whose deadline passes in a queue end as expired at the client, and are not run. If the
+# instance did not check the deadline before starting a message, it would do work that nobody is waiting for.
 palm: scenario/1
 name: deadline
-about: Twice as much is sent as can be done, with 3 s for each message; those that come too late expire, and are not run.
+about: The load is twice the capacity, with a 3 s deadline per message. Late messages expire without running.
 runs: {worlds: [sim], seeds: {pinned: [3, 19], sweep: 200}}
 clock: {limit: 60s, settle: 20s}
 world:

@@ -1,9 +1,9 @@
-# What this proves: a generator that raises in the middle of a job, after it has yielded. Its message fails, and
-# none of its results is handed over or reaches the next stage; all other messages are delivered, though an instance crashes meanwhile. If
-# results went on as they are yielded, the next stage would work on halves.
+# What this proves: when a generator raises after it has yielded, its message fails, and none of its results reach the
+# caller or the next stage. All other messages are delivered, even though an instance crashes. If results were forwarded
+# as they are yielded, the next stage would process incomplete output.
 palm: scenario/1
 name: torn
-about: A function yields several results and then raises for some messages; those fail as a whole, the others are delivered.
+about: A generator yields and then raises for some messages. Those fail as a whole, and the others are delivered.
 runs: {worlds: [sim], seeds: {pinned: [3, 19], sweep: 200}}
 clock: {limit: 60s, settle: 20s}
 world:

@@ -1,11 +1,12 @@
-# What this proves: a message that becomes many parts is delivered once, whole, and of one attempt, while
-#   - an instance that splits dies in mid-work, so that a retry splits the same messages again on another one,
-#   - the link by which parts travel to one instance of the next stage is cut for a while, one way,
-#   - an instance that runs parts is frozen for longer than its peers wait.
-# The ledger counts messages, not parts. Without the executions' numbers two attempts would be added up together.
+# What this proves: a message that is split into many parts is delivered once, complete and from a single attempt. The
+# faults are:
+# - A splitting instance crashes, so another instance splits the same messages again.
+# - The link to one instance of the next stage is cut in one direction.
+# - An instance that runs parts is frozen for longer than its peers wait.
+# The ledger counts messages, not parts. Without execution numbers, the parts of two attempts would be mixed.
 palm: scenario/1
 name: fan-out
-about: Lines become words, one part each, while an instance that splits dies and another is cut off.
+about: Lines are split into words while one splitting instance crashes and another is cut off.
 runs: {worlds: [sim], seeds: {pinned: [3, 11], sweep: 200}}
 clock: {limit: 120s, settle: 30s}
 world:

@@ -1,10 +1,10 @@
-# What this proves: a message that is filtered out has ended, exactly once, although nobody gets a result of it, while
-#   - messages on their way to the filter are lost for a while, and so are its answers,
-#   - the instance that filters dies in mid-work and comes back.
-# The ledger is exact at the end: all are delivered, most of them with no result at all.
+# What this proves: a message that is filtered out ends exactly once, although it has no result. The faults are:
+# - Messages to the filter are lost for a while, and later its replies are.
+# - The filtering instance crashes and restarts.
+# The final ledger is exact: all messages count as delivered, most of them without a result.
 palm: scenario/1
 name: filter
-about: Two branches keep some messages and drop the others, on links that lose them, through a crash.
+about: Two branches filter messages while links drop frames and an instance crashes.
 runs: {worlds: [sim], seeds: {pinned: [3, 11], sweep: 200}}
 clock: {limit: 120s, settle: 30s}
 world:

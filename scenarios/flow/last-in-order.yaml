@@ -1,9 +1,9 @@
-# What this proves: an ordered sink gets more instances between the last messages of a job, and another instance takes the job over. The
-# last message waits there for one that the old instance has run, and nothing comes behind it: the client's heartbeat says that the one
-# before has ended. Else it would wait for a retry, and at-most-once messages would fail.
+# What this proves: an ordered sink can scale up just before a job's last message, so that a new instance takes over the
+# job. That instance holds the message until the previous one has ended, which it learns from the client's heartbeat
+# because no later message arrives. Otherwise the message would wait for a retry, and at-most-once messages would fail.
 palm: scenario/1
 name: last-in-order
-about: The last message of a job is the only one that another instance of an ordered sink gets.
+about: A new instance of an ordered sink receives only the last message of a job.
 runs: {worlds: [sim], seeds: {pinned: [1, 2], sweep: 200}}
 clock: {limit: 60s, settle: 50s}
 world:

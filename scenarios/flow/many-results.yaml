@@ -1,8 +1,9 @@
-# What this proves: a message has 40,000 results, more than an instance of the next stage takes at one time. They go on as there is room
-# for them. If they all went at once, those that find no room would be dropped or turned away, and the client would ask for all again.
+# What this proves: a message can have 40,000 results, more than an instance of the next stage accepts at once. They are
+# forwarded as capacity frees up. If they were all sent at once, the excess would be dropped or rejected, and the client
+# would retry the whole message.
 palm: scenario/1
 name: flow-many-results
-about: One message with 40,000 results, through a second stage that takes 16,384 at one time.
+about: One message with 40,000 results passes through a second stage that accepts 16,384 at a time.
 runs: {worlds: [sim, real], seeds: {pinned: [1], sweep: 5}}
 clock: {limit: 60s, settle: 20s}
 world:

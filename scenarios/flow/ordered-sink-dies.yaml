@@ -1,9 +1,9 @@
-# What this proves: a sink that joins in order dies twice with many messages, most of which had not had their turn. All of them go
-# through the next instance, in the order sent. Any of them may be what killed, so a few go at a time: were the first of them
-# not among these, they would wait for it there, and it for them.
+# What this proves: when an ordered sink crashes twice with many buffered messages, all of them go through the next
+# instance in the order sent. Any of them may have caused the crash, so only a few are retried at a time. Those must
+# include the earliest message, or the sink and the client would wait for each other.
 palm: scenario/1
 name: ordered-sink-dies
-about: Two instances of an ordered sink die, one after the other, with what they held back.
+about: Two instances of an ordered sink crash in turn with buffered messages.
 runs: {worlds: [sim, real], seeds: {pinned: [1, 2], sweep: 200}}
 clock: {limit: 60s, settle: 45s}
 world:

@@ -1,8 +1,8 @@
-# What this proves: a sink that joins in order leaves, and what it holds back has its turn in another instance at once, also
-# where nothing may run twice. Were it dropped, it would wait for a retry, and at-most-once messages would fail.
+# What this proves: when an ordered sink drains, its buffered messages move to another instance immediately, even if
+# they are at-most-once. If they were dropped, they would wait for a retry, and at-most-once messages would fail.
 palm: scenario/1
 name: ordered-sink-drains
-about: Instances of an ordered sink drain under load; nothing that they hold back is lost, or waits for a retry.
+about: Instances of an ordered sink drain under load. No buffered message is lost or waits for a retry.
 runs: {worlds: [sim, real], seeds: {pinned: [3, 1], sweep: 200}}
 clock: {limit: 60s, settle: 40s}
 world:

@@ -1,9 +1,9 @@
-# What this proves: new instances of an ordered sink take a job over from an old one. What the two hold waits for messages that the
-# other one has run; the client's heartbeat says that those have ended, and the next has its turn. Else all would wait for a retry, and
-# at-most-once messages would fail.
+# What this proves: new instances of an ordered sink can take over a job from an old one. Each instance buffers messages
+# that follow ones run by the other, and releases them when the client's heartbeat reports that those have ended.
+# Otherwise they would wait for a retry, and at-most-once messages would fail.
 palm: scenario/1
 name: ordered-sink-moves
-about: An ordered sink gets more instances under load, and another one of them takes the job; nothing waits for a retry.
+about: An ordered sink scales up under load and a new instance takes over the job. Nothing waits for a retry.
 runs: {worlds: [sim, real], seeds: {pinned: [4, 1], sweep: 200}}
 clock: {limit: 60s, settle: 40s}
 world:

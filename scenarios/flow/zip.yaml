@@ -1,11 +1,11 @@
-# What this proves: two branches meet in one instance of a sink, message by message, while
-#   - the answers of one branch are lost on their way to the sink, and later the sink's own answers to the client,
-#   - the instance where they meet dies, so that they have to meet in the other one.
-# Every message is zipped and delivered once, at once where nothing is wrong. Where each branch chose a sink for itself, messages
-# would be complete by chance only, after retries.
+# What this proves: the results of two branches for each message meet in the same sink instance. The faults are:
+# - One branch's results are lost on their way to the sink, and later the sink's replies to the client are lost.
+# - The sink instance crashes, so the branches must meet in the other one.
+# Every message is zipped and delivered once, without delay when there is no fault. If each branch chose its own sink
+# instance, messages would only complete by chance, after retries.
 palm: scenario/1
 name: zip
-about: What two branches made of a message is zipped, while answers are lost and the sink dies.
+about: The results of two branches are zipped while replies are lost and the sink crashes.
 runs: {worlds: [sim], seeds: {pinned: [3, 11], sweep: 200}}
 clock: {limit: 120s, settle: 30s}
 world:

@@ -1,9 +1,9 @@
-# What this proves: a function that must not run twice does not, although the job did not ask for that: the client reads it
-# in the registry. The instance that runs it dies with messages in hand, and its answers are lost for a while: those
-# messages fail, with a fate that is unknown, and no message is run a second time.
+# What this proves: an at-most-once function never runs twice for a message, even if the job did not ask for that,
+# because the client reads the option from the registry. An instance crashes with messages in progress, and its replies
+# are lost for a while. Those messages fail with FateUnknown instead of running again.
 palm: scenario/1
 name: once
-about: A message is never run twice by a function that says so, whatever is lost.
+about: An at-most-once function never runs a message twice, despite a crash and lost replies.
 runs: {worlds: [sim], seeds: {pinned: [3, 11], sweep: 200}}
 clock: {limit: 400s, settle: 300s}
 world:

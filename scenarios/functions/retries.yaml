@@ -1,8 +1,8 @@
-# What this proves: a function that often fails, and is tried again at its instance after a pause, gives each message one
-# result, while an instance dies with messages that wait for their next try, and comes back.
+# What this proves: a flaky function with retries produces one result per message, even when an instance crashes and
+# restarts while messages are waiting for their next try.
 palm: scenario/1
 name: retries
-about: Messages that wait for another try of their function are lost with their instance, and are sent to another.
+about: An instance crashes while messages are waiting for a retry, and another instance runs them.
 runs: {worlds: [sim], seeds: {pinned: [3, 11], sweep: 200}}
 clock: {limit: 120s, settle: 30s}
 world:

@@ -1,9 +1,8 @@
-# What this proves: frames that come twice and out of their order, on every link of a route of two stages,
-# change nothing: each message runs once at each stage and is delivered once. A server that did not remember what it has
-# taken would run it twice.
+# What this proves: duplicated and reordered frames on every link of a two-stage route are harmless. Each message runs
+# once per stage and is delivered once. A server without a dedup table would run duplicates again.
 palm: scenario/1
 name: network-doubled-and-reordered
-about: A fifth of all frames come twice, and a fifth out of order; nothing runs twice.
+about: A fifth of all frames are duplicated and a fifth are reordered. No message runs twice.
 runs: {worlds: [sim], seeds: {pinned: [3, 19], sweep: 200}}
 clock: {limit: 60s, settle: 20s}
 world:

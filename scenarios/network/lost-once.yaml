@@ -1,8 +1,9 @@
-# What this proves: messages that must not run twice are lost on the wire, and their instance lives. Nobody can say what became of
-# them, so they end with an unknown fate, within the time in which others would have been sent again three times.
+# What this proves: at-most-once messages that are lost in transit to a live instance do not hang. The client cannot
+# know whether they ran, so they fail with FateUnknown within the time that three retries of an ordinary message would
+# take.
 palm: scenario/1
 name: network-lost-once
-about: At-most-once messages are lost in a cut; they end, and the others are delivered.
+about: At-most-once messages are lost in a partition. They fail, and the others are delivered.
 runs: {worlds: [sim, real], seeds: {pinned: [1, 2], sweep: 200}}
 clock: {limit: 50s, settle: 45s}
 world:

@@ -1,9 +1,9 @@
-# What this proves: an instance dies unheard, behind a cut, and its next life begins while everybody still
-# holds the links to the former one; what was sent into those is sent again, and the new life is found by its own identity.
-# Without sending again what the former life had, it would be lost.
+# What this proves: an instance can crash and restart behind a partition while its peers still hold connections to the
+# old process. Messages sent on those connections are resent, and the new process is recognized by its new id. Without
+# resending, they would be lost.
 palm: scenario/1
 name: network-old-pipe
-about: An instance restarts behind a cut while its peers still hold the links to its former life.
+about: An instance restarts behind a partition while its peers still hold connections to the old process.
 runs: {worlds: [sim], seeds: {pinned: [3, 19], sweep: 200}}
 clock: {limit: 60s, settle: 20s}
 world:

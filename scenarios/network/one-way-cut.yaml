@@ -1,8 +1,8 @@
-# What this proves: while frames from one host to another are lost, and those of the other way arrive,
-# nothing is lost for good: what did not come through is asked for again. Without the retry by time it would never end.
+# What this proves: a partition in only one direction loses no message, because the missing ones are resent. Without
+# timed retries, they would never end.
 palm: scenario/1
 name: network-one-way-cut
-about: One direction between two stages is cut, then one to the client; all messages come through in the end.
+about: One direction between two stages is cut, and then replies to the client are lost. All messages are delivered.
 runs: {worlds: [sim], seeds: {pinned: [3, 19], sweep: 200}}
 clock: {limit: 80s, settle: 30s}
 world:

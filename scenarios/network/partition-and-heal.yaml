@@ -1,9 +1,9 @@
-# What this proves: one half of the world, the registry with it, is cut off from the other half for longer
-# than a lease; the leases of that half end, and after the heal its instances register again, once, by themselves. Each message
-# is delivered once. An instance that went on renewing a lease that is gone would never be found again.
+# What this proves: when half of the hosts are cut off from the other half and from the registry, their leases expire.
+# After the partition heals, each of their instances registers again exactly once, and each message is delivered once.
+# An instance that kept renewing an expired lease would never be discovered again.
 palm: scenario/1
 name: network-partition-and-heal
-about: Half of the hosts are cut off from everybody else for 9 s, and come back.
+about: Half of the hosts are cut off from all others for 9 s, and then rejoin.
 runs: {worlds: [sim], seeds: {pinned: [3, 19], sweep: 200}}
 clock: {limit: 60s, settle: 20s}
 world:

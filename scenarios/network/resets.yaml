@@ -1,9 +1,9 @@
-# What this proves: connections that are reset in full flow, between hosts and to the registry, lose what was on its way and nothing
-# more; they come up again, and each message runs and is delivered once. Without sending again what was not answered, it
+# What this proves: resetting busy connections, between hosts and to the registry, loses only the frames in transit. The
+# connections are re-established, and each message runs and is delivered once. Without resending, unanswered messages
 # would be lost.
 palm: scenario/1
 name: network-resets
-about: Connections between hosts and to the registry are reset; they come back, and nothing is lost.
+about: Connections between hosts and to the registry are reset. They reconnect, and no message is lost.
 runs: {worlds: [sim], seeds: {pinned: [3, 19], sweep: 200}}
 clock: {limit: 60s, settle: 20s}
 world:

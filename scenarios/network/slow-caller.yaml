@@ -1,8 +1,8 @@
-# What this proves: a caller on a link of 40 Mbit/s asks for results that come faster than it can take them. What its link has no room
-# for waits, and goes as soon as it has taken some: it gets everything, as fast as the link allows, and nothing is sent again.
+# What this proves: when results are produced faster than a client's 40 Mbit/s link can carry them, they are queued and
+# sent as the link frees up. The client receives all of them at the link's speed, and nothing is resent.
 palm: scenario/1
 name: network-slow-caller
-about: A hundred results of 1 MB for a caller that takes five of them a second.
+about: A client whose link carries 5 MB per second receives a hundred results of 1 MB.
 runs: {worlds: [sim], seeds: {pinned: [1, 2], sweep: 200}}
 clock: {limit: 60s, settle: 30s}
 world:

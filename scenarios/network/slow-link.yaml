@@ -1,10 +1,10 @@
-# What this proves: a message of 4 MB needs 3.2 s on a link of 10 Mbit/s. It crosses in parts, so neither end takes the silence of
-# one that is on its way for a dead connection. In one part it would never arrive. Its result needs as long, more than the time after
-# which a message is sent again: if it were, the copies would take the link from the others. Small messages of another job of the same
-# client wait for one large message each way, and not for all of them.
+# What this proves: a 4 MB message can cross a 10 Mbit/s link, which takes 3.2 s. It is sent in fragments, because one
+# large frame would look like a dead connection and never arrive. Its result takes just as long, which exceeds the retry
+# timeout, but it is not resent, because the copies would crowd out other messages. Small messages from the same client
+# wait behind at most one large message each way.
 palm: scenario/1
 name: network-slow-link
-about: Messages of 4 MB over a link of 10 Mbit/s, and small ones beside them.
+about: Messages of 4 MB share a 10 Mbit/s link with small messages.
 runs: {worlds: [sim], seeds: {pinned: [1, 2], sweep: 200}}
 clock: {limit: 120s, settle: 60s}
 world:

@@ -1,8 +1,9 @@
-# What this proves: on a fast link the parts of large messages grow to 1 MiB. When the link slows down to 400 KB/s, one of that size
-# needs 2.6 s, and both ends take the silence for a dead connection. So the parts become small again, and every message arrives.
+# What this proves: fragments shrink when a link slows down. On a fast link they grow to 1 MiB, which takes 2.6 s at 400
+# KB/s, so both ends mistake the silence for a dead connection. The fragments then become small again, and every message
+# arrives.
 palm: scenario/1
 name: network-slowing-link
-about: Messages of 2 MB over a fast link, which slows down under them.
+about: A fast link slows down while it carries messages of 2 MB.
 runs: {worlds: [sim], seeds: {pinned: [1, 2], sweep: 200}}
 clock: {limit: 180s, settle: 60s}
 world:

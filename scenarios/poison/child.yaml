@@ -1,8 +1,8 @@
-# What this proves: a message that ends the process which runs it costs a child of the instance, three
-# times, and no instance. If the deaths were not counted, it would end one child after another.
+# What this proves: a message that crashes the process running it costs three child processes, and no instance. If the
+# crashes were not counted, it would keep killing children.
 palm: scenario/1
 name: poison-child
-about: An empty message kills each child process that takes it; after three deaths it is a dead letter.
+about: An empty message crashes each child process that runs it. It is dead-lettered after three crashes.
 runs: {worlds: [sim, real], seeds: {pinned: [3, 19], sweep: 200}}
 clock: {limit: 120s, settle: 40s}
 world:

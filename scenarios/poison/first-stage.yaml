@@ -1,9 +1,9 @@
-# What this proves: a message that ends each instance that takes it is given up after three
-# deaths, with their names; what was beside it is sent again, each alone, and everything else keeps flowing. If the deaths were not
-# counted, it would end one instance after another.
+# What this proves: a message that crashes every instance that runs it is dead-lettered after three crashes, with the
+# names of those instances. The messages that shared an instance with it are retried one at a time, and everything else
+# keeps flowing. If the crashes were not counted, it would keep killing instances.
 palm: scenario/1
 name: poison-first-stage
-about: An empty message kills each instance of the first stage that takes it; after three deaths it is a dead letter.
+about: An empty message crashes each first-stage instance that runs it. It is dead-lettered after three crashes.
 runs: {worlds: [sim], seeds: {pinned: [3, 19], sweep: 200}}
 clock: {limit: 120s, settle: 40s}
 world:

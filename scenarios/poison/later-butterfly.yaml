@@ -1,8 +1,8 @@
-# What this proves: the same where the second stage is a butterfly, whose leader counts the
-# deaths of its workers.
+# What this proves: a poison message is also dead-lettered when the second stage is a ButterflyServer, whose leader
+# counts the crashes of its workers.
 palm: scenario/1
 name: poison-later-butterfly
-about: An empty message kills the workers of a butterfly at the second stage; after three deaths it is a dead letter.
+about: An empty message crashes the workers of a second-stage ButterflyServer. It is dead-lettered after three crashes.
 runs: {worlds: [sim], seeds: {pinned: [3, 19], sweep: 200}}
 clock: {limit: 120s, settle: 40s}
 world:

@@ -1,8 +1,9 @@
-# What this proves: the same at the second stage, which the client sends nothing to. The first
-# stage tells it what had gone to the instance that died; if it did not, deaths would be nobody's.
+# What this proves: a poison message is also dead-lettered at the second stage, which the client does not send to
+# directly. The first stage tells the client which messages went to the crashed instance. Otherwise the crashes could
+# not be attributed to a message.
 palm: scenario/1
 name: poison-later-stage
-about: An empty message kills each instance of the second stage that takes it; after three deaths it is a dead letter.
+about: An empty message crashes each second-stage instance that runs it. It is dead-lettered after three crashes.
 runs: {worlds: [sim], seeds: {pinned: [3, 19], sweep: 200}}
 clock: {limit: 120s, settle: 40s}
 world:

@@ -1,9 +1,9 @@
-# What this proves: while the registry is away, nobody says which workers went down with their machines; the leader of a butterfly
-# goes by their silence. So a message that takes the power from each machine that runs it is given up after three deaths then, too,
-# and the others are answered. If only the registry could tell of such a death, it would wait for that, and expire.
+# What this proves: a leader detects lost workers by their silence while the registry is down. A message that takes down
+# every machine that runs it is therefore still dead-lettered after three failures, and the other messages are answered.
+# If the leader relied on the registry, the message would wait and expire.
 palm: scenario/1
 name: poison-no-registry
-about: An empty message takes the power from the workers that run it while the registry is away; after three deaths it is a dead letter.
+about: During a registry outage, an empty message takes down three workers' machines and is then dead-lettered.
 runs: {worlds: [sim], seeds: {pinned: [3, 19], sweep: 200}}
 clock: {limit: 120s, settle: 40s}
 world:

@@ -1,8 +1,8 @@
-# What this proves: messages that wait long in slow servers, in a leader and with its workers, are not sent again: nothing is
-# lost, and each copy would only add to the work. Where instances do not say what they have, all are sent several times.
+# What this proves: messages that are queued for a long time in slow servers, leaders or workers are not resent, since
+# copies would only add work. If instances did not report which messages they hold, each would be sent several times.
 palm: scenario/1
 name: pressure-long-queue
-about: Whole windows wait for a slow server and for a parallel one, longer than an answer may be away.
+about: Messages wait at a slow server and at a parallel one for longer than the retry timeout.
 runs: {worlds: [sim, real], seeds: {pinned: [3, 19], sweep: 200}}
 clock: {limit: 40s, settle: 20s}
 world:

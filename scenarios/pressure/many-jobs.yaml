@@ -1,9 +1,9 @@
-# What this proves: one client has six jobs at once on a server, and twenty other clients have one each: together ten
-# times what it takes at one time. They send it what it has room for, in turn. Else most messages would be turned away several
-# times, and the server idle while all wait.
+# What this proves: clients share a server fairly when they offer ten times its capacity. One client runs six jobs, and
+# twenty others run one each. They take turns sending only what the server has room for. Otherwise most messages would
+# be rejected repeatedly, and the server would sit idle while clients back off.
 palm: scenario/1
 name: pressure-many-jobs
-about: Many jobs at once want ten times what their server takes; it is never idle, and none is kept out.
+about: Many jobs offer ten times a server's capacity. The server is never idle, and no job starves.
 runs: {worlds: [sim, real], seeds: {pinned: [3, 19], sweep: 200}}
 clock: {limit: 60s, settle: 20s}
 world:

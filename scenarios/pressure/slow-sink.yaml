@@ -1,9 +1,9 @@
-# What this proves: a source that could send at once, and a caller who takes 15 ms for each result: what is
-# under way, results that nobody has taken among them, never exceeds the window, so that memory stays flat however long the
-# job is. Where results that wait for the caller did not count, they would pile up.
+# What this proves: with a fast source and a caller that spends 15 ms on each result, the messages in flight never
+# exceed the window. Unread results count towards it, so memory stays flat however long the job is. Otherwise they would
+# pile up.
 palm: scenario/1
 name: pressure-slow-sink
-about: With a fast source, a fast server and a slow caller, never more than the window is under way.
+about: With a fast source, a fast server and a slow caller, the messages in flight never exceed the window.
 runs: {worlds: [sim], seeds: {pinned: [3, 19], sweep: 200}}
 clock: {limit: 60s, settle: 20s}
 world:

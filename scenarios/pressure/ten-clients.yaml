@@ -1,9 +1,9 @@
-# What this proves: ten clients share one server that can do half of what they would like. It turns away what
-# is over its bound, they slow down, and each of them has its share and loses nothing. Where what was turned away did not
-# come again, it would never end.
+# What this proves: ten clients can share a server that has half the capacity they want. It rejects messages over its
+# limit, the clients slow down, and each gets its share without losing a message. If rejected messages were not resent,
+# they would never end.
 palm: scenario/1
 name: pressure-ten-clients
-about: Ten clients share one overloaded server; each gets on, and none loses a message.
+about: Ten clients share one overloaded server. Each makes progress, and none loses a message.
 runs: {worlds: [sim], seeds: {pinned: [3, 19], sweep: 200}}
 clock: {limit: 60s, settle: 20s}
 world:

@@ -1,9 +1,9 @@
-# What this proves: a route that visits a slow, small server twice, under a window that is always full, does
-# not lock: what does not fit is turned away and comes again later, instead of being waited for while it holds what the
-# others need. Where what was turned away did not come again, it would never end.
+# What this proves: a route that visits a slow, small server twice does not deadlock under a full window. A message that
+# does not fit is rejected and resent later, instead of blocking while it holds capacity that others need. If rejected
+# messages were not resent, they would never end.
 palm: scenario/1
 name: pressure-twice-through-a-slow-server
-about: A route visits a slow server of small bounds twice; a full window does not lock it.
+about: A route visits a slow server with small limits twice. A full window does not deadlock it.
 runs: {worlds: [sim], seeds: {pinned: [3, 19], sweep: 200}}
 clock: {limit: 60s, settle: 20s}
 world:

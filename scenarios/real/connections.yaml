@@ -1,9 +1,9 @@
-# What this proves, in both worlds: connections between hosts and to the registry are reset, watches are late and then break, the
-# answers to writes are lost, and the registry has no space for a while; nothing is lost and nothing is delivered twice. On
-# real processes a proxy of bytes stands in front of each peer and of each etcd member. Without retries it must break.
+# What this proves, in both worlds: no message is lost or delivered twice when connections are reset, watches lag and
+# break, replies to registry writes are lost, and the registry is full. On real processes, a TCP proxy in front of each
+# peer and etcd member injects the faults. Without retries, the checks fail.
 palm: scenario/1
 name: real-connections
-about: Connections are reset, watches lag and break, writes are unsure, the registry is full; nothing is lost.
+about: Connections are reset, watches lag and break, write replies are lost and the registry fills up. No message is lost.
 runs: {worlds: [sim, real], seeds: {pinned: [3, 19], sweep: 200}}
 clock: {limit: 60s, settle: 30s}
 world:

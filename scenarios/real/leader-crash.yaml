@@ -1,11 +1,10 @@
-# What this proves, in both worlds: a butterfly whose leader is killed with messages in flight, and the
-# next one too, loses nothing and delivers nothing twice. Short, with leases of two seconds, so that real processes are
-# through with it soon. Nobody starts the second one again: if the others did not watch the leader's key, the
-# job would stand still. Nor does it when the registry comes back empty: terms begin anew there, and the next leader's is above all
-# that were.
+# What this proves, in both worlds: no message is lost or delivered twice when two successive leaders are killed with
+# messages in flight. The second is never restarted, so the job would stall if the others did not watch the leader's
+# key. The registry then restarts empty, and the next leader still gets a term above all earlier ones. Leases last two
+# seconds, to keep the run short on real processes.
 palm: scenario/1
 name: real-leader-crash
-about: The leader of a butterfly is killed with messages in flight, twice; then the registry loses its data.
+about: A leader is killed twice with messages in flight, and then the registry loses its data.
 runs: {worlds: [sim, real], seeds: {pinned: [3, 19], sweep: 200}}
 clock: {limit: 60s, settle: 30s}
 world:

@@ -1,10 +1,10 @@
-# What this proves, in both worlds: a butterfly's job goes on at its rate while etcd is away for more than twice as
-# long as a lease lasts, and nobody changes his role then or when it is back. If the leader stopped by its own clock alone, the job
-# would stand still. So it would if the instance that hands the job's messages to the butterfly died, and the other one looked for
-# it only then.
+# What this proves, in both worlds: a ButterflyServer's job keeps its rate while etcd is down for more than two lease
+# periods, and no instance changes its role. The job would stall if the leader stepped down by its own clock alone. An
+# instance of the previous stage also crashes, and the job would stall if the remaining one only looked up the leader
+# then.
 palm: scenario/1
 name: real-no-registry
-about: The registry is away for 12 s, and an instance dies; a butterfly goes on.
+about: The registry is down for 12 s and an instance crashes. A ButterflyServer keeps working.
 runs: {worlds: [sim, real], seeds: {pinned: [3, 19], sweep: 200}}
 clock: {limit: 60s, settle: 30s}
 world:

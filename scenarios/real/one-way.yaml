@@ -1,10 +1,9 @@
-# What this proves, in both worlds: what the first stage sends to one host of the second
-# is lost without a word while answers still come back, another host of the second stage is cut off from the registry for
-# longer than its lease, and some frames arrive twice and late; nothing is lost and nothing is delivered twice. Without
-# retries it must break.
+# What this proves, in both worlds: no message is lost or delivered twice when frames from the first stage to one host
+# of the second are silently dropped, another host is cut off from the registry past its lease, and some frames are
+# duplicated. Without retries, the checks fail.
 palm: scenario/1
 name: real-one-way
-about: A two-stage job loses nothing while one link carries nothing one way, and a host is cut off from the registry.
+about: A two-stage job loses nothing while one link is cut in one direction and a host is cut off from the registry.
 runs: {worlds: [sim, real], seeds: {pinned: [7, 41], sweep: 200}}
 clock: {limit: 60s, settle: 30s}
 world:

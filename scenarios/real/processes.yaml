@@ -1,9 +1,9 @@
-# What this proves, in both worlds: instances are slowed down, their clocks drift and jump, user code fails, hangs and dies at its
-# marks, a server is upgraded instance by instance and gets more and fewer of them; nothing is lost and nothing is
-# delivered twice. Without giving up what a dead instance had, its messages would wait until their deadlines.
+# What this proves, in both worlds: no message is lost or delivered twice when instances are slowed down, clocks drift
+# and jump, user code hangs and crashes at marks, and a server is upgraded and scaled. If a crashed instance's messages
+# were not resent, they would wait until their deadlines.
 palm: scenario/1
 name: real-processes
-about: Slow instances, drifting and jumping clocks, faults at marks, an upgrade and a change of size; nothing is lost.
+about: Slow instances, drifting and jumping clocks, faults at marks, an upgrade and scaling. No message is lost.
 runs: {worlds: [sim, real], seeds: {pinned: [3, 19], sweep: 200}}
 clock: {limit: 60s, settle: 30s}
 world:

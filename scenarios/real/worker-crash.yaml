@@ -1,9 +1,8 @@
-# What this proves, in both worlds: a worker that is killed in the middle of its work costs nothing. What
-# it had goes to the others once the registry says that it is gone; it comes back and works again. Without giving away
-# what a lost worker had, its messages would wait for it until their deadlines.
+# What this proves, in both worlds: killing a busy worker loses no message. Its messages are reassigned once the
+# registry reports it gone, and it rejoins after a restart. Without reassignment, they would wait until their deadlines.
 palm: scenario/1
 name: real-worker-crash
-about: A worker of a butterfly is killed in mid-work; what it had goes to others.
+about: A worker is killed while running messages, which are reassigned to other workers.
 runs: {worlds: [sim, real], seeds: {pinned: [3, 19], sweep: 200}}
 clock: {limit: 60s, settle: 30s}
 world:

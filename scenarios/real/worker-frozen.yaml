@@ -1,9 +1,9 @@
-# What this proves, in both worlds: a worker that is stopped (SIGSTOP) for longer than its lease loses what
-# it had to others, and what it answers when it wakes is nobody's business any more: each message is delivered once. A leader
-# that took an answer from whoever sends one would lose count of who has what.
+# What this proves, in both worlds: when a worker is frozen (SIGSTOP) for longer than its lease, its messages are
+# reassigned and its late replies are ignored, so each message is delivered once. A leader that accepted replies from
+# any worker would lose track of its assignments.
 palm: scenario/1
 name: real-worker-frozen
-about: A worker of a butterfly is stopped past its lease, its messages are given away, then it wakes and answers.
+about: A worker is frozen past its lease and its messages are reassigned. It then resumes and replies late.
 runs: {worlds: [sim, real], seeds: {pinned: [3, 19], sweep: 200}}
 clock: {limit: 60s, settle: 30s}
 world:

@@ -1,9 +1,9 @@
-# What this proves: while the registry is away for six times as long as a lease lasts, a reduction goes on: each
-# 50 numbers are summed within their ten seconds, and a leader that is frozen meanwhile, for longer than a lease, goes on a second
-# after it wakes. If it stopped by its own clock alone, the numbers would wait for the registry, and expire.
+# What this proves: a reduction continues while the registry is down for six lease periods. Every group of 50 numbers is
+# summed within its 10 s deadline, and a leader that is frozen past its lease continues one second after it resumes. If
+# it stepped down by its own clock alone, the messages would wait for the registry and expire.
 palm: scenario/1
 name: reduce-no-registry
-about: The registry is away for 30 s; a reduction goes on.
+about: The registry is down for 30 s, and a reduction continues.
 runs: {worlds: [sim], seeds: {pinned: [3, 19], sweep: 200}}
 clock: {limit: 120s, settle: 30s}
 world:

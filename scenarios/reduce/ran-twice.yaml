@@ -1,10 +1,10 @@
-# What this proves: messages that were folded twice, in different company, count once. The reducers' answers
-# are slow by up to 20 s, each by another time, so the client asks again for what has been folded long ago; then tables come
-# that share some of their messages and not others. A table counts if all its messages are still open, and else not at all.
-# The result is all messages in their order, each once: if any table counted that has an open message, it would not be.
+# What this proves: a message that is folded into two different partial results counts only once. Replies are delayed by
+# up to 20 s, so the client resends messages that were already folded, and then receives partial results that overlap.
+# It accepts a partial result only if all its messages are still open. The final result has each message once and in
+# order, which would not hold if partly overlapping results were accepted.
 palm: scenario/1
 name: reduce-ran-twice
-about: Answers of reducers overtake each other by seconds, and many messages are folded more than once.
+about: Replies from reducers are reordered by seconds, so many messages are folded more than once.
 runs: {worlds: [sim], seeds: {pinned: [5, 10], sweep: 200}}
 clock: {limit: 180s, settle: 60s}
 world:

@@ -1,10 +1,10 @@
-# What this proves: reducers hold nothing that can be lost. Each is killed in the middle of the job and comes
-# back empty, leaders among them; another is frozen while it leads, and wakes under another term. The counts are those of a
-# serial count, as partial results are the client's. If it kept a message's payload only until somebody has folded it,
-# rather than until a table with it has come, words would be missing.
+# What this proves: reducers hold no state that matters, because the client keeps the partial results. Reducers,
+# including leaders, are killed during the job and restart empty, and one leader is frozen past its term. The counts
+# still match a serial count. Words would be missing if the client discarded a payload before it had received a partial
+# result that contains it.
 palm: scenario/1
 name: reduce-reducer-restarts
-about: Every reducer of a word count is killed once in mid-work, leaders too, and loses its memory.
+about: Every reducer of a word count, including the leader, is killed once during the job and restarts empty.
 runs: {worlds: [sim], seeds: {pinned: [3, 19], sweep: 200}}
 clock: {limit: 180s, settle: 60s}
 world:

@@ -1,9 +1,9 @@
-# What this proves: reductions behind each other. Each 50 numbers are summed as soon as they are there, the sums go on as messages
-# of their own, and are put in a row at the end of the job: so neither waits for a time to pass, and the ledger says of each
-# number what became of its sum. Rounds fold partial results while reducers die, and the client's links lose frames.
+# What this proves: reductions can be chained. Each group of 50 numbers is summed as soon as it is complete, and the
+# sums continue as new messages that are concatenated at the end of the job. Neither stage waits for a timer, and the
+# ledger gives each number the outcome of its sum. Meanwhile, reducers crash and the client's links lose frames.
 palm: scenario/1
 name: reduce-two-rounds
-about: Sums of 50 messages each, put in a row at the end, while instances of both stages die and frames are lost.
+about: Sums of 50 messages are concatenated at the end, while instances of both stages crash and frames are lost.
 runs: {worlds: [sim], seeds: {pinned: [3, 19], sweep: 200}}
 clock: {limit: 180s, settle: 60s}
 world:

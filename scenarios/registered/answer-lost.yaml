@@ -1,8 +1,8 @@
-# What this proves: an answer that is lost after the handler has run is given again from memory: the client
-# asks anew, and no message is run a second time. A server without its memory would run it again, or never answer.
+# What this proves: when a reply is lost after the function has run, the client resends the message and the server
+# answers from its dedup table. Without that table, the server would run the message again or never reply.
 palm: scenario/1
 name: registered-answer-lost
-about: Answers are lost on their way back; they are given again, and nothing runs twice.
+about: Replies are lost on their way back. They are repeated, and no message runs twice.
 runs: {worlds: [sim], seeds: {pinned: [3, 19], sweep: 200}}
 clock: {limit: 60s, settle: 20s}
 world:

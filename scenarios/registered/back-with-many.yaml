@@ -1,9 +1,9 @@
-# What this proves: an instance that was silent for longer than its lease, and is back, did not die with the hundreds of messages
-# that it runs beside each other: they go on together. If they stayed under suspicion, only a few would be sent at
-# a time.
+# What this proves: when an instance returns after being silent for longer than its lease, its hundreds of concurrent
+# messages are no longer suspected of crashing it, and all resume together. As suspects, only a few would be sent at a
+# time.
 palm: scenario/1
 name: registered-back-with-many
-about: The only instance is cut off for longer than its lease with hundreds of messages, and goes on with all of them.
+about: The only instance is cut off past its lease with hundreds of messages, and then resumes all of them.
 runs: {worlds: [sim], seeds: {pinned: [3, 19], sweep: 200}}
 clock: {limit: 60s, settle: 20s}
 world:

@@ -1,8 +1,8 @@
-# What this proves: messages that wait in an instance behind a long one go to an instance that starts meanwhile and is idle, those
-# that must not run twice, too. If they stayed where they are, each of them would take as long as the long one.
+# What this proves: messages queued behind a long one move to an idle instance that starts later, even if they are
+# at-most-once. If they stayed in the queue, each would take as long as the long message.
 palm: scenario/1
 name: registered-behind-a-long-one
-about: One of two instances dies, the other one is busy for long; the first is back and takes over what waits there.
+about: One of two instances crashes while the other is busy. After its restart, it takes over the queued messages.
 runs: {worlds: [sim], seeds: {pinned: [3, 19], sweep: 200}}
 clock: {limit: 60s, settle: 20s}
 world:

@@ -1,8 +1,8 @@
-# What this proves: what an instance had when it died goes on in seconds, though it was hundreds of messages that wait for others
-# most of the time. If each of the living instances got one of them at a time, that would take half a minute.
+# What this proves: when an instance crashes with hundreds of I/O-bound messages, they are redelivered within seconds.
+# If each surviving instance retried them one at a time, that would take half a minute.
 palm: scenario/1
 name: registered-crash-with-many
-about: An instance dies with hundreds of slow messages that run beside each other.
+about: An instance crashes while running hundreds of slow messages concurrently.
 runs: {worlds: [sim], seeds: {pinned: [3, 19], sweep: 200}}
 clock: {limit: 60s, settle: 20s}
 world:

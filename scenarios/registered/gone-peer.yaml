@@ -1,9 +1,9 @@
-# What this proves: a send to an instance that is gone, while the registry still lists it, is no loss and no
-# wait for a lease: the transport says that it did not arrive, and the message goes to another instance at once. Without
-# taking it back it would never end. Links are slow here, so that some are sent before anybody can know of the death.
+# What this proves: a message sent to a crashed instance that is still in the registry is neither lost nor delayed until
+# the lease expires. The transport reports it as undeliverable, and it goes to another instance immediately. Otherwise
+# it would never end. The links are slow, so that some messages are sent before the crash can be detected.
 palm: scenario/1
 name: registered-gone-peer
-about: Messages sent to an instance that has just died go to another one at once.
+about: Messages sent to an instance that has just crashed go to another one immediately.
 runs: {worlds: [sim], seeds: {pinned: [3, 19], sweep: 200}}
 clock: {limit: 60s, settle: 20s}
 world:

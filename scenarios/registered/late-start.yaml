@@ -1,9 +1,9 @@
-# What this proves: order of starting does not matter. A client that starts seconds before any instance of
-# its server waits and then runs its whole job; another one that starts in the middle has its results as soon. A client
-# that looked for its servers only once would wait for ever.
+# What this proves: startup order does not matter. A client that starts before any instance of its server waits and then
+# runs its whole job, and a client that starts later is served just as quickly. A client that looked up its servers only
+# once would wait forever.
 palm: scenario/1
 name: registered-late-start
-about: A client starts before its server, another one in the middle of its job.
+about: One client starts before its server, and another starts in the middle of that client's job.
 runs: {worlds: [sim], seeds: {pinned: [3, 19], sweep: 200}}
 clock: {limit: 60s, settle: 20s}
 world:

@@ -1,10 +1,10 @@
-# What this proves: an instance whose machine is suspended for longer than its lease (a laptop that is closed, a virtual machine
-# that is moved) wakes with all that it had in memory: the messages that it was at, an identity and a lease that are over, and
-# connections that are gone. What it had is answered by others by then, it registers anew, and its late answers
-# harm nobody. An instance that believed what it remembers would never be sent anything again.
+# What this proves: an instance survives being suspended past its lease, as when a laptop is closed or a virtual machine
+# migrates. It resumes with old messages, an expired lease and dead connections. Other instances have answered those
+# messages, so its late replies are ignored, and it registers again. An instance that trusted its old state would never
+# receive another message.
 palm: scenario/1
 name: registered-suspended
-about: An instance is suspended past its lease and wakes with its memory; it registers anew, and nothing is lost or counted twice.
+about: An instance is suspended past its lease and resumes. It registers again, and no message is lost or duplicated.
 runs: {worlds: [sim], seeds: {pinned: [3, 19], sweep: 200}}
 clock: {limit: 60s, settle: 20s}
 world:

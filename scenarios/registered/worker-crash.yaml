@@ -1,9 +1,8 @@
-# What this proves: instances of a plain server that crash after they have taken messages and before they
-# have answered lose none: the client sends what they had to the others, once the registry says that they are gone. Where
-# it only forgot whom it had asked, those messages would never end.
+# What this proves: no message is lost when instances of a RegisteredServer crash before replying. The client resends
+# their messages to other instances once the registry reports them gone. Otherwise those messages would never end.
 palm: scenario/1
 name: registered-worker-crash
-about: Two instances crash with messages in their hands; the others answer them.
+about: Two instances crash with messages in progress, and the others answer them.
 runs: {worlds: [sim], seeds: {pinned: [3, 19], sweep: 200}}
 clock: {limit: 60s, settle: 20s}
 world:

@@ -1,9 +1,8 @@
-# What this proves: an instance that is stopped for longer than its lease, and whose messages others have
-# answered by then, wakes and answers all the same; the client drops what it already has, and the instance is one of them
-# again. A client that took every answer that comes would end messages twice.
+# What this proves: when an instance is frozen past its lease and replies after others have answered its messages, the
+# client drops the duplicates and the instance rejoins. A client that accepted every reply would end messages twice.
 palm: scenario/1
 name: registered-worker-frozen
-about: An instance sleeps past its lease; what it answers when it wakes comes too late, and harms nobody.
+about: An instance is frozen past its lease. Its late replies are ignored.
 runs: {worlds: [sim], seeds: {pinned: [3, 19], sweep: 200}}
 clock: {limit: 60s, settle: 20s}
 world:

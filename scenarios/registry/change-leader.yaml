@@ -1,10 +1,9 @@
-# What this proves: three changes of etcd's leader, one of them by the death of the member that leads,
-# leave every request and renewal without an answer for an election; no lease is lost to it, no leader of a butterfly steps
-# down, and all see the same as before within seconds. Instances that took a renewal without an answer for a lost lease would
-# register anew each time.
+# What this proves: three changes of etcd's leader, one of them by a crash, cost no lease and depose no ButterflyServer
+# leader, although requests go unanswered during each election. All views converge within seconds. Instances that
+# mistook an unanswered renewal for a lost lease would register again each time.
 palm: scenario/1
 name: registry-change-leader
-about: The leader of the registry changes three times; nobody loses a lease.
+about: The registry's leader changes three times, and no instance loses its lease.
 runs: {worlds: [sim, real], seeds: {pinned: [8, 19], sweep: 200}}
 clock: {limit: 60s, settle: 20s}
 world:

@@ -1,9 +1,9 @@
-# What this proves: a client that was cut off from the registry while instances came and went, and whose watch
-# finds on return that what it missed was compacted away, lists anew and takes the difference, deletions included, within
-# seconds. A watch that gave up there would leave it to what it knew.
+# What this proves: a client that is cut off from the registry while instances start and stop catches up within seconds,
+# even if the events that it missed have been compacted. It lists the keys again and applies the differences, including
+# deletions. A watch that gave up would leave it with a stale view.
 palm: scenario/1
 name: registry-compaction
-about: A watch falls behind a compaction; its owner lists anew, and sees who has gone.
+about: A watch falls behind a compaction. The client lists the keys again and sees which instances have gone.
 runs: {worlds: [sim], seeds: {pinned: [3, 19], sweep: 200}}
 clock: {limit: 60s, settle: 20s}
 world:

@@ -1,9 +1,9 @@
-# What this proves: while the registry's disk is full, and it refuses every write, jobs go on at their rate and leases are kept; an
-# instance that dies meanwhile cannot register, tries again, and is back when there is space. An instance that gave up after
-# one refusal would stay away.
+# What this proves: while the registry's disk is full and all writes fail, jobs keep their rate and leases are renewed.
+# An instance that restarts meanwhile retries its registration until there is space. If it gave up after one failure, it
+# would never rejoin.
 palm: scenario/1
 name: registry-disk-full
-about: The registry has no space for 6 s; running jobs go on, and who could not register does so later.
+about: The registry is full for 6 s. Running jobs continue, and failed registrations succeed later.
 runs: {worlds: [sim], seeds: {pinned: [3, 19], sweep: 200}}
 clock: {limit: 60s, settle: 20s}
 world:

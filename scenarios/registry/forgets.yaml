@@ -1,9 +1,9 @@
-# What this proves: a registry that comes back empty counts its revisions from 1 again, so new leaders would have lower terms than
-# those that everybody remembers, and nobody would work for them. Within a lease and five seconds a parallel server is led
-# again, by one whom all obey, and no message is lost. Without the line that raises the terms it stands still for good.
+# What this proves: a parallel server recovers when the registry restarts empty. Revisions restart from 1, so new
+# leaders would get lower terms than the ones that workers remember, and would be ignored forever. PALM raises the
+# terms, so a new leader is accepted within one lease period plus five seconds, and no message is lost.
 palm: scenario/1
 name: registry-forgets
-about: The registry comes back without its data; the next leader's term is above all that were.
+about: The registry restarts without its data. The next leader's term is higher than all earlier ones.
 runs: {worlds: [sim, real], seeds: {pinned: [3, 19], sweep: 200}}
 clock: {limit: 60s, settle: 20s}
 world:

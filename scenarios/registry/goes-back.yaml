@@ -1,6 +1,7 @@
-# What this proves: a registry that is restored from a backup counts revisions again that were terms already, and holds leases, records and
-# a leader of long ago. Two leaders were elected since; the next one's term is above theirs, no term has two, and a parallel
-# server is led again within a lease and five seconds.
+# What this proves: a parallel server recovers when the registry is restored from a backup, which reuses revisions that
+# were already terms and brings back old leases, records and a leader. Two leaders have been elected since the backup.
+# The next one gets a higher term than both, no term has two leaders, and the server has a leader again within one lease
+# period plus five seconds.
 palm: scenario/1
 name: registry-goes-back
 about: The registry is restored from a backup that is older than its last two leaders.

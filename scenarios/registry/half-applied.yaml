@@ -1,9 +1,9 @@
-# What this proves: writes whose answers are lost, of which some were applied and some were not, and nobody can tell which. Whoever
-# asked makes sure instead of believing either; each instance ends with one record of its own, and one leads. An instance that
-# took its registration for applied would be there for nobody.
+# What this proves: instances cope when replies to registry writes are lost and only some of the writes were applied.
+# They check the outcome instead of assuming one, so each instance ends up with one record and exactly one leads. An
+# instance that assumed its registration had succeeded would never be discovered.
 palm: scenario/1
 name: registry-half-applied
-about: Registrations and elections go unanswered, some of them written and some not.
+about: Replies to registrations and elections are lost, and only some of the writes are applied.
 runs: {worlds: [sim], seeds: {pinned: [3, 19], sweep: 200}}
 clock: {limit: 90s, settle: 20s}
 world:

@@ -1,10 +1,10 @@
-# What this proves: what watches have to say comes up to 18 s late, and then all at once; meanwhile a leader's
-# machine lost its power, and its key was deleted and created again. Nobody acts on the old news: one leads at any
-# time, the job ends, and all see the registry as it is. Somebody leads again before the watches speak, as instances
-# also look for themselves, now and then; if they did not, the server would be without a leader for as long as the watches are late.
+# What this proves: delayed watch events are harmless. They arrive up to 18 s late and all at once. Meanwhile, a
+# leader's machine goes down and its key is deleted and created again. There is never more than one leader, the job
+# finishes, and all views converge. Instances also poll the registry, so a new leader is elected before the events
+# arrive. Otherwise the server would have no leader until then.
 palm: scenario/1
 name: registry-late-watch
-about: Watch events come late and all at once, the deletion and creation of one key among them.
+about: Watch events arrive late and all at once, including the deletion and recreation of one key.
 runs: {worlds: [sim], seeds: {pinned: [3, 19], sweep: 200}}
 clock: {limit: 90s, settle: 30s}
 world:

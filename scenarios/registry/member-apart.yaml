@@ -1,10 +1,9 @@
-# What this proves: the leader of etcd is cut off from the other members, but not from its clients. They elect another; it goes on
-# to take connections, and knows nothing new. Who asks it is told after a while that it has no leader, and whose watch is there
-# hears nothing until it is ended: they go to the others, and see within seconds what came and went meanwhile. A watch that
-# stayed would show its owner the past until the members see each other again.
+# What this proves: clients leave an etcd leader that is cut off from the other members but still accepts connections.
+# The other members elect a new leader. The isolated member eventually fails requests and ends its watches, so clients
+# switch members and catch up within seconds. A watch that stayed would be stale until the partition healed.
 palm: scenario/1
 name: registry-member-apart
-about: The leader of the registry is cut off from the other members; nobody stays with it.
+about: The registry's leader is cut off from the other members, and all clients fail over.
 runs: {worlds: [sim], seeds: {pinned: [3, 19], sweep: 200}}
 clock: {limit: 60s, settle: 20s}
 world:

@@ -1,9 +1,9 @@
-# What this proves: three times the member of etcd that leads dies, for 5 s, and two of three are left to go to. Whoever talked to
-# the dead one goes on with another within a renewal's time, and with that one too, once it is back: no lease is lost and no
-# leader steps down. Instances that stayed at a member that is dead would lose their leases there.
+# What this proves: clients fail over when etcd's leader crashes, three times for 5 s each. They switch to one of the
+# two remaining members within one renewal interval, and can use the crashed member again after its restart. No lease is
+# lost and no leader steps down. Instances that stayed with a dead member would lose their leases.
 palm: scenario/1
 name: registry-member-crash
-about: The registry's leader dies three times, each time for as long as a lease; nobody loses one.
+about: The registry's leader is down three times for one lease period each, and no instance loses its lease.
 runs: {worlds: [sim, real], seeds: {pinned: [2, 19], sweep: 200}}
 clock: {limit: 60s, settle: 20s}
 world:

@@ -1,9 +1,9 @@
-# What this proves: the member of etcd that leads is frozen for 12 s, and later another for 6 s: connections stay, and nothing comes.
-# A call leaves it after half a second, a watch after 4 s at most, and goes on at another: all see who came and went meanwhile,
-# and nobody strikes himself off. Whoever took silence for quiet, or tried the same member again, would wait there.
+# What this proves: clients fail over when etcd's leader is frozen, first for 12 s and then for 6 s, with its
+# connections still open. Requests switch members after half a second, and watches within 4 s. All views stay current,
+# and no instance deregisters. A client that mistook the silence for idleness, or retried the same member, would hang.
 palm: scenario/1
 name: registry-member-frozen
-about: The registry's leader is frozen twice; calls and watches go to another.
+about: The registry's leader is frozen twice. Requests and watches fail over to another member.
 runs: {worlds: [sim, real], seeds: {pinned: [3, 19], sweep: 200}}
 clock: {limit: 60s, settle: 20s}
 world:

@@ -1,9 +1,9 @@
-# What this proves: while the registry has no quorum, for three times as long as a lease lasts, jobs go on at
-# their rate between those who know each other, nobody strikes himself off, and an instance that dies meanwhile comes back when
-# the registry does. Instances that ended when they cannot renew their leases would end the jobs too.
+# What this proves: while the registry has no quorum for three lease periods, running jobs keep their rate and no
+# instance deregisters. An instance that restarts meanwhile registers when the quorum returns. If instances exited when
+# they could not renew their leases, the jobs would fail.
 palm: scenario/1
 name: registry-no-quorum
-about: The registry is without quorum for 15 s; running jobs go on at their rate.
+about: The registry has no quorum for 15 s, and running jobs keep their rate.
 runs: {worlds: [sim], seeds: {pinned: [3, 19], sweep: 200}}
 clock: {limit: 60s, settle: 20s}
 world:

@@ -1,9 +1,8 @@
-# What this proves: two hundred instances lose their leases together, when the registry has been away and
-# does not know them any more; each registers again once, by itself, within 10 s, and jobs do not notice. Instances that went
-# on renewing leases that are gone would never come back.
+# What this proves: when two hundred instances lose their leases together after a registry outage, each registers again
+# exactly once within 10 s, and jobs are not affected. Instances that kept renewing expired leases would never rejoin.
 palm: scenario/1
 name: registry-outage-of-many
-about: Two hundred instances return to the registry at once.
+about: Two hundred instances register again at the same time.
 runs: {worlds: [sim], seeds: {pinned: [3, 19], sweep: 200}}
 clock: {limit: 40s, settle: 20s}
 world:

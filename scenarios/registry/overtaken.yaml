@@ -1,10 +1,9 @@
-# What this proves: watches are late by seconds, and what they are asked of their progress is answered before the events that it
-# speaks of, as by etcd before 3.4.25 and 3.5.8; then their connections break. They go on from what they were given, and not from
-# what they were told: nobody who came or went is missed. A watch that took the answer's revision for a place to go on from
-# would skip what was late.
+# What this proves: a watch misses no event when a progress reply overtakes delayed events, as in etcd before 3.4.25 and
+# 3.5.8, and the connection then breaks. The watch resumes from the last event that it received. If it resumed from the
+# progress reply's revision, it would skip the delayed events.
 palm: scenario/1
 name: registry-overtaken
-about: The answer on a watch's progress overtakes events that are late, and then the watch breaks.
+about: A watch's progress reply overtakes delayed events, and then the watch breaks.
 runs: {worlds: [sim], seeds: {pinned: [3, 19], sweep: 200}}
 clock: {limit: 60s, settle: 20s}
 world:

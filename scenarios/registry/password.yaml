@@ -1,9 +1,9 @@
-# What this proves: etcd wants a user and a password, forgets tokens that nobody uses within 3 s, and for 6 s knows another password.
-# A token that is not good any more is replaced unseen; while the password is refused jobs go on, and who could not register
-# does so once it is good again. Instances that kept showing the old token would not come back after a lost lease.
+# What this proves: instances cope with an etcd that requires a password, expires idle tokens after 3 s, and rejects the
+# password for 6 s. Expired tokens are replaced transparently, jobs continue, and failed registrations succeed once the
+# password works again. An instance that kept its old token could not register again after losing its lease.
 palm: scenario/1
 name: registry-password
-about: The registry forgets tokens, and refuses the password for a while; running jobs go on.
+about: The registry expires tokens and rejects the password for a while. Running jobs continue.
 runs: {worlds: [sim], seeds: {pinned: [3, 19], sweep: 200}}
 clock: {limit: 60s, settle: 20s}
 world:

@@ -1,9 +1,10 @@
-# What this proves: a leader that sleeps until its lease may have ended, and leads again in the same term when the registry is
-# back, shows both in its record; where the answer to the older of the two writes is lost, the older may be applied after the
-# newer one. The record is written again then, else clients would look for a leader for ever (found by scenarios/chaos, seed 228).
+# What this proves: an instance's record ends up with the right role when its writes are reordered. A leader is frozen
+# until its lease may have expired, and resumes the same term when the registry returns, so it writes its role twice. If
+# the reply to the first write is lost, that write may be applied after the second. The instance then writes the record
+# again. Otherwise clients would never find the leader.
 palm: scenario/1
 name: registry-role-in-doubt
-about: A leader that was deposed and elected again shows its role, though the answers to its writes are lost.
+about: A leader that steps down and resumes publishes the right role, although the replies to its writes are lost.
 runs: {worlds: [sim], seeds: {pinned: [11, 18], sweep: 200}}
 clock: {limit: 90s, settle: 60s}
 world:

@@ -1,9 +1,9 @@
-# What this proves: the registry is away twice, with half a second between the two in which a lease can be renewed. Who could not
-# renew tries again at once, and not when the next renewal would be due: who keeps a server's store does not step down, as none of
-# the outages alone was as long as a lease (found on real processes: two deaths of etcd's leader within 2 s).
+# What this proves: a store primary does not step down during two registry outages that are half a second apart and each
+# shorter than a lease. An instance retries a failed renewal immediately instead of at the next interval, so it renews
+# in the gap. Real clusters see this when etcd's leader crashes twice within 2 s.
 palm: scenario/1
 name: registry-two-outages
-about: The registry is away, is there for a moment, and is away again; nobody steps down.
+about: The registry is down twice with a short gap in between, and no leader steps down.
 runs: {worlds: [sim], seeds: {pinned: [3, 19], sweep: 200}}
 clock: {limit: 60s, settle: 20s}
 world:

@@ -1,9 +1,9 @@
-# What this proves: a registration whose answer is lost may have been written; whoever asked makes sure
-# instead of believing either, so that each instance ends with one record of its own, and one leads. Where an unanswered
-# election was taken for a lost one, nobody would lead until the lease of nobody ran out.
+# What this proves: instances cope when a registry write is applied but its reply is lost. They check the outcome
+# instead of assuming one, so each instance ends up with one record and exactly one leads. If an instance assumed that
+# it had lost an unanswered election, the server would have no leader until that lease expired.
 palm: scenario/1
 name: registry-unsure
-about: Registrations and elections are written and their answers lost; each has one record in the end.
+about: Registrations and elections are applied, but their replies are lost. Each instance ends up with one record.
 runs: {worlds: [sim], seeds: {pinned: [3, 19], sweep: 200}}
 clock: {limit: 90s, settle: 30s}
 world:

@@ -1,10 +1,10 @@
-# What this proves: a rolling restart under load is nobody's loss. Every instance of three servers is told to end, one after another,
-# and started anew: it takes nothing more, finishes what it has, and what came too late for it goes to another one. Nothing is
-# lost, delivered twice, or even waits for a retry. If an instance did not wait for what it has taken, messages would
-# wait for their retry time.
+# What this proves: a rolling restart under load is invisible to clients. Every instance of three servers is drained and
+# restarted in turn. It stops accepting messages and finishes those that it has, and late arrivals go to another
+# instance. No message is lost, is delivered twice or waits for a retry. If an instance exited without finishing its
+# messages, they would wait for the retry timeout.
 palm: scenario/1
 name: rolling
-about: Every instance of two chained servers and of a butterfly, its leaders included, is drained and restarted under load.
+about: Every instance of two chained servers and a ButterflyServer, including leaders, is drained and restarted under load.
 runs: {worlds: [sim], seeds: {pinned: [3, 19], sweep: 200}}
 clock: {limit: 120s, settle: 40s}
 world:

@@ -1,10 +1,10 @@
-# What this proves: two versions of one server file, and of the protobuf schema that it imports, at work
-# side by side. Orders of the new schema keep the field that the old version has never heard of, orders of the old one pass
-# through the new version, and a crash in the middle of the upgrade loses none. Where a payload is read and written
-# without the fields that are not known, the notes are gone, and the results differ from what was ordered.
+# What this proves: two versions of a server and of its protobuf schema can run side by side. New orders keep a field
+# that the old version does not know, old orders pass through the new version, and a crash during the upgrade loses
+# nothing. If unknown fields were dropped when a payload is decoded and encoded again, the results would lack the
+# orders' notes.
 palm: scenario/1
 name: restart-schemas
-about: Instances are upgraded one by one to another schema; a field that the old ones do not know passes through them.
+about: Instances are upgraded to a new schema one at a time. Old instances preserve a field that they do not know.
 runs: {worlds: [sim, real], seeds: {pinned: [3, 19], sweep: 200}}
 clock: {limit: 60s, settle: 20s}
 world:

@@ -1,10 +1,10 @@
-# What this proves: an instance drains while it is cut off from the registry, so that nobody can read of it, and its server is on
-# the route twice. Its neighbours go on to send it messages until it tells them itself. Each of those waits a moment, and is
-# asked for again of the instance that has begun it. Were the client to take the word of the second visit for that of the first,
-# messages would go round without a pause, and what must not run twice would.
+# What this proves: an instance can drain while it is cut off from the registry, even if its server is on the route
+# twice. Its peers keep sending to it until it tells them directly. Each such message is resent after a short delay to
+# the instance that started it. If the client confused the second visit with the first, messages would loop without a
+# pause, and at-most-once messages would run twice.
 palm: scenario/1
 name: unseen
-about: An instance drains unseen by the registry, and a route visits its server twice.
+about: An instance drains while it is cut off from the registry, on a route that visits its server twice.
 runs: {worlds: [sim], seeds: {pinned: [6, 19], sweep: 200}}
 clock: {limit: 60s, settle: 20s}
 world:

@@ -1,9 +1,8 @@
-# What this proves: a rolling upgrade, one instance after the other, from a server whose answers are of an old
-# schema to one that answers in a new one and knows the old; one instance crashes in the middle of it, and the number of
-# instances grows after it. No message is lost, delivered twice or answered by neither.
+# What this proves: a rolling upgrade to a server that replies in a new schema, and still reads the old one, loses and
+# duplicates no message. One instance crashes during the upgrade, and the server is scaled afterwards.
 palm: scenario/1
 name: restart-upgrade
-about: Instances are upgraded one by one to another schema, one crashes in between, then two more are started.
+about: Instances are upgraded to a new schema one at a time. One crashes in between, and then two more are started.
 runs: {worlds: [sim], seeds: {pinned: [3, 19], sweep: 200}}
 clock: {limit: 60s, settle: 20s}
 world:

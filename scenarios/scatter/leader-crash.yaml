@@ -1,9 +1,9 @@
-# What this proves: what is half done of a message lives in its leader only, so with
-# the leader it is lost, twice; clients send what has not ended to the next one, which has it scattered again. Parts of two
-# executions are never gathered together: they differ in the number of the execution that made them.
+# What this proves: a scatter-gather survives two leader crashes, although partly gathered messages exist only in the
+# leader. Clients resend their unfinished messages to the new leader, which scatters them again. Each part carries an
+# execution number, so parts of two executions are never gathered together.
 palm: scenario/1
 name: scatter-leader-crash
-about: The leader of a scatter-gather crashes with messages half done, twice; each is delivered once, and whole.
+about: A scatter-gather's leader crashes twice with partly gathered messages. Each is delivered once and complete.
 runs: {worlds: [sim], seeds: {pinned: [3, 19], sweep: 200}}
 clock: {limit: 120s, settle: 40s}
 world:

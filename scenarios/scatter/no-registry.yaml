@@ -1,9 +1,9 @@
-# What this proves: while the registry is away for three times as long as a lease lasts, a scatter-gather's
-# queries are answered at their rate; what is half done, which only the leader knows, stays with it when its lease may have ended. If
-# the leader stopped by its own clock alone, queries would wait for the registry.
+# What this proves: a scatter-gather keeps its rate while the registry is down for three lease periods. The leader keeps
+# its partly gathered messages even when its lease may have expired. If it stepped down by its own clock alone, queries
+# would wait for the registry.
 palm: scenario/1
 name: scatter-no-registry
-about: The registry is away for 15 s, and then without a quorum for as long; a scatter-gather goes on.
+about: The registry is down for 15 s, and later has no quorum for 15 s. A scatter-gather keeps working.
 runs: {worlds: [sim, real], seeds: {pinned: [3, 19], sweep: 200}}
 clock: {limit: 90s, settle: 30s}
 world:

@@ -1,9 +1,9 @@
-# What this proves: a worker that crashes with parts in its hands, or with a scatter or gather, and another one that does, cost
-# time and nothing else: what they had goes to others, under the same identities, and each message is gathered once, with all
-# of its parts. Without giving away what a lost worker had, messages would wait for their parts until their deadlines.
+# What this proves: when two workers crash while running parts, a scatter or a gather, their work is reassigned with the
+# same identities. Each message is gathered once with all its parts. Without reassignment, messages would wait for their
+# parts until their deadlines.
 palm: scenario/1
 name: scatter-part-worker-crash
-about: Two workers of a scatter-gather crash in mid-part; the messages do not notice.
+about: Two workers of a scatter-gather crash while running parts. Every message is still gathered completely.
 runs: {worlds: [sim], seeds: {pinned: [3, 19], sweep: 200}}
 clock: {limit: 120s, settle: 40s}
 world:

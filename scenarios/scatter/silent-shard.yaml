@@ -1,10 +1,9 @@
-# What this proves: a shard that is silent for ever costs its queries the time that parts have, half a
-# second, and nothing else: gather answers without it, well before the queries' own deadline, and the workers that wait for it
-# are free again. Nor does a worker that is stopped for a while hold up more than what it has. Without a time for parts,
-# every tenth query would expire.
+# What this proves: a shard that never replies delays its queries only by the part deadline of half a second. `gather`
+# then answers without it, well before the query's own deadline, and the waiting workers are freed. A frozen worker
+# likewise delays only its own parts. Without a part deadline, every tenth query would expire.
 palm: scenario/1
 name: scatter-silent-shard
-about: One shard of a scatter-gather never answers every tenth query, and a worker is frozen; no query waits for them.
+about: One shard never answers every tenth query, and a worker is frozen. Queries complete without them.
 runs: {worlds: [sim], seeds: {pinned: [3, 19], sweep: 200}}
 clock: {limit: 120s, settle: 30s}
 world:

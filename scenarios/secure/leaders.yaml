@@ -1,8 +1,9 @@
-# What this proves: links within a server change over, too: those of workers to their leader, and of a store's primary to its other
-# copies. Who kept to a former address would hold up the change, and be cut off in the end.
+# What this proves: connections within a server also switch to secure mode: from workers to their leader, and from a
+# store primary to its replicas. A peer that kept using the old address would delay the switch and eventually be cut
+# off.
 palm: scenario/1
 name: secure-leaders
-about: Workers and the copies of a store follow when a cluster becomes secure under load.
+about: Workers and store replicas switch over when a cluster becomes secure under load.
 runs: {worlds: [sim, real], seeds: {pinned: [3, 41], sweep: 200}}
 clock: {limit: 40s, settle: 20s}
 world:

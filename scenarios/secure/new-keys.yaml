@@ -1,9 +1,9 @@
-# What this proves: an instance of the first stage dies in a secure cluster and returns at its old port with another key, while its old
-# record still stands with the old one. The second stage lets in the new key, and callers find it. Where only those are known
-# who were there when the cluster became secure, all that the new life hands on is lost.
+# What this proves: in a secure cluster, a first-stage instance can restart on its old port with a new key while its old
+# record still exists. The second stage admits the new key, and clients find the instance. If only the members at the
+# time of the switch were admitted, everything that the new process forwards would be lost.
 palm: scenario/1
 name: secure-new-keys
-about: After a restart the old key is worth nothing, and the new one gets in everywhere.
+about: After a restart, an instance's old key is invalid and its new key is accepted everywhere.
 runs: {worlds: [sim, real], seeds: {pinned: [3, 41], sweep: 200}}
 clock: {limit: 50s, settle: 25s}
 world:

@@ -1,11 +1,10 @@
-# What this proves: the registry of a secure cluster is away while an instance of the first stage dies, and another life of it, with
-# another key, waits to begin. Members go on as who they were. The second stage is without the registry for longer, and finds
-# its history gone: it lets in the new keys all the same, and soon there are no others. Where the members are not listed anew,
-# those instances stay
-# strangers until somebody compares.
+# What this proves: a secure cluster keeps working while the registry is down, and admits new keys afterwards. A
+# first-stage instance restarts with a new key during the outage. The second stage is cut off for longer and finds the
+# registry's history compacted, but lists the members again and admits the new keys, which are soon the only ones.
+# Otherwise it would reject those instances until the next periodic comparison.
 palm: scenario/1
 name: secure-no-registry
-about: Keys may change while the registry is away; who is known goes on, and who is new gets in afterwards.
+about: Keys change while the registry is down. Known members keep working, and new ones are admitted afterwards.
 runs: {worlds: [sim, real], seeds: {pinned: [3, 41], sweep: 200}}
 clock: {limit: 60s, settle: 30s}
 world:

@@ -1,9 +1,9 @@
-# What this proves: somebody takes from an instance of a secure cluster the right to write its own record, which then goes with its
-# lease. So it is no member any more, and others do its work. It is back by itself once it may write again. Where a refusal
-# were the end it would stay away.
+# What this proves: an instance of a secure cluster that loses permission to write its record stops being a member when
+# its lease expires, and other instances take over its work. It rejoins automatically once it can write again. If it
+# gave up after a rejected write, it would never rejoin.
 palm: scenario/1
 name: secure-read-only
-about: Who may not write its record is no member, and is one again as soon as it may.
+about: An instance that cannot write its record is not a member, and rejoins as soon as it can.
 runs: {worlds: [sim, real], seeds: {pinned: [3, 41], sweep: 200}}
 clock: {limit: 40s, settle: 20s}
 world:

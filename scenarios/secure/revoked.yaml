@@ -1,8 +1,9 @@
-# What this proves: the caller of a job is revoked in the middle of it, on links that are up. A second later nothing of its runs any
-# more, and others are served as ever. Instances that do not heed a record that goes would work on for it.
+# What this proves: revoking a client in the middle of a job takes effect within a second, even on established
+# connections, and does not affect other clients. Instances that ignored the deleted record would keep running its
+# messages.
 palm: scenario/1
 name: secure-revoked
-about: Who is revoked in the middle of a job is cut off within a second, and nobody else.
+about: A client that is revoked during a job is cut off within a second, and other clients are not affected.
 runs: {worlds: [sim, real], seeds: {pinned: [3, 41], sweep: 200}}
 clock: {limit: 40s, settle: 20s}
 world:

@@ -1,8 +1,9 @@
-# What this proves, in both worlds: a cluster becomes secure, and open again, while messages that may run once only stream
-# through two stages; none is lost, fails or is sent again. Who shuts the open listener at once cuts off what is on its way.
+# What this proves, in both worlds: secure mode can be turned on and off while at-most-once messages stream through two
+# stages, and none is lost, fails or is resent. Closing the open listener immediately would drop the messages in
+# transit.
 palm: scenario/1
 name: secure-under-load
-about: Nothing is lost while a cluster becomes secure under load, and open again.
+about: No message is lost while secure mode is turned on and off under load.
 runs: {worlds: [sim, real], seeds: {pinned: [3, 41], sweep: 200}}
 clock: {limit: 40s, settle: 20s}
 world:

@@ -1,9 +1,10 @@
-# What this proves: while the disks of a store are full, its writes are refused with an error that says so, reads and the server's
-# own messages go on, and nothing that was refused is taken for written; then all instances die at once, and what was
-# answered is still there. Then only the leader's disk is full. A store that did not notice would answer what no disk has.
+# What this proves: while a store's disks are full, writes fail with a clear error, reads and ordinary messages
+# continue, and no rejected write is reported as successful. All instances then crash together, and every acknowledged
+# write survives. Finally, only the leader's disk is full. A store that ignored the error would acknowledge writes that
+# are on no disk.
 palm: scenario/1
 name: store-disk-full
-about: The disks of a store are full; writes hear a clear error, messages go on, and no answered write is lost.
+about: A store's disks are full. Writes fail with a clear error, messages continue, and no acknowledged write is lost.
 runs: {worlds: [sim, real], seeds: {pinned: [5, 11], sweep: 200}}
 clock: {limit: 90s, settle: 40s}
 world:

@@ -1,9 +1,9 @@
-# What this proves: a store on disks loses no answered write although all of its instances die at one moment, three times, with
-# commits to their disks under way. What a disk had not confirmed is gone, or is there though nobody was told; either will do. If a
-# write were answered before the leader's own disk has it, the next leader would begin without it.
+# What this proves: a durable store loses no acknowledged write when all its instances crash together during commits,
+# three times. An unacknowledged write may or may not survive. If a write were acknowledged before it is on the leader's
+# disk, the next leader could start without it.
 palm: scenario/1
 name: store-disks
-about: All instances of a store on disks die together in mid-write, three times; what was answered is there afterwards.
+about: All instances of a durable store crash together during writes, three times. Acknowledged writes survive.
 runs: {worlds: [sim], seeds: {pinned: [3, 4, 17], sweep: 200}}
 clock: {limit: 90s, settle: 40s}
 world:

@@ -1,9 +1,9 @@
-# What this proves: the leader of a store that is cut off with some of its clients answers none of their writes alone. They are
-# answered by whoever leads next, once the way is free again: none is lost, and none is done twice. If it answered before
-# every copy that counts has the write, the write would be lost when the far side goes on without it.
+# What this proves: a store primary that is cut off together with some clients acknowledges none of their writes by
+# itself. The next primary answers them after the partition heals, and none is lost or applied twice. If a write were
+# acknowledged before every in-sync replica has it, it would be lost when the other side takes over.
 palm: scenario/1
 name: store-minority
-about: Writes to a leader that is cut off from the other copies are done once, by the next leader.
+about: Writes to a primary that is cut off from its replicas are applied once, by the next primary.
 runs: {worlds: [sim], seeds: {pinned: [5, 11], sweep: 200}}
 clock: {limit: 120s, settle: 60s}
 world:

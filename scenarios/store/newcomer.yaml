@@ -1,9 +1,10 @@
-# What this proves: the registry comes back empty, and an instance without a copy of the store leads before the one that has it is back. The
-# registry knows of no store. But callers know of a later term, and greet the new leader with it, so it waits, and then asks every instance
-# for its copy. If it began an empty store, what its functions write there would be lost.
+# What this proves: a store survives when the registry restarts empty and an instance without a replica is elected
+# first. The registry has no record of the store, but clients tell the new leader about a higher term. It therefore
+# waits, and then asks every instance for its replica. If it started an empty store, the writes of its functions would
+# be lost.
 palm: scenario/1
 name: store-newcomer
-about: The registry loses its data, and a newcomer leads first; nothing that was written is lost.
+about: The registry loses its data and an instance without a replica is elected first. No write is lost.
 runs: {worlds: [sim, real], seeds: {pinned: [1, 2, 3], sweep: 200}}
 clock: {limit: 60s, settle: 3s}
 world:

@@ -1,9 +1,9 @@
-# What this proves: when the registry comes back without its data nobody can say any more which copies of a store count, and its leader
-# died meanwhile. The next one, which may have no copy, takes the data from the copy that is furthest: nothing that was answered is lost. If
-# it believed the registry, which knows of no store, it would begin an empty one.
+# What this proves: no acknowledged write is lost when the registry restarts empty, forgetting which replicas are in
+# sync, and the store's primary has also crashed. The next primary, which may have no replica, copies the most advanced
+# one. If it trusted the registry, it would start an empty store.
 palm: scenario/1
 name: store-registry-forgets
-about: The registry loses its data, and a store its leader; the others' copies are found again.
+about: The registry loses its data and a store loses its primary. The remaining replicas are found again.
 runs: {worlds: [sim, real], seeds: {pinned: [502, 5, 11], sweep: 200}}
 clock: {limit: 90s, settle: 40s}
 world:

@@ -1,9 +1,10 @@
-# What this proves: a value of 4 MB needs 3.2 s on a link of 10 Mbit/s to the store's other copy, longer than the time after which what a
-# copy did not answer is said again. The copy gets it once, and counts: when the leader dies, all that was kept is there. If each value were
-# said again every second, with only the latest saying answered, the link would carry nothing else, and no store would be there in time.
+# What this proves: a 4 MB value replicates over a 10 Mbit/s link, although that takes 3.2 s, longer than the
+# replication retry timeout. The replica receives it once and stays in sync, so all values survive the primary's crash.
+# If each value were resent every second, and only the latest copy acknowledged, the copies would fill the link and the
+# replica would never catch up.
 palm: scenario/1
 name: store-slow-link
-about: A store of values of 4 MB, two copies with 10 Mbit/s between them, and the leader dies.
+about: A store replicates 4 MB values over a 10 Mbit/s link, and then its primary crashes.
 runs: {worlds: [sim], seeds: {pinned: [1, 2], sweep: 200}}
 clock: {limit: 120s, settle: 60s}
 world:

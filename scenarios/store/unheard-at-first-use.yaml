@@ -1,9 +1,9 @@
-# What this proves: a store is used for the first time while its primary reaches the registry and nobody else. The primary hears
-# there that nobody hears it, though it never had to do with its siblings, and steps aside. Else the first caller would wait for the end
-# of the cut.
+# What this proves: a primary that can reach only the registry steps down, even if the store is being used for the first
+# time and it has never contacted the other instances. It learns from the registry that they cannot reach it. Otherwise
+# the first client would wait until the partition heals.
 palm: scenario/1
 name: store-unheard-at-first-use
-about: Nobody hears a store's primary when the store is first used; another one serves long before the cut ends.
+about: A store's primary is unreachable at the store's first use. Another takes over long before the partition heals.
 runs: {worlds: [sim], seeds: {pinned: [5, 11], sweep: 200}}
 clock: {limit: 60s, settle: 30s}
 world:

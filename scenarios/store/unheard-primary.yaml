@@ -1,9 +1,9 @@
-# What this proves: a store's primary that reaches the registry, and neither its copies nor its callers, keeps its lease. Its callers
-# say so to the other instances, these in the registry, and it steps aside. Until then it strikes no copy off the record: the
-# next primary would have to wait for the copy of this one. Its answered writes are all there.
+# What this proves: a primary that can reach only the registry is replaced, although it keeps its lease. Its clients
+# tell the other instances, they report it in the registry, and it steps down. Until then it removes no replica from the
+# in-sync set, because the next primary would then have to wait for its data. All acknowledged writes survive.
 palm: scenario/1
 name: store-unheard-primary
-about: A store's primary reaches nobody but the registry for 12 s; another one serves long before that.
+about: A store's primary can reach only the registry for 12 s. Another takes over long before the partition heals.
 runs: {worlds: [sim], seeds: {pinned: [5, 11], sweep: 200}}
 clock: {limit: 60s, settle: 30s}
 world:

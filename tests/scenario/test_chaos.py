@@ -87,7 +87,7 @@ def test_plain_script_pins_its_seed(tmp_path: Path) -> None:
     found = write_drawn(source, 7, with_chaos(SCENARIO, 7)[1])
     plain = load(found)
     assert plain.runs.seeds.pinned == (7,) and plain.script
-    assert "# What this proves: whatever befalls two chained servers" in found.read_text()
+    assert "# What this proves: under random faults of the processes" in found.read_text()
 
 
 @pytest.mark.parametrize(
