@@ -61,23 +61,23 @@ def _scatter_gather(kind: Kind, server: object) -> Traits:
     name = type(server).__name__
     wanted, seconds = getattr(server, "partial", "fail"), getattr(server, "part_deadline", None)
     if seconds is not None and (isinstance(seconds, bool) or not isinstance(seconds, int | float) or not seconds > 0):
-        raise BadRequest(f"class {name} has part_deadline = {seconds!r}; it is a time in seconds above 0, or None")
+        raise BadRequest(f"class {name} has part_deadline = {seconds!r}; expected a number of seconds above 0, or None")
     for partial in PARTIALS:
         if partial == wanted:
             policy = Policy(partial=partial, part_deadline=None if seconds is None else round(seconds * 1e9))
             return Traits(kind, outputs=_outputs(server), scatter=policy)
-    raise BadRequest(f"class {name} has partial = {wanted!r}; it is one of {', '.join(map(repr, PARTIALS))}")
+    raise BadRequest(f"class {name} has partial = {wanted!r}; expected one of {', '.join(map(repr, PARTIALS))}")
 
 
 def _reduction(kind: Kind, server: object) -> Traits:
     name, every, key = type(server).__name__, getattr(server, "every", None), getattr(server, "key", None)
     if every is not None and (not isinstance(every, int) or isinstance(every, bool) or every < 1):
         raise BadRequest(
-            f"class {name} has every = {every!r}; a reduction gives results each 1 or more messages, "
-            "or with None at the end of a job"
+            f"class {name} has every = {every!r}; expected a number of messages of at least 1, "
+            "or None for one result at the end of the job"
         )
     if inspect.iscoroutinefunction(key):
-        raise BadRequest(f"class {name} has a key that is async: a reduction folds one after another")
+        raise BadRequest(f"class {name} has an async key method: key must be a plain function")
     return Traits(kind, every=every or 0, key=key if callable(key) and _is_users(server, "key") else None)
 
 
@@ -87,7 +87,7 @@ def _sink(kind: Kind, server: object) -> Traits:
         if join == wanted:
             return Traits(kind, join, bool(getattr(server, "consume", False)))
     raise BadRequest(
-        f"class {type(server).__name__} has join = {wanted!r}; a sink joins by one of {', '.join(map(repr, JOINS))}"
+        f"class {type(server).__name__} has join = {wanted!r}; expected one of {', '.join(map(repr, JOINS))}"
     )
 
 
@@ -106,7 +106,7 @@ def _outputs(server: object) -> tuple[tuple[str, tuple[str, ...]], ...]:
     if not isinstance(declared, Mapping) or any(isinstance(names, str) for names in declared.values()):
         raise BadRequest(
             f"class {type(server).__name__} has outputs = {declared!r:.200}; "
-            "write the names that each function gives its results, as {'sort': ['even', 'odd']}"
+            "list the output names of each function, as in {'sort': ['even', 'odd']}"
         )
     return tuple(
         (check_name("function", function), tuple(check_name("output", one) for one in names))

@@ -115,7 +115,7 @@ def cut_route(route: Route, stage: int) -> tuple[Route, Route]:
     """Split the route after `stage`, which must not be inside a branch. The second half may be empty."""
     if not isinstance(route, Branching):
         return route[: stage + 1], route[stage + 1 :]
-    assert stage not in route.within, "a branch has no end of its own"
+    assert stage not in route.within, "a route cannot be cut inside a branch"
     at = -1
     for _ in range(stage + 1):
         at = route.shape.index(".", at + 1)
@@ -127,12 +127,12 @@ def parse_stage(text: object) -> Stage:
     """Parse `"server.function"`. Raises `BadRequest` for anything else."""
     if isinstance(text, _PAYLOADS):
         raise BadRequest(
-            f"{text!r:.80} is no stage of a route, which is text, 'server.function'. Are route and payloads in the "
+            f"{text!r:.80} is not a stage: expected a string like 'server.function'. Are the arguments in the "
             "wrong order? It is client.map(payloads, route) and client.call(route, payload)"
         )
     if not isinstance(text, str) or text.count(".") != 1:
         several = text.split(",") if isinstance(text, str) and "," in text else None
-        hint = f": several are a list, {[one.strip() for one in several]!r:.200}" if several else ""
+        hint = f": write several stages as a list, {[one.strip() for one in several]!r:.200}" if several else ""
         raise BadRequest(f"stage {text!r:.200} of the route is not of the form 'server.function'{hint}")
     server, function = text.split(".")
     return Stage(check_name("server", server), check_name("function", function))
@@ -173,7 +173,7 @@ def _write(route: object, stages: list[Stage], depth: int) -> str:
     if isinstance(route, str) or not isinstance(route, Sequence):
         raise BadRequest(f"a route or branch is a list of stages, not {route!r:.200}: write ['server.function', ...]")
     if depth > DEEPEST:
-        raise BadRequest(f"branches of a route stand in one another {DEEPEST} deep at most")
+        raise BadRequest(f"branches of a route can be nested at most {DEEPEST} deep")
     shape = ""
     for element in route:
         if isinstance(element, str):
@@ -206,8 +206,8 @@ class _Reader:
     def route(self) -> Branching:
         ends = self._sequence(0, None)
         if self._at != len(self._shape) or self._stage != len(self._stages):
-            raise BadRequest(f"the shape {self._shape!r:.200} is not that of {len(self._stages)} stages")
-        assert all(self._after[end] == len(self._stages) for end in ends), "what is last is followed by the caller"
+            raise BadRequest(f"the shape {self._shape!r:.200} does not match {len(self._stages)} stages")
+        assert all(self._after[end] == len(self._stages) for end in ends), "the last stages lead to the caller"
         route = Branching(self._stages)
         route.after = tuple(self._after)
         route.branches = self._branches
@@ -238,8 +238,8 @@ class _Reader:
                 continue
             if len(last) != 1 or split is not None:
                 raise BadRequest(
-                    "branches of a route need a stage before them: one that splits at its beginning, "
-                    "one that joins between two forks"
+                    "branches of a route need a stage before them: a stage that splits at the start of the route, "
+                    "or a stage that joins between two forks"
                 )
             split = last[0]
             last = self._fork(split, depth)
@@ -250,7 +250,7 @@ class _Reader:
     def _fork(self, split: int, depth: int) -> list[int]:
         self._at += 1
         if depth >= DEEPEST:
-            raise BadRequest(f"branches of a route stand in one another {DEEPEST} deep at most")
+            raise BadRequest(f"branches of a route can be nested at most {DEEPEST} deep")
         branches: list[Branch] = []
         ends: list[int] = []
         while True:
@@ -259,7 +259,7 @@ class _Reader:
             ends += self._sequence(depth + 1, split)
             branches.append(Branch(name or str(self._stages[first]), first))
             if self._at >= len(self._shape) or self._shape[self._at] not in "|]":
-                raise BadRequest(f"the branches in the shape {self._shape!r:.200} do not end")
+                raise BadRequest(f"the branches in the shape {self._shape!r:.200} are not closed")
             self._at += 1
             if self._shape[self._at - 1] == "]":
                 break
@@ -278,6 +278,6 @@ class _Reader:
         if not name:
             return ""
         if not name.endswith(":") or not is_name(name[:-1]):
-            raise BadRequest(f"the shape {self._shape!r:.200} holds {name!r:.200}")
+            raise BadRequest(f"the shape {self._shape!r:.200} has an invalid branch name, {name!r:.200}")
         self._at = end
         return name[:-1]

@@ -350,7 +350,7 @@ class ServerInstance:
         if record != self._record:
             self._record = record
             claim = self.registration.update_claim(self.settings.cluster, self._record, encode_instance(self._record))
-            self.host.spawn(claim, "show another address")
+            self.host.spawn(claim, "publish a new address")
 
     def _latest_term(self) -> int:
         of_store = self.store.leadership.latest
@@ -391,7 +391,9 @@ class ServerInstance:
         if self._lifecycle.on_stop is not None:
             raised = await self._run_hook(self._lifecycle.on_stop, self.host.now() + ON_STOP_TIMEOUT_NS)
             if raised is None:
-                self._warn(f"on_stop still runs after {ON_STOP_TIMEOUT_NS / 1e9:g} s: {self.name} stops without it")
+                self._warn(
+                    f"on_stop is still running after {ON_STOP_TIMEOUT_NS / 1e9:g} s: stopping {self.name} anyway"
+                )
             elif raised:
                 self._warn(f"on_stop raised: {raised}")
         return drained
@@ -411,7 +413,7 @@ class ServerInstance:
         last = self.store.last_copy()
         if last is not None:
             if self.store.copy.store.items:
-                self._warn(f"the store of {self.name!r} ends with its last instance (--db keeps one on disk)")
+                self._warn(f"the store of {self.name!r} is lost with its last instance (use --db to persist it)")
             term = self.store.leadership.term
             self.driver.post_now(Deposed())
             await self.store_io.close_record(last, term)
@@ -489,7 +491,7 @@ class ServerInstance:
         elif isinstance(effect, Withdraw):
             self._scheduler.withdraw(effect)
         elif isinstance(effect, SeekClient):
-            self.host.spawn(self._seek(effect.client), "seek a client")
+            self.host.spawn(self._seek(effect.client), "watch a disconnected client")
         elif isinstance(effect, Drained):
             self._drained = True
         elif isinstance(effect, PublishRole):
@@ -525,7 +527,7 @@ class ServerInstance:
             await self.host.sleep(CLIENT_LOOKUP_INTERVAL_NS)
 
     def _stand(self, effect: PublishRole) -> None:
-        assert self._record is not None, "nothing happens to a node before its instance is registered"
+        assert self._record is not None, "a node gets no events before its instance is registered"
         self._record = replace(
             self._record, role=effect.role, term=effect.term, unheard=effect.unheard, missed=effect.missed
         )
@@ -539,7 +541,7 @@ class ServerInstance:
 
     def _step_aside(self) -> None:
         if self.election is not None and self.election.leads:
-            self._warn(f"{self.name} is led by another instance from now on: most do not hear this one")
+            self._warn(f"{self.name} needs a new leader: most other instances cannot reach this one")
             self.host.spawn(self.election.step_aside(), "step aside")
 
     def _on_term_ended(self, raised: str) -> None:

@@ -153,7 +153,7 @@ class Codec:
         if len(runs) == 1 and runs[0][2] - runs[0][1] == 1:
             batch, index, _ = runs[0]
             payload = batch.payloads[index]
-            assert isinstance(payload, bytes), "_gathered left bytes only"
+            assert isinstance(payload, bytes), "_gathered leaves only bytes"
             return [self._lone(batch, index, payload)]
         positions: dict[Header, int] = {}
         columns = [positions.setdefault(batch.header, len(positions)) for batch, _, _ in runs]
@@ -183,7 +183,7 @@ class Codec:
             run_watermark=[batch.watermark for batch, _, _ in runs],
             run_remaining_us=[_remaining_us(batch) for batch, _, _ in runs],
             sequence=sequences,
-            payload=payloads,  # type: ignore[arg-type]  # _payload_bytes left bytes only
+            payload=payloads,  # type: ignore[arg-type]  # all payloads are bytes by now
             attempt=attempts,
             status=statuses,
             span=_spans(sequences, statuses),
@@ -244,19 +244,19 @@ class Codec:
             if kind == Body.TABLE and len(frame) == 1:
                 return self._decode_table(Table.FromString(body), body)
         except DecodeError as error:
-            raise BadFrame("the body does not parse") from error
+            raise BadFrame("the body is not valid protobuf") from error
         raise BadFrame(f"body kind {kind} in {len(frame)} parts")
 
     def _decode_single(self, single: Single, payload: bytes | None) -> Batch:
         if single.frame_bytes != (0 if payload is None else len(payload) + 1):
-            raise BadFrame("the payload's frame is missing, or not as long as announced")
+            raise BadFrame("the payload frame is missing or has the wrong length")
         status, attempt = int(single.status), single.attempt
         if status not in _TRAVELLING or attempt > 1_000_000 or single.tries > 1_000_000:
             raise BadFrame("status or attempt out of range")
         raw = single.header
         header = self._header_of.get(raw) or self._header(raw)
         if header.parts != single.HasField("part"):
-            raise BadFrame("a part without its path, or a path that is no part's")
+            raise BadFrame("a part without a path, or a path on a whole message")
         sequences: list[int] = [_part(single.sequence, single.part)] if header.parts else [single.sequence]
         payloads: list[Payload] = [single.payload if payload is None else payload]
         if status or single.span:
@@ -294,7 +294,7 @@ class Codec:
             or not all(counts)
             or any(column >= len(headers) for column in columns)
         ):
-            raise BadFrame("the columns of a table do not fit together")
+            raise BadFrame("the columns of a table have inconsistent lengths")
         tried = not attempts or 1 <= min(attempts) <= max(attempts) <= 1_000_000
         if not tried or not _TRAVELLING.issuperset(statuses):
             raise BadFrame("status or attempt out of range")
@@ -310,7 +310,7 @@ class Codec:
             of_run: Sequence[int] = sequences if count == items else sequences[start:stop]
             if header.parts:
                 if len(paths) < count:
-                    raise BadFrame("a part without its path")
+                    raise BadFrame("a part without a path")
                 of_run = list(map(_part, of_run, paths[:count]))
                 del paths[:count]
             elif count >= MANY and not statuses:
@@ -330,7 +330,7 @@ class Codec:
             )
             start = stop
         if paths:
-            raise BadFrame("a path that is no part's")
+            raise BadFrame("a path on a whole message")
         return batches
 
     def _header(self, raw: bytes) -> Header:
@@ -376,13 +376,13 @@ def _part(sequence: int, message: PathMessage) -> Part:
         or max(parts) > MAX_PARTS
         or any(map(ge, places, parts))
     ):
-        raise BadFrame("the path of a part is out of its ranges")
+        raise BadFrame("the path of a part is out of range")
     return Part(sequence, tuple(map(FanOut, stages, forks, places, parts)))
 
 
 def _deaths(messages: Sequence[DeathMessage]) -> tuple[Death, ...]:
     if len(messages) > MOST_DEATHS or not all(is_name(one.server) and is_peer(one.instance) for one in messages):
-        raise BadFrame("names of the dead that are none, or too many")
+        raise BadFrame("the list of dead instances is invalid or too long")
     return tuple(Death(one.server, Peer(one.instance)) for one in messages)
 
 
@@ -401,10 +401,10 @@ def _put_spans(sequences: list[int], payloads: Sequence[Payload], statuses: Sequ
         return
     places = [place for place, status in enumerate(statuses) if status == Status.FOLDED]
     if len(places) != len(spans) or len(spans) > MAX_SPANS or not all(1 <= span <= MAX_SPAN for span in spans):
-        raise BadFrame("a span that is none, or not where something is folded")
+        raise BadFrame("an invalid span, or a span on a message that is not folded")
     for place, span in zip(places, spans, strict=True):
         payload = payloads[place]
-        assert isinstance(payload, bytes), "nothing of a table is opened yet"
+        assert isinstance(payload, bytes), "the payloads have not been decoded yet"
         check_table(payload)
         sequences[place] = Span(sequences[place], span)
 
@@ -443,19 +443,19 @@ def _opened(batch: Batch) -> Batch:
     if statuses is None and not header.task:
         return batch
     if statuses is not None and header.leg != Leg.FROM_WORKER and Status.MANY in statuses:
-        raise BadFrame("many results of one message from somebody who is no worker")
+        raise BadFrame("status MANY on a message that is not from a worker")
     if header.leg == Leg.FROM_WORKER and statuses is not None:
         for index, status in enumerate(statuses):
             payload = payloads[index]
-            assert isinstance(payload, bytes), "nothing of it is opened yet"
+            assert isinstance(payload, bytes), "the payloads have not been decoded yet"
             if status == Status.MANY:
                 payloads[index] = decode_split(payload, header)
             elif header.task == TaskKind.PART and status in _WITH_FAILURE:
                 payloads[index] = decode_failure(payload)
     elif header.task == TaskKind.GATHER and header.leg == Leg.TO_WORKER:
         if statuses is not None and any(statuses):
-            raise BadFrame("parts to be gathered that have ended")
+            raise BadFrame("a status on parts that are to be gathered")
         for index, payload in enumerate(payloads):
-            assert isinstance(payload, bytes), "nothing of it is opened yet"
+            assert isinstance(payload, bytes), "the payloads have not been decoded yet"
             payloads[index] = decode_joined(payload)
     return batch

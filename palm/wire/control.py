@@ -181,7 +181,7 @@ def decode_control(raw: bytes) -> ControlWord:
             try:
                 why = pb.Refused.Why.Name(control.refused.why)
             except ValueError as error:
-                raise BadFrame("a refusal for a reason that this release does not know") from error
+                raise BadFrame("a refusal with an unknown reason") from error
             return Refused(why, control.refused.text[:_LONGEST_TEXT])
         case "pull":
             pull = control.pull
@@ -207,10 +207,10 @@ def decode_control(raw: bytes) -> ControlWord:
         case "early":
             early = control.early
             if not early.result or early.first + len(early.result) > MAX_PARTS:
-                raise BadFrame("early results that are none, or more than a message has")
+                raise BadFrame("early results are empty or exceed the limit for one message")
             number = _job_number(early.pipeline)
             return Early(early.incarnation, number, early.sequence, early.first, tuple(early.result))
-    raise BadFrame("a control word that this release does not know")
+    raise BadFrame("an unknown control message")
 
 
 def _cancel_of(cancel: pb.Cancel) -> Cancel:
@@ -224,5 +224,5 @@ def _columns_of(held: pb.Held) -> tuple[int, int, tuple[int, ...]]:
 
 def _job_number(text: str) -> int:
     if not (text.isascii() and text.isdigit() and len(text) <= 20):
-        raise BadFrame("a word about a job without its number")
+        raise BadFrame("a control message without a valid job number")
     return int(text)

@@ -56,19 +56,19 @@ def decode_header(raw: bytes) -> Header:
     if not 1 <= len(message.route) <= MAX_STAGES or not 0 <= message.stage <= len(message.route):
         raise BadFrame("a header whose stage is not on its route")
     if len(message.trace) not in (0, 16):
-        raise BadFrame("a trace id of another length than 16")
+        raise BadFrame("a trace id that is not 16 bytes long")
     if message.cache and not is_name(message.cache):
-        raise BadFrame("a session that is no name")
+        raise BadFrame("an invalid session name")
     try:
         route: Route = build_route([parse_stage(stage) for stage in message.route], message.shape)
     except BadRequest as error:
-        raise BadFrame("a header with a stage that is no name, or a shape that is not its route's") from error
+        raise BadFrame("a header with an invalid stage name or route shape") from error
     if message.leg > Leg.FROM_WORKER or (message.leg and message.stage == len(message.route)):
-        raise BadFrame("a leg that is none, or one of a result")
+        raise BadFrame("an unknown leg, or a leg on a result")
     if message.form > PayloadForm.TABLES or (message.form == PayloadForm.PARTS and not message.leg):
-        raise BadFrame("a form of payloads that is none, or not for a worker")
+        raise BadFrame("an unknown payload form, or one on a message that is not for a worker")
     if message.task > TaskKind.GATHER or (message.task and not message.leg):
-        raise BadFrame("a task that is none, or not for a worker")
+        raise BadFrame("an unknown task, or one on a message that is not for a worker")
     if abs(message.urgency // 2) > MAX_PRIORITY:
         raise BadFrame("a priority that is out of range")
     job = JobId(Peer(message.client), message.incarnation, int(message.pipeline))

@@ -73,5 +73,5 @@ def test_last_instance_warns_that_its_keys_will_be_lost(served: Cluster) -> None
         assert one.wait() == 0
         return one.said
 
-    assert "ends with its last instance" not in stopped(keys=0)
-    assert "the store of 'short' ends with its last instance" in stopped(keys=2)
+    assert "is lost with its last instance" not in stopped(keys=0)
+    assert "the store of 'short' is lost with its last instance" in stopped(keys=2)

@@ -38,7 +38,7 @@ def test_why_explains_the_waiting_jobs_of_all_clients(letters: Cluster) -> None:
         missing = found["elsewhere.echo -> letters.echo"]
         assert missing["waits"] == "no live instance of elsewhere" and missing["client"] == "nightly"
         assert "busy in doze" in found["letters.doze"]["waits"]
-        assert found["letters.shout"]["waits"].endswith("results are there, and its caller takes none")
+        assert found["letters.shout"]["waits"].endswith("results are ready, but the caller is not reading them")
         steady = found["letters.echo"]
         assert steady["waits"] == "it goes on" and steady["ran_s"] >= 5 and 0 < steady["ended"] <= steady["sent"]
         said = letters.palm("why", missing["job"]).stdout.decode()

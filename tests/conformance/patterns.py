@@ -105,9 +105,9 @@ def invalid_route_is_rejected_before_sending(client: Client) -> None:
     declared outputs.
     """
     for route, said in (
-        (["work.tag", [["work.tag"], ["work.odd"]]], "branches begin behind work.tag, which is a RegisteredServer"),
-        (["split.copy", [["work.tag"], ["work.odd"]], "work.tag"], "branches never join: they meet in work.tag"),
-        (["split.copy", [["work.tag"], ["ordered.each", "work.tag"]]], "ordered.each joins in order, but stands in a"),
+        (["work.tag", [["work.tag"], ["work.odd"]]], "branches start after work.tag, which is a RegisteredServer"),
+        (["split.copy", [["work.tag"], ["work.odd"]], "work.tag"], "branches cannot join at work.tag"),
+        (["split.copy", [["work.tag"], ["ordered.each", "work.tag"]]], "ordered.each joins in order, but is inside a"),
         (
             ["split.sort", {"odd": ["work.tag"], "evn": ["work.tag"]}],
             "the route has a branch 'evn' .did you mean 'even'",
@@ -199,7 +199,7 @@ def error_in_scatter_or_gather_fails_its_message(client: Client) -> None:
     ok, raised, none, gather, other = client.map(messages, "parts.tag", ordered=True, errors="yield")
     assert (ok, other) == (b"okt", b"okt")
     assert (raised.function, raised.kind, raised.text) == ("scatter", "ValueError", "in scatter")
-    assert none.function == "scatter" and "gave no parts for message 2 of job" in none.text
+    assert none.function == "scatter" and "returned no parts for message 2 of job" in none.text
     assert (gather.function, gather.kind, gather.text) == ("gather", "ValueError", "in gather")
     with pytest.raises(HandlerFailed, match="part 0 of 1: .*gave 2 results for one part"):
         client.call("parts.many", b"x")
@@ -275,8 +275,8 @@ def result_that_fails_after_a_reduction_counts_as_a_failure(client: Client) -> N
 def misplaced_reduction_is_rejected(client: Client) -> None:
     """Reductions are not allowed in a branch, an at-most-once job or a single call."""
     for job, said in (
-        (client.job(NUMBERS, ["split.copy", [["folded.join"], ["work.tag"]]]), "stands in a branch"),
-        (client.job(NUMBERS, ["folded.join"], at_most_once=True), "leave out at_most_once"),
+        (client.job(NUMBERS, ["split.copy", [["folded.join"], ["work.tag"]]]), "is inside a branch"),
+        (client.job(NUMBERS, ["folded.join"], at_most_once=True), "remove at_most_once"),
     ):
         with pytest.raises(BadRequest, match=said):
             list(client.submit(job))

@@ -91,7 +91,7 @@ def test_holding_the_gil_without_a_child_makes_the_instance_stuck(served: Cluste
         wait_until(lambda: states_of(client, "trap") == ["idle"], 60, lambda: str(states_of(client, "trap")))
         waiting = client.submit(client.job([os.fsencode(tmp_path / "other")], "trap.search"), timeout=0.4)
         said = ""
-        while "is stuck: its process is there" not in said:
+        while "is stuck: its process is running" not in said:
             with pytest.raises(WaitTimeout) as told:  # until the lease expires
                 next(waiting)
             said = str(told.value)

@@ -63,10 +63,10 @@ def test_a_route_without_branches_is_a_plain_tuple() -> None:
         (["a.f", {"x y": ["b.g"], "z": ["c.h"]}], "branch 'x y' is not a name"),
         (["a.f", 5], "stage 5 of the route"),
         (5, "a list of stages, not 5"),
-        ("a.f, b.g", r"several are a list, \['a.f', 'b.g'\]"),
-        ([b"x", b"y"], r"b'x' is no stage of a route.*wrong order. It is client.map\(payloads, route\)"),
-        (b"x", r"b'x' is no stage .* and client.call\(route, payload\)"),
-        ((payload for payload in (b"x", b"y")), "<generator .* is no stage .*wrong order"),
+        ("a.f, b.g", r"write several stages as a list, \['a.f', 'b.g'\]"),
+        ([b"x", b"y"], r"b'x' is not a stage.*wrong order. It is client.map\(payloads, route\)"),
+        (b"x", r"b'x' is not a stage.* and client.call\(route, payload\)"),
+        ((payload for payload in (b"x", b"y")), "<generator .* is not a stage.*wrong order"),
     ],
 )
 def test_a_route_that_is_none_says_what_is_wrong(route: Any, said: str) -> None:

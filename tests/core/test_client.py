@@ -51,7 +51,7 @@ def test_branches_behind_a_server_that_does_not_split_are_refused() -> None:
     client.up("one")
     client.open(["one.f", [["one.f"], ["one.g"]]])  # type: ignore[list-item]
     [ended] = client.of(Ended)
-    assert "branches begin behind one.f, which is a RegisteredServer" in str(ended.error)
+    assert "branches start after one.f, which is a RegisteredServer" in str(ended.error)
 
 
 def test_a_job_waits_for_a_server_that_nobody_runs_yet() -> None:
@@ -465,9 +465,9 @@ def test_hostile_records_do_not_stop_a_client() -> None:
         (lambda client: client.down(), "no live instance of one"),
         (
             lambda client: (client.answer(0, 1), client.post(Taken(1, 2, 2, 4))),
-            "its source has given no further message",
+            "its source has not produced the next message",
         ),
-        (lambda client: client.answer(0, 1), "2 results are there, and its caller takes none"),
+        (lambda client: client.answer(0, 1), "2 results are ready, but the caller is not reading them"),
         (lambda client: client.alive(1, ONE, in_flight=2), "is idle, last heard"),
         (lambda client: client.advance(4), "was last heard 4.0 s ago"),
         (
@@ -515,7 +515,7 @@ def test_who_is_there_and_says_nothing_is_called_stuck() -> None:
     client.offer(b"a")
     client.advance(4)
     said = client.node.describe(1, client.now, is_up=lambda peer: peer == ONE)
-    assert "is stuck: its process is there, and has said nothing for 4.0 s" in said and "process=True" in said
+    assert "is stuck: its process is running, but has not responded for 4.0 s" in said and "process=True" in said
 
 
 def test_the_window_starts_small_until_a_result_was_seen() -> None:
@@ -566,7 +566,7 @@ def test_of_many_instances_a_few_are_described_those_in_trouble_first() -> None:
     client.post(ControlReceived(peer_of("one", 4), Refused("NOT_ME", "this is another")))
     client.post(ControlReceived(peer_of("one", 3), Pong(1, 1, busy_us=2_000_000, busy_in="f")))
     said = client.node.describe(1, client.now)
-    assert said.count(" is idle") == 1 and "refuses us" in said and "is busy in f" in said
+    assert said.count(" is idle") == 1 and "refused the connection" in said and "is busy in f" in said
     assert said.endswith("one has 2 more instances")
     client.down("one", 0), client.down("one", 1)
     assert "more instances" not in client.node.describe(1, client.now)

@@ -115,7 +115,7 @@ def test_a_message_that_idle_instances_never_answer_is_dead_lettered() -> None:
     [(sequence, failure, status, _)] = client.delivered()
     assert (sequence, status) == (0, Status.DEAD_LETTERED)
     assert isinstance(failure, DeadLetterPayload) and failure.payload == b"a"
-    assert isinstance(failure.failure, Failure) and "no answer to 12 sendings" in failure.failure.text
+    assert isinstance(failure.failure, Failure) and "no answer to 12 attempts" in failure.failure.text
     assert client.ledger() == Ledger(sent=1, dead_lettered=1)
 
 
@@ -174,7 +174,7 @@ def test_a_refusing_instance_is_not_used() -> None:
     client.post(ControlReceived(ONE, Refused("NOT_ME", "this is another")))
     client.offer(b"a", b"b", b"c")
     assert sent_by_peer(client) == {peer_of("one", 1): [0, 1, 2]}
-    assert "refuses us: this is another" in client.node.describe(1, client.now)
+    assert "refused the connection: this is another" in client.node.describe(1, client.now)
 
 
 def test_a_stranger_to_a_server_greets_it_again() -> None:

@@ -39,7 +39,7 @@ def test_order_is_that_of_all_messages_and_no_branch_has_them_all() -> None:
     for join, stage, wrong in (("order", 1, True), ("order", 4, False), ("zip", 1, False)):
         declared = replace(instance_of("two"), join=join)
         for text in (denial_reason(join, Header(JOB, FORK, stage)), unfit(FORK, stage, declared)):  # type: ignore[arg-type]
-            assert ("stands in a branch" in text) == wrong
+            assert ("is inside a branch" in text) == wrong
 
 
 @pytest.mark.parametrize(

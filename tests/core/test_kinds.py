@@ -63,7 +63,7 @@ def test_a_scatter_gather_says_what_becomes_of_missing_parts_and_when() -> None:
 def test_a_scatter_gather_that_says_neither_is_refused(attribute: str, value: object) -> None:
     """Before the server is served."""
     wrong = type("Wrong", (ScatterGatherServer,), {attribute: value})
-    with pytest.raises(BadRequest, match=f"class Wrong has {attribute} = {value!r}; it is "):
+    with pytest.raises(BadRequest, match=f"class Wrong has {attribute} = {value!r}; expected "):
         traits_of(wrong())
 
 
@@ -73,7 +73,7 @@ async def key(payload: bytes) -> int:
 
 @pytest.mark.parametrize(
     ("attribute", "value", "said"),
-    [("every", 0, "every = 0"), ("every", True, "every = True"), ("key", staticmethod(key), "a key that is async")],
+    [("every", 0, "every = 0"), ("every", True, "every = True"), ("key", staticmethod(key), "an async key method")],
 )
 def test_a_reduction_counts_whole_messages_and_waits_for_no_key(attribute: str, value: object, said: str) -> None:
     """It folds one after another."""

@@ -343,4 +343,4 @@ def test_an_ordered_sink_in_a_branch_fails_what_comes() -> None:
     sink.header = Header(JOB, parse_route(["one.s", [["two.g"], ["three.f"]]]), 1)
     sink.receive(0)
     [item] = sink.sent_to(CLIENT)
-    assert item.status == Status.FAILED and "stands in a branch" in str(item.payload) and sink.invoked() == []
+    assert item.status == Status.FAILED and "is inside a branch" in str(item.payload) and sink.invoked() == []

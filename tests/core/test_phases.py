@@ -54,7 +54,7 @@ def test_a_group_ends_as_what_came_of_it_did() -> None:
     assert client.of(Absorbed) == [Absorbed(1, 0, 2)]
     assert [(item.sequence, item.payload) for item in client.sent_to(peer_of("two"))] == [(0, b"x"), (1, b"y")]
     [behind] = {send.batch.header.job.number for send in client.of(Send) if send.peer == peer_of("two")}
-    assert "2 in 0 partial results or what came of them" in client.node.describe(1, client.now)
+    assert "2 in 0 partial results or in later stages" in client.node.describe(1, client.now)
 
     failure = Failure("WORKER_LOST", "WorkerLost", "three died")
     client.outcome(behind, 0, b"X", Status.OK)
@@ -194,8 +194,8 @@ def test_a_reduction_is_refused_where_it_cannot_be_right() -> None:
     )
     client.post(endless)
     texts = {end.number: str(end.error) for end in client.of(Ended)}
-    assert "more than once" in texts[2] and "no result before the end" in texts[3]
-    assert "stands in a branch" in texts[4]
+    assert "more than once" in texts[2] and "no result until a job ends" in texts[3]
+    assert "is inside a branch" in texts[4]
 
 
 def test_a_group_that_is_not_full_has_a_result_once_the_source_has_ended() -> None:

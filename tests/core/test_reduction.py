@@ -95,7 +95,7 @@ def test_tables_too_large_for_a_round_end_their_group_with_a_reason(monkeypatch)
     reduction.source_ended(4)
     assert reduction.rounds() == []
     [group] = reduction.finished()
-    assert group.end is not None and "of messages 0 to 3 weighs more than 5 bytes" in str(group.end[0])
+    assert group.end is not None and "of messages 0 to 3 is larger than 5 bytes" in str(group.end[0])
 
 
 def test_a_round_has_a_bound() -> None:

@@ -144,7 +144,7 @@ def test_a_scatter_without_parts_is_a_definite_failure() -> None:
     begun(scatter, 17)
     ((_, failure, status),) = ends(over(scatter, TaskKind.SCATTER, 17, b"", Status.EMPTY))
     assert isinstance(failure, Failure) and status == Status.FAILED
-    assert failure.text.startswith("scatter gave no parts for message 17 of job 1: yield at least one")
+    assert failure.text.startswith("scatter returned no parts for message 17 of job 1: yield at least one")
 
 
 def test_a_failing_part_ends_its_message_at_once() -> None:
@@ -212,7 +212,7 @@ def test_a_part_that_does_not_come_fails_its_message_where_parts_must() -> None:
     over(scatter, TaskKind.PART, first, b"a")
     ((_, failure, status),) = ends(scatter.overdue(2_000_000_000))
     assert isinstance(failure, Failure) and status == Status.FAILED
-    assert (failure.reason, failure.text) == ("TIMED_OUT", "part 1 of 2: did not come within 2 s of its making")
+    assert (failure.reason, failure.text) == ("TIMED_OUT", "part 1 of 2: did not finish within 2 s of being scattered")
     scattered(scatter, 1, 3)
     assert len(ends(scatter.overdue(2_000_000_000))) == 1, "the first of them is enough"
 

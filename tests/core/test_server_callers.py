@@ -182,7 +182,7 @@ def test_over_drops_the_jobs_memory_and_what_waits() -> None:
     server.forget()
     server.post(ControlReceived(CLIENT, Over(JOB.incarnation, JOB.number)))
     assert server.of(Abandon) == [Abandon(JOB)]
-    assert server.node.held() == ["remembers 1 messages of job 2", "holds 1 answers back"]
+    assert server.node.held() == ["remembers 1 messages of job 2", "is holding 1 results"]
     two = server.up("two")
     assert len(server.sent_to(two)) == 1
     server.post(ControlReceived(CLIENT, Over(JOB.incarnation, 2)))
@@ -323,7 +323,7 @@ def test_a_refusal_for_a_client_that_never_comes_is_forgotten_too() -> None:
     server.node.leads = False
     server.greet(one)
     server.receive(0, header=Header(JOB, BOTH, 1), peer=one)
-    assert server.node.held() == ["holds 1 answers back"]
+    assert server.node.held() == ["is holding 1 results"]
     for _ in range(2 * MINUTE):
         server.advance(1)
         server.post(ControlReceived(one, Ping(1)))

@@ -67,8 +67,8 @@ def test_missing_hook_is_reported_at_startup() -> None:
 @pytest.mark.parametrize(
     ("name", "value", "said"),
     [
-        ("partial", "ignore", "class Words has partial = 'ignore'; it is one of 'fail', 'skip', 'show'"),
-        ("part_deadline", 0, "part_deadline = 0; it is a time in seconds above 0, or None"),
+        ("partial", "ignore", "class Words has partial = 'ignore'; expected one of 'fail', 'skip', 'show'"),
+        ("part_deadline", 0, "part_deadline = 0; expected a number of seconds above 0, or None"),
         ("part_deadline", "1s", "part_deadline = '1s'"),
         ("part_deadline", True, "part_deadline = True"),
     ],

@@ -157,7 +157,7 @@ def test_record_has_what_clients_need(kind: Callable[[], object], said: tuple[ob
 
 @pytest.mark.parametrize(
     ("takes_s", "warns"),
-    [(0, []), (5, ["on_stop raised: "]), (1000, ["on_stop still runs after 10 s: one stops without it"])],
+    [(0, []), (5, ["on_stop raised: "]), (1000, ["on_stop is still running after 10 s: stopping one anyway"])],
 )
 def test_on_stop_runs_last_and_does_not_block_shutdown(takes_s: int, warns: list[str]) -> None:
     """Its errors are printed, and also appear in the instance's log."""
@@ -230,7 +230,7 @@ def test_leader_that_workers_cannot_reach_steps_down() -> None:
             sim.cut(f"{leader.host} <-> {worker.host}")
         serving = sim.instance(leader.host).serving
         sim.run(12)
-        assert serving is not None and serving.ring.query(text="is led by another instance from now on")
+        assert serving is not None and serving.ring.query(text="needs a new leader")
         assert [one.peer for one in client.instances() if one.role == "leader"] != [leader.peer]
 
 

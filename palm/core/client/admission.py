@@ -30,8 +30,8 @@ def _misplaced(route: Branching, links: Links) -> PalmError | None:
     """Check that branches follow a server that splits and lead to a server that joins."""
     split = {kind.name for kind in KINDS.values() if kind.splits}
     join = {kind.name for kind in KINDS.values() if kind.meets or kind.folds}
-    places = [(stage, "SourceServer", split, "branches begin behind") for stage in route.branches]
-    places += [(stage, "SinkServer", join, "branches never join: they meet in") for stage in route.joins]
+    places = [(stage, "SourceServer", split, "branches start after") for stage in route.branches]
+    places += [(stage, "SinkServer", join, "branches cannot join at") for stage in route.joins]
     for stage, wanted, able, what in sorted(places):
         kinds = {link.instance.kind for link in links.of(route[stage].server).values()}
         if not kinds & able:

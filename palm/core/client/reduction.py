@@ -252,7 +252,7 @@ def _cut(partials: list[Partial], start: int, stop: int) -> Iterator[tuple[int, 
 
 def _too_large(run: _Run) -> Failure:
     text = (
-        f"the result of messages {run.first} to {run.stop - 1} weighs more than {ROUND_BYTES} bytes, over all its keys "
-        "(let the server reduce `every` so many messages, or send to several servers)"
+        f"the result of messages {run.first} to {run.stop - 1} is larger than {ROUND_BYTES} bytes, over all its keys "
+        "(set `every` on the server to reduce smaller groups, or use several servers)"
     )
     return Failure("TOO_LARGE", "PayloadTooLarge", text)

@@ -70,11 +70,11 @@ class ReductionPipeline:
             if not self._reduces(job.route, stage):
                 continue
             if isinstance(job.route, Branching) and stage in job.route.within:
-                return BadRequest(f"{target} reduces, but stands in a branch: put it behind the branches")
+                return BadRequest(f"{target} reduces, but is inside a branch: move it after the branches")
             if job.at_most_once:
-                return BadRequest(f"{target} reduces, so messages may run more than once: leave out at_most_once")
+                return BadRequest(f"{target} reduces, so messages may run more than once: remove at_most_once")
             if job.endless:
-                return BadRequest(f"{target} reduces, which has no result before the end of a job: use map or a job")
+                return BadRequest(f"{target} reduces, so it has no result until a job ends: use map or a job")
         return None
 
     def divide(self, job: JobState) -> None:
@@ -184,14 +184,14 @@ class ReductionPipeline:
         )
 
     def _rounds_ended(self, job: JobState, sequences: Sequence[int], payloads: list[Payload], ends: list[int]) -> None:
-        assert job.parent is not None and job.parent.phase is not None, "rounds are of a phase"
+        assert job.parent is not None and job.parent.phase is not None, "a rounds job belongs to a phase"
         phase = job.parent.phase
         for sequence, payload, status in zip(sequences, payloads, ends, strict=True):
             partial = phase.rounds.pop(sequence)
             if status == Status.FOLDED and isinstance(payload, bytes):
                 phase.reduction.folded(partial, payload)
             elif status in DELIVERED:
-                text = f"{job.route[0]} was to fold partial results, and gave something else"
+                text = f"{job.route[0]} returned an unexpected result when asked to fold partial results"
                 phase.reduction.spoiled(partial, (Failure("BAD_RESULT", "BadResult", text), Status.FAILED))
             else:
                 phase.reduction.spoiled(partial, (payload, status))
@@ -224,7 +224,7 @@ class ReductionPipeline:
 
     def _settle(self, job: JobState, sequences: Sequence[int], ends: Sequence[int]) -> list[Effect]:
         """Settle the groups of this phase that produced these finished messages of the next phase."""
-        assert job.phase is not None, "what is behind a phase came from it"
+        assert job.phase is not None, "a job with a next phase has a phase"
         effects: list[Effect] = []
         for sequence, status in zip(sequences, ends, strict=True):
             account = job.phase.ended(sequence, status)
@@ -237,7 +237,7 @@ class ReductionPipeline:
 
         Each failed result makes one message count as failed in the same way. The others count as delivered.
         """
-        assert job.phase is not None, "groups are of a phase"
+        assert job.phase is not None, "a group belongs to a phase"
         group = account.group
         job.phase.absorbed -= group.absorbed
         # If the group has no result, all its messages fail.
@@ -284,7 +284,7 @@ class ReductionPipeline:
 
     def _emit(self, job: JobState, phase: Phase, group: Group) -> list[Effect]:
         """Pass the results of a group to the caller or to the next phase."""
-        assert self._unfold is not None, "who has jobs with reductions can read tables"
+        assert self._unfold is not None, "a client that runs reductions can decode tables"
         entries = [] if group.table is None else list(in_order(self._unfold(group.table)))
         account = Account(group, 0)
         effects: list[Effect] = []

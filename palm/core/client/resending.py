@@ -250,7 +250,7 @@ class Resending:
         left = job.recall(flight)
         attempt = flight.attempt + 1
         if attempt > MAX_ATTEMPTS and not working:
-            text = f"no answer to {MAX_ATTEMPTS} sendings, while every instance of the route was idle"
+            text = f"no answer to {MAX_ATTEMPTS} attempts, while every instance of the route was idle"
             failures: list[Payload] = [Failure("WORKER_LOST", "NoAnswer", text, attempt=MAX_ATTEMPTS)] * len(left)
             return self._outcomes(job, left, failures, [Status.DEAD_LETTERED] * len(left)) if left else []
         if link is not None and link.suspected:

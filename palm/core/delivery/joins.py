@@ -187,8 +187,8 @@ def unfit(route: Branching, stage: int, instance: Instance) -> str:
 
 def _in_a_branch(stage: Stage) -> str:
     return (
-        f"stage {stage} joins in order, but stands in a branch, which not all messages come through: "
-        "put it behind the branches, or join by arrival"
+        f"stage {stage} joins in order, but is inside a branch, which not every message passes through: "
+        "move it after the branches, or join by arrival"
     )
 
 

@@ -134,7 +134,7 @@ class Gathering(Generic[Value]):
     def values(self) -> Iterator[Value]:
         """Yield the values of the completed attempt in path order. Requires `is_complete`."""
         if self._chosen is None:
-            assert self._value is not None, "only what is complete has values"
+            assert self._value is not None, "values() requires a complete node"
             yield self._value
             return
         for index in sorted(self._chosen):

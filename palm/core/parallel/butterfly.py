@@ -248,7 +248,7 @@ class ButterflyNode:
             return [invoke]
         if invoke.batch.header.leg:
             return [self._began(invoke)]
-        assert self.lead is not None, "messages of clients are taken by a leader only"
+        assert self.lead is not None, "only a leader accepts messages from clients"
         self.lead.take(invoke)
         return []
 

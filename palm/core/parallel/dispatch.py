@@ -397,7 +397,7 @@ class Dispatch:
             piece = rows.get(sequence)
             if piece is None or piece.worker != worker:
                 continue
-            assert state is not None, "what a worker has goes when the worker does"
+            assert state is not None, "a lost worker's units are reassigned"
             del rows[sequence]
             piece.left -= 1
             flow, count = piece.flow, count + 1
@@ -525,7 +525,7 @@ class Dispatch:
         return ended, list(workers)
 
     def _keep_unwanted(self, piece: WorkUnit, gone: WorkUnit) -> None:
-        assert piece.worker is not None, "what is with nobody is dropped"
+        assert piece.worker is not None, "unassigned units are dropped instead"
         gone.worker, gone.since, gone.wanted = piece.worker, piece.since, False
         gone.payloads = [b""] * gone.left
         pieces = self.workers[piece.worker].pieces

@@ -207,8 +207,8 @@ class Scatter:
             return
         if not isinstance(payload, Split):
             text = (
-                f"scatter gave no parts for message {int(row.item)} of job {row.header.job.number}: yield at least "
-                "one, or return None from a function in front"
+                f"scatter returned no parts for message {int(row.item)} of job {row.header.job.number}: yield at least "
+                "one, or return None from an earlier stage"
             )
             self._end(row, _failure(row, "BAD_RESULT", "NoParts", text, "scatter"), Status.FAILED, turn)
             return
@@ -244,8 +244,8 @@ class Scatter:
                 break
 
     def _timed_out(self, row: OpenMessage) -> Failure:
-        assert self._policy.part_deadline is not None, "only a time for parts makes them due"
-        text = f"did not come within {self._policy.part_deadline / 1e9:g} s of its making"
+        assert self._policy.part_deadline is not None, "parts time out only if there is a part_deadline"
+        text = f"did not finish within {self._policy.part_deadline / 1e9:g} s of being scattered"
         return _failure(row, "TIMED_OUT", "PartTimedOut", text, row.header.target.function)
 
     def _part_over(self, row: OpenMessage, step: FanOut, payload: Payload, status: int, turn: Turn) -> None:
@@ -260,7 +260,7 @@ class Scatter:
         elif status == Status.EMPTY:
             self._came(row, step.place, None, 0, turn)
         else:
-            assert isinstance(payload, Failure), "what fails a part comes as a value"
+            assert isinstance(payload, Failure), "a failed part carries a Failure"
             self._failed(row, step.place, payload, status, turn)
 
     def _failed(self, row: OpenMessage, place: int, failure: Failure, status: int, turn: Turn) -> None:
@@ -276,7 +276,7 @@ class Scatter:
         row.came[place] = result
         row.size += size
         if row.size > GATHER_BYTES:
-            text = f"the results of its parts are over {GATHER_BYTES} bytes in all: return less from each"
+            text = f"the results of its parts are over {GATHER_BYTES} bytes in total: return less from each part"
             self._end(row, _failure(row, "TOO_LARGE", "PayloadTooLarge", text, "gather"), Status.FAILED, turn)
         elif len(row.came) == row.count:
             self._gather(row, turn)
@@ -286,7 +286,7 @@ class Scatter:
         if self._policy.partial == "skip":
             results = tuple(result for result in results if not isinstance(result, PartFailed))
         if not results:
-            assert row.failure is not None, "what is skipped has failed"
+            assert row.failure is not None, "only failed parts are skipped"
             self._end(row, *row.failure, turn)
             return
         turn.todo.append(row.todo(TaskKind.GATHER, [row.item], [results]))

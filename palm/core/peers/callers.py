@@ -70,10 +70,10 @@ class Callers:
             return Refused(
                 "VERSION",
                 f"this instance speaks protocol {PROTOCOL_VERSION}, you speak {hello.version}: "
-                "install one release on both",
+                "install the same release on both",
             )
         if hello.cluster != self._cluster:
-            return Refused("CLUSTER", f"this instance is of namespace {self._cluster!r}, not {hello.cluster!r:.140}")
+            return Refused("CLUSTER", f"this instance is in namespace {self._cluster!r}, not {hello.cluster!r:.140}")
         return None
 
     def heard(self, peer: Peer, now: int) -> bool:

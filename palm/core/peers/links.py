@@ -244,12 +244,12 @@ class Link:
         instance, pong = self.instance, self.pong
         name = f"{instance.peer} on {instance.host or instance.place}"
         if self.refused is not None:
-            return f"{name} refuses us: {self.refused.text}"
+            return f"{name} refused the connection: {self.refused.text}"
         silent_s = (now - self.heard_at) / 1e9
         if self.suspected and is_up:
             return (
-                f"{name} is stuck: its process is there, and has said nothing for {silent_s:.1f} s "
-                "(a function that keeps the GIL wants process=True)"
+                f"{name} is stuck: its process is running, but has not responded for {silent_s:.1f} s "
+                "(a function that holds the GIL needs process=True)"
             )
         if self.suspected:
             return (

@@ -277,7 +277,7 @@ class ServerNode:
             for key, memory in self._memories.by_row.items()
             if key[0] not in still_open
         ]
-        return held + ([f"holds {self._waiting} answers back"] if self._waiting else [])
+        return held + ([f"is holding {self._waiting} results"] if self._waiting else [])
 
     @property
     def _waiting(self) -> int:
@@ -670,7 +670,7 @@ class ServerNode:
         if header.leg:
             batch.header, batch.statuses = header.on(Leg.FROM_WORKER, header.term), [Status.BUSY] * len(items)
             return self._to_leader(batch)
-        assert taken.sender is not None, "takes_back said so"
+        assert taken.sender is not None, "takes_back is false without a sender"
         payload_of = dict(zip(taken.batch.sequences, taken.batch.payloads, strict=True))
         batch.payloads = [payload_of[item] for item in items]
         batch.remaining = None if taken.expires is None else max(0, taken.expires - now)

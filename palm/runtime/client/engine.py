@@ -143,7 +143,7 @@ class ClientEngine:
 
     def _state_changed(self, state: State) -> None:
         if state == "securing":
-            self.host.spawn(self._rise(), "stand where it may")
+            self.host.spawn(self._rise(), "register with the permitted role")
 
     @property
     def operates(self) -> bool:
@@ -164,7 +164,7 @@ class ClientEngine:
             return f"this client may have been revoked: {refused}"
         except RegistryError:
             return ""
-        return f"this client is no member of the secure cluster any more, since its record {key} was deleted"
+        return f"this client is no longer a member of the secure cluster, because its record {key} was deleted"
 
     async def _rise(self) -> None:
         """Register as an operator, or on behalf of a server, if the registry allows it."""
