@@ -1,8 +1,9 @@
-"""An instance and a client of release 0.1.0, taken from the git history, in one cluster with the current release."""
+"""Instances and clients of older releases, taken from the git history, in one cluster with the current release."""
 
 from __future__ import annotations
 
 import json
+import shutil
 import subprocess
 from pathlib import Path
 
@@ -11,14 +12,15 @@ import pytest
 from palm import Client
 from tests.support.cluster import LETTERS, cluster
 
-RELEASE = "c6dcf6d"
+RELEASES = ["c6dcf6d", "111f6cd"]
+SLOW = Path(__file__).with_name("slow.py")
 ROOT = Path(__file__).parents[2]
 
 
 @pytest.fixture
-def released(tmp_path: Path) -> str:
+def released(release: str, tmp_path: Path) -> str:
     """A script that runs that release's `palm` command."""
-    archive = subprocess.run(["git", "-C", ROOT, "archive", RELEASE, "palm"], capture_output=True, check=False)
+    archive = subprocess.run(["git", "-C", ROOT, "archive", release, "palm"], capture_output=True, check=False)
     if archive.returncode:
         pytest.skip(f"the history here does not have the release: {archive.stderr.decode().strip()}")
     subprocess.run(["tar", "-x", "-C", tmp_path], input=archive.stdout, check=True)
@@ -28,6 +30,7 @@ def released(tmp_path: Path) -> str:
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("release", RELEASES[:1])
 def test_long_waiting_message_on_an_older_release_is_answered_once(released: str) -> None:
     """The older instance mistakes the query for its held messages for a heartbeat, gets duplicates, and recognizes
     them. An older client is also served by a current instance.
@@ -46,3 +49,31 @@ def test_long_waiting_message_on_an_older_release_is_answered_once(released: str
             assert list(client.stream("older.echo", b"at the end")) == [b"at the end"]
         seen = json.loads(made.palm("ps", "--json").stdout)
         assert {one["server"]: bool(one["duplicates"]) for one in seen} == {"newer": True, "older": True}, seen
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("release", RELEASES)
+@pytest.mark.parametrize("kind", ["Plain", "Parallel"])
+def test_releases_share_slow_jobs_at_every_stage(released: str, kind: str) -> None:
+    """Each stage has instances of both releases, and a leader of a different one. An old and a new client run jobs at
+    once, and a new instance drains meanwhile."""
+    with cluster() as made:
+        instances = []
+        for name, scripts in {"one": [released, "", released, ""], "two": ["", released, ""]}.items():
+            for script in scripts:
+                instances.append(made.start("run", f"{SLOW}:{kind}", "--name", name, script=script))
+                instances[-1].wait_for("serves at")
+        old_client = made.start(script=shutil.copy(SLOW.with_name("slow_client.py"), Path(released).parent))
+        with Client(made.endpoint) as client:
+            payloads = [b"%d" % number for number in range(400)]
+            results = client.submit(client.job(payloads, ["one.work", "two.work"], priority=1))
+            first = [next(results) for _ in range(100)]
+            instances[1].interrupt()
+            assert client.call("one.work", b"call", priority=2, deadline=30).startswith(b"call ")
+            rows = [result.split() for result in [*first, *results]]
+        assert sorted(int(row[0]) for row in rows) == list(range(400))
+        assert old_client.wait() == 0, old_client.said
+        assert sorted(int(line.split()[0]) for line in old_client.said.splitlines()) == list(range(200))
+        workers = instances if kind == "Plain" else [*instances[1:4], *instances[5:]]
+        assert {int(pid) for row in rows for pid in row[1:]} >= {one.pid for one in workers}
+        assert instances[1].wait() == 0
