@@ -1,1 +1,1 @@
-"""Figures as ratios: each workload on PALM and on raw pyzmq, side by side in one run. Not part of the package."""
+"""Benchmarks that run each workload on PALM and on a baseline in the same run. They are not part of the package."""

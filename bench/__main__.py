@@ -1,4 +1,4 @@
-"""`python -m bench [NAME] [--json]`: measure one workload or all, and say how PALM stands beside raw pyzmq."""
+"""`python -m bench [NAME] [--json]`: run one benchmark or all of them, and compare PALM with a baseline."""
 
 from __future__ import annotations
 
@@ -14,15 +14,15 @@ NAMES = (
     *("gateway_call", "http_calls", "gateway_memory", "page"),
     *("sim", "sim_nodes", "sim_rate", "sim_seeds", "sim_memory", "predict"),
 )
-"""One module of that name each, with `measure`."""
+"""The benchmarks. Each is a module of that name with a `measure` function."""
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m bench", description=__doc__)
     parser.add_argument("name", nargs="?", choices=(*NAMES, "all"), default="all")
-    parser.add_argument("--json", action="store_true", help="one object on stdout; a list of them for all")
-    parser.add_argument("--rounds", type=int, default=5, help="of each side, in turn (default: %(default)s)")
-    parser.add_argument("--smoke", action="store_true", help="one round at a tiny size: it runs, no more is shown")
+    parser.add_argument("--json", action="store_true", help="print a JSON object, or a list of them for all")
+    parser.add_argument("--rounds", type=int, default=5, help="alternating rounds per side (default: %(default)s)")
+    parser.add_argument("--smoke", action="store_true", help="run one tiny round, only to check that it works")
     args = parser.parse_args()
     figures = []
     rounds = 1 if args.smoke else max(1, args.rounds)

@@ -1,5 +1,6 @@
-"""What a message costs more when its function has a child process: processor time of instance and child, beside that of
-the instance alone."""
+"""The CPU time per message with `process=True`, for the instance and its child, compared with running in the
+instance.
+"""
 
 from __future__ import annotations
 
@@ -13,8 +14,8 @@ from bench.processes import Fleet, ask
 
 PAYLOAD_BYTES = 100
 WINDOW = 1024
-MOST_US = 20.0
-"""A hundredth of a function that takes 2 ms."""
+MAX_US = 20.0
+"""The target: 1% of a function that takes 2 ms."""
 
 
 def measure(*, smoke: bool, rounds: int) -> Figure:
@@ -30,11 +31,11 @@ def measure(*, smoke: bool, rounds: int) -> Figure:
         )
     return compared(
         "apart",
-        "us of processor time a message, with a child process",
+        "us of CPU per message with a child process",
         palm,
         beside,
-        f"at most {MOST_US:g} us (beside: without)",
-        lambda us, _: us <= MOST_US,
+        f"at most {MAX_US:g} us (baseline: no child process)",
+        lambda us, _: us <= MAX_US,
         messages=messages,
         payload_bytes=PAYLOAD_BYTES,
         window=WINDOW,

@@ -1,6 +1,6 @@
-"""CPU work of 2 ms a message on two workers and their leader, beside raw pyzmq that does the same with PUSH and PULL.
+"""Throughput of 2 ms CPU-bound messages on two workers and a leader, compared with raw pyzmq PUSH/PULL.
 
-What both are held against is two processes that do nothing but that work.
+The ideal for both is the rate of two processes that do the work without any messaging.
 """
 
 from __future__ import annotations
@@ -18,14 +18,14 @@ PAYLOAD_BYTES = 100
 
 
 def work() -> None:
-    """Use the processor for `WORK_S`."""
+    """Burn `WORK_S` of CPU time."""
     end = thread_time() + WORK_S
     while thread_time() < end:
         pass
 
 
 def work_often(times: int) -> float:
-    """How long (s) that many take one after another."""
+    """Call `work` repeatedly, and return the elapsed seconds."""
     begin = perf_counter()
     for _ in range(times):
         work()
@@ -63,7 +63,7 @@ def measure(*, smoke: bool, rounds: int) -> Figure:
         "messages/s",
         palm,
         pushed,
-        f"at least 0.9 of the {best:,.4g} of two processes that only work",
+        f"at least 0.9 of the {best:,.4g} of two processes without messaging",
         lambda rate, _: rate >= 0.9 * best,
         messages=messages,
         workers=WORKERS,
@@ -75,7 +75,7 @@ def measure(*, smoke: bool, rounds: int) -> Figure:
 
 
 def _ideal(messages: int) -> float:
-    """Messages a second of as many processes that only work."""
+    """Return the messages per second of `WORKERS` processes that do the work without messaging."""
     with Fleet() as fleet:
         running = [fleet.child("bench.butterfly:work_often", times=messages // WORKERS) for _ in range(WORKERS)]
         slowest: float = max(answer_of(process) for process in running)
@@ -83,7 +83,7 @@ def _ideal(messages: int) -> float:
 
 
 def _raw(messages: int) -> float:
-    """The same work behind PUSH and PULL."""
+    """Return the messages per second of the same work over raw PUSH and PULL sockets."""
     tasks, results = (f"tcp://127.0.0.1:{free_port()}" for _ in range(2))
     with Fleet() as fleet:
         for _ in range(WORKERS):

@@ -1,4 +1,6 @@
-"""The same as `memory`, through a leader and two workers: none of them may grow with the number of messages either."""
+"""The `memory` benchmark with a leader and two workers, whose memory must not grow with the number of messages
+either.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Calls that all begin at once on one `AsyncClient`, and ten times as many: a call must not cost more for it."""
+"""Concurrent calls on one `AsyncClient`. The cost per call must not grow when there are ten times as many."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ def measure(*, smoke: bool, rounds: int) -> Figure:
     usual, tenfold = rates
     return Figure(
         bench="calls",
-        unit=f"calls per s of the client's processor time, at {sizes[0]:,} and {sizes[1]:,} at once",
+        unit=f"calls per client CPU second, at {sizes[0]:,} and {sizes[1]:,} at once",
         palm=tenfold,
         raw=None,
         ratio=None,
-        target="at least 0.7 of the rate at a tenth",
+        target="at least 0.7 of the rate at the smaller size",
         met=tenfold >= 0.7 * usual,
         series=rates,
     )

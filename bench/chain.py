@@ -1,4 +1,4 @@
-"""Many small messages through three servers, each of which sends straight on to the next."""
+"""Throughput of small messages through three servers, each of which forwards directly to the next."""
 
 from __future__ import annotations
 

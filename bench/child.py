@@ -1,4 +1,4 @@
-"""`python -m bench.child module:function '{"argument": ...}'`: call it, print what it returns as JSON."""
+"""`python -m bench.child module:function '{"argument": ...}'`: call the function and print its result as JSON."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""PALM's side of the streaming workloads: a user's client in a process of its own."""
+"""The PALM clients of the benchmarks. Each function runs in a separate process."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ START_S = 30.0
 def stream(
     etcd: str, route: list[str], messages: int, payload_bytes: int, window: int, warm_up: int, record: str = ""
 ) -> float:
-    """Messages a second along the route and back. `record`: see `palm calibrate`."""
+    """Return the messages per second along the route. `record` is a file for `palm calibrate`."""
     payload = b"x" * payload_bytes
     with Client(etcd, window=_window(window), record=record) as client:
         _exhaust(client, route, payload, warm_up)
@@ -36,8 +36,10 @@ def timed(
     warm_up: int,
     record: str = "",
 ) -> tuple[float, float]:
-    """Messages a second of an echoing route, and the 99th percentile of their times under way in ms, from when each was
-    taken from the source to when its result was handed out. `record`: see `palm calibrate`."""
+    """Return the messages per second and the p99 latency (ms) of a route that echoes its payloads.
+
+    Latency runs from reading a payload to delivering its result. `record` is a file for `palm calibrate`.
+    """
     instances(etcd, server, instances_here)
     rest = b"x" * (payload_bytes - 8)
 
@@ -56,7 +58,7 @@ def timed(
 
 
 def echo(etcd: str, calls: int, payload_bytes: int, warm_up: int) -> list[int]:
-    """The round-trip times of single calls, one after the other, in ns."""
+    """Return the round-trip times (ns) of sequential calls."""
     payload = b"x" * payload_bytes
     times = []
     with Client(etcd) as client:
@@ -68,7 +70,7 @@ def echo(etcd: str, calls: int, payload_bytes: int, warm_up: int) -> list[int]:
 
 
 def instances(etcd: str, server: str, count: int) -> dict[str, str]:
-    """The roles of a server's instances by process id, once there are so many of them and, in a group, one leads."""
+    """Wait until a server has `count` instances and, if it is parallel, a leader. Returns their roles by pid."""
     end = monotonic() + START_S
     with Client(etcd) as client:
         while monotonic() < end:
@@ -76,7 +78,7 @@ def instances(etcd: str, server: str, count: int) -> dict[str, str]:
             if len(here) == count and ({one.role for one in here} != {"worker"}):
                 return {str(one.pid): one.role for one in here}
             sleep(0.02)
-    raise RuntimeError(f"{count} instances of {server!r} were not there within {START_S:g} s: {here}")
+    raise RuntimeError(f"{count} instances of {server!r} did not register within {START_S:g} s: {here}")
 
 
 def _exhaust(client: Client, route: list[str], payload: bytes, messages: int) -> None:
@@ -87,7 +89,7 @@ def _exhaust(client: Client, route: list[str], payload: bytes, messages: int) ->
 
 
 def calls_at_once(etcd: str, calls: int) -> float:
-    """Calls that an `AsyncClient` makes in a second of its processor time, where all of them begin at once."""
+    """Start all calls at once on an `AsyncClient`, and return the calls per second of CPU time."""
 
     async def main() -> float:
         async with AsyncClient(etcd, timeout=600) as client:

@@ -1,6 +1,6 @@
-"""What a message costs the leader of a butterfly, in processor time: taken, handed out, answered, passed on.
+"""The CPU time that a ButterflyServer's leader spends on receiving, dispatching and answering each message.
 
-Beside it, the same messages through one plain server: what any instance spends on taking and answering a message.
+The baseline is a plain server that receives and answers the same messages itself.
 """
 
 from __future__ import annotations
@@ -15,8 +15,8 @@ from bench.processes import Fleet, ask
 WORKERS = 2
 PAYLOAD_BYTES = 100
 WINDOW = 1024
-MOST_US = 20.0
-"""A leader that takes this long feeds 100 workers whose messages take 2 ms."""
+MAX_US = 20.0
+"""The target. At this cost, one leader can feed 100 workers whose messages take 2 ms."""
 
 
 def measure(*, smoke: bool, rounds: int) -> Figure:
@@ -38,11 +38,11 @@ def measure(*, smoke: bool, rounds: int) -> Figure:
         )
     return compared(
         "dispatch",
-        "us of the leader's processor a message",
+        "us of leader CPU per message",
         palm,
         beside,
-        f"at most {MOST_US:g} us (beside: a plain server that runs them itself)",
-        lambda us, _: us <= MOST_US,
+        f"at most {MAX_US:g} us (baseline: a plain server)",
+        lambda us, _: us <= MAX_US,
         messages=messages,
         payload_bytes=PAYLOAD_BYTES,
         workers=WORKERS,
@@ -51,7 +51,7 @@ def measure(*, smoke: bool, rounds: int) -> Figure:
 
 
 def us_each(pids: list[int], route: str, job: dict[str, Any]) -> float:
-    """Of these processes together, while the job runs along the route."""
+    """Run the job, and return the total CPU time (us) that these processes used per message."""
     before = sum(map(_processor_s, pids))
     ask("bench.client:stream", route=[route], warm_up=1, **job)
     messages: int = job["messages"]
@@ -59,7 +59,6 @@ def us_each(pids: list[int], route: str, job: dict[str, Any]) -> float:
 
 
 def _processor_s(pid: int) -> float:
-    """User and system time of a process and all its threads so far. It goes in steps of 10 ms, so a job has to take
-    several."""
+    """Return a process's user and system time. The resolution is 10 ms, so a job must take much longer than that."""
     fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
     return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")

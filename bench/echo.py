@@ -1,4 +1,4 @@
-"""One message out and back, one at a time: what a call costs when nothing can be shared."""
+"""The latency of sequential calls, where batching cannot help."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Rounds, medians and the one record that a workload ends in."""
+"""Runs alternating rounds, and summarizes a benchmark's result as a `Figure`."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Any, Callable, Sequence
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Figure:
-    """PALM's median beside raw's, both from alternating rounds of one run. `ratio` is palm / raw of the medians."""
+    """The result of a benchmark: the medians of PALM and of the baseline (`raw`), and their ratio, palm / raw."""
 
     bench: str
     unit: str
@@ -17,14 +17,14 @@ class Figure:
     raw: float | None
     ratio: float | None
     target: str
-    """What is to be reached, in words."""
+    """A description of the target."""
     met: bool
     series: Sequence[float] = ()
-    """Where one row is of several sizes: the medians of all of them; `palm` is the last."""
+    """The median at each size, if the benchmark has several. `palm` is the last of them."""
     palm_rounds: Sequence[float] = ()
     raw_rounds: Sequence[float] = ()
     ratio_spread: Sequence[float] = ()
-    """Least and greatest ratio of a round's pair."""
+    """The lowest and highest ratio of any single round."""
     systems: dict[str, float] = field(default_factory=dict)
     """For a comparison of several systems: the median of each, by name."""
     more: dict[str, Any] = field(default_factory=dict)
@@ -47,7 +47,7 @@ class Figure:
         }
 
     def as_line(self) -> str:
-        beside = "" if self.raw is None else f" beside raw {_short(self.raw):g}"
+        beside = "" if self.raw is None else f", baseline {_short(self.raw):g}"
         ratio = "" if self.ratio is None else f", ratio {self.ratio:.2f}"
         if self.ratio_spread:
             ratio += f" ({self.ratio_spread[0]:.2f} to {self.ratio_spread[1]:.2f})"
@@ -60,8 +60,7 @@ class Figure:
 
 
 def alternate(rounds: int, *sides: Callable[[], float]) -> list[list[float]]:
-    """Each as often, in turn: a machine that others use drifts, and all shall drift alike. Returns the rounds of each
-    side."""
+    """Run the sides in turn, so that changes in the machine's load affect them equally. Returns each side's rounds."""
     taken = [[side() for side in sides] for _ in range(rounds)]
     return [list(rounds_of) for rounds_of in zip(*taken, strict=True)]
 
@@ -75,7 +74,7 @@ def compared(
     is_met: Callable[[float, float], bool],
     **more: Any,
 ) -> Figure:
-    """`is_met` is asked with PALM's median and the ratio."""
+    """Summarize the rounds of both sides. `is_met` is called with PALM's median and the ratio."""
     palm, raw = median(palm_rounds), median(raw_rounds)
     pairs = [of_palm / of_raw for of_palm, of_raw in zip(palm_rounds, raw_rounds, strict=True)]
     return Figure(
@@ -94,5 +93,5 @@ def compared(
 
 
 def _short(value: float) -> float:
-    """Four digits: the rest is noise."""
+    """Round to four significant digits. The rest is noise."""
     return float(f"{value:.4g}")

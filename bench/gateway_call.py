@@ -1,4 +1,4 @@
-"""`echo` through a gateway by HTTP, beside a call of Python's client: one message out and back, one at a time."""
+"""The latency of sequential HTTP calls through a gateway, compared with calls from the Python client."""
 
 from __future__ import annotations
 
@@ -29,7 +29,9 @@ def measure(*, smoke: bool, rounds: int) -> Figure:
 
 
 def echo(url: str, calls: int, payload_bytes: int, warm_up: int) -> list[int]:
-    """Nanoseconds of each call, on one connection. By hand, as Python's HTTP clients take as long as the gateway."""
+    """Return the time (ns) of each call. Uses a raw socket, because Python's HTTP clients take as long as the
+    gateway.
+    """
     address, payload, times = urlsplit(url), b"x" * payload_bytes, []
     head = f"POST /call/echo.echo HTTP/1.1\r\nHost: {address.netloc}\r\nContent-Length: {payload_bytes}\r\n\r\n"
     request = head.encode() + payload

@@ -1,4 +1,4 @@
-"""A million lines through `POST /job` of a gateway: its memory must not follow them."""
+"""Streams a million lines through a gateway's `POST /job`. Its memory must not grow with their number."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def measure(*, smoke: bool, rounds: int) -> Figure:
 
 
 def stream(url: str, messages: int) -> None:
-    """So many lines there and back."""
+    """Stream `messages` lines through the gateway and count the results."""
 
     async def lines() -> AsyncIterator[bytes]:
         for first in range(0, messages, TOGETHER):

@@ -1,6 +1,6 @@
-"""Calls by HTTP on many connections: how many of them a gateway serves with a core.
+"""HTTP calls per second that a gateway serves with one core, over many connections.
 
-Beside it stands the same server library with a handler that only gives back what it got.
+The baseline is the same HTTP library with a handler that echoes the request.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ def measure(*, smoke: bool, rounds: int) -> Figure:
         gateway, bare = fleet.gateway(etcd), fleet.announcing("bench.http_calls:serve_bare")
 
         def rate(url: str) -> float:
-            """Calls for each second of the server's processor time."""
+            """Return the calls per second of the server's CPU time."""
             ask("bench.http_calls:load", url=url, calls=calls // 10)
             serving = listener(url)
             before_s = processor_s(serving)
@@ -37,7 +37,7 @@ def measure(*, smoke: bool, rounds: int) -> Figure:
         palm, beside = alternate(rounds, lambda: rate(gateway), lambda: rate(bare))
     return compared(
         "http_calls",
-        "calls per s of the gateway's processor time",
+        "calls per gateway CPU second",
         palm,
         beside,
         "at least 3000",
@@ -49,7 +49,7 @@ def measure(*, smoke: bool, rounds: int) -> Figure:
 
 
 def load(url: str, calls: int) -> None:
-    """So many calls, on some connections at a time."""
+    """Make `calls` calls over `CONNECTIONS` concurrent connections."""
     payload = b"x" * PAYLOAD_BYTES
 
     async def one(session: ClientSession, left: list[None]) -> None:

@@ -1,4 +1,4 @@
-"""`stream` by a client in Java, through a gateway, beside one in Python."""
+"""The `stream` benchmark with a Java client and a gateway, compared with the Python client."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ PAYLOAD_BYTES = 100
 
 
 def measure(*, smoke: bool, rounds: int) -> Figure:
-    # The JVM compiles for seconds what it runs, also its HTTP client, where each step is for hundreds of messages.
+    # The JIT needs a long warm-up, because much of the client's code runs only once per hundreds of messages.
     messages, warm_up, warm_up_of_jvm = (2_000, 500, 500) if smoke else (200_000, 50_000, 2_000_000)
     common = {"messages": messages, "payload_bytes": PAYLOAD_BYTES, "warm_up": warm_up}
     with bench_class() as java, Fleet() as fleet:

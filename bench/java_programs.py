@@ -1,4 +1,4 @@
-"""The programs of the workloads in Java, compiled for one run."""
+"""Compiles and runs the Java programs of the benchmarks."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from bench.processes import REPOSITORY
 
 @contextmanager
 def bench_class() -> Iterator[list[str]]:
-    """The command that runs it, without its arguments. Needs a JDK."""
+    """Compile the benchmark class, and yield the command that runs it. Needs a JDK."""
     sources = [*(REPOSITORY / "java/src/main/java").rglob("*.java"), REPOSITORY / "bench/java/Bench.java"]
     with TemporaryDirectory(prefix="palm-bench-") as classes:
         subprocess.run(["javac", "--release", "17", "-d", classes, *sources], check=True)
@@ -21,7 +21,7 @@ def bench_class() -> Iterator[list[str]]:
 
 @contextmanager
 def client(java: list[str], gateway: str, route: str, payload_bytes: int) -> Iterator[Callable[[int], float]]:
-    """Its client, which lives as long as the block: it sends so many messages, and says how many a second."""
+    """Start the Java client. Yields a function that sends a number of messages and returns the messages per second."""
     words = [*java, gateway, route, str(payload_bytes)]
     with subprocess.Popen(words, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
         assert process.stdin is not None and process.stdout is not None

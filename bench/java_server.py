@@ -1,4 +1,4 @@
-"""`stream` through a server in Java, beside one in Python."""
+"""The `stream` benchmark with a Java server, compared with a Python server."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ WINDOW = 1024
 
 
 def measure(*, smoke: bool, rounds: int) -> Figure:
-    # The JVM compiles what it runs during the first 250,000 messages.
+    # The JIT warms up during the first 250,000 messages.
     messages, warm_up = (2_000, 500) if smoke else (200_000, 300_000)
     common = {"messages": messages, "payload_bytes": PAYLOAD_BYTES, "window": WINDOW, "warm_up": warm_up}
     with bench_class() as java, Fleet() as fleet:

@@ -1,4 +1,4 @@
-"""Payloads of 1 MiB, eight under way: nothing to gather, everything is copying."""
+"""Throughput of 1 MiB payloads with eight in flight, where copying dominates and batching cannot help."""
 
 from __future__ import annotations
 

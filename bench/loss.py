@@ -1,7 +1,7 @@
-"""A worker that is killed in the middle of a job costs no more than what it had in hand and the time to notice.
+"""The time lost when a worker is killed during a job. It should be only the detection time plus the worker's backlog.
 
-Messages take 2 ms of time and no processor, so that a lost worker is a third of the speed and nothing else. The cost is
-what the job took beyond what the workers that were left need for the rest, at the pace that they had before.
+Messages sleep for 2 ms, so losing one of three workers removes exactly a third of the throughput. The cost is how much
+longer the job took than the remaining workers needed at their previous pace.
 """
 
 from __future__ import annotations
@@ -18,9 +18,9 @@ from bench.processes import Fleet, ask
 
 WORKERS = 3
 DETECTED_S = 5.0
-"""The lease, at its default: who kept it until the end is sure to be gone."""
+"""The default lease, which bounds the time to detect a lost worker."""
 IN_HAND_S = 0.2
-"""What a worker has asked for, some 40 ms of work each way, and what its leader had on the way to it."""
+"""The work that a worker has been assigned, about 40 ms in each direction, plus what is in transit to it."""
 
 
 def measure(*, smoke: bool, rounds: int) -> Figure:
@@ -39,7 +39,7 @@ def measure(*, smoke: bool, rounds: int) -> Figure:
         "s for a job in which a worker is killed",
         with_kill,
         without,
-        f"costs at most {DETECTED_S:g} s to notice and {IN_HAND_S:g} s of work in hand (beside: nobody is killed)",
+        f"costs at most {DETECTED_S:g} s to detect and {IN_HAND_S:g} s of lost work (baseline: no kill)",
         lambda _palm, _ratio: costs[-1] <= DETECTED_S + IN_HAND_S,
         messages=messages,
         workers=WORKERS,
@@ -61,7 +61,7 @@ def _job(messages: int, kill: bool) -> dict[str, Any]:
 
 
 def run(etcd: str, messages: int, victim: int) -> dict[str, float]:
-    """How long the job took (s), and, with a victim, what its death at a third of the way cost."""
+    """Return the job's duration (s), and the time lost by killing `victim` a third of the way through."""
     from palm import Client
 
     warm_up, third = messages // 10, messages // 3

@@ -1,7 +1,7 @@
-"""A million messages from a generator into a consumer that is slower than the servers: memory must not follow them.
+"""Streams a million messages to a slow consumer. Memory must not grow with the number of messages.
 
-The consumer takes at a fixed rate in both jobs, so windows are full in both and only the number differs. Who serves is
-said by whoever measures: one server here, a leader and its workers in `bench.butterfly_memory`.
+The consumer reads at a fixed rate, so the window is full in both the large and the small job. `bench.butterfly_memory`
+runs the same workload on a leader and its workers.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from bench.processes import Fleet, ask, peak_rss_kib
 
 PAYLOAD_BYTES = 100
 TAKE_EVERY = 256
-"""The consumer looks at the clock this often."""
+"""The consumer checks the clock once per this many results."""
 
 
 def measure(*, smoke: bool, rounds: int) -> Figure:
@@ -22,7 +22,7 @@ def measure(*, smoke: bool, rounds: int) -> Figure:
 
 
 def flat(bench: str, servers: dict[str, str], *, smoke: bool) -> Figure:
-    """The peaks of a client and of these processes, all instances of one server, at many messages beside a few."""
+    """Compare the peak memory of a client and of each instance between a large and a small job."""
     many, few, rate = (10_000, 1_000, 10_000) if smoke else (1_000_000, 10_000, 16_000)
     at_many, at_few = _peaks(servers, many, rate), _peaks(servers, few, rate)
     ratios = {who: at_many[who] / at_few[who] for who in at_many}
@@ -32,7 +32,7 @@ def flat(bench: str, servers: dict[str, str], *, smoke: bool) -> Figure:
         palm=sum(at_many.values()) / 1024,
         raw=sum(at_few.values()) / 1024,
         ratio=max(ratios.values()),
-        target=f"at most 1.2 of the peak at {few} messages, each of them",
+        target=f"at most 1.2 of the peak at {few} messages, in each process",
         met=max(ratios.values()) <= 1.2,
         more={
             "messages": many,
@@ -45,7 +45,7 @@ def flat(bench: str, servers: dict[str, str], *, smoke: bool) -> Figure:
 
 
 def consume(etcd: str, messages: int, rate: int) -> int:
-    """Take `rate` results a second; our peak in KiB."""
+    """Read `rate` results per second, and return this process's peak memory in KiB."""
     from palm import Client
 
     begin, taken = monotonic(), 0
@@ -59,10 +59,10 @@ def consume(etcd: str, messages: int, rate: int) -> int:
 
 
 def _peaks(servers: dict[str, str], messages: int, rate: int) -> dict[str, int]:
-    """Client and servers, each new; in KiB."""
+    """Run the job in fresh processes, and return the peak memory (KiB) of each."""
     with Fleet() as fleet:
         etcd = fleet.registry()
-        # One after the other: the first is elected.
+        # Start them in order, so that the first becomes the leader.
         running = {}
         for who, target in servers.items():
             running[who] = fleet.server("echo", etcd, target)

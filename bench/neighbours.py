@@ -1,4 +1,4 @@
-"""What clients that misbehave cost a good one: its calls beside each of them, and beside none, at one server."""
+"""How much a misbehaving client slows down a well-behaved client of the same server."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from palm.wire.control import encode_control
 from palm.wire.record import decode_instance, instances_prefix
 
 PAUSE_S = 0.002
-"""Between two calls of the good client."""
+"""The pause between calls of the well-behaved client."""
 MIB = 1 << 20
 
 
@@ -50,11 +50,11 @@ def measure(*, smoke: bool, rounds: int) -> Figure:
     worst = max(row["p99_ms"] / row["quiet_p99_ms"] for row in table.values())
     return Figure(
         bench="neighbours",
-        unit="times the quiet p99, beside the worst",
+        unit="times the normal p99, with the worst neighbour",
         palm=worst,
         raw=None,
         ratio=None,
-        target="at most 2, and 64 MiB more",
+        target="at most 2, and at most 64 MiB of extra memory",
         met=worst <= 2 and all(row["more_mib"] <= 64 for row in table.values()),
         more={"neighbours": table},
     )
@@ -70,7 +70,7 @@ async def _instance(etcd: str) -> Instance:
 
 
 def _calls(client: Client, pid: int, seconds: float) -> tuple[float, int]:
-    """The 99th percentile (ms) of calls for so long, and the most memory that the server had meanwhile."""
+    """Make calls for `seconds`, and return their p99 latency (ms) and the server's peak memory."""
     server, took, most_bytes = psutil.Process(pid), [], 0
     end = time.perf_counter() + seconds
     while (begun := time.perf_counter()) < end:
@@ -81,11 +81,11 @@ def _calls(client: Client, pid: int, seconds: float) -> tuple[float, int]:
     return sorted(took)[len(took) * 99 // 100] * 1e3, most_bytes
 
 
-# -- the neighbours, each in a process of its own ----------------------------------------------------------------------
+# -- misbehaving clients, each run in a separate process ---------------------------------------------------------------
 
 
 def silent(address: str, seconds: float) -> None:
-    """300 connections that say nothing; whoever is cut off comes again."""
+    """Hold 300 idle connections, reopening them periodically."""
     end, place = time.monotonic() + seconds, _host_and_port(address)
     while time.monotonic() < end:
         connections = [socket.create_connection(place) for _ in range(300)]
@@ -95,7 +95,7 @@ def silent(address: str, seconds: float) -> None:
 
 
 def noise(address: str, seconds: float) -> None:
-    """100 connections a second with 3,000 random bytes each."""
+    """Open 100 connections per second, and send 3,000 random bytes on each."""
     end, place = time.monotonic() + seconds, _host_and_port(address)
     while time.monotonic() < end:
         with socket.create_connection(place) as connection:
@@ -107,7 +107,7 @@ def noise(address: str, seconds: float) -> None:
 
 
 def at_limit(address: str, seconds: float) -> None:
-    """The largest frame that is let in, twice a second, with nothing of PALM's in it."""
+    """Send an invalid frame of the maximum allowed size twice per second."""
     _send_often(address, seconds, bytes(MAX_FRAME_BYTES))
 
 
@@ -116,12 +116,12 @@ def over_limit(address: str, seconds: float) -> None:
 
 
 def deaf(address: str, seconds: float, peer: str) -> None:
-    """Asks for 200 MB of results, and reads none."""
+    """Request 200 MB of results, and read none of them."""
     _ask_and_read_nothing(address, seconds, peer, "echo.large", b"")
 
 
 def flood(address: str, seconds: float, peer: str) -> None:
-    """Sends 200 MB at once, and reads no answer."""
+    """Send 200 MB at once, and read no replies."""
     _ask_and_read_nothing(address, seconds, peer, "echo.echo", bytes(100_000))
 
 
@@ -140,7 +140,7 @@ def _send_often(address: str, seconds: float, frame: bytes) -> None:
         for _ in range(int(2 * seconds)):
             try:
                 dealer.send(frame, zmq.NOBLOCK)
-            except zmq.Again:  # it was cut off
+            except zmq.Again:  # the server closed the connection
                 pass
             time.sleep(0.5)
 

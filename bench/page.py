@@ -1,4 +1,4 @@
-"""What it costs a server and its registry that somebody has the gateway's page open."""
+"""The CPU overhead of an open dashboard on a server and its registry."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def measure(*, smoke: bool, rounds: int) -> Figure:
         watched = server, listener(f"http://{etcd}")
 
         def closed() -> float:
-            """Percent of a core that they take."""
+            """Return the percentage of a core that the server and registry use."""
             before_s = sum(map(processor_s, watched))
             time.sleep(seconds)
             return (sum(map(processor_s, watched)) - before_s) / seconds * 100
@@ -41,7 +41,7 @@ def measure(*, smoke: bool, rounds: int) -> Figure:
         palm=palm,
         raw=raw,
         ratio=None,
-        target="at most 2 more than without (beside)",
+        target="at most 2 points above the baseline (page closed)",
         met=palm - raw <= 2,
         palm_rounds=with_page,
         raw_rounds=without,

@@ -1,7 +1,7 @@
-"""How well the simulator foretells this machine: fitted to a recording of a leader and one worker, asked for two,
-and held against two real ones. The work is 2 ms of processor time a message, as in `butterfly`.
+"""How well the simulator predicts this machine's performance.
 
-PALM's figure is what was predicted; beside it stands what was measured, without a recording, right after.
+It is calibrated on a recording with one worker, and predicts the results for two. The baseline is a real run with two
+workers, without recording. Each message uses 2 ms of CPU time, as in `butterfly`.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from palm.lab.plan import Vary, plan
 from palm.observe.record import read
 
 FITTED, ASKED = 1, 2
-"""Workers."""
+"""The numbers of workers in the calibration and in the prediction."""
 WINDOW = 64
 WITHIN = 0.15
 
@@ -35,7 +35,7 @@ class Work(ButterflyServer):
 SCENARIO = """
 palm: scenario/1
 name: predict
-about: What two workers would do.
+about: Predicts the performance of two workers.
 calibration: fit.yaml
 clock: {limit: 1h}
 world:
@@ -49,7 +49,7 @@ load:
 
 @dataclass(frozen=True, slots=True)
 class Seen:
-    """Messages a second, and the 99th percentile of how long (ms) they were under way."""
+    """Throughput in messages per second, and p99 latency."""
 
     throughput: float
     p99_ms: float
@@ -73,7 +73,7 @@ def measure(*, smoke: bool, rounds: int) -> Figure:
         palm=median(one.throughput for one in predicted),
         raw=median(one.throughput for one in measured),
         ratio=ratio,
-        target=f"throughput and p99 (ratio {tail:.2f}, {min(tails):.2f} to {max(tails):.2f}) off by 15 % at most",
+        target=f"throughput and p99 (ratio {tail:.2f}, {min(tails):.2f} to {max(tails):.2f}) within 15%",
         met=abs(ratio - 1) <= WITHIN and abs(tail - 1) <= WITHIN,
         palm_rounds=[one.throughput for one in predicted],
         raw_rounds=[one.throughput for one in measured],
@@ -90,7 +90,7 @@ def measure(*, smoke: bool, rounds: int) -> Figure:
 
 
 def _predicted(messages: int, warm_up: int) -> Seen:
-    """Of two workers, by the recording of one."""
+    """Predict the results for two workers from a recording of one."""
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
         recording = folder / "one.jsonl"
@@ -105,7 +105,7 @@ def _predicted(messages: int, warm_up: int) -> Seen:
 
 
 def _run(workers: int, messages: int, warm_up: int, record: str = "") -> Seen:
-    """On real processes."""
+    """Measure the results on real processes."""
     with Fleet() as fleet:
         etcd = fleet.registry()
         for _ in range(workers + 1):

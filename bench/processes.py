@@ -1,6 +1,6 @@
-"""The processes that a workload runs in: PALM's own as a user starts them, and any function of ours as a child.
+"""Starts the processes of a benchmark: `palm` commands, and benchmark functions in child processes.
 
-Everything listens on loopback and ends with the `Fleet` that started it. Knows no workload.
+Everything listens on loopback, and exits with the `Fleet` that started it.
 """
 
 from __future__ import annotations
@@ -19,14 +19,14 @@ from palm.real.etcd import Ports
 REPOSITORY = Path(__file__).resolve().parent.parent
 
 END_S = 10.0
-"""How long a process gets to end by itself before it is killed."""
+"""How long a process may take to exit before it is killed."""
 
 ROUND_S = 900.0
-"""Longer than any round takes at its full size on a slow machine."""
+"""The timeout for one round, generous enough for a slow machine."""
 
 
 class Fleet:
-    """Processes that live as long as a `with` block."""
+    """A group of processes that are stopped at the end of a `with` block."""
 
     def __init__(self) -> None:
         self._processes: list[subprocess.Popen[str]] = []
@@ -35,7 +35,7 @@ class Fleet:
         return self
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, tb: TracebackType | None) -> None:
-        # The registry came first and goes last: servers deregister on their way out.
+        # Stop the registry last, because servers deregister when they exit.
         for process in reversed(self._processes):
             if process.poll() is None:
                 process.send_signal(signal.SIGTERM)
@@ -65,30 +65,30 @@ class Fleet:
         return process
 
     def registry(self, port: int = 0) -> str:
-        """`palm registry`, ready; its endpoint."""
+        """Start `palm registry`, and return its endpoint once it is ready."""
         process = self.start("-m", "palm", "registry", "--port", str(port))
         return _first_line(process).split(" (")[0].rpartition(" ")[2]
 
     def server(self, name: str, etcd: str, target: str = "bench.servers:Bench", *options: str) -> subprocess.Popen[str]:
-        """`palm run` of a workload's server, starting: who calls it waits for it."""
+        """Start a server with `palm run`, without waiting. Clients wait for it to register."""
         return self.start("-m", "palm", "run", target, "--name", name, "--etcd", etcd, *options)
 
     def gateway(self, etcd: str) -> str:
-        """`palm gateway`, ready; its address."""
+        """Start `palm gateway`, and return its URL once it is ready."""
         process = self.start("-m", "palm", "gateway", "--port", "0", "--etcd", etcd)
         return next(word for word in _first_line(process).split() if word.startswith("http"))
 
     def child(self, target: str, **arguments: Any) -> subprocess.Popen[str]:
-        """`module:function` of ours, running."""
+        """Start `module:function` in a child process."""
         return self.start("-m", "bench.child", target, json.dumps(arguments))
 
     def announcing(self, target: str, **arguments: Any) -> Any:
-        """`module:function` of ours that prints one line of JSON once it serves; what it said."""
+        """Start `module:function`, and return the line of JSON that it prints once it is serving."""
         return json.loads(_first_line(self.child(target, **arguments)))
 
 
 def answer_of(process: subprocess.Popen[str]) -> Any:
-    """What a child's function returned, once it has. Raises RuntimeError where it came to no end."""
+    """Wait for a child's function and return its result. Raises RuntimeError if the child failed."""
     output, _ = process.communicate(timeout=ROUND_S)
     if process.returncode:
         raise RuntimeError(f"{process.args!r} ended with {process.returncode}; run it by hand to see why")
@@ -96,13 +96,13 @@ def answer_of(process: subprocess.Popen[str]) -> Any:
 
 
 def ask(target: str, **arguments: Any) -> Any:
-    """Run `module:function` in a process of its own; what it returned."""
+    """Run `module:function` in a new process, and return its result."""
     with Fleet() as fleet:
         return answer_of(fleet.child(target, **arguments))
 
 
 def free_port() -> int:
-    """A port of loopback for whoever is told of it. Who dials it before somebody listens there does not take it."""
+    """Reserve a loopback port. A client that connects before the server listens cannot take it by accident."""
     _held.append(Ports(1))
     return _held[-1].numbers[0]
 
@@ -111,7 +111,7 @@ _held: list[Ports] = []
 
 
 def peak_rss_kib(pid: int) -> int:
-    """The most memory that a living process had. VmHWM: `getrusage` also counts what was there before `exec`."""
+    """Return a live process's peak memory. Uses VmHWM, because `getrusage` includes the peak before `exec`."""
     for line in Path(f"/proc/{pid}/status").read_text().splitlines():
         if line.startswith("VmHWM:"):
             return int(line.split()[1])
@@ -119,7 +119,7 @@ def peak_rss_kib(pid: int) -> int:
 
 
 def _environment() -> dict[str, str]:
-    """Ours, without what would lead a process to another registry."""
+    """Return this process's environment without PALM's variables, which could point to another registry."""
     return {key: value for key, value in os.environ.items() if not key.startswith("PALM_")}
 
 

@@ -1,6 +1,6 @@
-"""Raw pyzmq at its best from Python, form (b): poll, then drain with NOBLOCK, a fixed number of frames a message.
+"""The baseline: raw pyzmq, written for speed. It polls, then drains with NOBLOCK, with a fixed number of frames.
 
-No ids, no registry, no retries, no ledger: the yardstick. `recv_multipart` and `zmq.asyncio` are several times slower.
+It has no ids, registry, retries or ledger. `recv_multipart` and `zmq.asyncio` are several times slower.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ DRAIN = 256
 
 
 def serve_echo(copy: bool) -> None:
-    """A ROUTER that sends back what it gets: two frames, the sender's id and the payload."""
+    """Echo messages on a ROUTER socket. Each has two frames: the sender's id and the payload."""
     router = _socket(zmq.Context(), zmq.ROUTER)
     _announce(router)
     send, recv, more, now = router.send, router.recv, zmq.NOBLOCK | zmq.SNDMORE, zmq.NOBLOCK
@@ -34,7 +34,7 @@ def serve_echo(copy: bool) -> None:
 
 
 def serve_multipart() -> None:
-    """`serve_echo` as most programs write it: one call for each message."""
+    """Like `serve_echo`, but with the multipart calls that most programs use."""
     router = _socket(zmq.Context(), zmq.ROUTER)
     _announce(router)
     send, recv, now = router.send_multipart, router.recv_multipart, zmq.NOBLOCK
@@ -50,7 +50,7 @@ def serve_multipart() -> None:
 
 
 def serve_stage(onward: str) -> None:
-    """PULL to PUSH; the last stage of a chain has nowhere to go and listens with its PUSH, too."""
+    """Forward messages from PULL to PUSH. The last stage of a chain binds its PUSH socket instead of connecting it."""
     context = zmq.Context()
     pull, push = _socket(context, zmq.PULL), _socket(context, zmq.PUSH)
     if onward:
@@ -72,7 +72,7 @@ def serve_stage(onward: str) -> None:
 
 
 def serve_work(tasks: str, results: str) -> None:
-    """A worker of a farm: takes, works, sends back. Says that it is there with an empty message."""
+    """Run a worker that pulls tasks and pushes results. It announces itself with an empty message."""
     from bench.butterfly import work
 
     context = zmq.Context()
@@ -87,7 +87,7 @@ def serve_work(tasks: str, results: str) -> None:
 
 
 def farm(tasks: str, results: str, workers: int, messages: int, payload_bytes: int, window: int) -> float:
-    """Messages a second through that many workers and back."""
+    """Return the messages per second through `workers` workers."""
     context = zmq.Context()
     push, pull = _socket(context, zmq.PUSH), _socket(context, zmq.PULL)
     push.bind(tasks)
@@ -100,14 +100,14 @@ def farm(tasks: str, results: str, workers: int, messages: int, payload_bytes: i
 def stream(
     address: str, messages: int, payload_bytes: int, window: int, warm_up: int, copy: bool, multipart: bool = False
 ) -> float:
-    """Messages a second, out and back, that many outstanding. `multipart`: by `send_multipart` and `recv_multipart`."""
+    """Return the round trips per second with `window` in flight. `multipart` selects pyzmq's multipart calls."""
     dealer = _socket(zmq.Context(), zmq.DEALER)
     dealer.connect(address)
     return _pumped(dealer, dealer, messages, payload_bytes, window, warm_up, copy, multipart)
 
 
 def chain(first: str, last: str, messages: int, payload_bytes: int, window: int, warm_up: int) -> float:
-    """Messages a second through the stages and back to us."""
+    """Return the messages per second through the chain of stages."""
     context = zmq.Context()
     push, pull = _socket(context, zmq.PUSH), _socket(context, zmq.PULL)
     push.connect(first)
@@ -116,7 +116,7 @@ def chain(first: str, last: str, messages: int, payload_bytes: int, window: int,
 
 
 def echo(address: str, calls: int, payload_bytes: int, warm_up: int) -> list[int]:
-    """The round-trip times of single messages, one after the other, in ns."""
+    """Return the round-trip times (ns) of sequential messages."""
     dealer = _socket(zmq.Context(), zmq.DEALER)
     dealer.connect(address)
     payload = b"x" * payload_bytes
@@ -173,7 +173,7 @@ def _pump(out: Any, back: Any, messages: int, payload_bytes: int, window: int, c
 def _socket(context: Any, kind: int) -> Any:  # zmq's sockets are generic in ways that do not matter here
     socket = context.socket(kind)
     socket.set(zmq.LINGER, 0)
-    # Windows bound what is under way; a mark would only drop (ROUTER) or block.
+    # The window already bounds the queues. A high-water mark would only drop (ROUTER) or block.
     socket.set(zmq.SNDHWM, 0)
     socket.set(zmq.RCVHWM, 0)
     return socket

@@ -1,4 +1,4 @@
-"""What encryption costs: the workloads of `stream` and `echo` in a secure cluster, beside an open one."""
+"""The cost of encryption: the `stream` and `echo` workloads in a secure cluster, compared with an open one."""
 
 from __future__ import annotations
 

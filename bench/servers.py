@@ -1,5 +1,7 @@
-"""The servers of the workloads: what `Bench`, `Apart` and `Spread` do costs nothing, so that the figures are PALM's;
-`Burn` uses the processor, `Nap` only time."""
+"""The servers of the benchmarks.
+
+`Bench`, `Apart` and `Spread` do no work, so that only PALM's overhead is measured. `Burn` uses CPU, and `Nap` sleeps.
+"""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""The simulator: messages along a route of two servers, in delivered hops for each second of wall time.
+"""The simulator's speed on a route of two servers, in hops per second of wall time.
 
-A hop is one message that arrived at another node: client to server, server to server, server to client. The network
-carries the same bytes as the real one, and the trace hash is on, as always.
+A hop is one message arriving at a node: client to server, server to server, or server to client. As always, the network
+carries real encoded frames and the trace hash is on.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from bench.servers import Bench
 
 PAYLOAD_BYTES = 100
 HOPS_OF_A_MESSAGE = 3
-HOPS_LEAST = 60_000
+MIN_HOPS_PER_S = 60_000
 
 
 def measure(*, smoke: bool, rounds: int) -> Figure:
@@ -27,15 +27,15 @@ def measure(*, smoke: bool, rounds: int) -> Figure:
         palm=median(hops_per_s),
         raw=None,
         ratio=None,
-        target=f"at least {HOPS_LEAST} hops/s with the trace on",
-        met=median(hops_per_s) >= HOPS_LEAST,
+        target=f"at least {MIN_HOPS_PER_S} hops/s with the trace on",
+        met=median(hops_per_s) >= MIN_HOPS_PER_S,
         palm_rounds=hops_per_s,
         more={"messages": messages, "payload_bytes": PAYLOAD_BYTES},
     )
 
 
 def stream(messages: int) -> float:
-    """Hops a second, with the default window."""
+    """Return the hops per second with the default window."""
     from palm.testing import simulate
 
     with simulate(Bench, name="first", seed=7) as sim:

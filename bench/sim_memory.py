@@ -1,8 +1,7 @@
-"""The simulator's memory for each node, and what it costs to keep many that do nothing.
+"""The simulator's memory per node, and its speed with many idle nodes.
 
-A node is one server instance as in every other run: host, transport, links to nobody, user code's lane, election,
-store, its record in the registry under a lease that is renewed. Its share is the difference between the peaks of a
-process with many and one with few, so that interpreter and imports are not in it.
+A node is a complete server instance, with its host, transport, executor, election, store and renewed lease. Memory per
+node comes from the difference between a large and a small run, which excludes the interpreter and imports.
 """
 
 from __future__ import annotations
@@ -15,7 +14,7 @@ from bench.figures import Figure
 from bench.processes import ask, peak_rss_kib
 from bench.servers import Bench
 
-MIB_MOST = 1024
+MAX_MIB = 1024
 IDLE_S = 10.0
 
 
@@ -29,8 +28,8 @@ def measure(*, smoke: bool, rounds: int) -> Figure:
         palm=kib,
         raw=None,
         ratio=None,
-        target=f"10,000 nodes in under {MIB_MOST} MiB",
-        met=of_many["kib"] < MIB_MOST << 10,
+        target=f"10,000 nodes in under {MAX_MIB} MiB",
+        met=of_many["kib"] < MAX_MIB << 10,
         more={
             "nodes": many,
             "nodes_beside": few,
@@ -42,8 +41,9 @@ def measure(*, smoke: bool, rounds: int) -> Figure:
 
 
 def idle(nodes: int) -> dict[str, Any]:
-    """Our peak (KiB) with that many instances registered and renewing their leases, how long (s) they took to come up,
-    and how much simulated time passes in a second while they do nothing else."""
+    """Run `nodes` idle instances. Returns the peak memory (KiB), the startup time (s), and the simulated seconds per
+    second of wall time.
+    """
     from palm.testing import simulate
 
     begin = perf_counter()

@@ -1,9 +1,8 @@
-"""The simulator at 10, 100, 1,000 and 10,000 nodes: delivered hops for each second of wall time, the trace on.
+"""The simulator's speed at 10 to 10,000 nodes, in hops per second of wall time, with the trace hash on.
 
-Nodes come in groups of ten, each a client, four instances of a first server and five of a second, so that a group does
-the same whatever their number; all groups run at one time, and a client has sixteen messages under way. What changes
-with the number is what the simulator holds: its heap of timers, its links, its registry. A hop is one message that
-arrived at another node.
+Nodes form identical groups of ten: a client with sixteen messages in flight, four instances of a first server, and five
+of a second. All groups run at once, so only the size of the simulator's timer heap, links and registry changes. A hop
+is one message arriving at a node.
 """
 
 from __future__ import annotations
@@ -19,9 +18,9 @@ PAYLOAD_BYTES = 100
 HOPS_OF_A_MESSAGE = 3
 UNDER_WAY = 16
 GROUP, FIRST, SECOND = 10, 4, 5
-"""Nodes of a group; instances of its two servers. The one that is left is the client."""
-HOPS_LEAST = 60_000
-"""The least that a simulation of any size should do."""
+"""The nodes per group, and the instances of its two servers. The remaining node is the client."""
+MIN_HOPS_PER_S = 60_000
+"""The target at every size."""
 
 
 def measure(*, smoke: bool, rounds: int) -> Figure:
@@ -38,8 +37,8 @@ def measure(*, smoke: bool, rounds: int) -> Figure:
         palm=medians[sizes[-1]],
         raw=None,
         ratio=None,
-        target=f"at least {HOPS_LEAST} hops/s with the trace on, at every size",
-        met=min(medians.values()) >= HOPS_LEAST,
+        target=f"at least {MIN_HOPS_PER_S} hops/s with the trace on, at every size",
+        met=min(medians.values()) >= MIN_HOPS_PER_S,
         series=list(medians.values()),
         palm_rounds=by_size[sizes[-1]],
         more={
@@ -52,12 +51,12 @@ def measure(*, smoke: bool, rounds: int) -> Figure:
 
 
 def _rounds(rounds: int, nodes: int) -> int:
-    """Thousands of nodes take long to start: half a minute at 10,000."""
+    """Limit the rounds at 10,000 nodes, which take half a minute to start."""
     return min(rounds, 2) if nodes >= 10_000 else rounds
 
 
 def hops(nodes: int, messages: int) -> float:
-    """Hops a second, from the first of the messages to the last result; all nodes know each other by then."""
+    """Return the hops per second from the first message to the last result, after all connections are up."""
     from palm.testing.simulate import Simulation
 
     groups = nodes // GROUP
@@ -69,7 +68,7 @@ def hops(nodes: int, messages: int) -> float:
         clients = [sim.client(window=UNDER_WAY) for _ in range(groups)]
         routes = [[f"first-{group}.echo", f"second-{group}.echo"] for group in range(groups)]
         for client, route in zip(clients, routes, strict=True):
-            # As many as are under way at a time, so that every link that will be used is up.
+            # Send a full window, to establish every connection that will be used.
             assert len(list(client.map([b"hello"] * UNDER_WAY, route))) == UNDER_WAY
         payloads = [b"%0*d" % (PAYLOAD_BYTES, number) for number in range(messages // groups)]
         begin = perf_counter()

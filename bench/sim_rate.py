@@ -1,7 +1,7 @@
-"""The simulator at 1,000 calls a second for a three-stage job: simulated seconds for each second of wall time.
+"""The simulator's speed for a three-stage job at 1,000 calls per second, in simulated seconds per second of wall time.
 
-The job is a scenario, `bench/three-stages.yaml`: messages come one by one at their rate, so little of their cost is
-shared; links and handlers take times that are drawn, and what was recorded is judged. All of that is in the figure.
+The job is the scenario `bench/three-stages.yaml`. Its messages arrive one at a time, so batching helps little. The
+figure includes sampling random delays and running the checks.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from bench.figures import Figure
 from bench.processes import ask
 
 FILE = Path(__file__).with_name("three-stages.yaml")
-LEAST = 20
+MIN_SPEED = 20
 
 
 def measure(*, smoke: bool, rounds: int) -> Figure:
@@ -26,15 +26,15 @@ def measure(*, smoke: bool, rounds: int) -> Figure:
         palm=median(speeds),
         raw=None,
         ratio=None,
-        target=f"at least {LEAST} simulated s per s, for a job of three stages",
-        met=median(speeds) >= LEAST,
+        target=f"at least {MIN_SPEED} simulated s per s, for a job of three stages",
+        met=median(speeds) >= MIN_SPEED,
         palm_rounds=speeds,
         more={"messages": messages, "stages": 3},
     )
 
 
 def speed(messages: int) -> float:
-    """Simulated seconds a second, until the last message is through and the run is judged."""
+    """Return the simulated seconds per second of wall time, including the checks."""
     from dataclasses import replace
 
     from palm.scenario.run.simulation import run
@@ -47,5 +47,5 @@ def speed(messages: int) -> float:
     result = run(scenario, seed=7)
     seconds = perf_counter() - begin
     assert result.verdict.exit_code == 0 and result.ledger.delivered == messages, f"{result.checks}"
-    # What runs on after the job is nearly free, and is not counted.
+    # Simulated time after the job is nearly free, so it is not counted.
     return messages / 1_000 / seconds

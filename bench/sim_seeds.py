@@ -1,6 +1,6 @@
-"""`palm simulate scenarios/partition.yaml --seeds --jobs 2`: runs for each second, as a user waits for them.
+"""Seeds per second of `palm simulate scenarios/partition.yaml --seeds ... --jobs 2`.
 
-The whole command is timed: interpreters that start and import on both cores, the runs, their verdicts and coverage.
+The whole command is timed, including interpreter startup, imports, checks and coverage.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ def measure(*, smoke: bool, rounds: int) -> Figure:
         palm=median(speeds),
         raw=None,
         ratio=None,
-        target="all of them hold; no speed was promised",
+        target="every seed holds; no speed target",
         met=True,
         palm_rounds=speeds,
         more={"seeds": seeds, "jobs": JOBS, "scenario": file},
@@ -36,7 +36,7 @@ def measure(*, smoke: bool, rounds: int) -> Figure:
 
 
 def seeds_per_s(file: str, seeds: int) -> float:
-    """Raises RuntimeError where a run did not hold: a sweep that stops early is no measure."""
+    """Return the seeds per second. Raises RuntimeError if a run fails, because the sweep would stop early."""
     command = [sys.executable, "-m", "palm", "simulate", file, "--seeds", f"1..{seeds}", "--jobs", str(JOBS)]
     begin = perf_counter()
     ended = subprocess.run(command, cwd=REPOSITORY, capture_output=True, text=True)

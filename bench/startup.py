@@ -1,4 +1,4 @@
-"""From nothing to the first result: registry, server and client all start at one moment, in processes of their own."""
+"""The time from a cold start to the first result, with the registry, server and client all started at once."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ def measure(*, smoke: bool, rounds: int) -> Figure:
 
 
 def first_result(etcd: str) -> float:
-    """When the result was there; the clock is one for all processes."""
+    """Return the time of the first result on the monotonic clock, which all processes share."""
     from palm import Client
 
     with Client(etcd) as client:
@@ -43,7 +43,7 @@ def raw_server(port: int) -> None:
 
 
 def raw_bystander() -> None:
-    """Stands for the registry: a third process that is only there."""
+    """Idle as a stand-in for the registry, so that the baseline also starts three processes."""
     import signal
 
     import zmq

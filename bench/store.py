@@ -1,5 +1,7 @@
-"""A store of small keys that is read from one instance's disk, copied to another instance and written to its disk, and
-one of ten times as many: a key must not cost more for it."""
+"""Loads a store of small keys from disk, copies it to another replica and writes it to disk again.
+
+The cost per key must not grow when there are ten times as many keys.
+"""
 
 from __future__ import annotations
 
@@ -29,11 +31,11 @@ def measure(*, smoke: bool, rounds: int) -> Figure:
     usual, tenfold = rates
     return Figure(
         bench="store",
-        unit=f"keys per s of processor time from one disk to another, of {sizes[0]:,} and {sizes[1]:,}",
+        unit=f"keys copied from disk to disk per CPU second, at {sizes[0]:,} and {sizes[1]:,}",
         palm=tenfold,
         raw=None,
         ratio=None,
-        target="at least 0.7 of the rate at a tenth",
+        target="at least 0.7 of the rate at the smaller size",
         met=tenfold >= 0.7 * usual,
         series=rates,
     )

@@ -1,4 +1,4 @@
-"""Many small messages through one server: a window of them under way all the time."""
+"""Throughput of small messages through one server, with a full window."""
 
 from __future__ import annotations
 

@@ -1,5 +1,5 @@
-# What this is for: `python -m bench sim_rate`, the simulator's speed where messages come at a rate and take their time. Nothing goes
-# wrong in it; what is judged is that nothing is lost.
+# The workload of `python -m bench sim_rate`: messages arrive at a fixed rate, with random delays and no faults.
+# The check is that no message is lost.
 palm: scenario/1
 name: three-stages
 about: A thousand messages a second through three servers for thirty seconds.

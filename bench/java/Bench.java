@@ -8,7 +8,7 @@ import java.io.IOException;
 import java.io.InputStreamReader;
 import java.util.Collections;
 
-/** What bench/servers.py and bench/client.py are in Python: {@code java Bench} serves, {@code java Bench GATEWAY ROUTE BYTES} asks. */
+/** The Java server ({@code java Bench}) and client ({@code java Bench GATEWAY ROUTE BYTES}) of the benchmarks. */
 public class Bench {
     @PalmFunction
     public byte[] echo(byte[] message) {
@@ -29,7 +29,7 @@ public class Bench {
         }
     }
 
-    /** Messages a second. */
+    /** Returns the messages per second. */
     private static double stream(PalmClient client, String route, byte[] payload, int messages) {
         long begin = System.nanoTime();
         int count = 0;
