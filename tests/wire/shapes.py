@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from hypothesis import strategies as st
 
+from palm.core.limits import MAX_PRIORITY
 from palm.core.message import (
     Batch,
     Cancel,
@@ -63,7 +64,8 @@ def headers(draw: st.DrawFn) -> Header:
     route = tuple(draw(st.lists(st.builds(Stage, NAMES, NAMES), min_size=1, max_size=4)))
     job = JobId(draw(PEERS), draw(UINT64), draw(UINT64))
     trace = draw(st.sampled_from([b"", bytes(range(16))]))
-    header = Header(job, route, draw(st.integers(0, len(route))), draw(st.booleans()), trace, early=draw(st.booleans()))
+    stage, urgency = draw(st.integers(0, len(route))), draw(st.integers(-2 * MAX_PRIORITY, 2 * MAX_PRIORITY + 1))
+    header = Header(job, route, stage, draw(st.booleans()), trace, early=draw(st.booleans()), urgency=urgency)
     leg = Leg.NONE if header.is_result else draw(st.sampled_from(Leg))
     header = header.formed(draw(st.sampled_from(PayloadForm if leg else [PayloadForm.PLAIN, PayloadForm.TABLES])))
     task = draw(st.sampled_from([TaskKind.RUN, TaskKind.SCATTER])) if leg else TaskKind.RUN
@@ -73,11 +75,13 @@ def headers(draw: st.DrawFn) -> Header:
 TABLES = st.lists(
     st.builds(FoldEntry, st.binary(max_size=8), st.binary(max_size=20), UINT64, st.booleans()), max_size=4
 )
+TIMES = st.integers(0, LONGEST_TIME_US).map(lambda us: us * 1_000)
 TRAVELLING = [*range(8), Status.FOLDED]
 
 
 @st.composite
 def batches(draw: st.DrawFn, header: Header | None = None, largest: int = 40, suspects: bool = True) -> Batch:
+    """Without `suspects`, the batch has no deaths and no tries, so it can share a frame with others."""
     count = draw(st.integers(1, 6))
     statuses = draw(st.none() | st.lists(st.sampled_from(TRAVELLING), min_size=count, max_size=count))
     payloads: list[Payload] = []
@@ -89,15 +93,18 @@ def batches(draw: st.DrawFn, header: Header | None = None, largest: int = 40, su
             payloads.append(draw(TABLES.map(encode_table)))
         else:
             payloads.append(draw(FAILURES) if status == Status.FAILED else draw(st.binary(max_size=largest)))
+    tries = draw(st.just(0) | st.integers(1, 1_000_000)) if suspects else 0
     return Batch(
         draw(headers()) if header is None else header,
         draw(UINT64),
         sequences,
         payloads,
-        draw(st.none() | st.integers(0, LONGEST_TIME_US).map(lambda us: us * 1_000)),
+        draw(st.none() | TIMES),
         draw(st.none() | st.lists(st.integers(1, 1_000_000), min_size=count, max_size=count)),
         statuses,
         tuple(draw(st.lists(st.builds(Death, NAMES, PEERS), max_size=3))) if suspects else (),
+        tries,
+        draw(TIMES) if tries else 0,
     )
 
 

@@ -47,7 +47,7 @@ def decoded(frames: list[Frame]) -> list[Batch]:
     return found
 
 
-Row = tuple[Header, int, int | None, tuple[Death, ...], int, Payload, int, int, object]
+Row = tuple[Header, int, int | None, tuple[Death, ...], int, int, int, int, Payload, int, int, object]
 
 
 def encoded(given_batches: list[Batch], codec: Codec | None = None) -> list[Frame]:
@@ -64,8 +64,9 @@ def rows(given_batches: list[Batch]) -> list[Row]:
             if item.status == Status.FAILED and isinstance(payload, bytes):
                 payload = decode_failure(payload)
             shared = (batch.header, batch.watermark, batch.remaining, batch.deaths)
+            scheduling = (batch.header.urgency, batch.tries, batch.delay)  # equal headers may differ in urgency
             span = getattr(item.sequence, "count", 0)
-            found.append((*shared, item.sequence, payload, item.status, item.attempt, span))
+            found.append((*shared, *scheduling, item.sequence, payload, item.status, item.attempt, span))
     return found
 
 

@@ -62,6 +62,18 @@ def test_records_round_trip(instance: Instance) -> None:
     assert decode_instance(key, encode_instance(instance)) == instance
 
 
+@given(st.dictionaries(NAMES, st.integers(0, 2**31), max_size=5))
+def test_slots_round_trip_with_their_functions(slots: dict[str, int]) -> None:
+    found = decode_instance(KEY, encode_instance(replace(GOOD, functions=tuple(slots), slots=tuple(slots.values()))))
+    assert found is not None and found.slots is not None
+    assert {function: found.slots_for(function) for function in found.functions} == slots
+
+
+def test_record_of_an_older_release_has_no_slots() -> None:
+    found = decode_instance(KEY, changed())
+    assert found is not None and found.slots is None and found.slots_for("f") == 0
+
+
 def test_record_is_readable_json() -> None:
     """`etcdctl get` shows it without escapes."""
     assert json.loads(encode_instance(GOOD))["address"] == "tcp://10.0.0.1:4711"
@@ -110,6 +122,12 @@ def test_prefixes_end_with_a_slash() -> None:
         changed(functions=["f", "__init__.x"]),
         changed(functions=["f", 7]),
         changed(functions=[["f"]]),
+        changed(slots=[1]),
+        changed(slots=[1, 1, 1]),
+        changed(slots=[1, -1]),
+        changed(slots=[1, "many"]),
+        changed(slots="11"),
+        changed(slots=None),
         changed(pid="many"),
         changed(pid=None),
         changed(pid=[1]),
@@ -174,7 +192,19 @@ JSON = st.recursive(
     lambda inner: st.lists(inner, max_size=3) | st.dictionaries(st.text(max_size=8), inner, max_size=3),
     max_leaves=6,
 )
-FIELDS = ["server", "peer", "address", "functions", "kind", "host", "pid", "started_ms", "draining", "protocol"]
+FIELDS = [
+    "server",
+    "peer",
+    "address",
+    "functions",
+    "kind",
+    "host",
+    "pid",
+    "started_ms",
+    "draining",
+    "protocol",
+    "slots",
+]
 
 
 @settings(max_examples=drawn(500))

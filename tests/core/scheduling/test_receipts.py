@@ -1,0 +1,156 @@
+"""`Done` reports, and the heartbeats that correct a sender's count when reports or messages are lost."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from hypothesis import given
+from hypothesis import strategies as st
+
+from palm.core.effect import SendControl
+from palm.core.message import Done, Header, Pong
+from palm.core.peers.links import Link
+from palm.core.server.receipts import REPORT_INTERVAL_NS, Receipt, Receipts
+from tests.core.cast import BEGIN, BOTH, CLIENT, JOB, OTHER_CLIENT, instance_of
+
+HEADER = Header(JOB, BOTH, 0)
+FLOW = HEADER.flow
+
+
+class Pair:
+    """A sender's link and an instance's receipts. The test decides what arrives."""
+
+    def __init__(self) -> None:
+        self.is_backed_up = False
+        self.receipts = Receipts(lambda header: self.is_backed_up)
+        self.link = Link(replace(instance_of("one"), slots=(1, 1)), BEGIN)
+        self.window = self.link.window(HEADER)
+        self.held: list[Receipt] = []
+        self.now = BEGIN
+        self._pings = 0
+
+    def send(self, count: int, *, arrives: bool = True) -> None:
+        self.window.sent(count, self.now)
+        if arrives:
+            receipt = self.receipts.arrived(CLIENT, HEADER, count)
+            receipt.held += count
+            self.held += [receipt] * count
+
+    def finish(self, count: int) -> list[Done]:
+        for _ in range(count):
+            receipt = self.held.pop()
+            receipt.succeeded += 1
+            self.receipts.left(receipt, 1)
+        return self.reports()
+
+    def reports(self) -> list[Done]:
+        effects = self.receipts.report(self.now)
+        assert all(isinstance(effect, SendControl) and effect.peer == CLIENT for effect in effects)
+        return [effect.control for effect in effects]
+
+    def deliver(self, reports: list[Done]) -> None:
+        for done in reports:
+            self.link.on_done(done, self.now)
+
+    def ping(self) -> Pong:
+        self._pings += 1
+        self.link.pinged(self._pings, self.now)
+        return Pong(number=self._pings, held=self.receipts.held_for(CLIENT))
+
+
+def test_report_frees_the_window_only_when_messages_have_left() -> None:
+    pair = Pair()
+    pair.send(2)
+    assert pair.reports() == []
+    reports = pair.finish(1)
+    assert reports == [Done(FLOW, 1, succeeded=1)]
+    pair.deliver(reports)
+    assert pair.window.out == 1 and pair.window.health.has_succeeded
+
+
+def test_message_that_is_not_held_is_reported_without_a_result() -> None:
+    """A duplicate or a refused message frees the window, and says nothing about the function."""
+    pair = Pair()
+    pair.receipts.arrived(CLIENT, HEADER, 3)
+    assert pair.reports() == [Done(FLOW, 3)]
+
+
+def test_reports_are_combined_unless_they_grow() -> None:
+    pair = Pair()
+    pair.send(10)
+    assert [[done.messages for done in pair.finish(count)] for count in (2, 1, 1, 1, 1)] == [[2], [], [], [3], []]
+    assert pair.receipts.deadline == BEGIN + REPORT_INTERVAL_NS
+    pair.now += REPORT_INTERVAL_NS
+    assert pair.reports() == [Done(FLOW, 1, succeeded=1)] and pair.receipts.deadline is None
+
+
+def test_backpressure_withholds_reports_and_heartbeats_do_not_undo_it() -> None:
+    pair = Pair()
+    pair.send(2)
+    pair.is_backed_up = True
+    assert pair.finish(2) == []
+    pair.link.on_pong(pair.ping())
+    assert pair.window.out == 2
+    pair.is_backed_up = False
+    assert pair.reports() == [Done(FLOW, 2, succeeded=2)]
+
+
+def test_heartbeat_repairs_a_lost_report() -> None:
+    pair = Pair()
+    pair.send(2)
+    assert pair.finish(1)
+    pair.link.on_pong(pair.ping())
+    assert pair.window.out == 1
+
+
+def test_heartbeat_repairs_a_lost_message() -> None:
+    pair = Pair()
+    pair.send(2, arrives=False)
+    pair.link.on_pong(pair.ping())
+    assert pair.window.out == 0
+
+
+def test_messages_sent_after_the_ping_still_count() -> None:
+    pair = Pair()
+    pair.send(1, arrives=False)
+    pong = pair.ping()
+    pair.send(2)
+    pair.link.on_pong(pong)
+    assert pair.window.out == 2
+
+
+def test_duplicate_pong_is_not_counted_again() -> None:
+    pair = Pair()
+    pair.send(2)
+    pong = pair.ping()
+    pair.link.on_pong(pong)
+    pair.deliver(pair.finish(2))
+    pair.link.on_pong(pong)
+    assert pair.window.out == 0
+
+
+def test_each_sender_is_told_only_about_its_own_messages() -> None:
+    pair = Pair()
+    pair.send(2)
+    assert pair.receipts.held_for(CLIENT) == ((FLOW, 2),) and pair.receipts.held_for(OTHER_CLIENT) == ()
+    pair.receipts.forget(CLIENT)
+    assert pair.receipts.held_for(CLIENT) == ()
+
+
+@given(st.lists(st.tuples(st.sampled_from(["send", "finish", "beat"]), st.integers(1, 4), st.booleans()), max_size=30))
+def test_one_heartbeat_makes_the_count_exact_after_any_losses(steps: list[tuple[str, int, bool]]) -> None:
+    pair = Pair()
+    for action, count, arrives in steps:
+        pair.now += REPORT_INTERVAL_NS
+        if action == "send":
+            pair.send(count, arrives=arrives)
+        elif action == "finish":
+            reports = pair.finish(min(count, len(pair.held)))
+            pair.deliver(reports if arrives else [])
+        else:
+            pong = pair.ping()
+            if arrives:
+                pair.link.on_pong(pong)
+        assert pair.window.out >= len(pair.held)
+    pair.link.on_pong(pair.ping())
+    assert pair.window.out == len(pair.held)

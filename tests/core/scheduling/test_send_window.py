@@ -1,0 +1,125 @@
+"""Send windows follow the rate at which an instance finishes messages."""
+
+from __future__ import annotations
+
+import pytest
+
+from palm.core.limits import MAX_IN_FLIGHT
+from palm.core.scheduling.send_window import FIRST_FLIGHT, GROWTH_INTERVAL_NS, GROWTH_STEP, TARGET_NS
+from tests.core.cast import BEGIN
+from tests.core.scheduling.windows import MS, finish, keep_full, window_to
+
+
+@pytest.mark.parametrize("slots", [1, 8])
+def test_new_window_has_room_for_one_message_more_than_its_slots(slots: int) -> None:
+    window = window_to(slots=slots)
+    assert window.room(BEGIN) == slots + 1
+    window.sent(slots + 1, BEGIN)
+    assert window.room(BEGIN) == 0 and window.destination.out == slots + 1
+
+
+@pytest.mark.parametrize(
+    ("each_ms", "trip_ms", "limit"), [(1, 0, 101), (20, 0, 6), (1000, 0, 2), (20, 100, 11), (1000, 100, 2)]
+)
+def test_limit_is_the_work_of_the_target_time_and_a_round_trip(each_ms: int, trip_ms: int, limit: int) -> None:
+    window = window_to()
+    window.destination.trip = trip_ms * MS
+    keep_full(window, each_ms * MS, 3000 * MS)
+    assert window.limit == limit
+
+
+def test_limit_survives_a_pause_with_an_empty_window() -> None:
+    window = window_to()
+    now = keep_full(window, MS, 500 * MS)
+    for _ in range(window.out):
+        now += MS
+        finish(window, now)
+    keep_full(window, MS, 100 * MS, now + 60_000 * MS)
+    assert window.limit == 101
+
+
+def test_limit_shrinks_when_nothing_finishes() -> None:
+    window = window_to()
+    now = keep_full(window, MS, 500 * MS)
+    window.shrink(now + TARGET_NS - 1)
+    assert window.limit == 101
+    window.shrink(now + TARGET_NS)
+    assert window.limit == 2
+
+
+@pytest.mark.parametrize(("took", "limits"), [(MS, [9, 37, 149]), (40 * MS, [3, 6, 10])])
+def test_window_quadruples_only_if_all_its_messages_finish_quickly(took: int, limits: list[int]) -> None:
+    window, seen = window_to(), []
+    for now in range(BEGIN, BEGIN + 3 * took, took):
+        window.sent(window.room(now), now)
+        finish(window, now + took, window.out)
+        seen.append(window.limit)
+    assert seen == limits
+
+
+def test_instance_that_fails_at_once_gets_no_larger_window() -> None:
+    window = window_to()
+    for now in range(BEGIN, BEGIN + 10 * MS, MS):
+        window.sent(2, now)
+        finish(window, now + MS, 0, 2)
+    assert window.limit == 2
+
+
+def test_large_window_offers_no_room_until_a_quarter_is_free() -> None:
+    window = window_to()
+    now = keep_full(window, MS, 500 * MS)
+    window.add(window.limit - window.out - 24)
+    assert window.room(now) == 0
+    window.add(-1)
+    assert window.room(now) == 25
+
+
+def test_untried_instance_gets_a_first_flight_until_it_succeeds_or_time_passes() -> None:
+    window = window_to(slots=0)
+    assert window.room(BEGIN) == FIRST_FLIGHT
+    window.sent(FIRST_FLIGHT, BEGIN)
+    assert window.room(BEGIN + TARGET_NS - 1) == 0
+    assert window.room(BEGIN + TARGET_NS) == MAX_IN_FLIGHT - FIRST_FLIGHT
+    finish(window, BEGIN + 1)
+    assert window.room(BEGIN + 1) == MAX_IN_FLIGHT - FIRST_FLIGHT + 1
+
+
+def test_instance_of_an_older_release_has_no_limit() -> None:
+    assert window_to(slots=0, is_paced=False).room(BEGIN) == MAX_IN_FLIGHT
+
+
+def test_pause_doubles_for_each_overload_and_ends_with_a_result() -> None:
+    window = window_to()
+    window.sent(1, BEGIN)
+    window.refused(BEGIN)
+    window.refused(BEGIN + MS)
+    assert [window.room(BEGIN + ms * MS) for ms in (49, 50)] == [0, 1]
+    window.refused(BEGIN + 50 * MS)
+    assert [window.room(BEGIN + ms * MS) for ms in (149, 150)] == [0, 1]
+    finish(window, BEGIN + 60 * MS)
+    assert window.room(BEGIN + 60 * MS) > 0
+
+
+def test_window_without_slots_falls_to_what_was_kept_and_then_grows() -> None:
+    window = window_to(slots=0, is_paced=False)
+    window.sent(1000, BEGIN)
+    window.add(-840)
+    window.refused(BEGIN)
+    assert window.limit == 160
+    finish(window, BEGIN + MS, 160)
+    assert window.room(BEGIN + MS) == 170
+    assert window.room(BEGIN + MS + GROWTH_INTERVAL_NS) == 170 + GROWTH_STEP
+
+
+def test_duplicate_report_cannot_make_the_count_negative() -> None:
+    window = window_to()
+    window.sent(2, BEGIN)
+    window.add(-2)
+    window.add(-2)
+    assert window.out == window.destination.out == 0
+
+
+def test_unconfirmed_large_payloads_mean_congestion_after_the_target_time() -> None:
+    destination = window_to().destination
+    destination.unconfirmed_since = BEGIN
+    assert not destination.is_congested(BEGIN + TARGET_NS - 1) and destination.is_congested(BEGIN + TARGET_NS)
