@@ -1,6 +1,5 @@
-# What this proves: when a client disappears with ten seconds of work queued at a server, other clients do not wait
-# behind that work. If the client was only cut off, it still gets every result when it returns. A server that kept
-# working for a disconnected client would delay the next client by seconds.
+# A client is cut off, as if it had been killed, while a server runs one of its slow messages and holds another. The server
+# does not start the second one, so the next client does not wait for it. The first client gets both results when it is back.
 palm: scenario/1
 name: client-away
 about: A client is cut off with work queued at a server. Other clients are served immediately, and it loses nothing.
@@ -10,12 +9,12 @@ world:
   registry: {lease: {ttl: 5s, renew: 1500ms}}
   hosts: {laptop: {zone: b}, edge: {zone: a}, one: {zone: a}}
   servers:
-    count: {run: "../../examples/text/count.py:Count", hosts: [one], service: 50ms}
+    reports: {run: "reports.py:Reports", hosts: [one], service: 1ms}
 links:
   - {between: "* <-> *", delay: {lognormal: {p50: 400us, p99: 3ms}}}
 load:
-  - {id: away, client: laptop, route: [count.words], messages: {count: 240, payload: words}, window: 200}
-  - {id: next, client: edge, start: 5s, route: [count.words], messages: {count: 100, payload: words}, window: 1}
+  - {id: away, client: laptop, route: [reports.build], messages: {count: 2, payload: words}}
+  - {id: next, client: edge, start: 6500ms, route: [reports.title], messages: {count: 100, payload: words}, rate: 100/s}
 script:
   - {id: gone, at: 1s, do: cut, link: "laptop <-> *", for: 14s}
 expect:

@@ -7,5 +7,6 @@ class Photos(RegisteredServer):
     def turn(self, message: bytes) -> bytes:
         return message[::-1]
 
-    def render(self, message: bytes) -> bytes:
+    async def render(self, message: bytes) -> bytes:
+        """A coroutine, so that no send window slows it down to the pace of the link."""
         return message[:1] * 1_000_000

@@ -12,7 +12,7 @@ world:
 links:
   - {between: "* <-> *", delay: 5ms, rate: 5MB/s}
 load:
-  - {id: large, client: edge, route: [photos.render], messages: {count: 100, payload: words}}
+  - {id: large, client: edge, route: [photos.render], messages: {count: 100, payload: words}, rate: 400/s}
 expect:
   finally:
     - {check: exactly-once, job: large}

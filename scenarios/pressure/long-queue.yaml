@@ -1,8 +1,8 @@
-# What this proves: messages that are queued for a long time in slow servers, leaders or workers are not resent, since
-# copies would only add work. If instances did not report which messages they hold, each would be sent several times.
+# Messages that wait for a long time at a stage, a leader or a worker are not sent again, because nothing is lost. The
+# client asks the instances which messages they have.
 palm: scenario/1
 name: pressure-long-queue
-about: Messages wait at a slow server and at a parallel one for longer than the retry timeout.
+about: Messages wait for a slow server and for a parallel one for longer than the resend timeout.
 runs: {worlds: [sim, real], seeds: {pinned: [3, 19], sweep: 200}}
 clock: {limit: 40s, settle: 20s}
 world:

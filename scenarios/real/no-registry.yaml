@@ -1,7 +1,6 @@
-# What this proves, in both worlds: a ButterflyServer's job keeps its rate while etcd is down for more than two lease
-# periods, and no instance changes its role. The job would stall if the leader stepped down by its own clock alone. An
-# instance of the previous stage also crashes, and the job would stall if the remaining one only looked up the leader
-# then.
+# A parallel server keeps its rate while etcd is down for more than two leases, and no instance changes its role. The job
+# would stop if the leader stepped down by its own clock. It would also stop if the first stage looked up the parallel server
+# only when it had a result: a slow start delays the first one until etcd is down.
 palm: scenario/1
 name: real-no-registry
 about: The registry is down for 12 s and an instance crashes. A ButterflyServer keeps working.

@@ -1,7 +1,6 @@
-# What this proves: an instance can drain while it is cut off from the registry, even if its server is on the route
-# twice. Its peers keep sending to it until it tells them directly. Each such message is resent after a short delay to
-# the instance that started it. If the client confused the second visit with the first, messages would loop without a
-# pause, and at-most-once messages would run twice.
+# An instance drains while it is cut off from the registry, and its server is on the route twice. Its senders learn of the
+# drain only from the messages that it returns. They must send those elsewhere at once, and no at-most-once message may run
+# twice.
 palm: scenario/1
 name: unseen
 about: An instance drains while it is cut off from the registry, on a route that visits its server twice.

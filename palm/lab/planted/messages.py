@@ -53,7 +53,11 @@ BUGS = (
         "core.client.resending:Resending.turned_away",
         without("delay"),
         "a message that a server rejected as busy is not resent",
-        {"pressure/twice-through-a-slow-server": "exactly-once", "pressure/ten-clients": "exactly-once"},
+        {
+            "pressure/twice-through-a-slow-server": "exactly-once",
+            "pressure/ten-clients": "exactly-once",
+            "restart/unseen": "drained",
+        },
     ),
     Planted(
         "lost-and-not-asked-for",
