@@ -22,7 +22,7 @@ from palm.client.notebook import Cluster
 from palm.client.options import Errors
 from palm.client.payloads import Values, encoded_payload
 from palm.client.stopwatch import POLL_INTERVAL_S, Stopwatch
-from palm.core.limits import MAX_PRIORITY, MOST_PAYLOAD_BYTES
+from palm.core.limits import MAX_PRIORITY, PAYLOAD_CEILING_BYTES
 from palm.core.message import Instance
 from palm.core.route import Route, RouteText, parse_route
 from palm.core.text.names import check_name
@@ -133,7 +133,7 @@ class ClientCore:
         check_count("window", window, MAX_WINDOW_OPTION)
         self._window = window
         self._window_bytes = check_count("window_bytes", window_bytes, MAX_WINDOW_BYTES_OPTION)
-        self._max_payload_bytes = check_count("max_payload_bytes", max_payload_bytes, MOST_PAYLOAD_BYTES)
+        self._max_payload_bytes = check_count("max_payload_bytes", max_payload_bytes, PAYLOAD_CEILING_BYTES)
         self._letters = letters
         self._lock = threading.RLock()  # reentrant: garbage collection can close a discarded client at any point
         self._engine: ClientEngine | None = None

@@ -107,14 +107,14 @@ class ActivityReport(Struct):
 class PublishRole(Struct):
     """Publish this instance's role in the registry, with its `term` if it is the leader.
 
-    `unheard` names the leader if this instance cannot reach it. `missed` names the leader if one of this instance's
-    callers cannot reach it.
+    `silent_leader` names the leader if this instance cannot reach it. `leader_unreachable_by_client` names the leader
+    if one of this instance's callers cannot reach it.
     """
 
     role: Role
     term: int
-    unheard: str = ""
-    missed: str = ""
+    silent_leader: str = ""
+    leader_unreachable_by_client: str = ""
 
 
 class StepAside(Struct):

@@ -12,7 +12,7 @@ from dataclasses import KW_ONLY, dataclass
 from typing import Any, Literal, NamedTuple
 
 from palm.core.delivery.joins import JOINS, Join
-from palm.core.limits import MAX_PAYLOAD_BYTES, MOST_PAYLOAD_BYTES
+from palm.core.limits import MAX_PAYLOAD_BYTES, PAYLOAD_CEILING_BYTES
 from palm.core.text.names import check_name
 from palm.errors import BadRequest
 
@@ -93,10 +93,10 @@ def _sink(kind: Kind, server: object) -> Traits:
 
 def _most_bytes(server: object) -> int:
     most = getattr(server, "max_payload_bytes", MAX_PAYLOAD_BYTES)
-    if not isinstance(most, int) or isinstance(most, bool) or not 1 <= most <= MOST_PAYLOAD_BYTES:
+    if not isinstance(most, int) or isinstance(most, bool) or not 1 <= most <= PAYLOAD_CEILING_BYTES:
         raise BadRequest(
             f"class {type(server).__name__} has max_payload_bytes = {most!r:.80}; "
-            f"a whole number from 1 to {MOST_PAYLOAD_BYTES} is needed"
+            f"a whole number from 1 to {PAYLOAD_CEILING_BYTES} is needed"
         )
     return most
 

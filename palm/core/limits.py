@@ -10,7 +10,7 @@ MAX_FRAME_BYTES = 64 * 1024 * 1024
 the memory that an unknown peer can claim.
 """
 
-MOST_PAYLOAD_BYTES = MAX_FRAME_BYTES - 1024 * 1024
+PAYLOAD_CEILING_BYTES = MAX_FRAME_BYTES - 1024 * 1024
 """The highest payload limit that a client or server may set. The rest of the frame is reserved for the header."""
 
 WINDOW_BYTES = 64 * 1024 * 1024

@@ -607,9 +607,9 @@ class Instance:
     role: Role = ""
     term: int = 0
     """Its term if it is the leader, or else 0."""
-    unheard: str = ""
+    silent_leader: str = ""
     """For a worker, its leader if that has stopped responding."""
-    missed: str = ""
+    leader_unreachable_by_client: str = ""
     """The server's leader, if a caller that can reach this instance is waiting for that leader and cannot reach it."""
     once: tuple[str, ...] = ()
     """The names of its at-most-once functions."""

@@ -15,8 +15,8 @@ from palm.core.text.names import check_name, is_name
 from palm.errors import BadRequest
 
 MAX_STAGES = 256
-MOST_BRANCHES = 64
-DEEPEST = 8
+MAX_BRANCHES = 64
+MAX_BRANCH_DEPTH = 8
 
 
 class Stage(NamedTuple):
@@ -172,8 +172,8 @@ def _write(route: object, stages: list[Stage], depth: int) -> str:
         parse_stage(route)
     if isinstance(route, str) or not isinstance(route, Sequence):
         raise BadRequest(f"a route or branch is a list of stages, not {route!r:.200}: write ['server.function', ...]")
-    if depth > DEEPEST:
-        raise BadRequest(f"branches of a route can be nested at most {DEEPEST} deep")
+    if depth > MAX_BRANCH_DEPTH:
+        raise BadRequest(f"branches of a route can be nested at most {MAX_BRANCH_DEPTH} deep")
     shape = ""
     for element in route:
         if isinstance(element, str):
@@ -249,8 +249,8 @@ class _Reader:
 
     def _fork(self, split: int, depth: int) -> list[int]:
         self._at += 1
-        if depth >= DEEPEST:
-            raise BadRequest(f"branches of a route can be nested at most {DEEPEST} deep")
+        if depth >= MAX_BRANCH_DEPTH:
+            raise BadRequest(f"branches of a route can be nested at most {MAX_BRANCH_DEPTH} deep")
         branches: list[Branch] = []
         ends: list[int] = []
         while True:
@@ -263,8 +263,8 @@ class _Reader:
             self._at += 1
             if self._shape[self._at - 1] == "]":
                 break
-        if not 2 <= len(branches) <= MOST_BRANCHES:
-            raise BadRequest(f"a fork of a route has 2 to {MOST_BRANCHES} branches, this one has {len(branches)}")
+        if not 2 <= len(branches) <= MAX_BRANCHES:
+            raise BadRequest(f"a fork of a route has 2 to {MAX_BRANCHES} branches, this one has {len(branches)}")
         names = [branch.name for branch in branches]
         self._branches[split] = tuple(
             Branch(branch.name if names.count(branch.name) == 1 else "", branch.first) for branch in branches

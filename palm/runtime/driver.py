@@ -284,7 +284,7 @@ class Driver:
             waiting.append(rest)
         elif not self._send_all(peer, rest):
             if not self._later:
-                self._host.call_soon(self._go_on)
+                self._host.call_soon(self._send_deferred)
             self._later[peer] = deque([rest])
 
     def _send_all(self, peer: Peer, frames: Iterator[Frame]) -> bool:
@@ -297,7 +297,7 @@ class Driver:
                 return False
         return True
 
-    def _go_on(self) -> None:
+    def _send_deferred(self) -> None:
         """Start a new turn, and send deferred frames to the peers that have waited longest."""
         self._left = TURN_BYTES
         while self._later and self._left > 0:
@@ -308,7 +308,7 @@ class Driver:
             if waiting:
                 self._later[peer] = waiting
         if self._later:
-            self._host.call_soon(self._go_on)
+            self._host.call_soon(self._send_deferred)
 
 
 def _append(first: Batch, more: Batch) -> None:

@@ -200,7 +200,7 @@ class ServerInstance:
         """True once the node has no messages left."""
         self._record: Instance | None = None
         """The record that the registry should show for this instance. None until it starts."""
-        self._patience = DEREGISTER_TIMEOUT_NS
+        self._shutdown_time_left = DEREGISTER_TIMEOUT_NS
         """The time left (ns) for registry requests during shutdown."""
         most_bytes = settings.max_payload_bytes or traits.max_payload_bytes
         self.health = InstanceHealth(self.driver.post)
@@ -266,7 +266,7 @@ class ServerInstance:
         if self._has_disk:
             name, store = await self.store_io.load()
             self.store.copy = Replica(name, store, durable=True)
-            self.store.leadership.heard_of(self.store.copy.persisted.term)
+            self.store.leadership.observe_term(self.store.copy.persisted.term)
         self.driver.start()
         if self._lifecycle.on_start is not None:
             raised = await self._run_hook(self._lifecycle.on_start, None)
@@ -368,7 +368,7 @@ class ServerInstance:
             self.election.retire()
         if self._record is not None:
             self._record = replace(self._record, draining=True)
-            await self._say_goodbye(self._show())
+            await self._within_shutdown_time(self._show())
         while self.handover.is_waiting_for_successor():
             await self.host.sleep(POLL_INTERVAL_NS)
         begin = self.host.now()
@@ -380,10 +380,10 @@ class ServerInstance:
                 must_lead = isinstance(self.node, ButterflyNode) and self.node.must_keep_leading
                 is_time = self.host.now() >= begin + HANDOVER_TIMEOUT_NS and not must_lead
                 if self.election is not None and self.election.leads and is_time:
-                    await self._say_goodbye(self._resign(self.election))
+                    await self._within_shutdown_time(self._resign(self.election))
             await self.host.sleep(POLL_INTERVAL_NS)
         if self.election is not None:
-            await self._say_goodbye(self._resign(self.election))
+            await self._within_shutdown_time(self._resign(self.election))
         if not await self.handover.wait(until):
             self._warn(f"{self.name} exits before another instance has a replica of its store (raise --drain)")
         drained = self._drained
@@ -398,15 +398,15 @@ class ServerInstance:
                 self._warn(f"on_stop raised: {raised}")
         return drained
 
-    async def _say_goodbye(self, words: Coroutine[object, object, None]) -> None:
+    async def _within_shutdown_time(self, request: Coroutine[object, object, None]) -> None:
         """Run a registry request during shutdown, within the time that is left for those."""
-        said = self.host.spawn(words, "say goodbye")
+        task = self.host.spawn(request, "leave the registry")
         now = begin = self.host.now()
-        while not said.done and now < begin + max(POLL_INTERVAL_NS, self._patience):
+        while not task.done and now < begin + max(POLL_INTERVAL_NS, self._shutdown_time_left):
             await self.host.sleep(HOOK_POLL_INTERVAL_NS)
             now = self.host.now()
-        said.cancel()
-        self._patience -= now - begin
+        task.cancel()
+        self._shutdown_time_left -= now - begin
 
     async def _resign(self, election: Election) -> None:
         """Give up leadership. If the store's data is lost with this instance, record that in the registry first."""
@@ -469,7 +469,7 @@ class ServerInstance:
             self.election.close()
         await self.store_io.aclose()
         if self.registration is not None:
-            await self._say_goodbye(self.registration.aclose())
+            await self._within_shutdown_time(self.registration.aclose())
         if self._inside is not None:
             await self._inside.aclose(self.host)
         await self._invoker.aclose(0.0)
@@ -491,11 +491,11 @@ class ServerInstance:
         elif isinstance(effect, Withdraw):
             self._scheduler.withdraw(effect)
         elif isinstance(effect, SeekClient):
-            self.host.spawn(self._seek(effect.client), "watch a disconnected client")
+            self.host.spawn(self._watch_client(effect.client), "watch a disconnected client")
         elif isinstance(effect, Drained):
             self._drained = True
         elif isinstance(effect, PublishRole):
-            self._stand(effect)
+            self._publish_role(effect)
         elif isinstance(effect, StepAside):
             self._step_aside()
         elif isinstance(effect, ActivityReport):
@@ -513,7 +513,7 @@ class ServerInstance:
         else:
             self.store_io.perform(effect)
 
-    async def _seek(self, client: Peer) -> None:
+    async def _watch_client(self, client: Peer) -> None:
         """Report `ClientGone` once the client's lease has expired. A drain waits for the client until then.
 
         If the client reconnects instead, the node notices by itself.
@@ -526,10 +526,14 @@ class ServerInstance:
                     return
             await self.host.sleep(CLIENT_LOOKUP_INTERVAL_NS)
 
-    def _stand(self, effect: PublishRole) -> None:
+    def _publish_role(self, effect: PublishRole) -> None:
         assert self._record is not None, "a node gets no events before its instance is registered"
         self._record = replace(
-            self._record, role=effect.role, term=effect.term, unheard=effect.unheard, missed=effect.missed
+            self._record,
+            role=effect.role,
+            term=effect.term,
+            silent_leader=effect.silent_leader,
+            leader_unreachable_by_client=effect.leader_unreachable_by_client,
         )
         self.host.spawn(self._show(), f"show {effect.role}")
         if effect.term > self._term:

@@ -57,7 +57,7 @@ payload (`palm.wire.fragments`), which a slow link can carry. A larger payload g
 """
 
 MAX_ITEMS_TAKEN = 4_096
-MOST_DEATHS = 16
+MAX_LISTED_DEATHS = 16
 HEADERS_KEPT = 4_096
 KEPT_HEADER_BYTES = 4 * 1024
 """Longer headers are parsed every time rather than cached, so that a hostile peer cannot exhaust memory."""
@@ -67,7 +67,7 @@ MANY = 16
 
 _SEQUENCE = Table.DESCRIPTOR.fields_by_name["sequence"].number
 
-LONGEST_TIME_US = 10 * 365 * 24 * 3600 * 1_000_000
+MAX_TIME_US = 10 * 365 * 24 * 3600 * 1_000_000
 _TRAVELLING: frozenset[int] = frozenset(
     {
         Status.OK,
@@ -219,7 +219,7 @@ class Codec:
             single.status = status  # type: ignore[assignment]  # enum as int
             single.span = next(iter(_spans(batch.sequences[index : index + 1], [status])), 0)
         if batch.deaths:
-            single.death.extend(DeathMessage(**death._asdict()) for death in batch.deaths[:MOST_DEATHS])
+            single.death.extend(DeathMessage(**death._asdict()) for death in batch.deaths[:MAX_LISTED_DEATHS])
         if batch.tries:
             single.tries, single.delay_us = batch.tries, batch.delay // 1_000
         return single
@@ -272,7 +272,7 @@ class Codec:
                 [status] if status else None,
                 _deaths(single.death) if single.death else (),
                 single.tries,
-                min(single.delay_us, LONGEST_TIME_US) * 1_000,
+                min(single.delay_us, MAX_TIME_US) * 1_000,
             )
         )
 
@@ -381,7 +381,7 @@ def _part(sequence: int, message: PathMessage) -> Part:
 
 
 def _deaths(messages: Sequence[DeathMessage]) -> tuple[Death, ...]:
-    if len(messages) > MOST_DEATHS or not all(is_name(one.server) and is_peer(one.instance) for one in messages):
+    if len(messages) > MAX_LISTED_DEATHS or not all(is_name(one.server) and is_peer(one.instance) for one in messages):
         raise BadFrame("the list of dead instances is invalid or too long")
     return tuple(Death(one.server, Peer(one.instance)) for one in messages)
 
@@ -416,11 +416,11 @@ def _keep(known: dict[_Key, _Value], key: _Key, value: _Value) -> None:
 
 
 def _remaining_us(batch: Batch) -> int:
-    return 0 if batch.remaining is None else min(max(0, batch.remaining) // 1_000, LONGEST_TIME_US) + 1
+    return 0 if batch.remaining is None else min(max(0, batch.remaining) // 1_000, MAX_TIME_US) + 1
 
 
 def _remaining(us: int) -> int | None:
-    return None if us == 0 else min(us - 1, LONGEST_TIME_US) * 1_000
+    return None if us == 0 else min(us - 1, MAX_TIME_US) * 1_000
 
 
 def _payload_bytes(batch: Batch) -> list[bytes]:

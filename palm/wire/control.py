@@ -31,98 +31,101 @@ from palm.errors import BadFrame
 from palm.wire import palm_pb2 as pb
 from palm.wire.frame import Body, pack
 
-_LONGEST_TEXT = 1_024
-_MOST_JOBS = 65_536
-_MOST_ONWARD = 64
+_MAX_TEXT_CHARS = 1_024
+_MAX_JOBS = 65_536
+_MAX_NEXT_SERVERS = 64
 _MAX_FLOWS = 4_096
-_MOST_CREDIT = 4_096
-_LONGEST_TOUCH_MS = 60_000
-_MOST_FUNCTIONS = 4_096
+_MAX_CREDIT = 4_096
+_MAX_IN_TOUCH_MS = 60_000
+_MAX_FUNCTIONS = 4_096
 """The most functions in one control message. An instance's registry record has no room for more."""
 
-LONGEST_ERROR = 500
+MAX_ERROR_CHARS = 500
 """Limit for the last error of a function, in characters."""
 
-MOST_EXPOSED = 16_384
+MAX_LISTED_SEQUENCES = 16_384
 """The most sequence numbers in one control message. Longer lists are split over several messages."""
 
 
-def encode_control(word: ControlWord) -> bytes:
+def encode_control(message: ControlWord) -> bytes:
     """Return the frame for a control message, including its prefix."""
-    match word:
+    match message:
         case Ping():
-            body = pb.Control(ping=pb.Ping(**word._asdict()))
+            body = pb.Control(ping=pb.Ping(**message._asdict()))
         case Pong():
             functions = [
-                pb.FunctionCounts(**{**one._asdict(), "error": one.error[:LONGEST_ERROR]}) for one in word.functions
+                pb.FunctionCounts(**{**one._asdict(), "error": one.error[:MAX_ERROR_CHARS]})
+                for one in message.functions
             ]
-            fields = {**word._asdict(), "functions": functions}
+            fields = {**message._asdict(), "functions": functions}
             if held := fields.pop("held"):
                 fields["held_flow"], fields["held_count"] = zip(*held[:_MAX_FLOWS], strict=True)
             body = pb.Control(pong=pb.Pong(**fields))
         case Done():
-            body = pb.Control(done=pb.Done(**word._asdict()))
+            body = pb.Control(done=pb.Done(**message._asdict()))
         case Recall():
-            body = pb.Control(recall=pb.Recall(**word._asdict()))
+            body = pb.Control(recall=pb.Recall(**message._asdict()))
         case Hello():
-            body = pb.Control(hello=pb.Hello(**word._asdict()))
+            body = pb.Control(hello=pb.Hello(**message._asdict()))
         case Welcome():
-            body = pb.Control(welcome=pb.Welcome(version=word.version))
+            body = pb.Control(welcome=pb.Welcome(version=message.version))
         case Refused():
-            body = pb.Control(refused=pb.Refused(why=word.why, text=word.text[:_LONGEST_TEXT]))
+            body = pb.Control(refused=pb.Refused(why=message.why, text=message.text[:_MAX_TEXT_CHARS]))
         case Over():
-            body = pb.Control(over=pb.Over(incarnation=word.incarnation, pipeline=str(word.number)))
+            body = pb.Control(over=pb.Over(incarnation=message.incarnation, pipeline=str(message.number)))
         case Cancel():
-            job = word.job
+            job = message.job
             cancel = pb.Cancel(client=job.client, incarnation=job.incarnation, pipeline=str(job.number))
-            cancel.sequence.extend(word.sequences[:MOST_EXPOSED])
+            cancel.sequence.extend(message.sequences[:MAX_LISTED_SEQUENCES])
             # Older releases would reject a new message type as a bad frame. They answer this as a plain heartbeat.
             body = pb.Control(ping=pb.Ping(cancel=cancel))
         case WhoHas():
-            body = pb.Control(ping=pb.Ping(who_has=_held(word)))
+            body = pb.Control(ping=pb.Ping(who_has=_held(message)))
         case GiveBack():
-            body = pb.Control(ping=pb.Ping(give_back=_held(word)))
+            body = pb.Control(ping=pb.Ping(give_back=_held(message)))
         case Has():
-            body = pb.Control(pong=pb.Pong(has=_held(word)))
+            body = pb.Control(pong=pb.Pong(has=_held(message)))
         case Pull():
-            body = pb.Control(pull=pb.Pull(**word._asdict()))
+            body = pb.Control(pull=pb.Pull(**message._asdict()))
         case Leave():
-            body = pb.Control(leave=pb.Leave(**word._asdict()))
+            body = pb.Control(leave=pb.Leave(**message._asdict()))
         case Monitoring():
-            body = pb.Control(monitoring=word.body)
+            body = pb.Control(monitoring=message.body)
         case LostMessages():
             body = pb.Control(
                 exposed=pb.Exposed(
-                    incarnation=word.incarnation,
-                    pipeline=str(word.number),
-                    server=word.server,
-                    instance=word.instance,
-                    sequence=word.sequences[:MOST_EXPOSED],
-                    suspect=word.suspect,
-                    kept=word.kept,
+                    incarnation=message.incarnation,
+                    pipeline=str(message.number),
+                    server=message.server,
+                    instance=message.instance,
+                    sequence=message.sequences[:MAX_LISTED_SEQUENCES],
+                    suspect=message.suspect,
+                    kept=message.kept,
                 )
             )
         case Early():
             body = pb.Control(
                 early=pb.Early(
-                    incarnation=word.incarnation,
-                    pipeline=str(word.number),
-                    sequence=word.sequence,
-                    first=word.first,
-                    result=word.results,
+                    incarnation=message.incarnation,
+                    pipeline=str(message.number),
+                    sequence=message.sequence,
+                    first=message.first,
+                    result=message.results,
                 )
             )
     return pack(Body.CONTROL, body.SerializeToString())
 
 
-def _held(word: WhoHas | Has | GiveBack) -> pb.Held:
-    return pb.Held(incarnation=word.incarnation, pipeline=str(word.number), sequence=word.sequences[:MOST_EXPOSED])
+def _held(message: WhoHas | Has | GiveBack) -> pb.Held:
+    return pb.Held(
+        incarnation=message.incarnation, pipeline=str(message.number), sequence=message.sequences[:MAX_LISTED_SEQUENCES]
+    )
 
 
 def _counts(of: pb.FunctionCounts) -> FunctionCounts:
     lengths = tuple(of.by_length[:64])
     sums = of.ended, of.failed, of.in_flight, of.took_us, of.ran_us
-    return FunctionCounts(of.name[:128], *sums, lengths, of.error[:LONGEST_ERROR], of.error_ago_us)
+    return FunctionCounts(of.name[:128], *sums, lengths, of.error[:MAX_ERROR_CHARS], of.error_ago_us)
 
 
 def decode_control(raw: bytes) -> ControlWord:
@@ -138,12 +141,12 @@ def decode_control(raw: bytes) -> ControlWord:
                 return GiveBack(*_columns_of(ping.give_back))
             return Ping(
                 ping.number,
-                tuple(ping.open_jobs[:_MOST_JOBS]),
-                ping.next_job if len(ping.open_jobs) <= _MOST_JOBS else 0,
+                tuple(ping.open_jobs[:_MAX_JOBS]),
+                ping.next_job if len(ping.open_jobs) <= _MAX_JOBS else 0,
                 ping.counts,
-                tuple(ping.watermark[:_MOST_JOBS]),
+                tuple(ping.watermark[:_MAX_JOBS]),
                 Peer(ping.unheard[:64]),
-                tuple(filter(is_name, ping.onward[:_MOST_ONWARD])),
+                tuple(filter(is_name, ping.onward[:_MAX_NEXT_SERVERS])),
                 ping.draining,
             )
         case "pong":
@@ -161,8 +164,8 @@ def decode_control(raw: bytes) -> ControlWord:
                 pong.draining,
                 pong.bad_frames,
                 pong.uptime_us,
-                tuple(map(_counts, pong.functions[:_MOST_FUNCTIONS])),
-                tuple(pong.unable[:_MOST_FUNCTIONS]),
+                tuple(map(_counts, pong.functions[:_MAX_FUNCTIONS])),
+                tuple(pong.unable[:_MAX_FUNCTIONS]),
                 tuple(zip(pong.held_flow[:_MAX_FLOWS], pong.held_count[:_MAX_FLOWS], strict=False)),
                 pong.worker_trip_us,
             )
@@ -182,11 +185,11 @@ def decode_control(raw: bytes) -> ControlWord:
                 why = pb.Refused.Why.Name(control.refused.why)
             except ValueError as error:
                 raise BadFrame("a refusal with an unknown reason") from error
-            return Refused(why, control.refused.text[:_LONGEST_TEXT])
+            return Refused(why, control.refused.text[:_MAX_TEXT_CHARS])
         case "pull":
             pull = control.pull
-            in_touch_ms = min(pull.in_touch_ms, _LONGEST_TOUCH_MS)
-            return Pull(pull.term, min(pull.credit, _MOST_CREDIT), pull.has, in_touch_ms, pull.unable, pull.trip_us)
+            in_touch_ms = min(pull.in_touch_ms, _MAX_IN_TOUCH_MS)
+            return Pull(pull.term, min(pull.credit, _MAX_CREDIT), pull.has, in_touch_ms, pull.unable, pull.trip_us)
         case "leave":
             return Leave(control.leave.restart, control.leave.start_timeout_ms)
         case "monitoring":
@@ -200,7 +203,7 @@ def decode_control(raw: bytes) -> ControlWord:
                 _job_number(exposed.pipeline),
                 exposed.server[:128],
                 Peer(exposed.instance[:64]),
-                tuple(exposed.sequence[:MOST_EXPOSED]),
+                tuple(exposed.sequence[:MAX_LISTED_SEQUENCES]),
                 exposed.suspect,
                 exposed.kept,
             )
@@ -215,11 +218,11 @@ def decode_control(raw: bytes) -> ControlWord:
 
 def _cancel_of(cancel: pb.Cancel) -> Cancel:
     job = JobId(Peer(cancel.client[:64]), cancel.incarnation, _job_number(cancel.pipeline))
-    return Cancel(job, tuple(cancel.sequence[:MOST_EXPOSED]))
+    return Cancel(job, tuple(cancel.sequence[:MAX_LISTED_SEQUENCES]))
 
 
 def _columns_of(held: pb.Held) -> tuple[int, int, tuple[int, ...]]:
-    return held.incarnation, _job_number(held.pipeline), tuple(held.sequence[:MOST_EXPOSED])
+    return held.incarnation, _job_number(held.pipeline), tuple(held.sequence[:MAX_LISTED_SEQUENCES])
 
 
 def _job_number(text: str) -> int:

@@ -11,7 +11,7 @@ from palm.core.text.names import is_name
 from palm.errors import BadFrame, BadRequest
 from palm.wire.palm_pb2 import Message
 
-LONGEST_HEADER_BYTES = 72 * 1024
+MAX_HEADER_BYTES = 72 * 1024
 """Room for 256 stages with the longest names, and the other fields."""
 
 _PEER = re.compile(r"[A-Za-z0-9_-]{16,64}")
@@ -46,7 +46,7 @@ def encode_header(header: Header) -> bytes:
 
 def decode_header(raw: bytes) -> Header:
     """Decode and validate a header. Raises `BadFrame`, or `DecodeError` if the bytes are not valid protobuf."""
-    if len(raw) > LONGEST_HEADER_BYTES:
+    if len(raw) > MAX_HEADER_BYTES:
         raise BadFrame(f"a header of {len(raw)} bytes")
     message = Message.FromString(raw)
     if not is_peer(message.client):

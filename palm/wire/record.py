@@ -91,10 +91,10 @@ def encode_instance(instance: Instance) -> bytes:
         record["key"] = key
     if instance.role:
         record |= {"role": instance.role, "term": instance.term}
-    if instance.unheard:
-        record["unheard"] = instance.unheard
-    if instance.missed:
-        record["missed"] = instance.missed
+    if instance.silent_leader:
+        record["unheard"] = instance.silent_leader
+    if instance.leader_unreachable_by_client:
+        record["missed"] = instance.leader_unreachable_by_client
     if instance.once:
         record |= {"once": list(instance.once)}
     if instance.join:
@@ -144,8 +144,8 @@ def decode_instance(key: str, value: bytes) -> Instance | None:
             protocol=int(record.get("protocol", 1)),
             role=_role(record.get("role", "")),
             term=_number(record.get("term", 0)),
-            unheard=str(record.get("unheard", "")),
-            missed=str(record.get("missed", "")),
+            silent_leader=str(record.get("unheard", "")),
+            leader_unreachable_by_client=str(record.get("missed", "")),
             once=tuple(record.get("once", ())),
             join=str(record.get("join", "")),
             outputs=_outputs(record.get("outputs", {})),

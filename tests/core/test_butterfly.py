@@ -305,7 +305,7 @@ def test_a_worker_says_that_it_does_not_hear_its_leader():
     node.sibling(LEADER, "leader", 9)
     node.advance(2.5)
     node.post(ControlReceived(LEADER, Pong(1)))
-    assert node.of(PublishRole) == [PublishRole("worker", 0, unheard=LEADER), PublishRole("worker", 0)]
+    assert node.of(PublishRole) == [PublishRole("worker", 0, silent_leader=LEADER), PublishRole("worker", 0)]
 
 
 def test_who_follows_a_silent_leader_does_not_wait_for_it_to_work():
@@ -330,7 +330,7 @@ class Doubted(Instanced):
 
     def complain(self, peer: Peer, complains: bool = True) -> None:
         sibling = replace(instance_of("one", (ME, LEADER, WORKER).index(peer)), role="worker")
-        self.post(InstanceUp(replace(sibling, unheard=ME if complains else "")))
+        self.post(InstanceUp(replace(sibling, silent_leader=ME if complains else "")))
 
     def live(self, seconds: float) -> bool:
         """Time passes, with a client that is heard; whether it steps aside."""
@@ -348,10 +348,10 @@ def test_a_leader_that_most_do_not_hear_steps_aside():
 
 def test_a_leader_steps_aside_as_soon_as_the_others_have_complained_for_a_second():
     """Not at the heartbeat after that: callers wait meanwhile."""
-    doubt = StepDownPolicy()
-    assert not any(doubt.lasts(unheard, at) for unheard, at in ((False, 1), (True, NS // 2), (True, NS)))
-    assert doubt.due == NS + 1
-    assert doubt.lasts(True, doubt.due)
+    policy = StepDownPolicy()
+    assert not any(policy.should_step_down(unheard, at) for unheard, at in ((False, 1), (True, NS // 2), (True, NS)))
+    assert policy.due == NS + 1
+    assert policy.should_step_down(True, policy.due)
 
 
 def test_a_worker_says_that_a_caller_does_not_hear_its_leader():
@@ -359,14 +359,21 @@ def test_a_worker_says_that_a_caller_does_not_hear_its_leader():
     node = Instanced()
     node.sibling(LEADER, "leader", 9)
     node.post(ControlReceived(CLIENT, Ping(1, unheard=LEADER)), ControlReceived(CLIENT, Ping(2)))
-    assert node.of(PublishRole) == [PublishRole("worker", 0, missed=LEADER), PublishRole("worker", 0)]
+    assert node.of(PublishRole) == [
+        PublishRole("worker", 0, leader_unreachable_by_client=LEADER),
+        PublishRole("worker", 0),
+    ]
 
 
 def test_a_leader_that_a_caller_does_not_hear_steps_aside_where_most_others_hear_that_one():
     """Also of two instances, though another client is heard."""
     node = Doubted()
     for peer, missed in ((LEADER, ME), (WORKER, "")):
-        node.post(InstanceUp(replace(instance_of("one", (ME, LEADER, WORKER).index(peer)), missed=missed)))
+        node.post(
+            InstanceUp(
+                replace(instance_of("one", (ME, LEADER, WORKER).index(peer)), leader_unreachable_by_client=missed)
+            )
+        )
     assert not node.live(10)
     node.post(InstanceDown("one", WORKER))
     assert node.live(1.5)

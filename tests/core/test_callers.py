@@ -15,7 +15,7 @@ HELLO = Hello(1, ME, "palm", "x")
 def called(*peers: str) -> Callers:
     callers = Callers(peer=ME, server="one", cluster="palm")
     for peer in peers:
-        callers.greeted(peer_of(peer), HELLO, BEGIN)
+        callers.on_hello(peer_of(peer), HELLO, BEGIN)
     return callers
 
 
@@ -23,8 +23,8 @@ def test_who_greets_again_and_is_refused_is_no_caller_any_more() -> None:
     """It has taken this address for another's since."""
     callers, peer = called("client"), peer_of("client")
     assert peer in callers
-    assert isinstance(callers.greeted(peer, HELLO._replace(expects=peer_of("two")), BEGIN), Refused)
-    assert peer not in callers and not callers.heard(peer, BEGIN)
+    assert isinstance(callers.on_hello(peer, HELLO._replace(expects=peer_of("two")), BEGIN), Refused)
+    assert peer not in callers and not callers.on_message(peer, BEGIN)
 
 
 def test_a_caller_is_quiet_once_a_heartbeat_is_due_after_its_link_could_be_back() -> None:
@@ -47,7 +47,7 @@ def test_who_does_not_return_in_time_is_gone_until_it_greets_again() -> None:
         and callers.are_silent(BEGIN, but=())
     )
     assert callers.departed(BEGIN + RECONNECT_GRACE_NS) == []
-    callers.greeted(peer, HELLO, BEGIN)
+    callers.on_hello(peer, HELLO, BEGIN)
     assert not callers.is_away(peer, BEGIN + RECONNECT_GRACE_NS) and not callers.are_silent(BEGIN, but=())
 
 
@@ -58,8 +58,8 @@ def test_a_silent_caller_is_forgotten_when_its_time_is_over() -> None:
         callers.known_by_jobs(client, BEGIN)
     first, second, third = (BEGIN + count * FORGET_SILENT_CALLER_NS for count in (1, 2, 3))
     assert callers.silent(first - 1) == [] and callers.deadline == first
-    callers.heard(other, BEGIN + 1)
-    callers.heard_of(CLIENT, first + 1)
+    callers.on_message(other, BEGIN + 1)
+    callers.on_relayed_message(CLIENT, first + 1)
     assert set(callers.silent(first)) == {silent, OTHER_CLIENT} and callers.deadline == second
     assert callers.silent(second) == [other] and callers.deadline == third
     assert callers.silent(third) == [CLIENT] and callers.deadline is None
@@ -75,18 +75,18 @@ def test_a_client_that_is_known_by_its_jobs_alone_is_forgotten_too() -> None:
 def test_who_is_only_linked_is_not_waited_for_as_an_absent_one() -> None:
     """Another instance's word of it does not make it absent."""
     callers = called("client")
-    callers.heard_of(peer_of("client"), BEGIN)
+    callers.on_relayed_message(peer_of("client"), BEGIN)
     assert not callers.is_away(peer_of("client"), BEGIN + RECONNECT_GRACE_NS)
 
 
 def test_messages_of_a_client_that_is_gone_are_given_back_where_they_can_be() -> None:
     """That is looked at twice a second while messages run."""
-    for gives_back in (False, True):
+    for can_reject in (False, True):
         callers = called("client")
         presence = Presence(callers, {peer_of("client"): [JOB]})
         presence.watch(BEGIN)
         assert presence.deadline == BEGIN + CHECK_INTERVAL_NS
         callers.lost(peer_of("client"), BEGIN)
-        assert presence.look(BEGIN + CHECK_INTERVAL_NS, gives_back=gives_back, goes_on=True) == []
-        given_back = presence.look(BEGIN + RECONNECT_GRACE_NS, gives_back=gives_back, goes_on=False)
-        assert given_back == [Abandon(JOB, is_over=False)] * gives_back and presence.deadline is None
+        assert presence.tick(BEGIN + CHECK_INTERVAL_NS, can_reject=can_reject, has_work=True) == []
+        given_back = presence.tick(BEGIN + RECONNECT_GRACE_NS, can_reject=can_reject, has_work=False)
+        assert given_back == [Abandon(JOB, is_over=False)] * can_reject and presence.deadline is None

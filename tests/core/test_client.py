@@ -181,11 +181,11 @@ def test_who_is_the_only_one_gets_all_before_it_has_spoken() -> None:
 def test_who_can_run_nothing_now_gets_messages_only_where_all_are_like_that() -> None:
     """No child process starts there; it may be the last to recover."""
     both = {ONE, peer_of("one", 1)}
-    for unable, takers in (({ONE}, both - {ONE}), (both, both)):
+    for unable, available_for in (({ONE}, both - {ONE}), (both, both)):
         client = ready(instances=2)
         client.post(*(ControlReceived(peer, Pong(1, unable=("f",))) for peer in sorted(unable)))
         client.offer(b"a", b"b")
-        assert set(sent_by_peer(client)) == takers
+        assert set(sent_by_peer(client)) == available_for
 
 
 def test_nothing_is_known_of_a_job_that_was_never_opened() -> None:

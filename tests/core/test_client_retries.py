@@ -540,7 +540,7 @@ def test_what_is_given_up_while_it_waits_is_not_sent() -> None:
 
 def test_instances_are_asked_for_some_messages_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
     """A frame has its limit, and a job may have any number of them."""
-    monkeypatch.setattr("palm.core.client.resending.AT_ONCE", 2)
+    monkeypatch.setattr("palm.core.client.resending.MAX_REPORTED", 2)
     client = ready()
     client.offer(*[b"x"] * 5)
     client.alive(4, ONE)
@@ -615,7 +615,9 @@ def test_what_a_silent_primary_was_asked_is_asked_of_the_next_one() -> None:
         assert [item.payload for item in client.sent_to(keeper.peer)] == [b"set"]
         client.advance(2)
         client.forget()
-        client.post(InstanceUp(replace(keeper, missed="x")), ControlReceived(keeper.peer, Welcome(1)))
+        client.post(
+            InstanceUp(replace(keeper, leader_unreachable_by_client="x")), ControlReceived(keeper.peer, Welcome(1))
+        )
         assert client.sent() == [], "this is no other one"
         client.advance(2)
 

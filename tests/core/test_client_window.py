@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from palm.core.client.node import SPAN
+from palm.core.client.node import MAX_WINDOWS_AHEAD
 from palm.core.client.window import MIN_WINDOW, WINDOW, Unset
 from palm.core.effect import Demand, Send
 from palm.core.event import ControlReceived, Offered, Opened, SourceEnded, Taken
@@ -101,7 +101,7 @@ def test_one_stuck_message_holds_the_others_back_in_time() -> None:
         client.offer(*[b"x"] * wanted)
         client.answer(*range(first, first + wanted))
         client.post(Taken(1, wanted, wanted, 0))
-    assert (SPAN - 1) * MIN_WINDOW < job.sent <= SPAN * MIN_WINDOW and job.watermark == 0
+    assert (MAX_WINDOWS_AHEAD - 1) * MIN_WINDOW < job.sent <= MAX_WINDOWS_AHEAD * MIN_WINDOW and job.watermark == 0
     client.answer(0)
     assert job.demanded > 0
 

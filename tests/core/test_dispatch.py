@@ -29,13 +29,13 @@ A, B = Peer("worker-a-00000000"), Peer("worker-b-00000000")
 
 
 def given_to(given: list[Assigned], worker: Peer) -> list[int]:
-    return [sequence for peer, piece in given if peer == worker for sequence in piece.sequences]
+    return [sequence for peer, unit in given if peer == worker for sequence in unit.sequences]
 
 
 def crew(**credits: int) -> Dispatch:
     dispatch = Dispatch()
     for name, credit in credits.items():
-        dispatch.wants(A if name == "a" else B, credit)
+        dispatch.set_credit(A if name == "a" else B, credit)
     return dispatch
 
 
@@ -62,7 +62,7 @@ def test_a_silent_worker_keeps_what_it_has_and_gets_nothing():
     dispatch.add(1, batch_of(0, 1, 2, 3), None)
     dispatch.assign(0)
     dispatch.workers[A].paused = True
-    dispatch.wants(B, 2)
+    dispatch.set_credit(B, 2)
     given, _ = dispatch.assign(1)
     assert given_to(given, A) == []
     assert given_to(given, B) == [2, 3]
@@ -75,7 +75,7 @@ def test_what_a_worker_had_that_left_goes_to_the_others_together():
     dispatch.add(1, batch_of(0, 1, 2), None)
     dispatch.assign(0)
     dispatch.lost(A, died=False)
-    dispatch.wants(B, 4)
+    dispatch.set_credit(B, 4)
     given, _ = dispatch.assign(1)
     assert given_to(given, B) == [0, 1, 2]
 
@@ -85,7 +85,7 @@ def died_with(dispatch: Dispatch, *sequences: int, times: int) -> None:
     dispatch.add(1, batch_of(*sequences), None)
     for number in range(times):
         worker = Peer(f"worker-{number}-0000000000")
-        dispatch.wants(worker, 100)
+        dispatch.set_credit(worker, 100)
         dispatch.assign(0)
         dispatch.lost(worker, died=True)
 
@@ -94,7 +94,7 @@ def test_what_a_worker_died_with_once_goes_on_together():
     """A few at a time: the others when these have ended, or have shown for a moment that they kill nobody."""
     dispatch = crew()
     died_with(dispatch, *range(3 * MAX_SUSPECTS), times=1)
-    dispatch.wants(B, 100)
+    dispatch.set_credit(B, 100)
     assert given_to(dispatch.assign(1)[0], B) == [*range(MAX_SUSPECTS)]
     assert dispatch.waiting
     assert dispatch.assign(2)[0] == []
@@ -108,7 +108,7 @@ def test_what_two_workers_died_with_goes_on_alone():
     dispatch = crew()
     died_with(dispatch, 0, 1, times=2)
     dispatch.add(2, batch_of(10), None)
-    dispatch.wants(B, 8)
+    dispatch.set_credit(B, 8)
     assert given_to(dispatch.assign(1)[0], B) == [0]
     assert dispatch.assign(2)[0] == []
     assert given_to(dispatch.assign(1 + CRASH_WINDOW_NS)[0], B) == [10]
@@ -121,7 +121,7 @@ def test_nothing_waits_for_ever_for_a_suspect():
     """One with two deaths may itself wait for another one, and there may be one worker only."""
     dispatch = crew()
     died_with(dispatch, 0, 1, times=2)
-    dispatch.wants(B, 8)
+    dispatch.set_credit(B, 8)
     assert given_to(dispatch.assign(1)[0], B) == [0]
     assert given_to(dispatch.assign(MAX_ISOLATION_NS)[0], B) == []
     assert given_to(dispatch.assign(1 + MAX_ISOLATION_NS)[0], B) == [1]
@@ -131,8 +131,8 @@ def test_others_go_on_with_everything_else():
     """What may kill its worker takes nothing with it that can be elsewhere."""
     dispatch = crew()
     died_with(dispatch, 0, 1, times=1)
-    dispatch.wants(A, 8)
-    dispatch.wants(B, 8)
+    dispatch.set_credit(A, 8)
+    dispatch.set_credit(B, 8)
     dispatch.add(2, batch_of(10, 11), None)
     given, _ = dispatch.assign(1)
     assert (given_to(given, A), given_to(given, B)) == ([0, 1], [10, 11])
@@ -146,8 +146,8 @@ def test_who_has_nothing_else_to_do_tries_suspects_too():
     """However many there are, no worker is idle for them."""
     dispatch = crew()
     died_with(dispatch, *range(3 * MAX_SUSPECTS), times=1)
-    dispatch.wants(A, 100)
-    dispatch.wants(B, 100)
+    dispatch.set_credit(A, 100)
+    dispatch.set_credit(B, 100)
     given, _ = dispatch.assign(1)
     assert (given_to(given, A), given_to(given, B)) == (
         [*range(MAX_SUSPECTS)],
@@ -197,7 +197,7 @@ def test_a_function_that_waits_for_another_one_leaves_it_room():
     """Where functions run beside each other a worker that is full of the one may have the other."""
     dispatch = Dispatch(beside=True)
     other = Header(JOB, parse_route("one.other"), 0)
-    dispatch.wants(A, 4)
+    dispatch.set_credit(A, 4)
     for messages, given in ((range(2), [0, 1]), (range(2, 10), [2, 3])):
         dispatch.add(1, batch_of(*messages), None)
         assert given_to(dispatch.assign(0)[0], A) == given
@@ -215,7 +215,7 @@ def test_a_message_is_given_up_after_three_deaths_with_their_names():
     for number in range(1, MAX_DEATHS):
         worker = Peer(f"worker-{number}-0000000000")
         deaths.append(worker)
-        dispatch.wants(worker, 4)
+        dispatch.set_credit(worker, 4)
         if given_to(dispatch.assign(number)[0], worker) == [1]:
             dispatch.answered(worker, HEADER, [1])
             assert given_to(dispatch.assign(number)[0], worker) == [0]
@@ -232,7 +232,7 @@ def test_an_at_most_once_message_of_a_lost_worker_is_never_given_again():
     dispatch.assign(0)
     lost = dispatch.lost(A, died=True)
     assert [ended.sequences for ended in lost.unknown] == [[0, 1]]
-    dispatch.wants(B, 2)
+    dispatch.set_credit(B, 2)
     assert dispatch.assign(1) == ([], [])
 
 
@@ -250,7 +250,7 @@ def test_a_large_admission_travels_in_several_pieces():
     """None is longer than a worker's answer may be."""
     dispatch = crew(a=2000)
     dispatch.add(1, batch_of(*range(MAX_UNIT_MESSAGES + 9)), None)
-    assert [len(piece.sequences) for _, piece in dispatch.assign(0)[0]] == [MAX_UNIT_MESSAGES, 9]
+    assert [len(unit.sequences) for _, unit in dispatch.assign(0)[0]] == [MAX_UNIT_MESSAGES, 9]
 
 
 def test_a_client_that_asks_again_has_its_message_sent_to_the_same_worker_again():
@@ -277,8 +277,11 @@ def test_a_job_that_is_over_takes_its_messages_with_it_and_no_others():
         dispatch.add(2, batch_of(5, header=OTHER), None)
         gone = getattr(dispatch, dropped)(HEADER.job)
         assert {one for ended in gone for one in ended.sequences} == {0, 1} - left
-        assert dispatch.away(HEADER.job, me=B) == left and dispatch.away(HEADER.job, me=A) == set()
-        assert dispatch.away(OTHER.job, me=B) == set() and dispatch.queued == 1
+        assert (
+            dispatch.assigned_elsewhere(HEADER.job, me=B) == left
+            and dispatch.assigned_elsewhere(HEADER.job, me=A) == set()
+        )
+        assert dispatch.assigned_elsewhere(OTHER.job, me=B) == set() and dispatch.queued == 1
         getattr(dispatch, dropped)()
         assert dispatch.queued == 0
 
@@ -294,7 +297,7 @@ def test_an_answer_ends_what_its_worker_had_and_is_told_by_admission():
     assert dispatch.waiting
     dispatch.assign(0)
     assert len(dispatch.lost(A, died=True).marked) == 3 and dispatch.waiting
-    dispatch.wants(B, 4)
+    dispatch.set_credit(B, 4)
     dispatch.assign(1)
     assert dispatch.answered(B, HEADER, [2, 0]) == [(2, [0]), (1, [1])]
     dispatch.assign(2 * CRASH_WINDOW_NS)
@@ -303,7 +306,7 @@ def test_an_answer_ends_what_its_worker_had_and_is_told_by_admission():
     dispatch.add(3, batch_of(3, 4), None)
     dispatch.assign(2 * CRASH_WINDOW_NS)
     assert dispatch.lost(B, died=False) == ([], [], []), "who leaves by itself makes no suspects"
-    dispatch.wants(A, 4)
+    dispatch.set_credit(A, 4)
     dispatch.assign(2 * CRASH_WINDOW_NS)
     assert dispatch.answered(A, HEADER, [3, 4]) == [(3, [0, 1])]
 
@@ -336,7 +339,7 @@ def test_what_did_not_reach_its_worker_waits_for_another_one():
     assert not dispatch.waiting and dispatch.workers[A].has == 2
     dispatch.returned(A, HEADER, [0, 1], before=5)
     assert dispatch.lost(A, died=True) == ([], [], [])
-    dispatch.wants(B, 2)
+    dispatch.set_credit(B, 2)
     assert given_to(dispatch.assign(6)[0], B) == [0, 1]
 
 
@@ -346,9 +349,9 @@ def test_an_answer_from_a_worker_that_lost_the_message_counts_for_nothing():
     dispatch.add(1, batch_of(0), None)
     dispatch.assign(0)
     dispatch.lost(A, died=True)
-    dispatch.wants(B, 1)
+    dispatch.set_credit(B, 1)
     dispatch.assign(1)
-    dispatch.wants(A, 1)
+    dispatch.set_credit(A, 1)
     assert dispatch.answered(A, HEADER, [0]) == []
     assert dispatch.answered(B, HEADER, [0]) == [(1, [0])]
 
@@ -364,7 +367,7 @@ def test_what_expired_in_the_queue_is_not_given():
 
 def test_slow_function_after_a_fast_one_starts_with_a_small_window():
     dispatch = Dispatch({"f": 1, "slow": 1})
-    dispatch.wants(A, 50)
+    dispatch.set_credit(A, 50)
     dispatch.add(1, batch_of(*range(100)), None)
     sizes = []
     while dispatch.queued:
@@ -374,7 +377,7 @@ def test_slow_function_after_a_fast_one_starts_with_a_small_window():
     assert sizes == [2, 9, 37, 50, 2]
     dispatch.add(2, batch_of(*range(100), header=Header(JOB, parse_route("one.slow"), 0)), None)
     assert given_to(dispatch.assign(1)[0], A) == [0, 1]
-    dispatch.wants(B, 50)
+    dispatch.set_credit(B, 50)
     assert given_to(dispatch.assign(1)[0], B) == [2, 3]
 
 
@@ -415,16 +418,16 @@ class Shifts(RuleBasedStateMachine):
     def ask(self, number: int, credit: int) -> None:
         worker = Peer(f"worker-{number}-0000000000")
         self.has.setdefault(worker, set())
-        self.dispatch.wants(worker, credit)
+        self.dispatch.set_credit(worker, credit)
         self.limit[worker] = credit
         self.assign()
 
     def assign(self) -> None:
         given, expired = self.dispatch.assign(0)
         assert expired == []
-        for worker, piece in given:
-            assert not any(set(piece.sequences) & has for has in self.has.values()), "a message is with one worker"
-            self.has[worker].update(piece.sequences)
+        for worker, unit in given:
+            assert not any(set(unit.sequences) & has for has in self.has.values()), "a message is with one worker"
+            self.has[worker].update(unit.sequences)
             assert len(self.has[worker]) <= self.limit[worker]
         for has in self.has.values():
             if any(self.deaths.get(sequence, 0) > 1 for sequence in has - self.needless):
@@ -490,12 +493,12 @@ class Shifts(RuleBasedStateMachine):
         worker = Peer("worker-last-0000000000")
         for one in list(self.has):
             self.limit[one] = 0
-            self.dispatch.wants(one, 0)
+            self.dispatch.set_credit(one, 0)
             self.dispatch.lost(one, died=False)
             self.open -= self.has[one] & self.needless
         self.has = {worker: set()}
         self.limit[worker] = 5
-        self.dispatch.wants(worker, 5)
+        self.dispatch.set_credit(worker, 5)
         for _ in range(10_000):
             self.assign()
             if not self.has[worker]:
@@ -522,9 +525,9 @@ def test_what_was_begun_goes_before_what_was_not():
     dispatch.add(3, batch_of(20, header=HEADER.doing(TaskKind.GATHER, 0)), None)
     order = []
     for _ in range(5):
-        ((_, piece),) = dispatch.assign(0)[0]
-        order += piece.sequences
-        dispatch.answered(A, piece.header, piece.sequences)
+        ((_, unit),) = dispatch.assign(0)[0]
+        order += unit.sequences
+        dispatch.answered(A, unit.header, unit.sequences)
     assert order == [20, 10, 11, 0, 1]
 
 
@@ -550,7 +553,7 @@ def test_what_is_needless_is_given_to_nobody():
     dispatch = Dispatch()
     dispatch.add(1, batch_of(0, 1, header=PARTS), None)
     dispatch.withdraw(PARTS, [0, 1])
-    dispatch.wants(A, 5)
+    dispatch.set_credit(A, 5)
     assert dispatch.assign(0) == ([], []) and dispatch.queued == 0
 
 
@@ -574,7 +577,7 @@ def test_what_is_needless_goes_with_its_worker(died: bool):
     dispatch.assign(0)
     dispatch.withdraw(PARTS, [0])
     assert dispatch.lost(A, died=died) == ([], [], [])
-    dispatch.wants(B, 1)
+    dispatch.set_credit(B, 1)
     assert dispatch.assign(1)[0] == [] and dispatch._rows == {}
 
 
@@ -586,9 +589,9 @@ def test_what_is_needless_and_never_reached_its_worker_is_over():
     dispatch.withdraw(PARTS, [0, 1])
     dispatch.returned(A, PARTS, [0])
     assert dispatch.workers[A].has == 1
-    dispatch.is_idle(A, before=100)
+    dispatch.on_idle(A, before=100)
     assert dispatch.workers[A].has == 1, "it may be on its way"
-    dispatch.is_idle(A, before=101)
+    dispatch.on_idle(A, before=101)
     assert dispatch.workers[A].has == 0 and dispatch._rows == {}
 
 
@@ -616,7 +619,7 @@ def test_deaths_under_an_earlier_leader_count():
     [[worker, _]] = dispatch.assign(0)[0]
     [[ended, deaths]] = dispatch.lost(worker, died=True).dead
     assert ended.sequences == [0] and deaths == [*earlier, worker]
-    dispatch.heard_of(HEADER, [0], batch.deaths)
+    dispatch.record_deaths(HEADER, [0], batch.deaths)
     assert dispatch._rows == {} and dispatch._deaths == {}, "its client has not heard of the end yet"
 
 
@@ -626,16 +629,16 @@ def test_deaths_under_an_earlier_leader_count():
 def test_leadership_ends_with_its_time_or_with_a_later_term():
     """By its own clock, and by what it hears; an older word is not taken."""
     leadership = Leadership()
-    assert leadership.take(5, 100, 0)
+    assert leadership.renew(5, 100, 0)
     assert leadership.holds(99) and not leadership.holds(100)
-    assert not leadership.heard_of(4)
-    assert leadership.heard_of(6)
+    assert not leadership.observe_term(4)
+    assert leadership.observe_term(6)
     assert not leadership.holds(50)
-    assert not leadership.take(5, 200, 60)
+    assert not leadership.renew(5, 200, 60)
 
 
 def test_an_election_that_is_heard_of_too_late_gives_no_leadership():
     """A process that slept between asking and hearing does not lead."""
     leadership = Leadership()
-    assert not leadership.take(5, 100, 100)
+    assert not leadership.renew(5, 100, 100)
     assert not leadership.holds(101)

@@ -153,12 +153,14 @@ def test_all_parts_of_a_message_are_one_payload() -> None:
     parts = divide(4, 0, 9, 3)
     first = Batch(header, 0, parts[:1], [b"x"])
     rest = Batch(header, 0, parts[1:], [b"", b"z"], statuses=[Status.EMPTY, Status.OK])
-    assert whole.take(header, memory, first, 0).ready == []
-    [ready] = whole.take(header, memory, rest, 0).ready
+    assert whole.add_batch(header, memory, first, 0).ready == []
+    [ready] = whole.add_batch(header, memory, rest, 0).ready
     assert ready.sequences == [4] and ready.header == HEADER.formed(PayloadForm.PARTS)
     assert isinstance(ready.payloads[0], bytes) and decode_parts(ready.payloads[0]) == [b"x", b"z"]
     bad = divide(5, 0, 9, 2)
-    [ready] = whole.take(header, memory, Batch(header, 0, bad, [b"x", b"why"], statuses=[0, Status.FAILED]), 0).ready
+    [ready] = whole.add_batch(
+        header, memory, Batch(header, 0, bad, [b"x", b"why"], statuses=[0, Status.FAILED]), 0
+    ).ready
     assert (ready.sequences, ready.payloads, ready.statuses) == ([5], [b"why"], [Status.FAILED])
     assert asked_again(Batch(header, 0, parts, [b""] * 3), True) == (HEADER.formed(PayloadForm.PARTS), [4])
     assert asked_again(Batch(header, 0, parts, [b""] * 3), False) == (header, parts), "others run them one by one"

@@ -43,7 +43,7 @@ class Groups(System):
         self.revision = 0
         self.leads_until: dict[int, int] = {}
         """Until when who leads in a term may act, as far as it can know."""
-        self.adrift: dict[Peer, None] = {}
+        self.registry_unreachable: dict[Peer, None] = {}
 
     # -- the world ----------------------------------------------------------------------------------------------------
 
@@ -67,9 +67,9 @@ class Groups(System):
             match effect:
                 case PublishRole(role, term):
                     here = self.alive[at] = replace(self.alive[at], role=role, term=term)
-                    if at not in self.adrift:
+                    if at not in self.registry_unreachable:
                         self.tell(here.server, InstanceUp(here))
-                case Send(_, batch) if batch.header.leg == Leg.TO_WORKER and at not in self.adrift:
+                case Send(_, batch) if batch.header.leg == Leg.TO_WORKER and at not in self.registry_unreachable:
                     assert self.now < self.leads_until[batch.header.term], "it leads on after its lease"
         super().perform(at, effects)
 
@@ -82,13 +82,13 @@ class Groups(System):
                 self.places[key.holder].news.append(Deposed())
 
     def hear_at(self, peer: Peer) -> None:
-        if peer not in self.adrift:
+        if peer not in self.registry_unreachable:
             super().hear_at(peer)
 
     def renewals(self) -> None:
         """What each hears when it renews its lease."""
         for peer in self.alive:
-            self.post(peer, InTouch(0 if peer in self.adrift else self.now + LEASE // 2))
+            self.post(peer, InTouch(0 if peer in self.registry_unreachable else self.now + LEASE // 2))
 
     # -- what happens -------------------------------------------------------------------------------------------------
 
@@ -96,14 +96,16 @@ class Groups(System):
     def campaign(self, server: str, which: int) -> None:
         """Where nobody leads somebody is elected; who leads has its lease renewed."""
         self.vacate(server)
-        here = [peer for peer, one in self.alive.items() if one.server == server and peer not in self.adrift]
+        here = [
+            peer for peer, one in self.alive.items() if one.server == server and peer not in self.registry_unreachable
+        ]
         if server not in self.keys:
             if which >= len(here):
                 return
             self.revision += 1
             self.keys[server] = Key(here[which], self.revision, 0)
         key = self.keys[server]
-        if key.holder in self.adrift:
+        if key.holder in self.registry_unreachable:
             return
         self.keys[server] = key._replace(until=self.now + LEASE)
         self.leads_until[key.term] = self.now + LEASE - LEASE_MARGIN_NS
@@ -114,7 +116,7 @@ class Groups(System):
     def resign(self, data: st.DataObject) -> None:
         """A leader makes room: it knows so first."""
         server = data.draw(st.sampled_from(sorted(self.keys)))
-        if self.keys[server].holder in self.adrift:
+        if self.keys[server].holder in self.registry_unreachable:
             return
         holder = self.keys.pop(server).holder
         if holder in self.places:
@@ -140,16 +142,16 @@ class Groups(System):
         """The registry is away, or out of reach for some; perhaps for longer than a lease by now."""
         peers = sorted(self.alive)
         for peer in data.draw(st.lists(st.sampled_from(peers), unique=True)) if some else peers:
-            self.adrift[peer] = None
+            self.registry_unreachable[peer] = None
         self.wait(seconds)
 
-    @precondition(lambda self: self.adrift)
+    @precondition(lambda self: self.registry_unreachable)
     @rule(really=st.integers(0, 3))
     def reach(self, really: int = 0) -> None:
         """All reach it again, and learn first what became of their leases."""
         if really:
             return  # it is away for longer than most other things take
-        back, self.adrift = self.adrift, {}
+        back, self.registry_unreachable = self.registry_unreachable, {}
         for peer in back:
             if peer in self.alive:
                 key = self.keys.get(self.alive[peer].server)
@@ -160,10 +162,12 @@ class Groups(System):
             self.campaign(server, 0)
         self.renewals()
 
-    @precondition(lambda self: any(self.places[peer].news for peer in self.places if peer not in self.adrift))
+    @precondition(
+        lambda self: any(self.places[peer].news for peer in self.places if peer not in self.registry_unreachable)
+    )
     @rule(data=st.data())
     def news(self, data: st.DataObject) -> None:
-        told = [peer for peer, place in self.places.items() if place.news and peer not in self.adrift]
+        told = [peer for peer, place in self.places.items() if place.news and peer not in self.registry_unreachable]
         at = data.draw(st.sampled_from(sorted(told)))
         self.post(at, self.places[at].news.pop(0))
 

@@ -29,7 +29,7 @@ def test_retries_are_due_after_5_10_and_20_seconds() -> None:
         assert job.due() == seconds * S
         assert job.overdue(seconds * S - 1) == []
         assert job.overdue(seconds * S) == [flight]
-        assert job.ask_for(flight, seconds * S) == [0] and job.due() == S + seconds * S
+        assert job.mark_queried(flight, seconds * S) == [0] and job.due() == S + seconds * S
 
 
 def test_an_overdue_flight_is_named_once() -> None:
@@ -140,15 +140,15 @@ def test_an_instance_that_has_a_message_gives_it_more_time_once_it_was_asked() -
     job, link = job_with(1)
     flight = fly(job, link, 0)
     due = job.due()
-    job.held([0], S)
+    job.confirm_held([0], S)
     assert job.due() == due and job.overdue(RESEND_AFTER.first_ns) == [flight]
-    job.ask_for(flight, RESEND_AFTER.first_ns)
+    job.mark_queried(flight, RESEND_AFTER.first_ns)
     for now in (RESEND_AFTER.first_ns, RESEND_AFTER.first_ns + S):
-        job.held([0], now)
+        job.confirm_held([0], now)
         assert job.due() == 3 * RESEND_AFTER.first_ns - S
     [flight] = job.overdue(3 * RESEND_AFTER.first_ns)
-    job.ask_for(flight, 3 * RESEND_AFTER.first_ns)
-    job.held([0], 3 * RESEND_AFTER.first_ns)
+    job.mark_queried(flight, 3 * RESEND_AFTER.first_ns)
+    job.confirm_held([0], 3 * RESEND_AFTER.first_ns)
     assert job.due() == 7 * RESEND_AFTER.first_ns - S
 
 
@@ -157,7 +157,7 @@ def test_waiting_on_gives_a_flight_its_time_once_more() -> None:
     job, link = job_with(1)
     flight = fly(job, link, 0)
     assert job.overdue(RESEND_AFTER.first_ns) == [flight]
-    job.wait_on(flight, RESEND_AFTER.first_ns)
+    job.extend_timeout(flight, RESEND_AFTER.first_ns)
     assert job.due() == 2 * RESEND_AFTER.first_ns and job.overdue(2 * RESEND_AFTER.first_ns) == [flight]
 
 

@@ -66,31 +66,31 @@ def test_a_zip_in_a_branch_joins_what_came_into_the_branch() -> None:
     header = Header(JOB, FORK, 2, parts=True)
     assert Zip().base(header, Part(7, (into, within))) == (Part(7, (into,)), (within,))
     parts = [Part(7, (into, within._replace(place=place))) for place in range(3)]
-    [ready] = Zip().take(header, DedupTable(header), batch_of(*parts, header=header), 0).ready
+    [ready] = Zip().add_batch(header, DedupTable(header), batch_of(*parts, header=header), 0).ready
     assert ready.sequences == [Part(7, (into,))] and ready.header.parts
 
 
 def test_what_has_ended_is_joined_no_more() -> None:
     """Its client has all of it."""
     for join in (Zip(), JoinInOrder()):
-        memory = DedupTable(HEADER)
-        memory.advance(1)
-        taken = join.take(HEADER, memory, batch_of(0, watermark=1, header=HEADER), 0)
-        assert taken.stale == 1 and taken.ready == [] and not memory.knows(0)
+        table = DedupTable(HEADER)
+        table.advance(1)
+        taken = join.add_batch(HEADER, table, batch_of(0, watermark=1, header=HEADER), 0)
+        assert taken.stale == 1 and taken.ready == [] and not table.knows(0)
 
 
 def test_another_attempt_at_what_had_its_turn_goes_through_at_once() -> None:
     """It was split anew on its way here."""
-    join, memory = JoinInOrder(), DedupTable(HEADER)
-    assert [ready.sequences for ready in join.take(HEADER, memory, batch_of(0), 0).ready] == [[0]]
+    join, table = JoinInOrder(), DedupTable(HEADER)
+    assert [ready.sequences for ready in join.add_batch(HEADER, table, batch_of(0), 0).ready] == [[0]]
     part = divide(0, 0, 9, 2)[0]
-    taken = join.take(HEADER.of(part), memory, batch_of(part), 0)
+    taken = join.add_batch(HEADER.of(part), table, batch_of(part), 0)
     assert [ready.sequences for ready in taken.ready] == [[part]]
 
 
 def test_messages_and_parts_that_had_to_wait_go_through_as_what_they_are() -> None:
     """Whichever of them came last."""
-    join, memory, parts = JoinInOrder(), DedupTable(HEADER), divide(0, 0, 9, 2)
-    assert join.take(HEADER, memory, batch_of(1), 0).ready == []
-    taken = join.take(HEADER.of(parts[0]), memory, batch_of(*parts), 0)
+    join, table, parts = JoinInOrder(), DedupTable(HEADER), divide(0, 0, 9, 2)
+    assert join.add_batch(HEADER, table, batch_of(1), 0).ready == []
+    taken = join.add_batch(HEADER.of(parts[0]), table, batch_of(*parts), 0)
     assert [(ready.sequences, ready.header.parts) for ready in taken.ready] == [(parts, True), ([1], False)]

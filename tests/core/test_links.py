@@ -8,10 +8,10 @@ from palm.core.effect import Dial, HangUp, SendControl
 from palm.core.message import PROTOCOL_VERSION, Header, Hello, Ping, Pong, Refused, Welcome
 from palm.core.peers.links import (
     AHEAD_BYTES,
+    FAST_ARRIVAL_NS,
     HEARTBEAT_INTERVAL_NS,
-    LATE,
     MAX_IDLE_WINDOWS,
-    SOON,
+    SLOW_ARRIVAL_NS,
     SUSPECT_AFTER_NS,
     Links,
 )
@@ -36,7 +36,7 @@ def beats(links: Links, until: int, *, heard: tuple[str, ...] = ()) -> list[int]
         if links.tick(now):
             at.append(now)
         for server in heard:
-            links.heard(peer_of(server), now)
+            links.on_message(peer_of(server), now)
     return at
 
 
@@ -44,7 +44,7 @@ def test_a_route_keeps_the_order_of_messages_for_a_sink_that_wants_it() -> None:
     """Others get them as they come."""
     links = links_to("one")
     links.add(replace(instance_of("two"), join="order"), 0)
-    assert [links.keep_order(parse_route(route)) for route in (["one.f"], ["one.f", "two.g"])] == [False, True]
+    assert [links.has_ordered_sink(parse_route(route)) for route in (["one.f"], ["one.f", "two.g"])] == [False, True]
 
 
 def test_an_instance_is_dialed_and_greeted_by_the_name_of_its_life() -> None:
@@ -111,9 +111,9 @@ def test_whoever_is_heard_is_not_suspected() -> None:
     assert beats(links, 4 * SUSPECT_AFTER_NS, heard=("two",)) == [HEARTBEAT_INTERVAL_NS * n for n in range(1, 13)]
     one, two = links.get(ONE), links.get(TWO)
     assert one is not None and two is not None and one.suspected and not two.suspected
-    assert links.heard(ONE, 4 * SUSPECT_AFTER_NS) and one.usable
-    assert not links.heard(ONE, 4 * SUSPECT_AFTER_NS)
-    assert not links.heard(peer_of("nobody"), 0)
+    assert links.on_message(ONE, 4 * SUSPECT_AFTER_NS) and one.usable
+    assert not links.on_message(ONE, 4 * SUSPECT_AFTER_NS)
+    assert not links.on_message(peer_of("nobody"), 0)
 
 
 def test_silence_while_we_slept_is_our_own() -> None:
@@ -133,13 +133,13 @@ def test_a_stranger_greets_again_and_a_refusal_is_kept() -> None:
     links = links_to("one")
     link = links.get(ONE)
     assert link is not None
-    assert links.told(ONE, Refused("STRANGER", "")) == [
+    assert links.on_control(ONE, Refused("STRANGER", "")) == [
         SendControl(ONE, Hello(PROTOCOL_VERSION, ONE, "palm", "me", paced=True))
     ]
     assert link.usable
-    assert links.told(ONE, Refused("NOT_ME", "somebody else")) == []
+    assert links.on_control(ONE, Refused("NOT_ME", "somebody else")) == []
     assert not link.usable and link.refused is not None and link.refused.text == "somebody else"
-    assert links.told(peer_of("nobody"), Welcome(1)) == []
+    assert links.on_control(peer_of("nobody"), Welcome(1)) == []
 
 
 def test_a_draining_instance_is_not_used_whoever_says_so() -> None:
@@ -148,7 +148,7 @@ def test_a_draining_instance_is_not_used_whoever_says_so() -> None:
     one, two = links.get(ONE), links.get(TWO)
     assert one is not None and two is not None
     links.add(instance_of("one", draining=True), 1)
-    links.told(TWO, Pong(1, draining=True))
+    links.on_control(TWO, Pong(1, draining=True))
     assert not one.usable and not two.usable
     links.add(instance_of("one", draining=False), 2)
     assert not one.usable
@@ -173,7 +173,7 @@ def test_a_silent_leader_that_the_owner_waits_for_is_named_to_those_of_its_serve
         links.add(instance, 0)
     for number in range(1, 6):
         for other in others:
-            links.heard(other.peer, number * HEARTBEAT_INTERVAL_NS)
+            links.on_message(other.peer, number * HEARTBEAT_INTERVAL_NS)
         told = links.tick(number * HEARTBEAT_INTERVAL_NS, waits_for=lambda one: one == leader)
     assert [tell.control.unheard for tell in told if isinstance(tell, SendControl)] == ["", ONE, ""]  # type: ignore[union-attr]
     assert not any(tell.control.unheard for tell in links.tick(6 * HEARTBEAT_INTERVAL_NS))  # type: ignore[union-attr]
@@ -205,15 +205,25 @@ def test_more_bytes_may_be_on_their_way_where_they_arrive_quickly() -> None:
     link = links.get(ONE)
     assert link is not None
     most = []
-    for sent, took in ((1, 0), (2, SOON), (2, 0), (3, 0), (4, 0), (8, 0), (0, LATE + 1), (1, LATE), (1, LATE + 1)):
+    for sent, took in (
+        (1, 0),
+        (2, FAST_ARRIVAL_NS),
+        (2, 0),
+        (3, 0),
+        (4, 0),
+        (8, 0),
+        (0, SLOW_ARRIVAL_NS + 1),
+        (1, SLOW_ARRIVAL_NS),
+        (1, SLOW_ARRIVAL_NS + 1),
+    ):
         link.sent_bytes += sent * AHEAD_BYTES // 4
         assert link.unpinged_bytes == sent * AHEAD_BYTES // 4
         ping = links.ping(link, 0).control
         assert link.unpinged_bytes == 0
         assert isinstance(ping, Ping)
-        links.heard(ONE, took)
-        links.told(ONE, Pong(ping.number))
-        most.append(link.most_ahead_bytes // AHEAD_BYTES)
+        links.on_message(ONE, took)
+        links.on_control(ONE, Pong(ping.number))
+        most.append(link.max_ahead_bytes // AHEAD_BYTES)
     assert most == [1, 1, 2, 2, 4, 4, 4, 4, 1] and not link.ahead_bytes
 
 

@@ -10,7 +10,7 @@ from palm.core.event import BatchReceived, ControlReceived, Event, Finished, Tic
 from palm.core.message import Header, Pong, Split, Status, TaskKind
 from palm.core.parallel.dispatch import Dispatch
 from palm.core.route import parse_route
-from palm.core.server.spread import AT_ONCE, targets_of
+from palm.core.server.spread import CHUNK_RESULTS, targets_of
 from palm.testing.harness import NS
 from tests.core.cast import BOTH, CLIENT, FIRST, JOB, Server, batch_of, latest_ping
 from tests.core.test_dispatch import A
@@ -21,7 +21,7 @@ def test_others_are_answered_between_the_pieces_of_many_results() -> None:
     server = Server()
     server.receive(0, 1)
     [invoke] = server.of(Invoke)
-    count = 4 * AT_ONCE + 1
+    count = 4 * CHUNK_RESULTS + 1
     split = Split(9, tuple((1, b"%d" % place) for place in range(count)))
     step = server.node.handle(Finished(invoke.ticket, [0], [split], [Status.MANY]), 0)
     steps = [step, server.node.handle(Finished(invoke.ticket, [1], [b"quick"], None), 0)]
@@ -29,7 +29,7 @@ def test_others_are_answered_between_the_pieces_of_many_results() -> None:
     while (deadline := server.node.deadline) is not None and deadline <= 0:
         steps.append(server.node.handle(Tick(), 0))
     sent = [[item for send in step if isinstance(send, Send) for item in send.batch.sequences] for step in steps]
-    assert max(map(len, sent)) == AT_ONCE
+    assert max(map(len, sent)) == CHUNK_RESULTS
     assert [item for items in [sent[0], *sent[2:]] for item in items] == divide(0, 0, 9, count)
 
 
@@ -39,7 +39,7 @@ def test_who_asks_again_meanwhile_gets_each_result_once() -> None:
     server = Server()
     server.receive(0)
     [invoke] = server.of(Invoke)
-    split = Split(9, tuple((1, b"") for _ in range(2 * AT_ONCE)))
+    split = Split(9, tuple((1, b"") for _ in range(2 * CHUNK_RESULTS)))
 
     def sent(*events: Event) -> int:
         effects = [effect for event in events for effect in server.node.handle(event, 0)]
@@ -48,27 +48,27 @@ def test_who_asks_again_meanwhile_gets_each_result_once() -> None:
         return sum(len(effect.batch) for effect in effects if isinstance(effect, Send))
 
     copy = BatchReceived(CLIENT, batch_of(0))
-    assert sent(Finished(invoke.ticket, [0], [split], [Status.MANY]), copy) == 2 * AT_ONCE
-    assert sent(copy) == 2 * AT_ONCE
+    assert sent(Finished(invoke.ticket, [0], [split], [Status.MANY]), copy) == 2 * CHUNK_RESULTS
+    assert sent(copy) == 2 * CHUNK_RESULTS
 
 
 def test_results_wait_for_room_at_the_next_stage() -> None:
     """What goes on is what an instance there takes at one time; the others do once it says that it has less to do, with
     the time that is left."""
-    server = Server(max_in_flight=8 * AT_ONCE // 3)  # three quarters of it are for one client
+    server = Server(max_in_flight=8 * CHUNK_RESULTS // 3)  # three quarters of it are for one client
     two = server.up("two")
     server.up("two", 1, functions=("f",))  # which cannot run them, and has room
     server.receive(0, header=Header(JOB, BOTH, 0), remaining=NS)
     [invoke] = server.of(Invoke)
-    split = Split(9, tuple((1, b"") for _ in range(4 * AT_ONCE)))
+    split = Split(9, tuple((1, b"") for _ in range(4 * CHUNK_RESULTS)))
     server.post(Finished(invoke.ticket, [0], [split], [Status.MANY]))
     before = latest_ping(server, two)
     server.advance(0.05)
-    assert len(server.sent_to(two)) == 2 * AT_ONCE
+    assert len(server.sent_to(two)) == 2 * CHUNK_RESULTS
     assert latest_ping(server, two) > before, "it is asked how much it has, and not only with each heartbeat"
     server.post(ControlReceived(two, Pong(latest_ping(server, two))))
     server.advance(1)
-    assert len(server.sent_to(two)) == 4 * AT_ONCE
+    assert len(server.sent_to(two)) == 4 * CHUNK_RESULTS
     left = [send.batch.remaining for send in server.of(Send)]
     assert left == [NS, NS, NS * 9 // 10, NS * 9 // 10]
 
@@ -79,32 +79,32 @@ def test_results_for_the_caller_wait_for_no_server() -> None:
     server.receive(0, header=Header(JOB._replace(number=2), BOTH, 0))
     server.finish()
     server.receive(0)
-    split = Split(9, tuple((1, b"") for _ in range(AT_ONCE)))
+    split = Split(9, tuple((1, b"") for _ in range(CHUNK_RESULTS)))
     server.post(Finished(1, [0], [split], [Status.MANY]))
-    assert len(server.sent_to(CLIENT)) == AT_ONCE
+    assert len(server.sent_to(CLIENT)) == CHUNK_RESULTS
 
 
 def test_what_waits_for_room_may_have_something_for_the_caller_beside_it() -> None:
     """Where branches end in the caller, a message without a result goes there at once."""
-    server = Server(max_in_flight=AT_ONCE)
+    server = Server(max_in_flight=CHUNK_RESULTS)
     two = server.up("two")
-    server.post(ControlReceived(two, Pong(1, in_flight=AT_ONCE)))
+    server.post(ControlReceived(two, Pong(1, in_flight=CHUNK_RESULTS)))
     server.receive(0, 1, header=Header(JOB, parse_route(["one.f", [["two.g"], ["two.f"]]]), 0))
     [invoke] = server.of(Invoke)
-    split = Split(9, tuple((1, b"") for _ in range(AT_ONCE)))
+    split = Split(9, tuple((1, b"") for _ in range(CHUNK_RESULTS)))
     server.post(Finished(invoke.ticket, [0, 1], [b"", split], [Status.EMPTY, Status.MANY]))
     server.advance(0.1)
     assert server.sent() == []
     server.post(ControlReceived(two, Pong(latest_ping(server, two))))
     server.advance(0.1)
-    assert len(server.sent_to(two)) == AT_ONCE and [item.sequence for item in server.sent_to(CLIENT)] == [0]
+    assert len(server.sent_to(two)) == CHUNK_RESULTS and [item.sequence for item in server.sent_to(CLIENT)] == [0]
 
 
 def test_one_message_is_whole_before_the_next_one_begins_and_jobs_take_turns() -> None:
     """A client can use no result of a message before it has all; and it does not hold up other jobs."""
     server = Server()
     other = JOB._replace(number=JOB.number + 1)
-    split = Split(9, tuple((1, b"") for _ in range(3 * AT_ONCE)))
+    split = Split(9, tuple((1, b"") for _ in range(3 * CHUNK_RESULTS)))
     server.receive(0, 1)
     server.receive(2, header=Header(other, FIRST, 0))
     sends: list[Effect] = []
@@ -123,7 +123,7 @@ def test_a_job_that_is_over_sends_no_more_of_them() -> None:
     server = Server()
     server.receive(0)
     [invoke] = server.of(Invoke)
-    split = Split(9, tuple((1, b"") for _ in range(2 * AT_ONCE)))
+    split = Split(9, tuple((1, b"") for _ in range(2 * CHUNK_RESULTS)))
     server.node.handle(Finished(invoke.ticket, [0], [split], [Status.MANY]), 0)
     server.node._forget(JOB)
     assert not any(isinstance(effect, Send) for effect in server.node.handle(Tick(), 0))
@@ -149,11 +149,11 @@ def test_to_hand_out_parts_costs_what_there_are(monkeypatch: pytest.MonkeyPatch)
         batch.header = header
         looks, given = 0, 0
         dispatch.add(1, batch, None)
-        dispatch.wants(A, 8)
+        dispatch.set_credit(A, 8)
         while dispatch.waiting:
-            for _, piece in dispatch.assign(0)[0]:
-                given += len(piece.sequences)
-                dispatch.answered(A, header, piece.sequences)
+            for _, unit in dispatch.assign(0)[0]:
+                given += len(unit.sequences)
+                dispatch.answered(A, header, unit.sequences)
         assert given == count
         return looks
 

@@ -178,11 +178,11 @@ def test_who_slept_leads_again_for_a_mate_that_follows_and_not_for_silence():
     """It wakes, and hears no registry: it may be the one that is cut off, and another one elected."""
     outage = Outage()
     outage.retire(5, now=0)
-    outage.adrift = True
+    outage.registry_unreachable = True
     assert outage.returns(60_000 * NS // 1_000, alone=False) == 0
-    outage.heard(9, 0, 60_000 * NS // 1_000)
+    outage.on_pull(9, 0, 60_000 * NS // 1_000)
     assert outage.returns(60_000 * NS // 1_000, alone=False) == 0
-    outage.heard(5, 0, 60_000 * NS // 1_000)
+    outage.on_pull(5, 0, 60_000 * NS // 1_000)
     assert outage.returns(60_000 * NS // 1_000, alone=False) == 5
     assert outage.returns(60_000 * NS // 1_000, alone=False) == 0, "once"
 
@@ -190,7 +190,7 @@ def test_who_slept_leads_again_for_a_mate_that_follows_and_not_for_silence():
 def test_who_slept_alone_leads_again():
     """Unless it was deposed."""
     outage = Outage()
-    outage.adrift = True
+    outage.registry_unreachable = True
     outage.retire(5, now=0)
     assert outage.returns(500 * NS // 1_000, alone=True) == 0, "what came meanwhile is still on its way"
     assert outage.returns(1_000 * NS // 1_000, alone=True) == 5
@@ -201,8 +201,8 @@ def test_who_slept_alone_leads_again():
 def test_a_leader_goes_on_where_nobody_takes_the_registry_for_there_or_only_since_a_moment():
     """To the end of each of these times, and no longer."""
     outage = Outage()
-    outage.adrift = True
-    outage.heard(5, 3 * NS, now=0)
+    outage.registry_unreachable = True
+    outage.on_pull(5, 3 * NS, now=0)
     assert [outage.holds(at) for at in (2 * NS - 1, 2 * NS, 3 * NS - 1, 3 * NS)] == [True, False, False, True]
-    outage.heard(5, NS, now=3 * NS)
+    outage.on_pull(5, NS, now=3 * NS)
     assert outage.holds(3 * NS), "it is another moment"

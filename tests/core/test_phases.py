@@ -231,7 +231,7 @@ def test_results_that_wait_for_the_next_stage_count_against_the_window() -> None
 
 def test_too_many_partial_results_count_against_the_window(monkeypatch: pytest.MonkeyPatch) -> None:
     """The client holds each of them."""
-    monkeypatch.setattr("palm.core.client.reduction_pipeline.MOST_HELD", 0)
+    monkeypatch.setattr("palm.core.client.reduction_pipeline.MAX_PARTIALS", 0)
     client = Reducing(window=4)
     for first in (0, 2):
         client.fold(first, b"x", count=1)

@@ -124,7 +124,7 @@ def test_a_copy_that_is_heard_and_does_not_answer_is_struck_off() -> None:
     for moment in range(0, REPLICA_LOST_AFTER_NS, HEARTBEAT_INTERVAL_NS):
         assert shelf.wants(min(HEARTBEAT_INTERVAL_NS, REPLICA_LOST_AFTER_NS - 1 - moment)) == []
         for one in (NEAR, FAR):
-            shelf.primary.others.links.heard(one.peer, shelf.now)
+            shelf.primary.others.links.on_message(one.peer, shelf.now)
     assert shelf.wants(1) == [counting(ME, FAR)] and shelf.answers == 0
     shelf.written(counting(ME, FAR))
     assert shelf.wants() == [] and shelf.answers == 1

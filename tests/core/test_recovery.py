@@ -57,7 +57,7 @@ def test_who_has_no_copy_that_counts_fetches_one() -> None:
     sends(shelf, FAR, first)
     assert fetches(shelf) == [(FAR, 1)]
     del shelf.siblings[FAR.peer]
-    shelf.primary.others.links.heard(NEAR.peer, shelf.now)
+    shelf.primary.others.links.on_message(NEAR.peer, shelf.now)
     shelf.turn()
     sends(shelf, NEAR, second)
     assert fetches(shelf) == [(NEAR, 0)], "what was asked for before does not count"
@@ -97,7 +97,7 @@ def test_a_registry_that_lost_data_is_no_witness_so_the_furthest_copy_is_taken(k
         shelf.turn(min(REPLICA_LOST_AFTER_NS // 6, REPLICA_LOST_AFTER_NS - 1 - moment))
         assert fetches(shelf) == []
         for one in (NEAR, FAR):
-            shelf.primary.others.links.heard(one.peer, shelf.now)
+            shelf.primary.others.links.on_message(one.peer, shelf.now)
     shelf.turn(1)
     assert fetches(shelf) == [], "there may be others"
     shelf.listed = True
@@ -162,7 +162,7 @@ def test_a_disk_that_refuses_what_was_fetched_is_asked_again_after_a_second() ->
     assert not shelf.copy.written(persist.ticket, "it is full")
     shelf.primary.on_write_failed("it is full", shelf.now)
     shelf.turn(RESEND_AFTER_NS // 2)
-    shelf.primary.others.links.heard(NEAR.peer, shelf.now)
+    shelf.primary.others.links.on_message(NEAR.peer, shelf.now)
     shelf.turn(RESEND_AFTER_NS // 2 - 1)
     assert fetches(shelf) == []
     shelf.turn(1)

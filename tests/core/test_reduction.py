@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from palm.core.client import reduction as module
-from palm.core.client.reduction import FAN, MOST_IN_ROUND, Group, Reduction, Round
+from palm.core.client.reduction import FAN_IN, MAX_TABLES_PER_ROUND, Group, Reduction, Round
 from palm.core.reduction.folding import Span
 
 
@@ -82,7 +82,7 @@ def test_a_round_that_comes_to_nothing_spoils_its_group() -> None:
     reduction = Reduction(2)
     absorbed(reduction, (0, 1), (1, 1), (2, 2))
     [(partial, _)] = reduction.rounds()
-    reduction.spoiled(partial, (b"poison", 5))
+    reduction.fold_failed(partial, (b"poison", 5))
     first, second = reduction.finished()
     assert (first.end, first.absorbed, first.table) == ((b"poison", 5), 2, None)
     assert (second.end, second.table) == (None, b"2.3.")
@@ -101,10 +101,10 @@ def test_tables_too_large_for_a_round_end_their_group_with_a_reason(monkeypatch)
 def test_a_round_has_a_bound() -> None:
     """Its tables travel as one message."""
     reduction = Reduction(0)
-    for number in range(3 * MOST_IN_ROUND):
+    for number in range(3 * MAX_TABLES_PER_ROUND):
         reduction.absorb(Span(number, 1), b"x")
-    reduction.source_ended(3 * MOST_IN_ROUND)
-    assert [len(tables) for _, tables in reduction.rounds()] == [MOST_IN_ROUND] * 3
+    reduction.source_ended(3 * MAX_TABLES_PER_ROUND)
+    assert [len(tables) for _, tables in reduction.rounds()] == [MAX_TABLES_PER_ROUND] * 3
 
 
 def test_what_is_held_grows_with_the_logarithm_of_what_came() -> None:
@@ -116,7 +116,7 @@ def test_what_is_held_grows_with_the_logarithm_of_what_came() -> None:
             work += len(tables)
             reduction.folded(partial, tables)
         most = max(most, reduction.held)
-    assert most <= 5 * FAN and work <= 4 * 10_000
+    assert most <= 5 * FAN_IN and work <= 4 * 10_000
 
 
 @given(st.data(), st.integers(1, 60), st.sampled_from([0, 1, 3, 7]))
@@ -159,32 +159,32 @@ def test_any_spans_in_any_order_give_the_serial_fold(data: st.DataObject, sent: 
 def test_tables_of_different_rounds_are_folded_with_their_neighbours_only() -> None:
     """As many as one round takes have come from rounds, and as many from messages, at one time."""
     reduction, rounds = Reduction(0), []
-    for start in range(0, FAN * FAN, FAN):
-        absorbed(reduction, *((sequence, 1) for sequence in range(start, start + FAN)))
+    for start in range(0, FAN_IN * FAN_IN, FAN_IN):
+        absorbed(reduction, *((sequence, 1) for sequence in range(start, start + FAN_IN)))
         rounds += reduction.rounds()
-    absorbed(reduction, *((sequence, 1) for sequence in range(FAN * FAN, FAN * FAN + FAN)))
-    assert len(rounds) == FAN
+    absorbed(reduction, *((sequence, 1) for sequence in range(FAN_IN * FAN_IN, FAN_IN * FAN_IN + FAN_IN)))
+    assert len(rounds) == FAN_IN
     for partial, tables in rounds:
         reduction.folded(partial, tables)
     fold_all(reduction, reduction.rounds())
-    reduction.source_ended(FAN * FAN + FAN)
+    reduction.source_ended(FAN_IN * FAN_IN + FAN_IN)
     fold_all(reduction, reduction.rounds())
     [group] = reduction.finished()
-    assert group.table == b"".join(b"%d." % sequence for sequence in range(FAN * FAN + FAN))
+    assert group.table == b"".join(b"%d." % sequence for sequence in range(FAN_IN * FAN_IN + FAN_IN))
 
 
 def test_what_is_being_folded_is_in_no_other_round() -> None:
     """Its table has not come yet, and would be missing there."""
     reduction = Reduction(0)
-    absorbed(reduction, *((sequence, 1) for sequence in range(FAN)))
+    absorbed(reduction, *((sequence, 1) for sequence in range(FAN_IN)))
     fold_all(reduction, reduction.rounds())
-    absorbed(reduction, *((sequence, 1) for sequence in range(FAN, 2 * FAN)))
+    absorbed(reduction, *((sequence, 1) for sequence in range(FAN_IN, 2 * FAN_IN)))
     under_way = reduction.rounds()
-    absorbed(reduction, (2 * FAN, 1))
-    reduction.source_ended(2 * FAN + 1)
+    absorbed(reduction, (2 * FAN_IN, 1))
+    reduction.source_ended(2 * FAN_IN + 1)
     fold_all(reduction, reduction.rounds() + under_way)
     [group] = reduction.finished()
-    assert group.table == b"".join(b"%d." % sequence for sequence in range(2 * FAN + 1))
+    assert group.table == b"".join(b"%d." % sequence for sequence in range(2 * FAN_IN + 1))
 
 
 def test_groups_that_were_given_out_leave_nothing() -> None:
@@ -201,24 +201,24 @@ def test_groups_that_were_given_out_leave_nothing() -> None:
 def test_what_is_in_a_group_that_is_spoiled_is_folded_no_more() -> None:
     """There will be no result."""
     reduction = Reduction(0)
-    absorbed(reduction, *((one, 1) for one in range(FAN)))
+    absorbed(reduction, *((one, 1) for one in range(FAN_IN)))
     [(partial, _)] = reduction.rounds()
-    reduction.spoiled(partial, (b"why", 1))
-    absorbed(reduction, *((one, 1) for one in range(FAN, 3 * FAN)))
+    reduction.fold_failed(partial, (b"why", 1))
+    absorbed(reduction, *((one, 1) for one in range(FAN_IN, 3 * FAN_IN)))
     assert reduction.rounds() == []
 
 
 def test_what_comes_before_a_table_that_is_being_folded_need_not_wait_for_it() -> None:
     """Its own neighbours are enough."""
     reduction = Reduction(0)
-    for first in (FAN, 0):
-        absorbed(reduction, *((one, 1) for one in range(first, first + FAN)))
+    for first in (FAN_IN, 0):
+        absorbed(reduction, *((one, 1) for one in range(first, first + FAN_IN)))
         assert len(reduction.rounds()) == 1
 
 
 def test_where_too_many_tables_are_held_all_neighbours_are_folded(monkeypatch: pytest.MonkeyPatch) -> None:
     """Also those to which nothing has come since."""
-    monkeypatch.setattr(module, "MOST_HELD", 3)
+    monkeypatch.setattr(module, "MAX_PARTIALS", 3)
     reduction = Reduction(0)
     absorbed(reduction, (0, 1), (1, 1))
     assert reduction.rounds() == []

@@ -26,21 +26,21 @@ _steps = st.lists(
 )
 
 
-def _does(memory: DedupTable, word: str, what: Sequence[int] | int, *, in_runs: bool) -> object:
+def _does(table: DedupTable, word: str, what: Sequence[int] | int, *, in_runs: bool) -> object:
     if isinstance(what, int):
         if word == "advance":
-            return memory.advance(what)
-        return memory.untake(what) if word == "untake" else memory.give_up([what])
+            return table.advance(what)
+        return table.unmark_running(what) if word == "untake" else table.cancel([what])
     sequences = what if in_runs else list(what)
     results = [b"%d" % sequence for sequence in what]
     if word == "take":
-        return list(memory.take_all(sequences))
+        return list(table.mark_all_running(sequences))
     if word == "send":
-        return memory.note_sent(sequences, peer_of(f"to{what[0] % 3}"))
+        return table.note_sent(sequences, peer_of(f"to{what[0] % 3}"))
     if word == "look":
-        return [(memory.last_sent_to(one), memory.recall(one), memory.runs(one)) for one in what], len(memory)
+        return [(table.last_sent_to(one), table.cached_answer(one), table.is_running(one)) for one in what], len(table)
     statuses = [Status.FAILED] * len(what) if word == "fail" else None
-    return list(memory.answer_all(sequences, list(results), statuses))
+    return list(table.answer_all(sequences, list(results), statuses))
 
 
 @given(_steps)
@@ -61,31 +61,31 @@ def test_runs_are_remembered_like_single_messages(steps: list[tuple[str, Sequenc
 
 def test_a_message_that_is_treated_alone_parts_no_run_but_its_own() -> None:
     for one in range(12):
-        memory = DedupTable(HEADER)
+        table = DedupTable(HEADER)
         for start in (0, 4, 8):
-            memory.take_all(range(start, start + 4))
-        memory.answer_all([one], [b""], None)
-        assert [run.start for run in memory._runs._runs] == [start for start in (0, 4, 8) if start != one // 4 * 4]
-    memory = DedupTable(HEADER)
-    memory.take_all(range(4)), memory.take_all(range(8, 12))
+            table.mark_all_running(range(start, start + 4))
+        table.answer_all([one], [b""], None)
+        assert [run.start for run in table._runs._runs] == [start for start in (0, 4, 8) if start != one // 4 * 4]
+    table = DedupTable(HEADER)
+    table.mark_all_running(range(4)), table.mark_all_running(range(8, 12))
     for one in range(4, 8):
-        memory.take_all([one])
-    assert len(memory._runs) == 2
+        table.mark_all_running([one])
+    assert len(table._runs) == 2
 
 
 def test_a_run_stays_one_entry_while_all_goes_well() -> None:
     """Taken, answered in two pieces, sent on and forgotten: no message of it gets an entry of its own, whatever comes
     before and behind it."""
-    memory = DedupTable(HEADER)
+    table = DedupTable(HEADER)
     for batch in (range(100, 400), range(400, 500), range(50, 100)):
-        assert len(memory.take_all(batch)) == len(batch)
-    assert len(memory._runs) == 3
+        assert len(table.mark_all_running(batch)) == len(batch)
+    assert len(table._runs) == 3
     for piece in (range(50, 100), range(100, 250), range(250, 400)):
-        assert len(memory.answer_all(piece, [b""] * len(piece), None)) == len(piece)
-        memory.note_sent(piece, peer_of("two"))
-    memory.note_sent(range(350, 400), peer_of("two"))
-    memory.note_sent(range(450, 450), peer_of("two"))
-    memory.advance(300)
-    assert not memory._row_of and not memory._went_to and len(memory._runs) == 3
-    assert sum(len(run.payloads) for run in memory._runs._runs) == 100
-    assert memory.last_sent_to(300) == peer_of("two") and len(memory) == 200
+        assert len(table.answer_all(piece, [b""] * len(piece), None)) == len(piece)
+        table.note_sent(piece, peer_of("two"))
+    table.note_sent(range(350, 400), peer_of("two"))
+    table.note_sent(range(450, 450), peer_of("two"))
+    table.advance(300)
+    assert not table._row_of and not table._went_to and len(table._runs) == 3
+    assert sum(len(run.payloads) for run in table._runs._runs) == 100
+    assert table.last_sent_to(300) == peer_of("two") and len(table) == 200

@@ -13,7 +13,7 @@ from palm.core.delivery.parts import FanOut, Part, Path, path_of
 from palm.core.effect import Invoke
 from palm.core.kinds import Partial, Policy
 from palm.core.message import Batch, Death, Failure, Header, PartFailed, Payload, Split, Status, TaskKind
-from palm.core.parallel.scatter import GATHER_BYTES, SPARE, Scatter, Todo, Turn
+from palm.core.parallel.scatter import GATHER_BYTES, MAX_STALE_DEADLINES, Scatter, Todo, Turn
 from tests.core.cast import CLIENT, FIRST, JOB, batch_of, share_of
 
 HEADER = Header(JOB, FIRST, 0)
@@ -72,7 +72,7 @@ def test_who_died_with_a_message_is_named_with_its_next_tasks() -> None:
     """A client may say so while it is scattered."""
     scatter, deaths = Scatter(Policy()), (Death("one", CLIENT),)
     begun(scatter, 3)
-    assert scatter.heard_of(HEADER, [3, 4], deaths) == [(HEADER.doing(TaskKind.SCATTER, 3), [3])]
+    assert scatter.record_deaths(HEADER, [3, 4], deaths) == [(HEADER.doing(TaskKind.SCATTER, 3), [3])]
     [parts] = over(scatter, TaskKind.SCATTER, 3, split(2), Status.MANY).todo
     assert parts.batch.deaths == deaths
 
@@ -107,7 +107,7 @@ def test_a_part_of_an_earlier_stage_is_a_message_like_others() -> None:
 
 def test_thousands_of_parts_are_handed_out_piece_by_piece(monkeypatch: pytest.MonkeyPatch) -> None:
     """Messages take turns, and others are served in between. Gather gets all of them."""
-    monkeypatch.setattr("palm.core.parallel.scatter.AT_ONCE", 2)
+    monkeypatch.setattr("palm.core.parallel.scatter.CHUNK_RESULTS", 2)
     scatter = Scatter(Policy())
     begun(scatter, 0, 1)
     todo = over(scatter, TaskKind.SCATTER, 0, split(5), Status.MANY, 10).todo
@@ -125,7 +125,7 @@ def test_thousands_of_parts_are_handed_out_piece_by_piece(monkeypatch: pytest.Mo
 
 def test_parts_that_were_not_handed_out_end_with_their_message(monkeypatch: pytest.MonkeyPatch) -> None:
     """One before them has failed it, or their time is up."""
-    monkeypatch.setattr("palm.core.parallel.scatter.AT_ONCE", 1)
+    monkeypatch.setattr("palm.core.parallel.scatter.CHUNK_RESULTS", 1)
     scatter = Scatter(Policy())
     (first,) = scattered(scatter, 0, 3)
     assert ends(over(scatter, TaskKind.PART, first, RAISED, Status.FAILED))
@@ -287,10 +287,10 @@ def test_a_message_is_given_back_with_the_task_that_it_waits_for() -> None:
 def test_what_has_ended_is_not_kept_for_its_parts_time() -> None:
     """Memory is bounded by what is open."""
     scatter = Scatter(Policy(part_deadline=10**12))
-    for sequence in range(4 * SPARE):
+    for sequence in range(4 * MAX_STALE_DEADLINES):
         (only,) = scattered(scatter, sequence, 1)
         over(scatter, TaskKind.PART, only, RAISED, Status.FAILED)
-    assert len(scatter._due) <= SPARE + 1
+    assert len(scatter._due) <= MAX_STALE_DEADLINES + 1
 
 
 class ScatterMachine(RuleBasedStateMachine):

@@ -126,11 +126,11 @@ def test_a_leader_whom_half_of_the_others_hear_leads_on() -> None:
     """Those that leave are not asked, and silent callers alone say nothing."""
     server = Server()
     server.advance(2)
-    hears, complains = instance_of("one", 1), replace(instance_of("one", 2), unheard=server.peer)
-    leaving = [replace(instance_of("one", index), unheard=server.peer, draining=True) for index in (3, 4)]
+    hears, complains = instance_of("one", 1), replace(instance_of("one", 2), silent_leader=server.peer)
+    leaving = [replace(instance_of("one", index), silent_leader=server.peer, draining=True) for index in (3, 4)]
     for others, unheard in (([hears, complains], False), ([hears, *leaving], False), ([complains], True)):
         siblings = {one.peer: one for one in [instance_of("one"), *others]}
-        assert server.node.is_unheard(siblings, server.now) == unheard
+        assert server.node.is_unreachable(siblings, server.now) == unheard
 
 
 def test_a_ping_is_answered_with_how_long_no_child_process_has_started() -> None:
@@ -182,11 +182,11 @@ def test_over_drops_the_jobs_memory_and_what_waits() -> None:
     server.forget()
     server.post(ControlReceived(CLIENT, Over(JOB.incarnation, JOB.number)))
     assert server.of(Abandon) == [Abandon(JOB)]
-    assert server.node.held() == ["remembers 1 messages of job 2", "is holding 1 results"]
+    assert server.node.held() == ["remembers 1 messages of job 2", "holds 1 results"]
     two = server.up("two")
     assert len(server.sent_to(two)) == 1
     server.post(ControlReceived(CLIENT, Over(JOB.incarnation, 2)))
-    assert server.node._memories.jobs_of == {}, "who has no job here is not asked whether it is there"
+    assert server.node._tables.jobs_of == {}, "who has no job here is not asked whether it is there"
 
 
 def test_a_late_copy_after_over_is_not_run() -> None:
@@ -248,12 +248,12 @@ def test_who_has_gone_misses_no_leader() -> None:
     for word in (LinkClosed(CLIENT), ControlReceived(CLIENT, Hello(1, "another", "palm", "x")), None):
         server = Server()
         server.post(ControlReceived(CLIENT, Ping(1, unheard=ONE)))
-        assert server.node.missed(server.now) == ONE
+        assert server.node.leader_unreachable_by_client(server.now) == ONE
         if word is not None:
             server.post(word)
         else:
             talk(server, 2 * MINUTE, silent=True)
-        assert server.node.missed(server.now) == ""
+        assert server.node.leader_unreachable_by_client(server.now) == ""
 
 
 def test_a_caller_that_beats_is_never_forgotten() -> None:
@@ -323,7 +323,7 @@ def test_a_refusal_for_a_client_that_never_comes_is_forgotten_too() -> None:
     server.node.leads = False
     server.greet(one)
     server.receive(0, header=Header(JOB, BOTH, 1), peer=one)
-    assert server.node.held() == ["is holding 1 results"]
+    assert server.node.held() == ["holds 1 results"]
     for _ in range(2 * MINUTE):
         server.advance(1)
         server.post(ControlReceived(one, Ping(1)))

@@ -65,15 +65,15 @@ def test_what_another_instance_turned_away_goes_on_at_its_later_attempt() -> Non
 @pytest.mark.parametrize("at_most_once", [False, True])
 def test_of_large_results_the_latest_are_kept_for_a_client(at_most_once: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     """One before them that was lost is made again, unless it must not run twice."""
-    monkeypatch.setattr(memories, "KEPT_BYTES", 3 * memories.LARGE)
+    monkeypatch.setattr(memories, "MAX_CACHED_BYTES", 3 * memories.LARGE_RESULT_BYTES)
     server = Server()
     header = Header(JOB, FIRST, 0, at_most_once=at_most_once)
     server.receive(*range(5), header=header)
     [invoke] = server.of(Invoke)
-    server.post(Finished(invoke.ticket, list(range(5)), [b"x" * memories.LARGE] * 5, None))
+    server.post(Finished(invoke.ticket, list(range(5)), [b"x" * memories.LARGE_RESULT_BYTES] * 5, None))
     server.forget()
     server.receive(0, 4, header=header)
     assert server.invoked() == ([] if at_most_once else [0])
     assert [item.sequence for item in server.sent_to(CLIENT)] == ([0, 4] if at_most_once else [4])
     server.post(ControlReceived(CLIENT, Over(JOB.incarnation, JOB.number)))
-    assert not server.node._memories._large
+    assert not server.node._tables._large

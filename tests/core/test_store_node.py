@@ -233,18 +233,29 @@ def test_callers_decide_whether_a_primary_that_they_do_not_hear_goes_on() -> Non
         ControlReceived(CALLER, said) for said in (Hello(1, ME.peer, "palm", "x"), Ping(1, unheard=NEAR.peer), Ping(1))
     )
     place = Place(ME, None, BEGIN)
-    assert stands(hello, missing, missing) == [PublishRole("", 0, missed=NEAR.peer)]
+    assert stands(hello, missing, missing) == [PublishRole("", 0, leader_unreachable_by_client=NEAR.peer)]
     assert stands(content) == [PublishRole("", 0)] and len(stands(missing)) == 1
     assert stands(Elected(TERM, BEGIN + 99 * NS), content, missing) == [PublishRole("keeper", TERM)]
-    assert stands(Deposed(), missing) == [PublishRole("", 0), PublishRole("", 0, missed=NEAR.peer)]
+    assert stands(Deposed(), missing) == [
+        PublishRole("", 0),
+        PublishRole("", 0, leader_unreachable_by_client=NEAR.peer),
+    ]
 
     place = leading()
     assert StepAside() not in place.harness.advance(3)
-    place.harness.post(InstanceUp(replace(NEAR, missed=ME.peer)))
+    place.harness.post(InstanceUp(replace(NEAR, leader_unreachable_by_client=ME.peer)))
     assert StepAside() in place.harness.advance(3)
 
     place = Place(ME, None, BEGIN, stands=True)
-    assert stands(hello, missing, Elected(TERM, BEGIN + 99 * NS), InstanceUp(replace(NEAR, missed=ME.peer))) == []
+    assert (
+        stands(
+            hello,
+            missing,
+            Elected(TERM, BEGIN + 99 * NS),
+            InstanceUp(replace(NEAR, leader_unreachable_by_client=ME.peer)),
+        )
+        == []
+    )
     assert StepAside() not in place.harness.advance(3), "who leads workers sees to that itself"
 
 

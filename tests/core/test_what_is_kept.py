@@ -47,7 +47,7 @@ def grows(node: Node, step: Callable[[int], object]) -> int:
 
 @pytest.fixture(autouse=True)
 def few_jobs_are_remembered(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("palm.core.server.dedup_tables.OVER_REMEMBERED", 3)
+    monkeypatch.setattr("palm.core.server.dedup_tables.MAX_ENDED_JOBS", 3)
 
 
 @pytest.mark.parametrize("once", [False, True])

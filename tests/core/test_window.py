@@ -125,7 +125,7 @@ def test_more_may_be_under_way_the_longer_no_result_has_come() -> None:
         4 * MIN_WINDOW,
     ]
     assert window.grows_at(begin + 1) == begin + SLOW_START_INTERVAL_NS
-    window.saw_results(1, 1)
+    window.record_results(1, 1)
     assert window.slow_start_limit(begin) == 1_000 and window.grows_at(begin) is None
 
 

@@ -97,7 +97,14 @@ def first(name: str) -> list[bytes]:
         case "records":
             one = instance_of("one")
             led = replace(one, address=f"tcp://{'ab' * 32}@host:1", role="leader", term=3, join="order", every=2)
-            full = replace(led, once=("f",), outputs=(("f", ("g",)),), unheard=one.peer, missed=one.peer, moving=True)
+            full = replace(
+                led,
+                once=("f",),
+                outputs=(("f", ("g",)),),
+                silent_leader=one.peer,
+                leader_unreachable_by_client=one.peer,
+                moving=True,
+            )
             key = instance_key("palm", "one", one.peer).encode()
             return [key + b"\n" + encode_instance(instance) for instance in (one, full)] + [b'\n{"state": "on"}']
         case "scenarios":

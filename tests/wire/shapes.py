@@ -39,7 +39,7 @@ from palm.core.message import (
 )
 from palm.core.reduction.folding import MAX_SPAN, FoldEntry, Span
 from palm.core.route import Stage
-from palm.wire.codec import LONGEST_TIME_US
+from palm.wire.codec import MAX_TIME_US
 from palm.wire.fold import encode_table
 
 UINT64 = st.integers(0, 2**64 - 1)
@@ -75,7 +75,7 @@ def headers(draw: st.DrawFn) -> Header:
 TABLES = st.lists(
     st.builds(FoldEntry, st.binary(max_size=8), st.binary(max_size=20), UINT64, st.booleans()), max_size=4
 )
-TIMES = st.integers(0, LONGEST_TIME_US).map(lambda us: us * 1_000)
+TIMES = st.integers(0, MAX_TIME_US).map(lambda us: us * 1_000)
 TRAVELLING = [*range(8), Status.FOLDED]
 
 

@@ -16,9 +16,9 @@ from palm.testing.harness import Item, items
 from palm.wire import palm_pb2
 from palm.wire.codec import (
     HEADERS_KEPT,
-    LONGEST_TIME_US,
     MAX_ITEMS,
     MAX_TABLE_BYTES,
+    MAX_TIME_US,
     Codec,
 )
 from palm.wire.control import encode_control
@@ -160,7 +160,7 @@ def test_empty_batches_produce_no_frame() -> None:
 
 def test_deadline_is_rounded_down_and_never_dropped() -> None:
     """The wire uses microseconds, and zero time left differs from no deadline."""
-    for remaining, seen in ((None, None), (0, 0), (999, 0), (1_000, 1_000), (-5, 0), (10**40, LONGEST_TIME_US * 1_000)):
+    for remaining, seen in ((None, None), (0, 0), (999, 0), (1_000, 1_000), (-5, 0), (10**40, MAX_TIME_US * 1_000)):
         batch = plain(b"x", b"y")
         batch.remaining = remaining
         assert decoded(encoded([batch]))[0].remaining == seen

@@ -18,7 +18,7 @@ from palm.core.message import (
 from palm.core.text.names import is_name
 from palm.errors import BadFrame
 from palm.wire import palm_pb2 as pb
-from palm.wire.codec import LONGEST_TIME_US, MAX_ITEMS_TAKEN, Codec
+from palm.wire.codec import MAX_ITEMS_TAKEN, MAX_TIME_US, Codec
 from palm.wire.control import encode_control
 from palm.wire.frame import MAX_BODY_BYTES, VERSION, Body, pack, unpack
 from palm.wire.header import is_peer
@@ -54,7 +54,7 @@ def check(said: list[Batch] | Control | None) -> None:
         assert all(1 <= attempt <= 1_000_000 for attempt in attempts) and set(statuses) <= set(TRAVELLING)
         assert all(isinstance(payload, bytes) for payload in batch.payloads)
         assert all(0 <= sequence < 2**64 for sequence in batch.sequences) and 0 <= batch.watermark < 2**64
-        assert batch.remaining is None or 0 <= batch.remaining <= LONGEST_TIME_US * 1_000
+        assert batch.remaining is None or 0 <= batch.remaining <= MAX_TIME_US * 1_000
         header = batch.header
         assert is_peer(header.job.client) and 0 <= header.stage <= len(header.route)
         assert header.route and all(is_name(stage.server) and is_name(stage.function) for stage in header.route)

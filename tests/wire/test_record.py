@@ -50,8 +50,8 @@ def changed(**fields: Any) -> bytes:
         protocol=st.integers(1, 9),
         join=st.sampled_from(["", "arrival", "order", "zip"]),
         every=st.integers(0, 2**31),
-        unheard=st.text(max_size=20),
-        missed=st.text(max_size=20),
+        silent_leader=st.text(max_size=20),
+        leader_unreachable_by_client=st.text(max_size=20),
         outputs=st.dictionaries(NAMES, st.lists(NAMES, max_size=3).map(tuple), max_size=3).map(
             lambda outputs: tuple(outputs.items())
         ),

@@ -8,7 +8,7 @@ from palm.core.client.jobs import JobState, PartEnd
 from palm.core.delivery.parts import Part
 from palm.core.message import Batch, Payload, Status
 
-NOT_TAKEN = (Status.BUSY, Status.AWAY)
+REJECTED = (Status.BUSY, Status.AWAY)
 """The statuses of messages that an instance rejected. These messages are still open."""
 
 
@@ -37,7 +37,7 @@ def of_this_attempt(
     kept = [
         i
         for i, sequence in enumerate(sequences)
-        if statuses[i] not in NOT_TAKEN or attempts[sequence] == job.open_messages[sequence].attempt
+        if statuses[i] not in REJECTED or attempts[sequence] == job.open_messages[sequence].attempt
     ]
     return [sequences[i] for i in kept], [payloads[i] for i in kept], [statuses[i] for i in kept]
 
@@ -53,7 +53,7 @@ def gathered(job: JobState, batch: Batch) -> tuple[list[int], list[Payload], lis
         sequence = int(part)
         if sequence not in job.open_messages or sequence in ends or not isinstance(part, Part):
             job.duplicates += 1
-        elif status in NOT_TAKEN:
+        elif status in REJECTED:
             ends[sequence] = (payload, status)
         else:
             end = job.gather(part, (payload, status))

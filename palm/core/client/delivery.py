@@ -32,5 +32,5 @@ def deliver(
     job.untaken_ok += ok
     size = sum(map(len, payloads)) if statuses is None else sum(map(results_bytes, payloads, statuses))
     job.held_bytes += size
-    job.window.saw_results(len(sequences), size)
+    job.window.record_results(len(sequences), size)
     return Deliver(job.id.number, sequences, payloads, None if statuses is None else list(statuses))

@@ -8,7 +8,7 @@ from palm.core.client.jobs import JobState
 from palm.core.message import Peer
 from palm.core.peers.links import Links
 
-MOST_TOLD = 3
+MAX_INSTANCES_DESCRIBED = 3
 """The most instances of one server that a description lists. Unhealthy ones come first."""
 
 
@@ -41,8 +41,8 @@ def explain(job: JobState, links: Links, now: int, is_up: Callable[[Peer], bool]
         # For a later stage, the client does not know which instances hold the messages.
         concerned = [link for link in there if link in have_some or not link.answers] or there
         of_server = sorted(concerned, key=lambda link: (link.answers, not link.is_busy))
-        told = [link.in_words(now, is_up=is_up(link.instance.peer)) for link in of_server[:MOST_TOLD]]
+        told = [link.describe(now, is_up=is_up(link.instance.peer)) for link in of_server[:MAX_INSTANCES_DESCRIBED]]
         parts += [f"{server}: {words}" for words in told]
-        if len(of_server) > MOST_TOLD:
-            parts.append(f"{server} has {len(of_server) - MOST_TOLD} more instances")
+        if len(of_server) > MAX_INSTANCES_DESCRIBED:
+            parts.append(f"{server} has {len(of_server) - MAX_INSTANCES_DESCRIBED} more instances")
     return "; ".join(parts)

@@ -15,7 +15,7 @@ from palm.core.message import Payload
 from palm.core.peers.links import Link
 from palm.core.scheduling.send_window import SendWindow
 
-MANY = 4
+MIN_RANGE_MESSAGES = 4
 """The fewest messages that are worth storing as a range."""
 
 
@@ -54,7 +54,7 @@ class Flight:
         if link is not None:
             link.outstanding += self.left
 
-    def less(self, count: int) -> None:
+    def remove(self, count: int) -> None:
         """Record that `count` messages have ended or left the flight."""
         self.left -= count
         if self.link is not None:
@@ -114,7 +114,7 @@ class OpenMessages(Mapping[int, Flight]):
 
     def add(self, sequences: range, payloads: list[bytes], flight: Flight) -> None:
         self._count += len(sequences)
-        if len(sequences) >= MANY:
+        if len(sequences) >= MIN_RANGE_MESSAGES:
             self._runs.add(SequenceRange(sequences, list(payloads), flight))
         else:
             self._flight_of.update(dict.fromkeys(sequences, flight))
@@ -134,7 +134,7 @@ class OpenMessages(Mapping[int, Flight]):
         runs = self._runs.find(sequences)
         if runs:
             for run in runs:
-                run.where.less(len(run))
+                run.where.remove(len(run))
             self._runs.drop(range(runs[0].start, runs[-1].stop))
             self._count -= len(sequences)
             return sum(map(len, chain.from_iterable(run.payloads for run in runs)))
@@ -142,7 +142,7 @@ class OpenMessages(Mapping[int, Flight]):
         flights = list(map(self._flight_of.pop, sequences))
         self._count -= len(sequences)
         for flight, count in Counter(flights).items():
-            flight.less(count)
+            flight.remove(count)
         return sum(map(len, map(self._payload_of.pop, sequences)))
 
     def _part(self, sequences: Sequence[int]) -> None:

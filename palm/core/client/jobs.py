@@ -156,7 +156,7 @@ class JobState:
         """Flights in order of `due`, with one queue for each timeout length. The last queue is for quick rechecks."""
         self._expiries: list[tuple[int, int, Sequence[int]]] = []  # a heap
 
-    def go_along(self, route: Route) -> None:
+    def restrict_route(self, route: Route) -> None:
         """Restrict the job to this part of its route. Must be called before the first message is sent."""
         self.route = route
         self.header = replace(self.header, route=route)
@@ -280,7 +280,7 @@ class JobState:
         left = self.open_messages.of(flight)
         if left:
             self.open_messages.move(left, Flight(None, left, flight.attempt, 0, 0, flight.expires))
-            flight.less(len(left))
+            flight.remove(len(left))
         return left
 
     def take_back(self, sequences: Sequence[int]) -> list[Waiting]:
@@ -295,7 +295,7 @@ class JobState:
                 group = groups[id(flight)] = Waiting([], flight.attempt, flight.expires, flight.link)
             assert isinstance(group.sequences, list)
             group.sequences.append(sequence)
-            flight.less(1)
+            flight.remove(1)
         for group in groups.values():
             self.open_messages.move(group.sequences, Flight(None, group.sequences, group.attempt, 0, 0, group.expires))
         return list(groups.values())
@@ -399,13 +399,13 @@ class JobState:
                     flights.append(flight)
         return flights
 
-    def ask_for(self, flight: Flight, now: int) -> list[int]:
+    def mark_queried(self, flight: Flight, now: int) -> list[int]:
         """Mark an overdue flight as queried, schedule a recheck, and return its messages."""
         flight.asked_at = now
         self.postpone(flight, now)
         return self.open_messages.of(flight)
 
-    def held(self, sequences: Iterable[int], now: int) -> None:
+    def confirm_held(self, sequences: Iterable[int], now: int) -> None:
         """Restart the timeout of queried messages, because an instance has confirmed that it holds them."""
         theirs: dict[Flight, list[int]] = {}
         for sequence in sequences:
@@ -418,12 +418,12 @@ class JobState:
             rest = Flight(flight.link, some, flight.attempt, flight.sent_at, due, flight.expires, flight.window)
             rest.waits = level + 1
             self.open_messages.move(some, rest)
-            flight.less(len(some))
+            flight.remove(len(some))
             if rest.window is not None:
                 rest.window.add(len(some))
             self._retries[level].append(rest)
 
-    def wait_on(self, flight: Flight, now: int) -> None:
+    def extend_timeout(self, flight: Flight, now: int) -> None:
         """Restart the timeout of an overdue flight."""
         level = min(flight.waits, RETRY_LEVELS) - 1
         flight.due = now + RESEND_AFTER.delay_ns(level + 1)

@@ -46,7 +46,7 @@ class LoadBalancer:
     """Sends the waiting messages of a client's jobs. `outcomes` is called to end messages without sending them."""
 
     def __init__(self, links: Links, outcomes: Outcomes) -> None:
-        self.policy = Balancer(lambda header: [link.window(header) for link in self._takers_of(header)[0]])
+        self.policy = Balancer(lambda header: [link.window(header) for link in self._destinations_of(header)[0]])
         self._links = links
         self._outcomes = outcomes
         self._quarantine: dict[Peer, dict[tuple[int, int], bool]] = {}
@@ -71,7 +71,7 @@ class LoadBalancer:
         job.wake(now)
         if not job.waiting and not job.suspects and not job.quarantine:
             return []
-        links, sink = self._takers_of(job.header)
+        links, sink = self._destinations_of(job.header)
         if not links:
             return []
         number, key = job.id.number, (job.header.flow, sink)
@@ -90,7 +90,7 @@ class LoadBalancer:
         if not job.suspects and not job.quarantine:
             return effects
         effects += self._dispatch_suspects(job, links, now)
-        in_order = self._links.keep_order(job.route)
+        in_order = self._links.has_ordered_sink(job.route)
         while job.quarantine and (lost := job.quarantine.next(job.open_messages, in_order=in_order)) is not None:
             link = lost.before if lost.before in links else min(links, key=_outstanding)
             effects.append(self._depart(job, lost, lost.sequences, link, now))
@@ -109,7 +109,7 @@ class LoadBalancer:
     def _serve_first(self, line: _Line, sink: Link | None, now: int, effects: list[Effect]) -> bool:
         """Give the first job of the line its turn. Returns False if there is no room for it."""
         number, job = next(iter(line.jobs.items()))
-        links, sink_now = self._takers_of(job.header)
+        links, sink_now = self._destinations_of(job.header)
         if not links or sink_now is not sink:
             del line.jobs[number]
             effects += self.dispatch(job, now)
@@ -150,7 +150,7 @@ class LoadBalancer:
     def _bottleneck(self, job: JobState) -> str:
         """Return the last server on the route whose instances all have a queue, or else the first server."""
         for server, function in reversed(job.route[1:]):
-            links = self._links.takers(Stage(server, function))
+            links = self._links.available_for(Stage(server, function))
             slots = sum(link.instance.slots_for(function) * link.workers for link in links)
             if 0 < slots < sum(link.pong.in_flight for link in links if link.pong is not None):
                 return server
@@ -208,7 +208,7 @@ class LoadBalancer:
             if is_large and free:
                 size = len(job.open_messages.payload(sequences[start]))
                 free = [
-                    link for link in free if not link.ahead_bytes or link.ahead_bytes + size <= link.most_ahead_bytes
+                    link for link in free if not link.ahead_bytes or link.ahead_bytes + size <= link.max_ahead_bytes
                 ]
             windows: dict[SendWindow, Link] = {link.window(job.header): link for link in free}
             chosen = self.policy.choose(job.header, list(windows), now, group.avoid) if free else None
@@ -223,16 +223,16 @@ class LoadBalancer:
             link = windows[chosen[0]]
             some = sequences[start : start + min(share, chosen[1])]
             if is_large:
-                some = self._soon_there(job, some, link, now)
+                some = self._within_transit_limit(job, some, link, now)
             effects.append(self._depart(job, group, some, link, now))
             start += len(some)
-            if is_large and link.unpinged_bytes >= link.most_ahead_bytes // 2:
+            if is_large and link.unpinged_bytes >= link.max_ahead_bytes // 2:
                 effects.append(self._links.ping(link, now))
         return start
 
-    def _soon_there(self, job: JobState, sequences: Sequence[int], link: Link, now: int) -> Sequence[int]:
+    def _within_transit_limit(self, job: JobState, sequences: Sequence[int], link: Link, now: int) -> Sequence[int]:
         """Return as many of the messages as the link's limit on bytes in transit allows, but at least one."""
-        size, room = 0, min(link.most_ahead_bytes // 2, link.most_ahead_bytes - link.ahead_bytes)
+        size, room = 0, min(link.max_ahead_bytes // 2, link.max_ahead_bytes - link.ahead_bytes)
         for count, more in enumerate(map(len, job.open_messages.payloads(sequences))):
             if count and size + more > room:
                 sequences = sequences[:count]
@@ -241,22 +241,22 @@ class LoadBalancer:
         link.sent_large(size, now)
         return sequences
 
-    def _takers_of(self, header: Header) -> tuple[list[Link], Link | None]:
+    def _destinations_of(self, header: Header) -> tuple[list[Link], Link | None]:
         """Return the instances that can accept the job's messages now, and the job's sink instance if it has one."""
         stage = header.target
-        links = self._takers(stage)
+        links = self._destinations(stage)
         if stage.function == STORE or not any(kind_named(link.instance.kind).meets for link in links):
             return links, None
         meeting = sink_instance_for(header.job, self._links.of(stage.server).values(), stage.function)
         return [link for link in links if link is meeting], meeting
 
-    def _takers(self, stage: Stage) -> list[Link]:
+    def _destinations(self, stage: Stage) -> list[Link]:
         """Return the instances that can accept messages for the stage now.
 
         For a store that is only its primary, even while it drains.
         """
         if stage.function != STORE:
-            return self._links.takers(stage)
+            return self._links.available_for(stage)
         links = self._links.of(stage.server).values()
         term = max((link.instance.term for link in links), default=0)
         return [link for link in links if term and link.instance.term == term and link.answers]
@@ -272,7 +272,7 @@ class LoadBalancer:
             free = [link for link in links if self._may_try(link, alone)]
             if not free:
                 break
-            link = min(free, key=lambda link: (len(self._quarantine.get(link.instance.peer, ())), link.stands_still))
+            link = min(free, key=lambda link: (len(self._quarantine.get(link.instance.peer, ())), link.is_blocked))
             self._quarantine.setdefault(link.instance.peer, {})[job.id.number, sequence] = alone
             effects.append(self._depart(job, job.suspects.popleft(), [sequence], link, now))
         return effects
@@ -368,4 +368,4 @@ def _has_spoken(link: Link) -> bool:
 
 
 def _outstanding(link: Link) -> tuple[int, bool]:
-    return link.outstanding, link.stands_still
+    return link.outstanding, link.is_blocked

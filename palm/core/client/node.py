@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import partial
 from typing import Callable, Collection, Sequence
 
-from palm.core.client.answers import NOT_TAKEN, gathered, new_outcomes, of_this_attempt
+from palm.core.client.answers import REJECTED, gathered, new_outcomes, of_this_attempt
 from palm.core.client.delivery import deliver
 from palm.core.client.explaining import explain, missing
 from palm.core.client.jobs import JobState
@@ -50,7 +50,7 @@ from palm.core.message import (
 from palm.core.peers.links import HEARTBEAT_INTERVAL_NS, Link, Links
 from palm.core.store_data.protocol import FUNCTION as STORE
 
-SPAN = 32
+MAX_WINDOWS_AHEAD = 32
 """A job may run at most this many windows ahead of its oldest open message. This limits the servers' dedup tables."""
 
 PAUSED_AFTER_NS = 5_000_000_000
@@ -92,10 +92,10 @@ class ClientNode:
         """After a pause, jobs are not checked until then, so that the answers that have arrived are read first."""
         self._worked_at: dict[str, int] = {}
         """When an instance of each server last reported that it had work."""
-        self._chain = ReductionPipeline(
+        self._pipeline = ReductionPipeline(
             self.jobs, self._links, unfold, self.new_number, self._balancer.dispatch, self._maybe_over
         )
-        self._opening = Opening(self.jobs, self._links, self._chain, self._demand)
+        self._opening = Opening(self.jobs, self._links, self._pipeline, self._demand)
 
     def new_number(self) -> int:
         """Allocate the number for a new job."""
@@ -120,13 +120,13 @@ class ClientNode:
         if self._balancer.lines:
             effects += self._balancer.serve_lines(now)
         if not isinstance(event, ControlReceived) or (effects and not isinstance(event.control, Done)):
-            self._look_at_time(event)
+            self._update_due(event)
         return effects
 
     def _is_due(self, now: int) -> bool:
         return any(due is not None and due <= now for due in (self._due, self._links.deadline))
 
-    def _look_at_time(self, event: Event) -> None:
+    def _update_due(self, event: Event) -> None:
         """Update `_due` after an event.
 
         There may be thousands of jobs, so an event that concerns one job checks only that job. This can leave `_due`
@@ -147,7 +147,7 @@ class ClientNode:
         if job is not None:
             root = job.root
             self._bring_nearer(root.due())
-            for one in self._chain.behind(root):
+            for one in self._pipeline.hidden_jobs(root):
                 self._bring_nearer(one.due())
 
     def _bring_nearer(self, due: int | None) -> None:
@@ -163,7 +163,7 @@ class ClientNode:
             case Taken():
                 return self._taken(event, now)
             case ControlReceived():
-                return self._heard(event, now)
+                return self._on_control(event, now)
             case Bounced():
                 return self._bounced(event, now)
             case Tick():
@@ -222,11 +222,11 @@ class ClientNode:
 
     def _demand(self, number: int, job: JobState, now: int) -> list[Effect]:
         if job.parent is not None:
-            return self._chain.feed(job.parent, now) + self._demand(job.parent.id.number, job.parent, now)
+            return self._pipeline.feed(job.parent, now) + self._demand(job.parent.id.number, job.parent, now)
         job.grows_at = None
         if job.endless or job.source_ended or job.ended or not job.ready:
             return []
-        outstanding = self._chain.outstanding(job)
+        outstanding = self._pipeline.outstanding(job)
         if outstanding >= job.window.size:
             return []
         used_bytes = job.held_bytes + len(job.open_messages) * (job.window.result_bytes or 0)
@@ -234,7 +234,7 @@ class ClientNode:
         if job.phase is None:
             room = min(room, job.window.slow_start_limit(now) - outstanding)
             job.grows_at = job.window.grows_at(now)
-        room = min(room, SPAN * job.window.limit - (job.sent + job.demanded - job.watermark))
+        room = min(room, MAX_WINDOWS_AHEAD * job.window.limit - (job.sent + job.demanded - job.watermark))
         # Ask for at least a quarter of a window, because each request wakes the thread that reads the source.
         if room <= 0 or (job.demanded and room < job.window.size // 4):
             return []
@@ -261,8 +261,8 @@ class ClientNode:
             job.ends.delivered += event.delivered
             return self._demand(event.number, job, now)
         effects = self._demand(event.number, job, now)
-        for one in (job, *self._chain.behind(job)):
-            effects += self._chain.feed(one, now)
+        for one in (job, *self._pipeline.hidden_jobs(job)):
+            effects += self._pipeline.feed(one, now)
         return effects
 
     def _source_ended(self, number: int, now: int) -> list[Effect]:
@@ -279,13 +279,13 @@ class ClientNode:
         if job is None or job.ended:
             return []
         if event.sequences is not None:
-            return self._given_up(job, job.open_messages.present(event.sequences), now)
+            return self._cancel_messages(job, job.open_messages.present(event.sequences), now)
         job.source_ended = True
         effects = self._end(job, job.open_messages.present(range(job.floor, job.sent)), Status.CANCELLED)
-        effects += self._chain.cancel(job)
+        effects += self._pipeline.cancel(job)
         return effects + self._over(number, job)
 
-    def _given_up(self, job: JobState, sequences: Sequence[int], now: int) -> list[Effect]:
+    def _cancel_messages(self, job: JobState, sequences: Sequence[int], now: int) -> list[Effect]:
         """Cancel these messages, and notify the instances that hold them."""
         first = self._links.of(job.route[0].server).values()
         has: dict[Peer, list[int]] = {}
@@ -296,11 +296,11 @@ class ClientNode:
                 if link is not None:
                     has.setdefault(link.instance.peer, []).append(sequence)
         effects: list[Effect] = [SendControl(peer, Cancel(job.id, tuple(theirs))) for peer, theirs in has.items()]
-        return effects + self._end(job, sequences, Status.CANCELLED) + self._after(job.id.number, job, now)
+        return effects + self._end(job, sequences, Status.CANCELLED) + self._continue_job(job.id.number, job, now)
 
     def _maybe_over(self, number: int, job: JobState, now: int) -> list[Effect]:
         """Advance the job's reduction, and end the job if nothing is left to do."""
-        effects = self._chain.advance(job, now)
+        effects = self._pipeline.advance(job, now)
         if not job.ended and job.source_ended and not job.open_messages and (job.phase is None or job.phase.is_over):
             effects += self._over(number, job)
         if job.parent is not None and not job.parent.ended:
@@ -309,7 +309,7 @@ class ClientNode:
 
     def _over(self, number: int, job: JobState) -> list[Effect]:
         effects: list[Effect] = []
-        for one in (job, *self._chain.behind(job)):
+        for one in (job, *self._pipeline.hidden_jobs(job)):
             one.ended = True
             over = Over(one.id.incarnation, one.id.number)
             peers = {peer: None for stage in one.route for peer in self._links.of(stage.server)}
@@ -327,8 +327,8 @@ class ClientNode:
 
     def _received(self, peer: Peer, batch: Batch, now: int) -> list[Effect]:
         effects: list[Effect] = []
-        if self._links.heard(peer, now):
-            effects += self._spoke(peer, now)
+        if self._links.on_message(peer, now):
+            effects += self._on_responsive(peer, now)
         header = batch.header
         identity = header.job
         job = self.jobs.get(identity.number)
@@ -337,18 +337,18 @@ class ClientNode:
             return effects
         job.root.progress_at = now
         were_open = len(job.open_messages)
-        taken, rest = self._chain.take(job, batch)
+        taken, rest = self._pipeline.absorb_tables(job, batch)
         effects += taken
         had_tables = rest is not batch
         if had_tables:
             self._balancer.free_instances(job)
         batch = rest
         sequences, payloads, statuses = gathered(job, batch) if header.parts else new_outcomes(job, batch)
-        if statuses is not None and any(status in NOT_TAKEN for status in statuses):
+        if statuses is not None and any(status in REJECTED for status in statuses):
             if job.at_most_once and not header.parts:
                 sequences, payloads, statuses = of_this_attempt(job, batch, sequences, payloads, statuses)
-            self._resending.turned_away(job, peer, batch, sequences, payloads, statuses, now)
-            keep = [i for i, status in enumerate(statuses) if status not in NOT_TAKEN]
+            self._resending.on_rejected(job, peer, batch, sequences, payloads, statuses, now)
+            keep = [i for i, status in enumerate(statuses) if status not in REJECTED]
             sequences = [sequences[i] for i in keep]
             payloads = [payloads[i] for i in keep]
             statuses = [statuses[i] for i in keep]
@@ -356,7 +356,7 @@ class ClientNode:
             job.refusals = 0
             effects += self._outcomes(job, sequences, payloads, statuses)
         self._measure(job, peer, were_open - len(job.open_messages), statuses, now)
-        return effects + self._after(identity.number, job, now)
+        return effects + self._continue_job(identity.number, job, now)
 
     def _measure(self, job: JobState, peer: Peer, ended: int, statuses: list[int] | None, now: int) -> None:
         """Tell the peer's send window that `ended` messages have ended there."""
@@ -367,7 +367,7 @@ class ClientNode:
         if window is not None and not window.is_reported and ended > expired:
             window.finished(ended - failed - expired, failed, now)
 
-    def _after(self, number: int, job: JobState, now: int) -> list[Effect]:
+    def _continue_job(self, number: int, job: JobState, now: int) -> list[Effect]:
         """Continue a job after some of its messages have ended or been lost.
 
         The source is read last, because results that are waiting for the next phase count against the window.
@@ -389,7 +389,7 @@ class ClientNode:
         if job.phase is None and job.parent is None:
             effects: list[Effect] = [deliver(job, sequences, payloads, statuses)]
         else:
-            effects = self._chain.outcomes(job, sequences, payloads, statuses)
+            effects = self._pipeline.outcomes(job, sequences, payloads, statuses)
         self._balancer.free_instances(job)
         return effects
 
@@ -402,33 +402,33 @@ class ClientNode:
     # -- links and lost messages
     # ------------------------------------------------------------------------------------------
 
-    def _heard(self, event: ControlReceived, now: int) -> list[Effect]:
-        woken = self._links.heard(event.peer, now)
+    def _on_control(self, event: ControlReceived, now: int) -> list[Effect]:
+        woken = self._links.on_message(event.peer, now)
         if isinstance(event.control, LostMessages):
-            return self._lost(event.control, now) + (self._spoke(event.peer, now) if woken else [])
+            return self._lost(event.control, now) + (self._on_responsive(event.peer, now) if woken else [])
         if isinstance(event.control, Pong) and event.control.in_flight:
             link = self._links.get(event.peer)
             if link is not None:
                 self._worked_at[link.instance.server] = now
-        effects = self._links.told(event.peer, event.control)
+        effects = self._links.on_control(event.peer, event.control)
         if woken or isinstance(event.control, Done):
             self._balancer.policy.hurry(now)
         if isinstance(event.control, Has):
             job = self.jobs.get(event.control.number)
             if job is not None and job.id.incarnation == event.control.incarnation:
-                effects += self._resending.accounted_for(job, event.control.sequences, now)
+                effects += self._resending.on_confirmed(job, event.control.sequences, now)
         if isinstance(event.control, Early):
-            effects += self._came_early(event.control, now)
-        return effects + (self._spoke(event.peer, now) if woken else self._balancer.arrived(now))
+            effects += self._on_early_results(event.control, now)
+        return effects + (self._on_responsive(event.peer, now) if woken else self._balancer.arrived(now))
 
-    def _came_early(self, results: Early, now: int) -> list[Effect]:
+    def _on_early_results(self, results: Early, now: int) -> list[Effect]:
         job = self.jobs.get(results.number)
         if job is None or job.id.incarnation != results.incarnation or not job.header.early:
             return []
         job.progress_at = now
         return [DeliverEarly(results)] if results.sequence in job.open_messages else []
 
-    def _spoke(self, instance: Peer, now: int) -> list[Effect]:
+    def _on_responsive(self, instance: Peer, now: int) -> list[Effect]:
         """Handle an instance that responds for the first time, or again after a silence."""
         for job in self.jobs.values():
             if job.deaths:
@@ -446,14 +446,14 @@ class ClientNode:
         for link in self._links.silenced_by(event.instance):
             for job in self.jobs.values():
                 self._balancer.take_back(link, job)
-                self._resending.silenced_behind(job, link)
+                self._resending.leader_replaced_downstream(job, link)
         if event.instance.role == "keeper":
             self._ask_next_primary(event.instance)
         effects = self._links.add(event.instance, now)
         if event.instance.once:
             for job in self.jobs.values():
                 self._opening.apply_at_most_once(job)
-        return effects + self._opening.go_on(now) + self._dispatch_all(now)
+        return effects + self._opening.start_ready_jobs(now) + self._dispatch_all(now)
 
     def _ask_next_primary(self, primary: Instance) -> None:
         """Resend to a new store primary the requests held by a silent earlier one."""
@@ -473,14 +473,14 @@ class ClientNode:
             return effects  # its leader reassigns its messages; only a former leader holds any from this client
         for number, job in list(self.jobs.items()):
             effects += self._resending.instance_gone(job, link, died=event.died)
-            effects += self._after(number, job, now)
+            effects += self._continue_job(number, job, now)
         return effects
 
-    def _lost(self, word: LostMessages, now: int) -> list[Effect]:
-        job = self.jobs.get(word.number)
-        if job is None or job.ended or job.id.incarnation != word.incarnation:
+    def _lost(self, report: LostMessages, now: int) -> list[Effect]:
+        job = self.jobs.get(report.number)
+        if job is None or job.ended or job.id.incarnation != report.incarnation:
             return []
-        return self._resending.lost_behind(job, word) + self._after(word.number, job, now)
+        return self._resending.lost_downstream(job, report) + self._continue_job(report.number, job, now)
 
     def _bounced(self, event: Bounced, now: int) -> list[Effect]:
         link = self._links.get(event.peer)
@@ -498,7 +498,7 @@ class ClientNode:
         if now - (self._links.deadline or now) >= PAUSED_AFTER_NS:
             self._catching_up_until = now + HEARTBEAT_INTERVAL_NS
         open_jobs = {number: job for number, job in self.jobs.items() if not job.ended}
-        in_order = any(self._links.keep_order(job.route) for job in open_jobs.values())
+        in_order = any(self._links.has_ordered_sink(job.route) for job in open_jobs.values())
         watermark = tuple(job.watermark for job in open_jobs.values()) if in_order else ()
         effects = self._links.tick(
             now,
@@ -514,7 +514,7 @@ class ClientNode:
                 continue  # no calls are open
             effects += self._end(job, job.expired(now), Status.EXPIRED)
             effects += self._resending.late(job, job.overdue(now), now)
-            effects += self._after(number, job, now)
+            effects += self._continue_job(number, job, now)
         return effects
 
     def _wait_for(self, jobs: Collection[JobState], leader: Instance) -> bool:

@@ -18,12 +18,12 @@ class Opening:
         self,
         jobs: dict[int, JobState],
         links: Links,
-        chain: ReductionPipeline,
+        pipeline: ReductionPipeline,
         demand: Callable[[int, JobState, int], list[Effect]],
     ) -> None:
         self._jobs = jobs
         self._links = links
-        self._chain = chain
+        self._pipeline = pipeline
         self._demand = demand
         self._followed: set[str] = set()
         """Servers that are being watched in the registry."""
@@ -43,12 +43,12 @@ class Opening:
 
     def listed(self, server: str, now: int) -> list[Effect]:
         self._listed.add(server)
-        return self.go_on(now)
+        return self.start_ready_jobs(now)
 
     def close(self, number: int) -> None:
         self._unready.pop(number, None)
 
-    def go_on(self, now: int) -> list[Effect]:
+    def start_ready_jobs(self, now: int) -> list[Effect]:
         """Start the jobs whose servers all have an instance."""
         return [effect for number, job in list(self._unready.items()) for effect in self._begin(number, job, now)]
 
@@ -60,7 +60,7 @@ class Opening:
         if any(not self._links.of(stage.server) for stage in job.route):
             return []
         self.apply_at_most_once(job)
-        refusal = denial_reason(job.route, self._links) or self._chain.denial_reason(job)
+        refusal = denial_reason(job.route, self._links) or self._pipeline.denial_reason(job)
         if refusal is not None:
             if not all(stage.server in self._listed for stage in job.route):
                 return []  # an instance that has the function may not have been listed yet
@@ -69,7 +69,7 @@ class Opening:
         job.ready = True
         del self._unready[number]
         job.progress_at = now
-        self._chain.divide(job)
+        self._pipeline.divide(job)
         return [Ready(number), *self._demand(number, job, now)]
 
     def apply_at_most_once(self, job: JobState) -> None:

@@ -16,14 +16,14 @@ from palm.core.limits import MAX_PAYLOAD_BYTES
 from palm.core.message import Failure, Payload, Status
 from palm.core.reduction.folding import Span
 
-FAN = 16
+FAN_IN = 16
 """The number of tables of one level that a round folds. The levels form a merge tree (O'Neil et al. 1996), so large
 tables are rarely folded again.
 """
 
-MOST_IN_ROUND = 64
-MOST_HELD = 256
-"""Above this many partial results, adjacent tables are folded even if there are fewer than `FAN`."""
+MAX_TABLES_PER_ROUND = 64
+MAX_PARTIALS = 256
+"""Above this many partial results, adjacent tables are folded even if there are fewer than `FAN_IN`."""
 
 ROUND_BYTES = MAX_PAYLOAD_BYTES
 """Limit on the total size of a round's tables, which are sent as one message."""
@@ -125,9 +125,9 @@ class Reduction:
     # -- rounds -------------------------------------------------------------------------------------------------------
 
     def rounds(self) -> list[Round]:
-        """Return the rounds to start now. Call `folded` or `spoiled` with the outcome of each."""
+        """Return the rounds to start now. Call `folded` or `fold_failed` with the outcome of each."""
         rounds: list[Round] = []
-        hurry = self.held > MOST_HELD
+        hurry = self.held > MAX_PARTIALS
         for run in list(self._starts.values()) if hurry else list(self._changed):
             for start, stop in reversed(list(_neighbours(run.partials, hurry or self._is_complete(run)))):
                 rounds.append(self._fold(run, start, stop))
@@ -146,7 +146,7 @@ class Reduction:
         # Runs are few and rounds are rare, so it is cheaper to recheck all runs than to track the right one.
         self._changed.update(dict.fromkeys(self._starts.values()))
 
-    def spoiled(self, partial: Partial, end: End) -> None:
+    def fold_failed(self, partial: Partial, end: End) -> None:
         """Record that a round failed, which fails its whole group."""
         partial.end = end
 
@@ -211,13 +211,13 @@ class Reduction:
 
 def _neighbours(partials: list[Partial], all_of_them: bool) -> Iterator[tuple[int, int]]:
     """Yield the ranges of adjacent partial results to fold, in order, each small enough for one round."""
-    if len(partials) < (2 if all_of_them else FAN) or any(one.end is not None for one in partials):
+    if len(partials) < (2 if all_of_them else FAN_IN) or any(one.end is not None for one in partials):
         return
     levels = sorted({one.level for one in partials})
     for level in levels[-1:] if all_of_them else levels:
         found = False
         for start, stop in _stretches(partials, level):
-            if all_of_them or sum(one.level == level for one in partials[start:stop]) >= FAN:
+            if all_of_them or sum(one.level == level for one in partials[start:stop]) >= FAN_IN:
                 for pair in _cut(partials, start, stop):
                     found = True
                     yield pair
@@ -243,7 +243,7 @@ def _cut(partials: list[Partial], start: int, stop: int) -> Iterator[tuple[int, 
     first, size = start, 0
     for place in range(start, stop + 1):
         more = len(partials[place].table or b"") if place < stop else 0
-        if place == stop or size + more > ROUND_BYTES or place - first == MOST_IN_ROUND:
+        if place == stop or size + more > ROUND_BYTES or place - first == MAX_TABLES_PER_ROUND:
             if place - first > 1:
                 yield first, place
             first, size = place, 0

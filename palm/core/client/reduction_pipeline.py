@@ -7,7 +7,7 @@ from typing import Callable, Sequence
 
 from palm.core.client.jobs import EndCounts, JobState
 from palm.core.client.phases import DELIVERED, Account, Emission, Phase, in_order
-from palm.core.client.reduction import MOST_HELD, Group, Round
+from palm.core.client.reduction import MAX_PARTIALS, Group, Round
 from palm.core.client.window import Window
 from palm.core.effect import Absorbed, Deliver, Effect, Settled
 from palm.core.kinds import kind_named
@@ -35,7 +35,9 @@ Unfold = Callable[[bytes], list[FoldEntry]]
 Columns = tuple[list[int], list[Payload], list[int]]
 
 ROUNDS = 1 << 20
-"""The window of the job that folds partial results. It is effectively unlimited, because `MOST_HELD` applies first."""
+"""The window of the job that folds partial results. It is effectively unlimited, because `MAX_PARTIALS` applies
+first.
+"""
 
 
 class ReductionPipeline:
@@ -84,7 +86,7 @@ class ReductionPipeline:
             return
         every = max((link.instance.every for link in self._links.of(job.route[stage].server).values()), default=0)
         route, rest = cut_route(job.route, stage)
-        job.go_along(route)
+        job.restrict_route(route)
         job.phase = Phase(every)
         if rest:
             behind = self._hidden(job, rest)
@@ -116,7 +118,7 @@ class ReductionPipeline:
 
     # -- tables in ----------------------------------------------------------------------------------------------------
 
-    def take(self, job: JobState, batch: Batch) -> tuple[list[Effect], Batch]:
+    def absorb_tables(self, job: JobState, batch: Batch) -> tuple[list[Effect], Batch]:
         """Absorb the tables in a batch of answers, and return the effects and the remaining answers.
 
         A table is accepted only if all its messages are still open. Otherwise it is dropped and its open messages are
@@ -127,10 +129,10 @@ class ReductionPipeline:
         effects: list[Effect] = []
         for item, payload, status in zip(batch.sequences, batch.payloads, batch.statuses, strict=True):
             if status == Status.FOLDED and isinstance(item, Span) and isinstance(payload, bytes):
-                effects += self._take_table(job, item, payload)
+                effects += self._absorb_table(job, item, payload)
         return effects, picked(batch, [i for i, status in enumerate(batch.statuses) if status != Status.FOLDED])
 
-    def _take_table(self, job: JobState, span: Span, table: bytes) -> list[Effect]:
+    def _absorb_table(self, job: JobState, span: Span, table: bytes) -> list[Effect]:
         open_ = job.open_messages.present(span.sequences)
         phase = job.phase
         if phase is None or len(open_) < span.count or not phase.reduction.fits(span):
@@ -192,9 +194,9 @@ class ReductionPipeline:
                 phase.reduction.folded(partial, payload)
             elif status in DELIVERED:
                 text = f"{job.route[0]} returned an unexpected result when asked to fold partial results"
-                phase.reduction.spoiled(partial, (Failure("BAD_RESULT", "BadResult", text), Status.FAILED))
+                phase.reduction.fold_failed(partial, (Failure("BAD_RESULT", "BadResult", text), Status.FAILED))
             else:
-                phase.reduction.spoiled(partial, (payload, status))
+                phase.reduction.fold_failed(partial, (payload, status))
 
     def _deliver(
         self,
@@ -341,23 +343,23 @@ class ReductionPipeline:
     def outstanding(self, job: JobState) -> int:
         """Return how many messages count against the job's window.
 
-        This includes results waiting for the next phase, and any partial results above `MOST_HELD`.
+        This includes results waiting for the next phase, and any partial results above `MAX_PARTIALS`.
         """
         count = len(job.open_messages) + job.root.untaken + job.demanded
         if job.phase is not None:
-            count += len(job.phase.backlog) + max(0, job.phase.reduction.held - MOST_HELD)
+            count += len(job.phase.backlog) + max(0, job.phase.reduction.held - MAX_PARTIALS)
         return count
 
     # -- ending
     # -----------------------------------------------------------------------------------------------------------
 
-    def behind(self, job: JobState) -> list[JobState]:
+    def hidden_jobs(self, job: JobState) -> list[JobState]:
         """Return the hidden jobs of this job's phases and rounds, recursively."""
         phase = job.phase
         if phase is None:
             return []
         own = [self._jobs.get(one or 0) for one in (phase.rounds_job, phase.next_job)]
-        return [each for one in own if one is not None for each in (one, *self.behind(one))]
+        return [each for one in own if one is not None for each in (one, *self.hidden_jobs(one))]
 
     def cancel(self, job: JobState) -> list[Effect]:
         """Cancel the messages that have been absorbed into partial results."""

@@ -1,10 +1,10 @@
 """Resends messages that were lost, rejected or not answered in time.
 
-    instance_gone   its instance died: resend at once, or a few at a time if they are suspects
-    lost_behind     an instance of a later stage died: the same
-    bounced         the message never left this process: resend at once to another instance
-    turned_away     the instance is busy or draining: resend to an instance that has room
-    overdue         there is no answer and no instance holds the message: resend after 5 s, 10 s, then every 20 s
+    instance_gone    its instance died: resend at once, or a few at a time if they are suspects
+    lost_downstream  an instance of a later stage died: the same
+    bounced          the message never left this process: resend at once to another instance
+    on_rejected      the instance is busy or draining: resend to an instance that has room
+    overdue          there is no answer and no instance holds the message: resend after 5 s, 10 s, then every 20 s
 
 Each case puts the message back into one of the job's queues, from which `LoadBalancer.dispatch` sends it. The message
 fails instead if it is at-most-once, if too many instances died holding it, or if too many attempts got no answer.
@@ -14,11 +14,11 @@ from __future__ import annotations
 
 from typing import Callable, Sequence
 
-from palm.core.client.answers import NOT_TAKEN
+from palm.core.client.answers import REJECTED
 from palm.core.client.flights import Flight
 from palm.core.client.jobs import RETRY_LEVELS, JobState, Waiting
 from palm.core.client.load_balancer import LoadBalancer
-from palm.core.delivery.lost_messages import AT_ONCE, is_poison
+from palm.core.delivery.lost_messages import MAX_REPORTED, is_poison
 from palm.core.effect import Effect, SendControl
 from palm.core.message import Batch, Failure, LostMessages, Payload, Peer, Status, WhoHas
 from palm.core.peers.links import Link, Links
@@ -91,29 +91,29 @@ class Resending:
                     job.suspect(sequence, flight.attempt + 1, flight.expires)
         return effects + self._end(job, unknown, Status.UNKNOWN_FATE)
 
-    def lost_behind(self, job: JobState, word: LostMessages) -> list[Effect]:
+    def lost_downstream(self, job: JobState, report: LostMessages) -> list[Effect]:
         """Handle a report that an instance of a later stage was lost while it held these messages.
 
         The open messages are resent from the first stage. Earlier stages answer from their dedup tables, or ignore the
         duplicate if it is still running. If the report itself is lost, the messages are resent when they time out.
         """
-        if word.kept:
-            for sequence in job.open_messages.present(word.sequences):
-                job.died_with(sequence, word.server, word.instance)
+        if report.kept:
+            for sequence in job.open_messages.present(report.sequences):
+                job.died_with(sequence, report.server, report.instance)
             return []
-        if not any(stage.server == word.server for stage in job.route[1:]):
+        if not any(stage.server == report.server for stage in job.route[1:]):
             return []
-        left = job.open_messages.present(word.sequences)
+        left = job.open_messages.present(report.sequences)
         if job.at_most_once:
             return self._end(job, left, Status.UNKNOWN_FATE)
-        if word.suspect:
-            return self._suspect(job, word, left)
+        if report.suspect:
+            return self._suspect(job, report, left)
         for group in job.take_back(left):
             group.attempt += 1
             job.requeue(group)
         return []
 
-    def silenced_behind(self, job: JobState, leader: Link) -> None:
+    def leader_replaced_downstream(self, job: JobState, leader: Link) -> None:
         """Resend all open messages after a silent leader of a later stage has been replaced.
 
         Earlier stages may still be able to reach the old leader, in which case they report no loss.
@@ -123,17 +123,17 @@ class Resending:
                 group.attempt += 1
                 job.requeue(group)
 
-    def _suspect(self, job: JobState, word: LostMessages, sequences: Sequence[int]) -> list[Effect]:
+    def _suspect(self, job: JobState, report: LostMessages, sequences: Sequence[int]) -> list[Effect]:
         effects: list[Effect] = []
         for sequence in sequences:
             if sequence in job.quarantine:
                 continue  # only a leftover part of it was there; blame the suspects that are in flight
-            dead = job.died_with(sequence, word.server, word.instance)
+            dead = job.died_with(sequence, report.server, report.instance)
             if dead is None:
                 continue
             flight = job.open_messages[sequence]
             if is_poison(dead):
-                effects += self._dead_letter(job, sequence, word.server, dead, flight.attempt)
+                effects += self._dead_letter(job, sequence, report.server, dead, flight.attempt)
                 continue
             job.take_back([sequence])
             again = Waiting([sequence], flight.attempt + 1, flight.expires, flight.link)
@@ -154,7 +154,7 @@ class Resending:
                 job.moved_from(peer, group.sequences)
             job.requeue(group)
 
-    def turned_away(
+    def on_rejected(
         self,
         job: JobState,
         peer: Peer,
@@ -169,7 +169,7 @@ class Resending:
         After BUSY the instance gets nothing for a while, and after AWAY nothing at all. Messages that a later stage
         returns are sent again after a pause, and the stages before it answer from their dedup tables.
         """
-        refused = [index for index, status in enumerate(statuses) if status in NOT_TAKEN]
+        refused = [index for index, status in enumerate(statuses) if status in REJECTED]
         if batch.tries:
             refused = [index for index in refused if job.tries.get(sequences[index], 0) < batch.tries]
         link = self._links.get(peer)
@@ -212,22 +212,22 @@ class Resending:
             if job.at_most_once or flight.asked_at is not None:
                 effects += self.overdue(job, flight, now)
             else:
-                asked += job.ask_for(flight, now)
+                asked += job.mark_queried(flight, now)
         links = {link.instance.peer: link for stage in job.route for link in self._links.of(stage.server).values()}
         return effects + [
-            SendControl(peer, WhoHas(job.id.incarnation, job.id.number, tuple(asked[start : start + AT_ONCE])))
+            SendControl(peer, WhoHas(job.id.incarnation, job.id.number, tuple(asked[start : start + MAX_REPORTED])))
             for peer, link in links.items()
             if link.answers
-            for start in range(0, len(asked), AT_ONCE)
+            for start in range(0, len(asked), MAX_REPORTED)
         ]
 
-    def accounted_for(self, job: JobState, sequences: Sequence[int], now: int) -> list[Effect]:
+    def on_confirmed(self, job: JobState, sequences: Sequence[int], now: int) -> list[Effect]:
         """Extend the timeout of messages that an instance says it holds.
 
         A suspect among them may be waiting for an earlier suspect that has not been sent yet, so make room for that
         one.
         """
-        job.held(sequences, now)
+        job.confirm_held(sequences, now)
         self._balancer.give_way(job, job.open_messages.present(sequences))
         return self._balancer.dispatch(job, now)
 
@@ -240,11 +240,15 @@ class Resending:
         if job.at_most_once:
             if working or flight.waits < RETRY_LEVELS:  # wait as long as ordinary retries would
                 flight.waits += not working
-                job.wait_on(flight, now)
+                job.extend_timeout(flight, now)
                 return []
             return self._end(job, job.recall(flight), Status.UNKNOWN_FATE)
         link = flight.link
-        if link is not None and self._may_be_away(flight, link) and not (link.suspected and self._has_takers(job)):
+        if (
+            link is not None
+            and self._may_be_in_transit(flight, link)
+            and not (link.suspected and self._has_destinations(job))
+        ):
             job.postpone(flight, now)
             return []
         left = job.recall(flight)
@@ -259,7 +263,7 @@ class Resending:
         job.requeue(Waiting(left, attempt, flight.expires, link))
         return []
 
-    def _may_be_away(self, flight: Flight, link: Link) -> bool:
+    def _may_be_in_transit(self, flight: Flight, link: Link) -> bool:
         """Whether the message, the query or the reply may still be in transit to or from a live instance.
 
         In that case another copy would only make a slow link slower.
@@ -267,7 +271,7 @@ class Resending:
         asked_at = flight.asked_at
         return self._links.get(link.instance.peer) is link and asked_at is not None and link.arrived_to <= asked_at
 
-    def _has_takers(self, job: JobState) -> bool:
+    def _has_destinations(self, job: JobState) -> bool:
         return any(link.usable for link in self._links.of(job.route[0].server).values())
 
     def _route_works(self, job: JobState) -> bool:

@@ -95,7 +95,7 @@ class Window:
         if self._begun_at is None:
             self._begun_at = now
 
-    def saw_results(self, count: int, total_bytes: int) -> None:
+    def record_results(self, count: int, total_bytes: int) -> None:
         self.result_bytes = _followed(self.result_bytes, count, total_bytes)
 
     def passed(self, through: int, now: int) -> None:

@@ -103,14 +103,14 @@ class DedupTable:
             for sequence in [sequence for sequence in attempts if sequence < watermark]:
                 del attempts[sequence]
 
-    def take(self, sequence: int) -> bool:
+    def mark_running(self, sequence: int) -> bool:
         """Mark the message as running. Returns False if it is already running, answered or below the watermark."""
         if sequence < self.floor or sequence in self._rows_with((sequence,)):
             return False
         self._row_of[sequence] = None
         return True
 
-    def take_all(self, sequences: Sequence[int]) -> Sequence[int]:
+    def mark_all_running(self, sequences: Sequence[int]) -> Sequence[int]:
         """Mark the messages as running, and return the indices of those that were new."""
         if (
             isinstance(sequences, range)
@@ -125,42 +125,42 @@ class DedupTable:
             if len(taken) == len(sequences):
                 rows.update(taken)
                 return range(len(sequences))
-        return [i for i, sequence in enumerate(sequences) if self.take(sequence)]
+        return [i for i, sequence in enumerate(sequences) if self.mark_running(sequence)]
 
     def knows(self, item: int) -> bool:
         """Whether the message is running here or has been answered."""
         return item in self._rows
 
-    def untake(self, sequence: int) -> None:
+    def unmark_running(self, sequence: int) -> None:
         """Remove a message that was marked as running and will not run after all."""
         if self._rows.get(sequence, b"") is None:
             del self._rows[sequence]
 
-    def give_up(self, sequences: Iterable[int]) -> dict[Peer, list[int]]:
+    def cancel(self, sequences: Iterable[int]) -> dict[Peer, list[int]]:
         """Mark the messages as cancelled, and return those that were forwarded, by destination.
 
         Each is returned only once, or a route that visits a server twice would pass the cancellation around forever.
         """
-        onward: dict[Peer, dict[int, None]] = {}
+        forwarded: dict[Peer, dict[int, None]] = {}
         for sequence in sequences:
             for item in (sequence, *self._parts.get(sequence, ())):
                 if item in self._rows:
                     self._rows[item] = Answer(b"", Status.EXPIRED)
                 went = self._went.pop(item, None)
                 if went is not None:
-                    onward.setdefault(went, {})[sequence] = None
-        return {peer: list(went) for peer, went in onward.items()}
+                    forwarded.setdefault(went, {})[sequence] = None
+        return {peer: list(went) for peer, went in forwarded.items()}
 
     def forget(self, sequences: Sequence[int]) -> None:
         """Remove the messages, as if they had never arrived."""
         _drop(self._rows, sequences)
 
-    def let_go(self, sequence: int) -> None:
+    def evict(self, sequence: int) -> None:
         """Evict a cached result. If the client resends the message, the function runs again."""
         if isinstance(self._rows.get(sequence), bytes):
             del self._rows[sequence]
 
-    def ask(self, sequences: Sequence[int], attempts: Sequence[int] | None) -> list[int]:
+    def unrefused(self, sequences: Sequence[int], attempts: Sequence[int] | None) -> list[int]:
         """Return the indices of the messages whose attempt has not been rejected before.
 
         A duplicate of a rejected attempt must not run, because the client may have sent the message to another instance
@@ -171,7 +171,7 @@ class DedupTable:
         attempts = attempts or [1] * len(sequences)
         return [i for i, sequence in enumerate(sequences) if attempts[i] > self._refused.get(sequence, 0)]
 
-    def asked(self, items: Sequence[int], attempts: Sequence[int] | None) -> None:
+    def note_attempts(self, items: Sequence[int], attempts: Sequence[int] | None) -> None:
         """Record the attempt numbers with which these messages arrived."""
         for item, attempt in [] if attempts is None else zip(items, attempts, strict=True):
             if attempt > self._asked.get(int(item), 1):
@@ -213,7 +213,7 @@ class DedupTable:
         statuses = statuses or [Status.OK] * len(sequences)
         return [i for i, sequence in enumerate(sequences) if self.answer(sequence, payloads[i], statuses[i])]
 
-    def recall(self, sequence: int) -> Answer | None:
+    def cached_answer(self, sequence: int) -> Answer | None:
         """Return the cached outcome of the message, or None."""
         row = self._rows.get(sequence)
         if row is None or isinstance(row, Answer):
@@ -224,7 +224,7 @@ class DedupTable:
         """Return the messages that are running here."""
         return [item for item, row in self._rows.items() if row is None]
 
-    def runs(self, sequence: int) -> bool:
+    def is_running(self, sequence: int) -> bool:
         return self._rows.get(sequence, b"") is None
 
     def note_sent(self, sequences: Sequence[int], peer: Peer) -> None:

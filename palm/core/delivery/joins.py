@@ -67,19 +67,19 @@ class Zip:
         """Return the message or part that `item` joins into, and the path from there to `item`."""
         return _base(header, item)
 
-    def knows(self, header: Header, memory: DedupTable, item: int) -> bool:
-        return memory.knows(self.base(header, item)[0])
+    def knows(self, header: Header, table: DedupTable, item: int) -> bool:
+        return table.knows(self.base(header, item)[0])
 
-    def take(self, header: Header, memory: DedupTable, batch: Batch, now: int) -> Joined:
-        taken = Joined()
+    def add_batch(self, header: Header, table: DedupTable, batch: Batch, now: int) -> Joined:
+        joined = Joined()
         again: dict[int, None] = {}
         whole, part = header.of(0), header
         statuses = batch.statuses or [Status.OK] * len(batch)
         for item, payload, status in zip(batch.sequences, batch.payloads, statuses, strict=True):
             base, rest = self.base(header, item)
-            if base < memory.floor:
-                taken.stale += 1
-            elif memory.knows(base):
+            if base < table.floor:
+                joined.stale += 1
+            elif table.knows(base):
                 again[base] = None
             else:
                 waiting = self._open.setdefault(int(base), {})
@@ -87,17 +87,17 @@ class Zip:
                 gathering.add(rest, (payload, status))
                 if gathering.is_complete:
                     del waiting[base]
-                    _take(memory, base)
+                    _mark_running(table, base)
                     under = part if path_of(base) else whole
-                    taken.add(under, base, *_joined(gathering), batch.watermark, batch.remaining)
-        taken.again = list(again)
-        return taken
+                    joined.add(under, base, *_joined(gathering), batch.watermark, batch.remaining)
+        joined.again = list(again)
+        return joined
 
     def forget(self, watermark: int) -> None:
         for sequence in [sequence for sequence in self._open if sequence < watermark]:
             del self._open[sequence]
 
-    def release(self, memory: DedupTable) -> list[int]:
+    def release(self, table: DedupTable) -> list[int]:
         """Remove and return all messages that are waiting for parts."""
         held = [base for waiting in self._open.values() for base in waiting]
         self._open = {}
@@ -113,25 +113,25 @@ class JoinInOrder:
         self._held: dict[int, Gathering[tuple[int, Payload, int, int | None]]] = {}
         """Messages that arrived early."""
 
-    def knows(self, header: Header, memory: DedupTable, item: int) -> bool:
-        return memory.knows(item)
+    def knows(self, header: Header, table: DedupTable, item: int) -> bool:
+        return table.knows(item)
 
-    def take(self, header: Header, memory: DedupTable, batch: Batch, now: int) -> Joined:
-        taken = Joined()
+    def add_batch(self, header: Header, table: DedupTable, batch: Batch, now: int) -> Joined:
+        joined = Joined()
         statuses = batch.statuses or [Status.OK] * len(batch)
         expires = None if batch.remaining is None else now + batch.remaining
         whole = header.of(0)
-        self._next = max(self._next, memory.floor)
+        self._next = max(self._next, table.floor)
         for item, payload, status in zip(batch.sequences, batch.payloads, statuses, strict=True):
-            if item < memory.floor:
-                taken.stale += 1
-            elif memory.knows(item):
-                taken.again.append(item)
+            if item < table.floor:
+                joined.stale += 1
+            elif table.knows(item):
+                joined.again.append(item)
             else:
-                _take(memory, item)
+                _mark_running(table, item)
                 if item < self._next:
                     # This is another attempt at a message that was already released, so it need not wait.
-                    taken.add(header, item, payload, status, batch.watermark, batch.remaining)
+                    joined.add(header, item, payload, status, batch.watermark, batch.remaining)
                     continue
                 gathering = self._held.setdefault(int(item), Gathering())
                 gathering.add(path_of(item), (item, payload, status, expires))
@@ -141,17 +141,17 @@ class JoinInOrder:
             for item, payload, status, until in turn.values():
                 under = header.of(item) if path_of(item) else whole
                 remaining = None if until is None else max(0, until - now)
-                taken.add(under, item, payload, status, batch.watermark, remaining)
-        return taken
+                joined.add(under, item, payload, status, batch.watermark, remaining)
+        return joined
 
     def forget(self, watermark: int) -> None:
         for sequence in [sequence for sequence in self._held if sequence < watermark]:
             del self._held[sequence]
 
-    def release(self, memory: DedupTable) -> list[int]:
+    def release(self, table: DedupTable) -> list[int]:
         """Remove and return all waiting messages. Call this only while no released message is running."""
         self._held = {}
-        return memory.running()
+        return table.running()
 
 
 def joiner(join: Join) -> Zip | JoinInOrder:
@@ -192,10 +192,10 @@ def _in_a_branch(stage: Stage) -> str:
     )
 
 
-def _take(memory: DedupTable, item: int) -> None:
-    memory.take(item)
+def _mark_running(table: DedupTable, item: int) -> None:
+    table.mark_running(item)
     if path_of(item):
-        memory.note_parts([item])
+        table.note_parts([item])
 
 
 def _base(header: Header, item: int) -> tuple[int, Path]:

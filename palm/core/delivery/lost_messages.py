@@ -14,7 +14,7 @@ from palm.core.message import JobId, LostMessages, Peer
 MAX_DEATHS = 3
 """A message is dead-lettered once this many instances have died holding it, since it probably crashed them."""
 
-AT_ONCE = 4_096
+MAX_REPORTED = 4_096
 """The most messages in one report."""
 
 
@@ -35,10 +35,10 @@ def report_lost(
                 job.number,
                 server,
                 instance,
-                tuple(map(int, sequences[start : start + AT_ONCE])),
+                tuple(map(int, sequences[start : start + MAX_REPORTED])),
                 suspect,
                 kept,
             ),
         )
-        for start in range(0, len(sequences), AT_ONCE)
+        for start in range(0, len(sequences), MAX_REPORTED)
     ]

@@ -90,7 +90,7 @@ class ButterflyNode:
         """How many messages it runs itself while it leads without workers."""
         self.leadership = Leadership()
         self.outage = Outage()
-        self._doubt = StepDownPolicy()
+        self._step_down_policy = StepDownPolicy()
         self.lead: Lead | None = None
         """Set while this instance leads."""
         self.leader_link = LeaderLink(cluster=cluster, server=server, concurrent=concurrent)
@@ -107,9 +107,9 @@ class ButterflyNode:
         self._next_ticket = -1
         self._running = 0
         """The number of messages in user code here, whichever leader sent them."""
-        self._aside: set[int] = set()
+        self._built_in_tickets: set[int] = set()
         """The tickets of built-in functions, which do not count as work."""
-        self._stood = PublishRole("worker", 0)
+        self._published_role = PublishRole("worker", 0)
         self._server_has_drained = False
         """Whether the server node has drained. This node has drained once `_running` is also 0."""
         self._has_drained = False
@@ -121,7 +121,7 @@ class ButterflyNode:
     def deadline(self) -> int | None:
         deadlines = [self.server.deadline, self.leader_link.deadline]
         if self.lead is not None:
-            deadlines += [self.lead.deadline, self.leadership.until, self._doubt.due]
+            deadlines += [self.lead.deadline, self.leadership.until, self._step_down_policy.due]
         return min((one for one in deadlines if one is not None), default=None)
 
     @property
@@ -132,13 +132,13 @@ class ButterflyNode:
         effects: list[Effect] = []
         if self.lead is not None and not self.leadership.holds(now):
             # Check this first: once the term has expired, the event must not be handled as a leader.
-            effects += self._time_is_up(now)
+            effects += self._on_lease_expired(now)
         effects += self._react(event, now)
         if self.lead is not None:
             if self.server.draining:  # leave returned messages to the next leader
                 effects += self._release(self.lead, Status.AWAY, now)
             effects += self._hand_out(self.lead, now)
-        effects += self._stand(now)
+        effects += self._publish_role(now)
         effects += self.leader_link.send_answers(now)
         if self._server_has_drained and not self._running and not self._has_drained:
             self._has_drained = True
@@ -152,7 +152,7 @@ class ButterflyNode:
             case Finished():
                 return self._finished(event, now)
             case ControlReceived():
-                return self._heard(event, now)
+                return self._on_control(event, now)
             case Bounced() if event.batch.header.leg:
                 if self.lead is not None and event.batch.header.term == self.lead.term:
                     self.lead.returned(event.peer, event.batch, now)
@@ -173,9 +173,11 @@ class ButterflyNode:
             case Unable():
                 return self._unable(event, now)
             case Tick():
-                over = [] if self.lead is None else self._settle(self._look_around(self.lead, now), now)
+                over = [] if self.lead is None else self._settle(self._tick_leader(self.lead, now), now)
                 over += [] if self.lead is None else self.lead.review(now)
-                if self.lead is not None and self._doubt.lasts(self.server.is_unheard(self._siblings, now), now):
+                if self.lead is not None and self._step_down_policy.should_step_down(
+                    self.server.is_unreachable(self._siblings, now), now
+                ):
                     over.append(StepAside())
                 return over + self._serve(event, now) + self._of_leader_link(self.leader_link.tick(now))
         return self._serve(event, now)
@@ -185,10 +187,10 @@ class ButterflyNode:
         self._own_credit = 0 if event.why else MAX_CREDIT
         effects = self._serve(Unable(frozenset(), event.why), now)
         if self.lead is not None:
-            self.lead.want(self._own_credit)
+            self.lead.set_own_credit(self._own_credit)
         if event.why:
             effects += self.server.withdraw() if self.lead is None else self.lead.recall_own()
-        return effects + self._of_leader_link(self.leader_link.is_able(not event.why, now))
+        return effects + self._of_leader_link(self.leader_link.set_able(not event.why, now))
 
     @property
     def must_keep_leading(self) -> bool:
@@ -214,9 +216,9 @@ class ButterflyNode:
     # -- the server node ----------------------------------------------------------------------------------------------
 
     def _serve(self, event: Event, now: int) -> list[Effect]:
-        return self._sorted(self.server.handle(event, now), now)
+        return self._redirect(self.server.handle(event, now), now)
 
-    def _sorted(self, effects: list[Effect], now: int) -> list[Effect]:
+    def _redirect(self, effects: list[Effect], now: int) -> list[Effect]:
         """Redirect the server node's effects that concern the workers or the leader, and return the rest."""
         out: list[Effect] = []
         for effect in effects:
@@ -231,7 +233,7 @@ class ButterflyNode:
                     status = Status.AWAY if self.server.draining else Status.BUSY
                     out += [effect, *self._release(self.lead, status, now, ticket=effect.ticket)]
                 case SendControl(client, Has() as has) if self.lead is not None:
-                    out.append(SendControl(client, self.lead.at_hand(client, has)))
+                    out.append(SendControl(client, self.lead.without_assigned(client, has)))
                 case Follow() if effect.server == self._name:
                     out += self._show_siblings(now)
                 case HangUp() if effect.peer in self.leader_link:
@@ -244,12 +246,12 @@ class ButterflyNode:
 
     def _to_run(self, invoke: Invoke, now: int) -> list[Effect]:
         if invoke.batch.header.target.function in BUILT_IN:
-            self._aside.add(invoke.ticket)  # the leader runs built-in functions itself
+            self._built_in_tickets.add(invoke.ticket)  # the leader runs built-in functions itself
             return [invoke]
         if invoke.batch.header.leg:
             return [self._began(invoke)]
         assert self.lead is not None, "only a leader accepts messages from clients"
-        self.lead.take(invoke)
+        self.lead.enqueue(invoke)
         return []
 
     def _abandon(self, effect: Abandon, now: int) -> list[Effect]:
@@ -261,8 +263,8 @@ class ButterflyNode:
         if effect.sequences is None:
             return effects + self._settle(self.lead.drop(effect.job), now)
         over, workers = self.lead.cancel(effect.job, effect.sequences)
-        word = Cancel(effect.job, tuple(sorted(effect.sequences)))
-        effects += [SendControl(worker, word) for worker in workers]
+        cancel = Cancel(effect.job, tuple(sorted(effect.sequences)))
+        effects += [SendControl(worker, cancel) for worker in workers]
         return effects + self._settle(over, now)
 
     def _settle(self, ended: Iterable[Finished], now: int) -> list[Effect]:
@@ -281,8 +283,8 @@ class ButterflyNode:
         return invoke
 
     def _finished(self, event: Finished, now: int) -> list[Effect]:
-        if event.ticket in self._aside:
-            self._aside.discard(event.ticket)
+        if event.ticket in self._built_in_tickets:
+            self._built_in_tickets.discard(event.ticket)
             return self._serve(event, now)
         self._running -= len(event.sequences)
         self.leader_link.runs = self._running
@@ -290,7 +292,7 @@ class ButterflyNode:
             return self._serve(event, now)
         if self.lead is None:
             return []
-        return self._settle(self.lead.worked(event, now), now)
+        return self._settle(self.lead.on_own_finished(event, now), now)
 
     def _hand_out(self, lead: Lead, now: int) -> list[Effect]:
         self.server.counters.stale += lead.stale
@@ -307,55 +309,55 @@ class ButterflyNode:
         batch = event.batch
         leg = batch.header.leg
         if leg == Leg.TO_WORKER:
-            return self._handed(event.peer, batch, now)
+            return self._on_assigned(event.peer, batch, now)
         if leg == Leg.FROM_WORKER:
             return self._answered(event.peer, batch, now)
         known = self.server.counters.duplicates
         effects = self._serve(event, now)
         if self.lead is not None and self.server.counters.duplicates > known:
-            self.lead.heard_of(batch)
+            self.lead.record_deaths(batch)
             effects += self.lead.repeat(*asked_again(batch, self.server.reduces), now)
         return effects
 
-    def _handed(self, peer: Peer, batch: Batch, now: int) -> list[Effect]:
+    def _on_assigned(self, peer: Peer, batch: Batch, now: int) -> list[Effect]:
         """Accept messages from a leader, unless it is not the current one or its term is out of date."""
         leader = self.leader_link.leader
         if (
             self.lead is not None
             or leader is None
             or leader.peer != peer
-            or not self.leadership.heard_of(batch.header.term)
+            or not self.leadership.observe_term(batch.header.term)
         ):
             self.server.counters.stale += len(batch)
             return []
-        return self._of_leader_link(self.leader_link.heard(peer, None, now)) + self._sorted(
-            self.server.hand(batch, now), now
+        return self._of_leader_link(self.leader_link.on_message(peer, None, now)) + self._redirect(
+            self.server.accept_from_leader(batch, now), now
         )
 
     def _answered(self, worker: Peer, batch: Batch, now: int) -> list[Effect]:
         if self.lead is None or batch.header.term != self.lead.term:
             self.server.counters.stale += len(batch)
             return []
-        self.lead.heard(worker, now)
+        self.lead.on_message(worker, now)
         return self._settle(self.lead.answered(worker, spelled_out(batch), now), now)
 
-    def _heard(self, event: ControlReceived, now: int) -> list[Effect]:
+    def _on_control(self, event: ControlReceived, now: int) -> list[Effect]:
         effects: list[Effect] = []
         if isinstance(event.control, Pull) and event.peer in self._siblings:
-            self.outage.heard(event.control.term, event.control.in_touch_ms * MS, now)
+            self.outage.on_pull(event.control.term, event.control.in_touch_ms * MS, now)
         if self.lead is not None:
-            self.lead.heard(event.peer, now)
+            self.lead.on_message(event.peer, now)
             if (
                 isinstance(event.control, Pull)
                 and event.control.term == self.lead.term
                 and event.peer in self._siblings
             ):
                 is_paced = self._siblings[event.peer].slots is not None
-                lost = self.lead.wants(event.peer, event.control, now, is_paced=is_paced)
+                lost = self.lead.on_pull(event.peer, event.control, now, is_paced=is_paced)
                 self._count_workers(self.lead)
                 effects += self._settle(lost, now)
         if event.peer in self.leader_link:
-            effects += self._of_leader_link(self.leader_link.heard(event.peer, event.control, now))
+            effects += self._of_leader_link(self.leader_link.on_message(event.peer, event.control, now))
         return effects + self._serve(event, now)
 
     def _count_workers(self, lead: Lead) -> None:
@@ -371,7 +373,7 @@ class ButterflyNode:
     # -- roles --------------------------------------------------------------------------------------------------------
 
     def _elected(self, event: Elected, now: int) -> list[Effect]:
-        if not self.leadership.take(event.term, event.until, now) or self.server.draining:
+        if not self.leadership.renew(event.term, event.until, now) or self.server.draining:
             return []
         if self.lead is not None and self.lead.term == event.term:
             return []
@@ -394,32 +396,32 @@ class ButterflyNode:
         )
         return effects
 
-    def _time_is_up(self, now: int) -> list[Effect]:
+    def _on_lease_expired(self, now: int) -> list[Effect]:
         """Step down because the lease may have expired.
 
         If no instance can reach the registry, no other leader can be elected, so the term is extended by one heartbeat
         instead. That does not apply after the process was paused, when its knowledge may be out of date.
         """
         term, has_slept = self.leadership.term, now >= self.leadership.until + WAKE_UP_GRACE_NS
-        if not has_slept and self.outage.holds(now) and self.leadership.take(term, now + HEARTBEAT_INTERVAL_NS, now):
+        if not has_slept and self.outage.holds(now) and self.leadership.renew(term, now + HEARTBEAT_INTERVAL_NS, now):
             return []
-        self.outage.retire(term if has_slept or not self.outage.adrift else 0, now)
+        self.outage.retire(term if has_slept or not self.outage.registry_unreachable else 0, now)
         return self._step_down(now)
 
     def _in_touch(self, event: InTouch, now: int) -> list[Effect]:
         """Handle the registry becoming reachable or unreachable."""
-        self.outage.adrift = not event.until
+        self.outage.registry_unreachable = not event.until
         self.leader_link.in_touch(event.until)
         alone = all(peer == self.peer for peer in self._siblings)
         term = self.outage.returns(now, alone=alone) if self.lead is None else 0
         return self._elected(Elected(term, now + HEARTBEAT_INTERVAL_NS), now) if term else []
 
-    def _look_around(self, lead: Lead, now: int) -> list[Finished]:
+    def _tick_leader(self, lead: Lead, now: int) -> list[Finished]:
         """Run the leader's timers. While the registry is unavailable, drop workers that stay silent for a full
         lease.
         """
         over = lead.tick(now)
-        for worker in lead.silent(now) if self.outage.adrift else []:
+        for worker in lead.silent(now) if self.outage.registry_unreachable else []:
             # The worker may be alive, so clients are not told. They learn its fate when the registry is back.
             over += lead.lost(worker, now, died=True)[0]
         return over
@@ -440,7 +442,7 @@ class ButterflyNode:
             # A draining leader also rejects the messages that workers are running, and the next leader asks the workers
             # for the results. At-most-once messages get no answer, so that they are not resent.
             status = Status.AWAY if self.server.draining and not ended.header.at_most_once else None
-            effects += self._sorted(self.server.release(ended.ticket, ended.sequences, status, now), now)
+            effects += self._redirect(self.server.release(ended.ticket, ended.sequences, status, now), now)
         return effects + self._find_leader(now)
 
     def _release(
@@ -448,7 +450,7 @@ class ButterflyNode:
     ) -> list[Effect]:
         effects: list[Effect] = []
         for ended in lead.give_back(job, ticket):
-            effects += self._sorted(self.server.release(ended.ticket, ended.sequences, status, now), now)
+            effects += self._redirect(self.server.release(ended.ticket, ended.sequences, status, now), now)
         return effects
 
     def _drain(self, event: DrainAsked, now: int) -> list[Effect]:
@@ -456,17 +458,19 @@ class ButterflyNode:
         effects = [] if self.lead is None else self._release(self.lead, Status.AWAY, now) + self.lead.recall_all()
         return effects + self._of_leader_link(self.leader_link.leave(now)) + self._serve(event, now)
 
-    def _stand(self, now: int) -> list[Effect]:
+    def _publish_role(self, now: int) -> list[Effect]:
         """Publish this instance's role if it has changed."""
         if self.lead is None:
-            missed = self.server.missed(now) if self.leader_link.hears_leader(now) else ""
-            stands = PublishRole("worker", 0, self.leader_link.unheard, missed)
+            leader_unreachable_by_client = (
+                self.server.leader_unreachable_by_client(now) if self.leader_link.hears_leader(now) else ""
+            )
+            role = PublishRole("worker", 0, self.leader_link.silent_leader, leader_unreachable_by_client)
         else:
-            stands = PublishRole(self.lead.role, self.lead.term)
-        if stands == self._stood:
+            role = PublishRole(self.lead.role, self.lead.term)
+        if role == self._published_role:
             return []
-        self._stood = stands
-        return [stands]
+        self._published_role = role
+        return [role]
 
     def _sibling_up(self, event: InstanceUp, now: int) -> list[Effect]:
         sibling = event.instance
@@ -474,7 +478,7 @@ class ButterflyNode:
         self._siblings[sibling.peer] = sibling
         effects: list[Effect] = []
         if sibling.peer != self.peer:
-            self.leadership.heard_of(sibling.term)
+            self.leadership.observe_term(sibling.term)
             if self.lead is not None and not self.leadership.holds(now):
                 effects += self._step_down(now)
             elif self.lead is not None and is_new:

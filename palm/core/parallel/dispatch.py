@@ -16,7 +16,7 @@ from typing import Collection, Iterable, Mapping, NamedTuple, Sequence
 from palm.core.delivery.lost_messages import MAX_DEATHS, is_poison
 from palm.core.delivery.quarantine import MAX_SUSPECTS
 from palm.core.message import Batch, Death, Header, JobId, Peer, Recall, Retry, Status, TaskKind
-from palm.core.parallel.work_queue import GOES_ON, Backlog, WorkUnit
+from palm.core.parallel.work_queue import CONTINUATIONS, Backlog, WorkUnit
 from palm.core.parallel.worker_state import Worker
 from palm.core.scheduling.balancer import Balancer
 from palm.core.scheduling.send_window import Destination, SendWindow
@@ -52,10 +52,10 @@ class Assigned(NamedTuple):
     """A work unit for `worker` to run."""
 
     worker: Peer
-    piece: WorkUnit
+    unit: WorkUnit
 
 
-class LostPieces(NamedTuple):
+class LostWork(NamedTuple):
     """The fate of a lost worker's messages.
 
     `dead` messages are dead-lettered, and are listed with the workers that died holding them. `unknown` messages are
@@ -94,7 +94,7 @@ class Dispatch:
         self._once = Backlog()
         self._again = Backlog()
         # The worker that runs the suspects, so that the others can run everything else.
-        self._ward: Peer | None = None
+        self._quarantine_worker: Peer | None = None
         self._owes_a_turn = False
         """Whether the only worker was last given a suspect, in which case an ordinary message goes next."""
         self._deaths: dict[tuple[Header, int], list[Peer]] = {}
@@ -131,54 +131,54 @@ class Dispatch:
 
     # -- the workers ---------------------------------------------------------------------------------------------------
 
-    def wants(self, worker: Peer, credit: int) -> Worker:
+    def set_credit(self, worker: Peer, credit: int) -> Worker:
         """Add or update a worker that accepts up to `credit` messages at a time."""
         state = self.workers.get(worker) or self.workers.setdefault(worker, Worker(Destination(worker)))
         state.credit = credit
         return state
 
-    def lost(self, worker: Peer, *, died: bool) -> LostPieces:
+    def lost(self, worker: Peer, *, died: bool) -> LostWork:
         """Remove a worker and requeue its messages. If it `died` rather than drained, they become suspects."""
         gone = self.workers.pop(worker, None)
-        lost = LostPieces([], [], [])
-        for piece in [] if gone is None else list(gone.pieces):
-            self._lose(piece, worker, died, lost)
+        lost = LostWork([], [], [])
+        for unit in [] if gone is None else list(gone.units):
+            self._lose(unit, worker, died, lost)
         return lost
 
-    def _lose(self, piece: WorkUnit, worker: Peer, died: bool, lost: LostPieces) -> None:
-        rows = self._rows[piece.header]
-        left = [i for i, sequence in enumerate(piece.sequences) if rows.get(sequence) is piece]
-        if not piece.wanted:
-            self._forget(piece.header, [piece.sequences[i] for i in left])
-        elif piece.header.at_most_once:
-            lost.unknown.append(self._end(piece, left))
+    def _lose(self, unit: WorkUnit, worker: Peer, died: bool, lost: LostWork) -> None:
+        rows = self._rows[unit.header]
+        left = [i for i, sequence in enumerate(unit.sequences) if rows.get(sequence) is unit]
+        if not unit.wanted:
+            self._forget(unit.header, [unit.sequences[i] for i in left])
+        elif unit.header.at_most_once:
+            lost.unknown.append(self._end(unit, left))
         elif not died:
-            self._requeue(piece.part(left))
+            self._requeue(unit.part(left))
         else:
             for i in left:
-                deaths = self._deaths.setdefault((piece.header, piece.sequences[i]), [])
+                deaths = self._deaths.setdefault((unit.header, unit.sequences[i]), [])
                 deaths.append(worker)
                 if is_poison(deaths):
-                    lost.dead.append((self._end(piece, [i]), deaths))
+                    lost.dead.append((self._end(unit, [i]), deaths))
                 else:
-                    lost.marked.append((piece.header.job, piece.sequences[i]))
-                    self._requeue(piece.part([i]))
+                    lost.marked.append((unit.header.job, unit.sequences[i]))
+                    self._requeue(unit.part([i]))
 
-    def _requeue(self, piece: WorkUnit) -> None:
-        rows = self._rows[piece.header]
-        rows.update((sequence, piece) for sequence in piece.sequences)
-        piece.deaths = max(len(self._deaths.get((piece.header, sequence), ())) for sequence in piece.sequences)
-        if piece.deaths:
-            self._suspects(piece).append(piece)
+    def _requeue(self, unit: WorkUnit) -> None:
+        rows = self._rows[unit.header]
+        rows.update((sequence, unit) for sequence in unit.sequences)
+        unit.deaths = max(len(self._deaths.get((unit.header, sequence), ())) for sequence in unit.sequences)
+        if unit.deaths:
+            self._suspects(unit).append(unit)
         else:
-            self._queue.appendleft(piece)
+            self._queue.appendleft(unit)
 
-    def _suspects(self, piece: WorkUnit) -> Backlog:
-        return self._once if piece.deaths < LAST else self._again
+    def _suspects(self, unit: WorkUnit) -> Backlog:
+        return self._once if unit.deaths < LAST else self._again
 
-    def _end(self, piece: WorkUnit, indices: Iterable[int]) -> AdmissionEnded:
-        ended = AdmissionEnded(piece.ticket, piece.header, [piece.sequences[i] for i in indices])
-        self._forget(piece.header, ended.sequences)
+    def _end(self, unit: WorkUnit, indices: Iterable[int]) -> AdmissionEnded:
+        ended = AdmissionEnded(unit.ticket, unit.header, [unit.sequences[i] for i in indices])
+        self._forget(unit.header, ended.sequences)
         return ended
 
     # -- messages in --------------------------------------------------------------------------------------------------
@@ -190,25 +190,25 @@ class Dispatch:
             some = range(first, min(len(batch), first + MAX_UNIT_MESSAGES))
             self._add(whole if len(batch) <= MAX_UNIT_MESSAGES else whole.part(some), batch)
 
-    def _add(self, piece: WorkUnit, batch: Batch) -> None:
-        if batch.header.task not in GOES_ON:
-            piece.deaths = len(_of_workers(batch.header, batch.deaths))
-        if piece.deaths:
-            self._suspects(piece).append(piece)
+    def _add(self, unit: WorkUnit, batch: Batch) -> None:
+        if batch.header.task not in CONTINUATIONS:
+            unit.deaths = len(_of_workers(batch.header, batch.deaths))
+        if unit.deaths:
+            self._suspects(unit).append(unit)
         elif batch.header.task == TaskKind.GATHER:
             # A gather finishes its message, so it goes ahead of the parts of other messages.
-            self._queue.appendleft(piece)
+            self._queue.appendleft(unit)
         else:
-            self._queue.append(piece)
+            self._queue.append(unit)
         rows = self._rows.get(batch.header)
         if rows is None:
             rows = self._rows[batch.header] = {}
-        for sequence in piece.sequences:
-            rows[sequence] = piece
+        for sequence in unit.sequences:
+            rows[sequence] = unit
         if batch.deaths:
-            self.heard_of(batch.header, piece.sequences, batch.deaths)
+            self.record_deaths(batch.header, unit.sequences, batch.deaths)
 
-    def heard_of(self, header: Header, sequences: Iterable[int], deaths: Sequence[Death]) -> None:
+    def record_deaths(self, header: Header, sequences: Iterable[int], deaths: Sequence[Death]) -> None:
         """Record the deaths that a client reports for these messages, which may predate this leader."""
         rows = self._rows.get(header, {})
         instances = _of_workers(header, deaths)
@@ -227,9 +227,9 @@ class Dispatch:
             return []
         given: list[Assigned] = []
         for sequence in sequences:
-            piece = rows.get(sequence)
-            if piece is not None and piece.worker is not None and piece.since < before:
-                given.append(Assigned(piece.worker, piece.part([piece.sequences.index(sequence)])))
+            unit = rows.get(sequence)
+            if unit is not None and unit.worker is not None and unit.since < before:
+                given.append(Assigned(unit.worker, unit.part([unit.sequences.index(sequence)])))
         return given
 
     # -- messages out -------------------------------------------------------------------------------------------------
@@ -249,7 +249,7 @@ class Dispatch:
         full: set[int] = set()
         while open_workers and (head := self._next(full)) is not None:
             windows = [self._window(worker, head.header) for worker in open_workers]
-            if head.header.task in GOES_ON and head.header.is_call and head.avoid is None:
+            if head.header.task in CONTINUATIONS and head.header.is_call and head.avoid is None:
                 expecting = (one for one in windows if one.destination.peer == self._expects_next_task)
                 windows = [one for one in expecting if one.room(now) and not one.health.failures] or windows
                 self._expects_next_task = None
@@ -265,10 +265,10 @@ class Dispatch:
     def _next(self, full: Collection[int]) -> WorkUnit | None:
         """Return the next piece of a flow that is not `full`. No message is scattered while parts are waiting."""
         heads = self._queue.heads()
-        begun = {(head.header.target, head.header.urgency) for head in heads if head.header.task in GOES_ON}
+        begun = {(head.header.target, head.header.urgency) for head in heads if head.header.task in CONTINUATIONS}
         for head in heads:
             header = head.header
-            if head.flow not in full and (header.task in GOES_ON or (header.target, header.urgency) not in begun):
+            if head.flow not in full and (header.task in CONTINUATIONS or (header.target, header.urgency) not in begun):
                 return head
         return None
 
@@ -302,15 +302,15 @@ class Dispatch:
         now: int,
     ) -> int:
         """Give the worker up to `most` messages of the piece, and return how many."""
-        piece, over = self._take(backlog, head, most, now)
+        unit, over = self._dequeue(backlog, head, most, now)
         if over is not None:
             expired.append(over)
-        if piece is None:
+        if unit is None:
             return 0
-        self._give(peer, self.workers[peer], piece, given, now)
-        return piece.left
+        self._give(peer, self.workers[peer], unit, given, now)
+        return unit.left
 
-    def _take(
+    def _dequeue(
         self, backlog: Backlog, head: WorkUnit, most: int, now: int
     ) -> tuple[WorkUnit | None, AdmissionEnded | None]:
         """Dequeue up to `most` messages of `head`, the first unit of its flow. An expired unit ends as a whole."""
@@ -320,17 +320,17 @@ class Dispatch:
         if head.left <= most:
             return head, None
         rows = self._rows[head.header]
-        piece, rest = head.part(range(most)), head.part(range(most, head.left))
-        rows.update((sequence, piece) for sequence in piece.sequences)
+        unit, rest = head.part(range(most)), head.part(range(most, head.left))
+        rows.update((sequence, unit) for sequence in unit.sequences)
         rows.update((sequence, rest) for sequence in rest.sequences)
         backlog.put_back(rest)
-        return piece, None
+        return unit, None
 
-    def _give(self, peer: Peer, worker: Worker, piece: WorkUnit, given: list[Assigned], now: int) -> None:
-        piece.worker = peer
-        piece.since = now
-        worker.took(piece, self._window(worker, piece.header), now)
-        given.append(Assigned(peer, piece))
+    def _give(self, peer: Peer, worker: Worker, unit: WorkUnit, given: list[Assigned], now: int) -> None:
+        unit.worker = peer
+        unit.since = now
+        worker.record_assigned(unit, self._window(worker, unit.header), now)
+        given.append(Assigned(peer, unit))
 
     # -- suspects -----------------------------------------------------------------------------------------------------
 
@@ -341,7 +341,7 @@ class Dispatch:
 
         One worker is set aside for suspects. The others run them only when the queue is empty.
         """
-        on = {peer: [piece for piece in worker.pieces if piece.deaths] for peer, worker in workers.items()}
+        on = {peer: [unit for unit in worker.units if unit.deaths] for peer, worker in workers.items()}
         closed = {peer for peer, tried in on.items() if _any(tried, LAST, now - CRASH_WINDOW_NS)}
         free = [
             one
@@ -349,10 +349,12 @@ class Dispatch:
             if one[1].takes_suspects and not _any(on[one[0]], LAST, now - MAX_ISOLATION_NS)
         ]
         waits = self._once.count or self._again.count
-        if self._ward not in dict(free) or not (waits or _any(on[self._ward], 1, now - CRASH_WINDOW_NS)):
-            self._ward = min(free, key=_has)[0] if waits and free else None
+        if self._quarantine_worker not in dict(free) or not (
+            waits or _any(on[self._quarantine_worker], 1, now - CRASH_WINDOW_NS)
+        ):
+            self._quarantine_worker = min(free, key=_has)[0] if waits and free else None
         for peer, worker in free:
-            if peer == self._ward or not self.queued:
+            if peer == self._quarantine_worker or not self.queued:
                 runs_dry = not worker.is_calm(now - CRASH_WINDOW_NS)
                 others = len(workers) > 1
                 has_turn = others or not (self._owes_a_turn and self.queued)
@@ -366,10 +368,10 @@ class Dispatch:
                         self._give(peer, worker, self._again.popleft(head.flow), given, now)
                         self._owes_a_turn = True
                 elif on[peer] or not (others and runs_dry):
-                    young = sum(piece.left for piece in on[peer] if piece.since > now - CRASH_WINDOW_NS)
+                    young = sum(unit.left for unit in on[peer] if unit.since > now - CRASH_WINDOW_NS)
                     self._fill(peer, worker, self._once, MAX_SUSPECTS - young, given, expired, now)
-        if self._ward is not None and len(workers) > 1:
-            closed.add(self._ward)
+        if self._quarantine_worker is not None and len(workers) > 1:
+            closed.add(self._quarantine_worker)
         return closed
 
     # -- finished messages
@@ -394,20 +396,20 @@ class Dispatch:
         groups: dict[int, list[int]] = {}
         flow, count = None, 0
         for index, sequence in enumerate(sequences):
-            piece = rows.get(sequence)
-            if piece is None or piece.worker != worker:
+            unit = rows.get(sequence)
+            if unit is None or unit.worker != worker:
                 continue
             assert state is not None, "a lost worker's units are reassigned"
             del rows[sequence]
-            piece.left -= 1
-            flow, count = piece.flow, count + 1
-            if not piece.left:
-                del state.pieces[piece]
-            group = groups.get(piece.ticket)
-            if not piece.wanted:
+            unit.left -= 1
+            flow, count = unit.flow, count + 1
+            if not unit.left:
+                del state.units[unit]
+            group = groups.get(unit.ticket)
+            if not unit.wanted:
                 continue
             if group is None:
-                groups[piece.ticket] = [index]
+                groups[unit.ticket] = [index]
             else:
                 group.append(index)
         if state is not None and flow is not None:
@@ -429,10 +431,10 @@ class Dispatch:
 
     def take_back(self, worker: Peer) -> None:
         """Requeue the messages of a worker that cannot run anything, except for at-most-once messages."""
-        for piece in list(self.workers[worker].pieces):
-            if not piece.header.at_most_once:
-                rows = self._rows[piece.header]
-                self.returned(worker, piece.header, [one for one in piece.sequences if rows.get(one) is piece])
+        for unit in list(self.workers[worker].units):
+            if not unit.header.at_most_once:
+                rows = self._rows[unit.header]
+                self.returned(worker, unit.header, [one for one in unit.sequences if rows.get(one) is unit])
 
     def returned(self, worker: Peer, header: Header, sequences: Sequence[int], before: int = 0) -> None:
         """Requeue the messages of a batch that did not reach the worker.
@@ -442,16 +444,16 @@ class Dispatch:
         state = self.workers[worker]
         rows = self._rows.get(header, {})
         for sequence in reversed(sequences):
-            piece = rows.get(sequence)
-            if piece is not None and piece.worker == worker and (piece.since >= before or header.at_most_once):
-                if piece.wanted:
-                    self._requeue(piece.part([piece.sequences.index(sequence)]))
+            unit = rows.get(sequence)
+            if unit is not None and unit.worker == worker and (unit.since >= before or header.at_most_once):
+                if unit.wanted:
+                    self._requeue(unit.part([unit.sequences.index(sequence)]))
                 else:
                     self._forget(header, [sequence])
-                piece.left -= 1
-                state.removed(piece.flow, 1)
-                if not piece.left:
-                    del state.pieces[piece]
+                unit.left -= 1
+                state.removed(unit.flow, 1)
+                if not unit.left:
+                    del state.units[unit]
 
     def refused(
         self, worker: Peer, header: Header, sequence: int, attempt: int | None, retry: Retry | None, now: int
@@ -460,26 +462,26 @@ class Dispatch:
 
         `attempt` identifies a duplicate of the report, if the message must not run twice.
         """
-        piece, state = self._rows.get(header, {}).get(sequence), self.workers.get(worker)
-        if piece is None or state is None or piece.worker != worker or (retry and retry.tries <= piece.tries):
+        unit, state = self._rows.get(header, {}).get(sequence), self.workers.get(worker)
+        if unit is None or state is None or unit.worker != worker or (retry and retry.tries <= unit.tries):
             return
-        again = piece.part([piece.sequences.index(sequence)])
+        again = unit.part([unit.sequences.index(sequence)])
         if header.at_most_once:
             sent = 1 if again.attempts is None else again.attempts[0]
             if attempt not in (None, sent):
                 return
             again.attempts = [sent + 1]
-        piece.left -= 1
-        state.removed(piece.flow, 1)
-        if not piece.left:
-            del state.pieces[piece]
-        window = state.destination.windows[piece.flow]
+        unit.left -= 1
+        state.removed(unit.flow, 1)
+        if not unit.left:
+            del state.units[unit]
+        window = state.destination.windows[unit.flow]
         self.balancer.hurry(now)
         if retry is None:
             window.refused(now)
         else:
             window.finished(0, 1, now)
-        if not piece.wanted:
+        if not unit.wanted:
             self._forget(header, [sequence])
         elif retry is None:
             self._requeue(again)
@@ -491,13 +493,13 @@ class Dispatch:
 
     def drop(self, job: JobId | None = None) -> list[AdmissionEnded]:
         """Drop the messages of the job, or all messages if `job` is None."""
-        return self._drop(piece for piece in self._pieces() if job is None or piece.header.job == job)
+        return self._drop(unit for unit in self._units() if job is None or unit.header.job == job)
 
     def drop_queued(self, job: JobId | None = None, ticket: int | None = None) -> list[AdmissionEnded]:
         """Drop unassigned messages: all of them, or those of one job or ticket."""
-        queued = (piece for piece in self._pieces() if piece.worker is None)
-        pieces = (piece for piece in queued if job in (None, piece.header.job) and ticket in (None, piece.ticket))
-        return self._drop(piece for piece in pieces if piece.header.task not in GOES_ON)
+        queued = (unit for unit in self._units() if unit.worker is None)
+        units = (unit for unit in queued if job in (None, unit.header.job) and ticket in (None, unit.ticket))
+        return self._drop(unit for unit in units if unit.header.task not in CONTINUATIONS)
 
     def cancel(self, job: JobId, sequences: Collection[int]) -> tuple[list[AdmissionEnded], list[Peer]]:
         """Cancel these messages. Returns the messages that ended and the workers that hold any of them."""
@@ -507,31 +509,31 @@ class Dispatch:
         for header in [header for header in self._rows if header.job == job]:
             rows = self._rows[header]
             items = [one for one in rows if int(one) in sequences] if header.parts else filter(rows.get, sequences)
-            pieces: dict[WorkUnit, list[int]] = {}
+            units: dict[WorkUnit, list[int]] = {}
             for item in items:
-                pieces.setdefault(rows[item], []).append(item)
-            for piece, theirs in pieces.items():
-                if not piece.wanted:
+                units.setdefault(rows[item], []).append(item)
+            for unit, theirs in units.items():
+                if not unit.wanted:
                     continue
-                gone = piece.split([piece.sequences.index(item) for item in theirs])
+                gone = unit.split([unit.sequences.index(item) for item in theirs])
                 rows.update((item, gone) for item in theirs)
                 ended.append(AdmissionEnded(gone.ticket, header, theirs))
-                if piece.worker is None:
-                    queued += [gone] if piece.left else [piece, gone]
+                if unit.worker is None:
+                    queued += [gone] if unit.left else [unit, gone]
                     continue
-                workers[piece.worker] = None
-                self._keep_unwanted(piece, gone)
+                workers[unit.worker] = None
+                self._keep_unwanted(unit, gone)
         self._drop(queued)
         return ended, list(workers)
 
-    def _keep_unwanted(self, piece: WorkUnit, gone: WorkUnit) -> None:
-        assert piece.worker is not None, "unassigned units are dropped instead"
-        gone.worker, gone.since, gone.wanted = piece.worker, piece.since, False
+    def _keep_unwanted(self, unit: WorkUnit, gone: WorkUnit) -> None:
+        assert unit.worker is not None, "unassigned units are dropped instead"
+        gone.worker, gone.since, gone.wanted = unit.worker, unit.since, False
         gone.payloads = [b""] * gone.left
-        pieces = self.workers[piece.worker].pieces
-        pieces[gone] = None
-        if not piece.left:
-            del pieces[piece]
+        units = self.workers[unit.worker].units
+        units[gone] = None
+        if not unit.left:
+            del units[unit]
 
     def withdraw(self, header: Header, sequences: Iterable[int]) -> None:
         """Mark the units that contain these messages as no longer wanted.
@@ -539,21 +541,21 @@ class Dispatch:
         Assigned units still count against their worker's window, or a hung worker would keep getting more.
         """
         rows = self._rows.get(header, {})
-        pieces = dict.fromkeys(rows[sequence] for sequence in sequences if sequence in rows)
-        self._drop(piece for piece in pieces if piece.worker is None)
-        for piece in pieces:
-            piece.wanted = False
-            piece.payloads = [b""] * len(piece.sequences)
+        units = dict.fromkeys(rows[sequence] for sequence in sequences if sequence in rows)
+        self._drop(unit for unit in units if unit.worker is None)
+        for unit in units:
+            unit.wanted = False
+            unit.payloads = [b""] * len(unit.sequences)
 
-    def away(self, job: JobId, me: Peer) -> set[int]:
+    def assigned_elsewhere(self, job: JobId, me: Peer) -> set[int]:
         """Return the job's messages that are wholly or partly assigned to workers other than `me`."""
-        pieces = (piece for peer, worker in self.workers.items() if peer != me for piece in worker.pieces)
-        return {int(item) for piece in pieces if piece.header.job == job for item in piece.sequences}
+        units = (unit for peer, worker in self.workers.items() if peer != me for unit in worker.units)
+        return {int(item) for unit in units if unit.header.job == job for item in unit.sequences}
 
-    def is_idle(self, worker: Peer, before: int) -> None:
+    def on_idle(self, worker: Peer, before: int) -> None:
         """Drop the unwanted units, assigned earlier than `before`, of a worker that reports having no messages."""
-        pieces = self.workers[worker].pieces
-        self._drop([piece for piece in pieces if not piece.wanted and piece.since < before])
+        units = self.workers[worker].units
+        self._drop([unit for unit in units if not unit.wanted and unit.since < before])
 
     def lost_in_transit(self, worker: Peer, before: int) -> list[AdmissionEnded]:
         """End the at-most-once messages that an idle worker was given earlier than `before`.
@@ -561,25 +563,25 @@ class Dispatch:
         They, or their answers, were lost with a connection. They are never sent again, so they would otherwise stay in
         the worker's send window forever.
         """
-        pieces = self.workers[worker].pieces
-        return self._drop([piece for piece in pieces if piece.header.at_most_once and piece.since < before])
+        units = self.workers[worker].units
+        return self._drop([unit for unit in units if unit.header.at_most_once and unit.since < before])
 
-    def _pieces(self) -> list[WorkUnit]:
-        given = [piece for worker in self.workers.values() for piece in worker.pieces]
-        return [*given, *self._queue, *self._once, *self._again, *(piece for _, _, piece in self._delayed)]
+    def _units(self) -> list[WorkUnit]:
+        given = [unit for worker in self.workers.values() for unit in worker.units]
+        return [*given, *self._queue, *self._once, *self._again, *(unit for _, _, unit in self._delayed)]
 
-    def _drop(self, pieces: Iterable[WorkUnit]) -> list[AdmissionEnded]:
-        gone = dict.fromkeys(pieces)
+    def _drop(self, units: Iterable[WorkUnit]) -> list[AdmissionEnded]:
+        gone = dict.fromkeys(units)
         ended: list[AdmissionEnded] = []
-        for piece in gone:
-            rows = self._rows.get(piece.header, {})
-            left = [i for i, sequence in enumerate(piece.sequences) if rows.get(sequence) is piece]
-            if piece.worker is not None:
-                state = self.workers[piece.worker]
-                state.removed(piece.flow, len(left))
-                state.pieces.pop(piece, None)
-            over = self._end(piece, left)
-            if piece.wanted:
+        for unit in gone:
+            rows = self._rows.get(unit.header, {})
+            left = [i for i, sequence in enumerate(unit.sequences) if rows.get(sequence) is unit]
+            if unit.worker is not None:
+                state = self.workers[unit.worker]
+                state.removed(unit.flow, len(left))
+                state.units.pop(unit, None)
+            over = self._end(unit, left)
+            if unit.wanted:
                 ended.append(over)
         if not gone:
             return []
@@ -612,4 +614,4 @@ def _has(one: tuple[Peer, Worker]) -> int:
 
 def _any(tried: list[WorkUnit], deaths: int, since: int) -> bool:
     """Whether any of the units has at least that many deaths and was assigned after `since`."""
-    return any(piece.deaths >= deaths and piece.since > since for piece in tried)
+    return any(unit.deaths >= deaths and unit.since > since for unit in tried)

@@ -22,7 +22,7 @@ from palm.core.message import (
     Status,
     column,
 )
-from palm.core.parallel.dispatch import AdmissionEnded, Assigned, Dispatch, LostPieces
+from palm.core.parallel.dispatch import AdmissionEnded, Assigned, Dispatch, LostWork
 from palm.core.parallel.scatter import Scatter, Turn
 from palm.core.parallel.worker_state import Worker
 from palm.core.peers.links import HEARTBEAT_INTERVAL_NS, SUSPECT_AFTER_NS
@@ -49,7 +49,7 @@ WORKER_LOST_AFTER_NS = 5_000_000_000
 """While the registry is unavailable, a worker counts as lost after this much silence. It equals the lease time."""
 
 
-class PieceOutcome(NamedTuple):
+class UnitOutcome(NamedTuple):
     """Messages of one ticket that ended without a result."""
 
     ticket: int
@@ -125,30 +125,30 @@ class Lead:
 
     # -- the workers ---------------------------------------------------------------------------------------------------
 
-    def heard(self, peer: Peer, now: int) -> None:
+    def on_message(self, peer: Peer, now: int) -> None:
         if peer in self._heard_at:
             self._heard_at[peer] = now
             self.dispatch.workers[peer].paused = False
 
-    def wants(self, peer: Peer, pull: Pull, now: int, *, is_paced: bool = False) -> list[Finished]:
+    def on_pull(self, peer: Peer, pull: Pull, now: int, *, is_paced: bool = False) -> list[Finished]:
         """Handle a worker's `Pull`, and return the outcomes of any messages that it shows were lost in transit."""
         if pull.unable:
             self._is_unable(peer, now, is_paced=is_paced)
             return []
         self._heard_at[peer] = now
         self._expects_until = None
-        worker = self.dispatch.wants(peer, pull.credit)
+        worker = self.dispatch.set_credit(peer, pull.credit)
         worker.paused, worker.is_paced, worker.destination.trip = False, is_paced, pull.trip_us * 1_000
-        self.dispatch.wants(self._me, 0)
+        self.dispatch.set_credit(self._me, 0)
         if pull.has:
             return []
-        self.dispatch.is_idle(peer, now - REPEAT_AFTER_NS)
+        self.dispatch.on_idle(peer, now - REPEAT_AFTER_NS)
         lost = self.dispatch.lost_in_transit(peer, now - LOST_IN_TRANSIT_AFTER_NS)
         return self._over([_unknown_fate(ended, "it or its answer was lost in transit") for ended in lost], now)
 
     def _is_unable(self, peer: Peer, now: int, *, is_paced: bool) -> None:
         """Stop using a worker that cannot run anything. A paced worker returns its unstarted messages by itself."""
-        self.dispatch.wants(peer, 0)
+        self.dispatch.set_credit(peer, 0)
         if not is_paced:
             self.dispatch.take_back(peer)
         if self._heard_at.pop(peer, None) is not None and not self._heard_at:
@@ -173,11 +173,11 @@ class Lead:
         """Return the workers that have been silent for a full lease."""
         return [peer for peer, heard_at in self._heard_at.items() if now - heard_at > WORKER_LOST_AFTER_NS]
 
-    def want(self, credit: int) -> None:
+    def set_own_credit(self, credit: int) -> None:
         """Set how many messages the leader runs itself while it has no workers."""
         self._own_credit = credit
         if not self._heard_at and self._expects_until is None:
-            self.dispatch.wants(self._me, credit)
+            self.dispatch.set_credit(self._me, credit)
 
     def expect(self, now: int) -> None:
         """Wait for a newly registered worker before running messages here.
@@ -186,19 +186,19 @@ class Lead:
         """
         if not self._heard_at:
             self._expects_until = now + WORKER_WAIT_NS
-            self.dispatch.wants(self._me, 0)
+            self.dispatch.set_credit(self._me, 0)
 
     def _work_alone(self, now: int) -> None:
-        self.dispatch.wants(self._me, self._own_credit)
+        self.dispatch.set_credit(self._me, self._own_credit)
         self._own.takes_suspects = now >= self._lonely_at
 
     def tick(self, now: int) -> list[Finished]:
         """Pause silent workers, and end the parts that have timed out."""
         if now >= self._beat_at:
-            self._look(now)
+            self._check_workers(now)
         return [] if self.scatter is None else self._follow(self.scatter.overdue(now))
 
-    def _look(self, now: int) -> None:
+    def _check_workers(self, now: int) -> None:
         # If this tick is late, this process was paused, and the silence is not the workers' fault.
         overslept = now - self._beat_at > HEARTBEAT_INTERVAL_NS
         self._beat_at = now + HEARTBEAT_INTERVAL_NS
@@ -209,7 +209,7 @@ class Lead:
                 self.dispatch.workers[peer].paused = now - heard_at > SUSPECT_AFTER_NS
         if self._expects_until is not None and now >= self._expects_until:
             self._expects_until = None
-            self.dispatch.wants(self._me, self._own_credit)
+            self.dispatch.set_credit(self._me, self._own_credit)
         self._own.takes_suspects = not self._heard_at and now >= self._lonely_at
 
     @property
@@ -218,7 +218,7 @@ class Lead:
 
     # -- work ---------------------------------------------------------------------------------------------------------
 
-    def take(self, invoke: Invoke) -> None:
+    def enqueue(self, invoke: Invoke) -> None:
         """Queue messages for the workers."""
         todo = (invoke.ticket, invoke.batch, invoke.expires) if self.scatter is None else self.scatter.begin(invoke)
         self.dispatch.add(*todo)
@@ -247,13 +247,13 @@ class Lead:
         own = ((ticket, left) for ticket, (header, left) in self._local.items() if recall.flow in (0, header.flow))
         return list(withdrawals(own, recall))
 
-    def heard_of(self, batch: Batch) -> None:
+    def record_deaths(self, batch: Batch) -> None:
         """Record the deaths listed in a batch that a client has resent."""
         if self.scatter is None:
-            self.dispatch.heard_of(batch.header, batch.sequences, batch.deaths)
+            self.dispatch.record_deaths(batch.header, batch.sequences, batch.deaths)
             return
-        for task, items in self.scatter.heard_of(batch.header, batch.sequences, batch.deaths):
-            self.dispatch.heard_of(task, items, batch.deaths)
+        for task, items in self.scatter.record_deaths(batch.header, batch.sequences, batch.deaths):
+            self.dispatch.record_deaths(task, items, batch.deaths)
 
     def repeat(self, header: Header, sequences: Sequence[int], now: int) -> list[Effect]:
         """Resend to their workers the messages that a client has resent."""
@@ -261,15 +261,15 @@ class Lead:
         given = [one for task, items in tasks for one in self.dispatch.repeat(task, items, now - REPEAT_AFTER_NS)]
         return self._effects(given, now, again=True)
 
-    def at_hand(self, client: Peer, has: Has) -> Has:
+    def without_assigned(self, client: Peer, has: Has) -> Has:
         """Remove from a `Has` reply the messages that are at workers, since only a worker knows if it holds one."""
-        away = self.dispatch.away(JobId(client, has.incarnation, has.number), self._me)
+        away = self.dispatch.assigned_elsewhere(JobId(client, has.incarnation, has.number), self._me)
         return has._replace(sequences=tuple(sequence for sequence in has.sequences if sequence not in away))
 
     def _effects(self, given: list[Assigned], now: int, again: bool = False) -> list[Effect]:
         effects: list[Effect] = []
-        for worker, piece in given:
-            batch = piece.batch(now)
+        for worker, unit in given:
+            batch = unit.batch(now)
             header = batch.header
             leg = self._legs.get(header)
             if leg is None:
@@ -279,7 +279,7 @@ class Lead:
                 effects.append(Send(worker, batch))
             elif not again:  # local messages cannot be lost in transit
                 self._local[self.next_ticket] = (header, len(batch))
-                effects.append(Invoke(self.next_ticket, batch, piece.expires, returnable=True))
+                effects.append(Invoke(self.next_ticket, batch, unit.expires, returnable=True))
                 self.next_ticket -= 1
         return effects
 
@@ -304,7 +304,7 @@ class Lead:
             worker, header, batch.sequences, payloads, batch.statuses, now, batch.attempts or [1] * len(batch)
         )
 
-    def worked(self, event: Finished, now: int) -> list[Finished]:
+    def on_own_finished(self, event: Finished, now: int) -> list[Finished]:
         """Convert the outcomes of the leader's own invocations into events for the server node.
 
         Invocations from an earlier term are ignored.
@@ -354,7 +354,7 @@ class Lead:
 
     # -- messages that end --------------------------------------------------------------------------------------------
 
-    def _over(self, outcomes: list[PieceOutcome], now: int) -> list[Finished]:
+    def _over(self, outcomes: list[UnitOutcome], now: int) -> list[Finished]:
         return [one for outcome in outcomes for one in self._ended(outcome.header, outcome.event(), now)]
 
     def _ended(self, header: Header, event: Finished, now: int) -> list[Finished]:
@@ -400,24 +400,24 @@ class Lead:
         return dropped if self.scatter is None else self.scatter.drop()
 
 
-def _outcome(ended: AdmissionEnded, status: Status) -> PieceOutcome:
-    return PieceOutcome(ended.ticket, ended.header, ended.sequences, [b""] * len(ended.sequences), status)
+def _outcome(ended: AdmissionEnded, status: Status) -> UnitOutcome:
+    return UnitOutcome(ended.ticket, ended.header, ended.sequences, [b""] * len(ended.sequences), status)
 
 
-def _outcomes_of(lost: LostPieces) -> list[PieceOutcome]:
+def _outcomes_of(lost: LostWork) -> list[UnitOutcome]:
     outcomes = []
     for ended, deaths in lost.dead:
         server = ended.header.target.server
         text = f"{len(deaths)} instances of {server} died while they had this message: {', '.join(deaths)}"
         failure = _failure(ended, text, deaths[-1], len(deaths))
-        outcomes.append(PieceOutcome(ended.ticket, ended.header, ended.sequences, [failure], Status.DEAD_LETTERED))
+        outcomes.append(UnitOutcome(ended.ticket, ended.header, ended.sequences, [failure], Status.DEAD_LETTERED))
     return outcomes + [_unknown_fate(ended, "its worker was lost") for ended in lost.unknown]
 
 
-def _unknown_fate(ended: AdmissionEnded, cause: str) -> PieceOutcome:
+def _unknown_fate(ended: AdmissionEnded, cause: str) -> UnitOutcome:
     failure = _failure(ended, f"{cause}, and it must not run twice: it may or may not have run", "", 1)
     payloads: list[Payload] = [failure] * len(ended.sequences)
-    return PieceOutcome(ended.ticket, ended.header, ended.sequences, payloads, Status.UNKNOWN_FATE)
+    return UnitOutcome(ended.ticket, ended.header, ended.sequences, payloads, Status.UNKNOWN_FATE)
 
 
 def _failure(ended: AdmissionEnded, text: str, instance: str, attempt: int) -> Failure:

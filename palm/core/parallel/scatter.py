@@ -18,7 +18,7 @@ from palm.core.kinds import Policy
 from palm.core.limits import MAX_PAYLOAD_BYTES
 from palm.core.message import Batch, Death, Failure, Header, JobId, Joined, PartFailed, Payload, Split, Status, TaskKind
 from palm.core.parallel.dispatch import AdmissionEnded
-from palm.core.server.spread import AT_ONCE
+from palm.core.server.spread import CHUNK_RESULTS
 
 GATHER_BYTES = MAX_PAYLOAD_BYTES
 """Limit on the total size of one message's part results, which are sent to `gather` as one payload."""
@@ -26,7 +26,7 @@ GATHER_BYTES = MAX_PAYLOAD_BYTES
 FAILED_BYTES = 1_024
 """The most that a failed part counts towards `GATHER_BYTES`."""
 
-SPARE = 256
+MAX_STALE_DEADLINES = 256
 """How many finished messages may remain in the queue of part deadlines before it is compacted."""
 
 
@@ -223,7 +223,7 @@ class Scatter:
     def _unfold(self, row: OpenMessage, turn: Turn, now: int) -> None:
         """Queue the next chunk of a message's parts. Queuing 65,536 at once would delay everything else."""
         path, stage, first = path_of(row.item), row.header.stage, len(row.parts)
-        some = row.payloads[first : first + AT_ONCE]
+        some = row.payloads[first : first + CHUNK_RESULTS]
         # Even a single part gets a path, so that the function can read its index.
         places = range(first, first + len(some))
         parts: list[int] = [Part(row.item, (*path, FanOut(stage, row.fork, place, row.count))) for place in places]
@@ -306,13 +306,13 @@ class Scatter:
         del rows[row.item]
         if not rows:
             del self._open[key]
-        if len(self._due) > 2 * len(self) + SPARE:
+        if len(self._due) > 2 * len(self) + MAX_STALE_DEADLINES:
             self._due = deque(one for one in self._due if one[1].task == TaskKind.PART)
 
     # -- lost, returned and cancelled messages
     # ----------------------------------------------------------------------------
 
-    def heard_of(
+    def record_deaths(
         self, header: Header, sequences: Sequence[int], deaths: tuple[Death, ...]
     ) -> list[tuple[Header, list[int]]]:
         """Record the deaths that a client reports for these messages, and return the tasks that they apply to."""

@@ -12,7 +12,7 @@ from typing import Collection, Iterator, Sequence
 from palm.core.message import Batch, Payload, Peer, TaskKind
 from palm.core.scheduling.fair_queue import FairQueue
 
-GOES_ON = (TaskKind.PART, TaskKind.GATHER)
+CONTINUATIONS = (TaskKind.PART, TaskKind.GATHER)
 """Tasks that continue a message that an earlier task has started."""
 
 
@@ -65,25 +65,25 @@ class WorkUnit:
 
     def split(self, indices: Sequence[int]) -> WorkUnit:
         """Remove the messages at these indices, and return them as a new unit."""
-        piece = self.part(indices)
+        unit = self.part(indices)
         kept = sorted(set(range(len(self.sequences))).difference(indices))
         self.sequences = [self.sequences[i] for i in kept]
         self.payloads = [self.payloads[i] for i in kept]
         self.attempts = None if self.attempts is None else [self.attempts[i] for i in kept]
         self.left -= len(indices)
-        return piece
+        return unit
 
     def part(self, indices: Sequence[int]) -> WorkUnit:
         """Return a copy of the messages at these indices as a new, unassigned unit."""
-        piece = WorkUnit.__new__(WorkUnit)
-        piece.ticket, piece.header, piece.flow, piece.watermark = self.ticket, self.header, self.flow, self.watermark
-        piece.sequences = [self.sequences[i] for i in indices]
-        piece.payloads = [self.payloads[i] for i in indices]
-        piece.attempts = None if self.attempts is None else [self.attempts[i] for i in indices]
-        piece.expires, piece.worker, piece.left, piece.since = self.expires, None, len(indices), 0
-        piece.wanted, piece.deaths, piece.place = True, self.deaths, self.place
-        piece.tries, piece.avoid = self.tries, self.avoid
-        return piece
+        unit = WorkUnit.__new__(WorkUnit)
+        unit.ticket, unit.header, unit.flow, unit.watermark = self.ticket, self.header, self.flow, self.watermark
+        unit.sequences = [self.sequences[i] for i in indices]
+        unit.payloads = [self.payloads[i] for i in indices]
+        unit.attempts = None if self.attempts is None else [self.attempts[i] for i in indices]
+        unit.expires, unit.worker, unit.left, unit.since = self.expires, None, len(indices), 0
+        unit.wanted, unit.deaths, unit.place = True, self.deaths, self.place
+        unit.tries, unit.avoid = self.tries, self.avoid
+        return unit
 
     def batch(self, now: int) -> Batch:
         """Return the batch to send to the worker, with the client's header."""
@@ -115,29 +115,29 @@ class Backlog:
         """The lowest and highest positions used so far."""
 
     def __iter__(self) -> Iterator[WorkUnit]:
-        return (piece for queue in self._queues.values() for piece in queue)
+        return (unit for queue in self._queues.values() for unit in queue)
 
-    def append(self, piece: WorkUnit) -> None:
+    def append(self, unit: WorkUnit) -> None:
         self._last += 1
-        piece.place = self._last
-        self._line(piece).append(piece)
+        unit.place = self._last
+        self._line(unit).append(unit)
 
-    def appendleft(self, piece: WorkUnit) -> None:
+    def appendleft(self, unit: WorkUnit) -> None:
         self._first -= 1
-        piece.place = self._first
-        self._line(piece).appendleft(piece)
+        unit.place = self._first
+        self._line(unit).appendleft(unit)
 
     def put_back(self, rest: WorkUnit) -> None:
         """Put back the remainder of a unit that was split. It keeps its position."""
         self._line(rest).appendleft(rest)
 
-    def _line(self, piece: WorkUnit) -> deque[WorkUnit]:
+    def _line(self, unit: WorkUnit) -> deque[WorkUnit]:
         """Count a piece that is being added, and return the line for it."""
-        self.count += piece.left
-        self.counts[piece.flow] = self.counts.get(piece.flow, 0) + piece.left
-        if piece.flow not in self._queues:
-            self._queues[piece.flow] = FairQueue()
-        return self._queues[piece.flow].line(piece.header)
+        self.count += unit.left
+        self.counts[unit.flow] = self.counts.get(unit.flow, 0) + unit.left
+        if unit.flow not in self._queues:
+            self._queues[unit.flow] = FairQueue()
+        return self._queues[unit.flow].line(unit.header)
 
     def heads(self) -> list[WorkUnit]:
         """Return the next piece of each flow, in the order in which the flows are served."""
@@ -146,29 +146,29 @@ class Backlog:
 
     def head(self, but: Collection[int] = ()) -> WorkUnit | None:
         """Return the next piece of all flows except these."""
-        return next((piece for piece in self.heads() if piece.flow not in but), None)
+        return next((unit for unit in self.heads() if unit.flow not in but), None)
 
     def popleft(self, flow: int, taken: int = 1) -> WorkUnit:
         """Remove the next piece of the flow. Its job has used a turn of `taken` messages."""
         queue = self._queues[flow]
         line = queue.first()
         assert line is not None, "empty queues are deleted"
-        piece = line.popleft()
-        queue.served(piece.header, taken)
-        self.count -= piece.left
-        self.counts[flow] -= piece.left
+        unit = line.popleft()
+        queue.served(unit.header, taken)
+        self.count -= unit.left
+        self.counts[flow] -= unit.left
         if not self.counts[flow]:
             del self.counts[flow], self._queues[flow]
-        return piece
+        return unit
 
-    def remove(self, pieces: Collection[WorkUnit]) -> None:
+    def remove(self, units: Collection[WorkUnit]) -> None:
         for flow, queue in list(self._queues.items()):
-            queue.remove(pieces.__contains__)
-            self.counts[flow] = sum(piece.left for piece in queue)
+            queue.remove(units.__contains__)
+            self.counts[flow] = sum(unit.left for unit in queue)
             if not self.counts[flow]:
                 del self.counts[flow], self._queues[flow]
         self.count = sum(self.counts.values())
 
 
-def _turn(piece: WorkUnit) -> tuple[int, bool, int]:
-    return -piece.header.urgency, piece.header.task not in GOES_ON, piece.place
+def _turn(unit: WorkUnit) -> tuple[int, bool, int]:
+    return -unit.header.urgency, unit.header.task not in CONTINUATIONS, unit.place

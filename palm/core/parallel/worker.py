@@ -56,7 +56,7 @@ class LeaderLink:
         return peer in self._links
 
     @property
-    def unheard(self) -> str:
+    def silent_leader(self) -> str:
         """The leader if it has stopped responding, or else ""."""
         link = None if self.leader is None else self._links.get(self.leader.peer)
         return link.instance.peer if link is not None and link.suspected else ""
@@ -72,7 +72,7 @@ class LeaderLink:
         """Switch to this leader, or to none. Unsent answers for the previous leader are dropped."""
         before = self.leader
         if before is not None:
-            self.left_silent = self.unheard
+            self.left_silent = self.silent_leader
         self.leader = leader
         if leader is not None and before is not None and (leader.peer, leader.term) == (before.peer, before.term):
             return self._links.add(leader, now)  # its address may have changed
@@ -85,17 +85,17 @@ class LeaderLink:
             effects += self._pull(now)
         return effects
 
-    def heard(self, peer: Peer, control: Control | None, now: int) -> list[Effect]:
+    def on_message(self, peer: Peer, control: Control | None, now: int) -> list[Effect]:
         """Record that the leader has sent something, and handle it if it is a control message."""
-        self._links.heard(peer, now)
-        return [] if control is None else self._links.told(peer, control)
+        self._links.on_message(peer, now)
+        return [] if control is None else self._links.on_control(peer, control)
 
     def leave(self, now: int) -> list[Effect]:
         """Tell the leader to send no more work."""
         self.leaving = True
         return self._pull(now)
 
-    def is_able(self, able: bool, now: int) -> list[Effect]:
+    def set_able(self, able: bool, now: int) -> list[Effect]:
         """Tell the leader whether this worker can run anything. If it cannot, its messages are reassigned."""
         self._able = able
         return self._pull(now)

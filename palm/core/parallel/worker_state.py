@@ -23,11 +23,11 @@ class Worker:
     """False for the leader itself while it is still waiting for workers."""
     given_at: int = 0
     """When it last got messages."""
-    pieces: dict[WorkUnit, None] = field(default_factory=dict)
+    units: dict[WorkUnit, None] = field(default_factory=dict)
 
     @property
     def has(self) -> int:
-        """The number of its messages: the sum of `left` over `pieces`."""
+        """The number of its messages: the sum of `left` over `units`."""
         return self.destination.out
 
     def window(self, header: Header, slots: int, *, beside: bool) -> SendWindow:
@@ -43,10 +43,10 @@ class Worker:
         """Whether it has no messages, or got none after `since`."""
         return not self.has or self.given_at <= since
 
-    def took(self, piece: WorkUnit, window: SendWindow, now: int) -> None:
+    def record_assigned(self, unit: WorkUnit, window: SendWindow, now: int) -> None:
         self.given_at = now
-        window.sent(piece.left, now)
-        self.pieces[piece] = None
+        window.sent(unit.left, now)
+        self.units[unit] = None
 
     def removed(self, flow: int, count: int) -> None:
         """Record that `count` messages of the flow are no longer with it."""

@@ -27,7 +27,7 @@ class Callers:
         self._peer = peer
         self._server = server
         self._cluster = cluster
-        self._heard: dict[Peer, int] = {}
+        self._heard_at: dict[Peer, int] = {}
         """When each connected caller was last heard from."""
         # Clients that have messages here but no connection, and since when. They are eventually forgotten too.
         self._absent: dict[Peer, int] = {}
@@ -36,30 +36,30 @@ class Callers:
         self._gone: dict[Peer, None] = {}
         """Callers that were in `_lost` and did not reconnect in time."""
         # Connected callers that cannot reach this server's leader, with that leader's id.
-        self._missing: dict[Peer, str] = {}
+        self._unreachable_leaders: dict[Peer, str] = {}
         self._paced: dict[Peer, bool] = {}
         """The callers that use send windows. The value is False for one that is draining and takes no messages back."""
         self.deadline: int | None = None
         """When `silent` must be called next; None while there are no callers."""
 
     def __contains__(self, peer: Peer) -> bool:
-        return peer in self._heard
+        return peer in self._heard_at
 
-    def greeted(self, peer: Peer, hello: Hello, now: int) -> Welcome | Refused:
+    def on_hello(self, peer: Peer, hello: Hello, now: int) -> Welcome | Refused:
         refusal = self._refusal(hello)
-        self._missing.pop(peer, None)
+        self._unreachable_leaders.pop(peer, None)
         if refusal is not None:
-            self._heard.pop(peer, None)
+            self._heard_at.pop(peer, None)
             return refusal
-        self._heard[peer] = now
+        self._heard_at[peer] = now
         for known in (self._absent, self._lost, self._gone):
             known.pop(peer, None)
         if hello.paced:
             self._paced.setdefault(peer, True)
-        self._look_later(now)
+        self._schedule_check(now)
         return Welcome(PROTOCOL_VERSION)
 
-    def _look_later(self, now: int) -> None:
+    def _schedule_check(self, now: int) -> None:
         if self.deadline is None:
             self.deadline = now + FORGET_SILENT_CALLER_NS
 
@@ -76,11 +76,11 @@ class Callers:
             return Refused("CLUSTER", f"this instance is in namespace {self._cluster!r}, not {hello.cluster!r:.140}")
         return None
 
-    def heard(self, peer: Peer, now: int) -> bool:
+    def on_message(self, peer: Peer, now: int) -> bool:
         """Record that the caller has sent something. Returns False if it has not sent `Hello`."""
-        if peer not in self._heard:
+        if peer not in self._heard_at:
             return False
-        self._heard[peer] = now
+        self._heard_at[peer] = now
         return True
 
     def is_paced(self, peer: Peer) -> bool:
@@ -89,7 +89,7 @@ class Callers:
 
     def takes_back(self, peer: Peer | None) -> bool:
         """Whether messages can be returned to the caller, for it to send them to another instance."""
-        return peer is not None and peer in self._heard and self._paced.get(peer, False)
+        return peer is not None and peer in self._heard_at and self._paced.get(peer, False)
 
     def mark_draining(self, peer: Peer) -> None:
         if peer in self._paced:
@@ -97,42 +97,42 @@ class Callers:
 
     def known_by_jobs(self, client: Peer, now: int) -> None:
         """Record that this instance holds messages of the client. If it is not connected, start its silence timer."""
-        if client not in self._heard:
+        if client not in self._heard_at:
             self._absent.setdefault(client, now)
-            self._look_later(now)
+            self._schedule_check(now)
 
-    def heard_of(self, client: Peer, now: int) -> None:
+    def on_relayed_message(self, client: Peer, now: int) -> None:
         """Restart the silence timer of a client whose messages still arrive through another instance."""
         if client in self._absent:
             self._absent[client] = now
 
     def lost(self, peer: Peer, now: int) -> None:
         """Record that the caller's connection has closed. It may still reconnect."""
-        heard = self._heard.pop(peer, None)
-        self._missing.pop(peer, None)
+        heard = self._heard_at.pop(peer, None)
+        self._unreachable_leaders.pop(peer, None)
         if heard is not None:
             self._lost[peer] = heard
             self._absent.setdefault(peer, now)
 
-    def misses(self, peer: Peer, leader: str) -> None:
+    def set_unreachable_leader(self, peer: Peer, leader: str) -> None:
         """Record that the caller is waiting for `leader` and cannot reach it. An empty string clears the record."""
         if leader:
-            self._missing[peer] = leader
+            self._unreachable_leaders[peer] = leader
         else:
-            self._missing.pop(peer, None)
+            self._unreachable_leaders.pop(peer, None)
 
-    def missed(self, now: int) -> str:
+    def unreachable_leader(self, now: int) -> str:
         """Return the leader that a responsive caller cannot reach, or "" if there is none."""
-        return next((leader for peer, leader in self._missing.items() if not self.is_quiet(peer, now)), "")
+        return next((leader for peer, leader in self._unreachable_leaders.items() if not self.is_quiet(peer, now)), "")
 
     def is_quiet(self, peer: Peer, now: int) -> bool:
         """Whether the peer has missed a heartbeat, so that its connection may be closed."""
-        return now - self._heard.get(peer, now) >= RECONNECT_GRACE_NS
+        return now - self._heard_at.get(peer, now) >= RECONNECT_GRACE_NS
 
     def are_silent(self, now: int, *, but: Container[Peer]) -> bool:
         """Whether there are callers other than those in `but`, and all have missed a heartbeat or disconnected."""
-        others = [peer for peer in (*self._heard, *self._absent) if peer not in but]
-        return bool(others) and all(self.is_quiet(peer, now) for peer in others if peer in self._heard)
+        others = [peer for peer in (*self._heard_at, *self._absent) if peer not in but]
+        return bool(others) and all(self.is_quiet(peer, now) for peer in others if peer in self._heard_at)
 
     def departed(self, now: int, patience: int = RECONNECT_GRACE_NS) -> list[Peer]:
         """Return the callers that have been disconnected for `patience` ns. Each is returned only once."""
@@ -154,13 +154,13 @@ class Callers:
         """Forget the callers that have been silent for too long, and return them."""
         if self.deadline is None or now < self.deadline:
             return []
-        last_word = {**self._absent, **self._heard}
+        last_word = {**self._absent, **self._heard_at}
         silent = [peer for peer, heard in last_word.items() if now - heard >= FORGET_SILENT_CALLER_NS]
         for peer in silent:
-            self._missing.pop(peer, None)
-            for known in (self._heard, self._absent, self._lost, self._gone, self._paced):
+            self._unreachable_leaders.pop(peer, None)
+            for known in (self._heard_at, self._absent, self._lost, self._gone, self._paced):
                 known.pop(peer, None)
         self.deadline = None
-        if self._heard or self._absent:
-            self._look_later(now)
+        if self._heard_at or self._absent:
+            self._schedule_check(now)
         return silent

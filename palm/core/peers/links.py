@@ -26,10 +26,10 @@ from palm.core.scheduling.send_window import Destination, SendWindow
 HEARTBEAT_INTERVAL_NS = 500_000_000
 SUSPECT_AFTER_NS = 1_500_000_000
 
-STILL_US = 1_000_000
+BLOCKED_AFTER_US = 1_000_000
 """An instance that has finished no message for this long counts as blocked by a long one."""
 
-MOST_PINGS = 64
+MAX_UNANSWERED_PINGS = 64
 """How many unanswered pings a link remembers."""
 
 AHEAD_BYTES = 4 << 20
@@ -37,11 +37,13 @@ AHEAD_BYTES = 4 << 20
 client, because on a slow link it would hold up the messages of other jobs.
 """
 
-MOST_AHEAD_BYTES = 16 << 20
+MAX_AHEAD_BYTES = 16 << 20
 """The highest that the limit on bytes in transit grows on a fast link."""
 
-SOON, LATE = 100_000_000, 250_000_000
-"""The limit on bytes in transit doubles if data arrives within `SOON`, and resets if it takes longer than `LATE`."""
+FAST_ARRIVAL_NS, SLOW_ARRIVAL_NS = 100_000_000, 250_000_000
+"""The limit on bytes in transit doubles if data arrives within `FAST_ARRIVAL_NS`, and resets if it takes longer than
+`SLOW_ARRIVAL_NS`.
+"""
 
 SLOW_LINK_NS = 1_000_000_000
 """A link on which large payloads take this long is limited by bytes in transit, and not by send windows."""
@@ -86,7 +88,7 @@ class Link:
         "arrived_to",
         "sent_bytes",
         "arrived_bytes",
-        "most_ahead_bytes",
+        "max_ahead_bytes",
         "pings",
         "refused",
         "leaving",
@@ -109,8 +111,8 @@ class Link:
         self.arrived_to = now
         self.sent_bytes = 0
         self.arrived_bytes = 0
-        self.most_ahead_bytes = AHEAD_BYTES
-        self.pings: deque[_Sent] = deque(maxlen=MOST_PINGS)
+        self.max_ahead_bytes = AHEAD_BYTES
+        self.pings: deque[_Sent] = deque(maxlen=MAX_UNANSWERED_PINGS)
         """Unanswered pings, oldest first."""
         self.refused: Refused | None = None
         """The peer's reason for refusing this node, if it did."""
@@ -203,9 +205,9 @@ class Link:
         return self.pong is not None and self.pong.busy_in != ""
 
     @property
-    def stands_still(self) -> bool:
+    def is_blocked(self) -> bool:
         """Whether the peer is blocked by a long message."""
-        return self.pong is not None and self.pong.busy_us >= STILL_US
+        return self.pong is not None and self.pong.busy_us >= BLOCKED_AFTER_US
 
     @property
     def ahead_bytes(self) -> int:
@@ -234,12 +236,12 @@ class Link:
         destination.is_slow = took > SLOW_LINK_NS and (destination.is_slow or self.arrived_bytes > arrived_before)
         if self.arrived_bytes > arrived_before:
             destination.unconfirmed_since = self.arrived_to if self.ahead_bytes else None
-            if took > LATE:
-                self.most_ahead_bytes = AHEAD_BYTES
-            elif took < SOON and self.arrived_bytes - arrived_before >= self.most_ahead_bytes // 2:
-                self.most_ahead_bytes = min(2 * self.most_ahead_bytes, MOST_AHEAD_BYTES)
+            if took > SLOW_ARRIVAL_NS:
+                self.max_ahead_bytes = AHEAD_BYTES
+            elif took < FAST_ARRIVAL_NS and self.arrived_bytes - arrived_before >= self.max_ahead_bytes // 2:
+                self.max_ahead_bytes = min(2 * self.max_ahead_bytes, MAX_AHEAD_BYTES)
 
-    def in_words(self, now: int, *, is_up: bool = False) -> str:
+    def describe(self, now: int, *, is_up: bool = False) -> str:
         """Describe the peer's state for a user. `is_up` means that its process still answers ZeroMQ heartbeats."""
         instance, pong = self.instance, self.pong
         name = f"{instance.peer} on {instance.host or instance.place}"
@@ -303,7 +305,7 @@ class Links:
         """Return the server's links in the order in which they were added. Do not modify the result."""
         return self._by_server.get(server, {})
 
-    def takers(self, stage: Stage) -> list[Link]:
+    def available_for(self, stage: Stage) -> list[Link]:
         """Return the instances that can take messages for the stage now.
 
         One that reports that it cannot run the function is included only if all do, so that it is asked again.
@@ -319,7 +321,7 @@ class Links:
         links = () if instance.role == "keeper" else self.of(instance.server).values()
         return [link for link in links if link.suspected and not link.outranked and link.instance.term < instance.term]
 
-    def keep_order(self, route: Route) -> bool:
+    def has_ordered_sink(self, route: Route) -> bool:
         """Whether the route includes an ordered sink."""
         return not self._ordered.isdisjoint(stage.server for stage in route)
 
@@ -360,7 +362,7 @@ class Links:
             self._beat_at = None
         return [HangUp(peer)]
 
-    def heard(self, peer: Peer, now: int) -> bool:
+    def on_message(self, peer: Peer, now: int) -> bool:
         """Record that the peer has sent something. Returns True if it was suspected or had never responded."""
         link = self._links.get(peer)
         if link is None:
@@ -371,7 +373,7 @@ class Links:
         link.has_spoken = True
         return is_news
 
-    def told(self, peer: Peer, control: Control) -> list[Effect]:
+    def on_control(self, peer: Peer, control: Control) -> list[Effect]:
         """Handle a `Welcome`, `Pong`, `Done` or `Refused` from the peer."""
         link = self._links.get(peer)
         if link is None:

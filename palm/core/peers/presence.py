@@ -32,32 +32,32 @@ class Presence:
         if self.deadline is None:
             self.deadline = now + CHECK_INTERVAL_NS
 
-    def look(self, now: int, *, gives_back: bool, goes_on: bool) -> list[Effect]:
+    def tick(self, now: int, *, can_reject: bool, has_work: bool) -> list[Effect]:
         """Probe silent clients and abandon the jobs of departed ones, if a check is due.
 
-        `goes_on` means that messages are still running, so another check is needed.
+        `has_work` means that messages are still running, so another check is needed.
         """
         if self.deadline is None or now < self.deadline:
             return []
-        self.deadline = now + CHECK_INTERVAL_NS if goes_on else None
+        self.deadline = now + CHECK_INTERVAL_NS if has_work else None
         quiet = [client for client in self._jobs_of if self._callers.is_quiet(client, now)]
-        return self.ask(quiet) + self.leave(now, gives_back=gives_back)
+        return self.probe(quiet) + self.abandon_departed(now, can_reject=can_reject)
 
-    def ask(self, clients: Iterable[Peer] | None = None) -> list[Effect]:
+    def probe(self, clients: Iterable[Peer] | None = None) -> list[Effect]:
         """Probe these clients, or all of them, with a `Welcome`. It has no effect, but bounces if the client is
         gone.
         """
         asked = self._jobs_of if clients is None else clients
         return [SendControl(client, Welcome(PROTOCOL_VERSION)) for client in asked if client in self._callers]
 
-    def leave(self, now: int, *, gives_back: bool, patience: int = RECONNECT_GRACE_NS) -> list[Effect]:
-        """Abandon the unstarted messages of clients that have been disconnected for `patience` ns, if `gives_back`."""
+    def abandon_departed(self, now: int, *, can_reject: bool, patience: int = RECONNECT_GRACE_NS) -> list[Effect]:
+        """Abandon the unstarted messages of clients that have been disconnected for `patience` ns, if `can_reject`."""
         departed = self._callers.departed(now, patience)
-        if not gives_back:
+        if not can_reject:
             return []
         return [Abandon(job, is_over=False) for client in departed for job in self._jobs_of.get(client, ())]
 
-    def seek(self, now: int) -> list[Effect]:
+    def look_up_leases(self, now: int) -> list[Effect]:
         """Ask the registry whether disconnected clients still have a lease."""
         away = [client for client in self._jobs_of if self._callers.is_away(client, now) and client not in self._sought]
         self._sought.update(away)

@@ -41,16 +41,16 @@ class Leadership:
         self.until = 0
         """When that term ends, by this instance's clock."""
 
-    def heard_of(self, term: int) -> bool:
+    def observe_term(self, term: int) -> bool:
         """Record a term. Returns False if a later one is known, in which case its commands must be ignored."""
         if term < self.latest:
             return False
         self.latest = term
         return True
 
-    def take(self, term: int, until: int, now: int) -> bool:
+    def renew(self, term: int, until: int, now: int) -> bool:
         """Record an election win or a lease renewal. Returns False if it is already out of date."""
-        if now >= until or not self.heard_of(term):
+        if now >= until or not self.observe_term(term):
             return False
         self.term, self.until = term, until
         return True
@@ -67,24 +67,26 @@ class StepDownPolicy:
     registry records.
     """
 
-    __slots__ = ("due", "_looked_at", "_heard_at")
+    __slots__ = ("due", "_checked_at", "_heard_at")
 
     def __init__(self) -> None:
         self.due: int | None = None
         """When to check again, or None while the leader is reachable."""
-        self._looked_at = self._heard_at = 0
+        self._checked_at = self._heard_at = 0
 
-    def lasts(self, unheard: bool, now: int) -> bool:
+    def should_step_down(self, is_unreachable: bool, now: int) -> bool:
         """Return whether the leader has been unreachable for too long to be explained by a pause of its own.
 
-        Call this at least once per heartbeat. `unheard` means that a majority currently cannot reach the leader.
+        Call this at least once per heartbeat. `is_unreachable` means that a majority currently cannot reach the leader.
         """
-        overslept = now - self._looked_at > WAKE_UP_GRACE_NS
-        self._looked_at = now
-        if overslept or not unheard:
+        overslept = now - self._checked_at > WAKE_UP_GRACE_NS
+        self._checked_at = now
+        if overslept or not is_unreachable:
             self._heard_at = now
         left = self._heard_at + WAKE_UP_GRACE_NS - now
-        self.due = now + (min(left, WAKE_UP_GRACE_NS // 2) if left > 0 else WAKE_UP_GRACE_NS // 2) if unheard else None
+        self.due = (
+            now + (min(left, WAKE_UP_GRACE_NS // 2) if left > 0 else WAKE_UP_GRACE_NS // 2) if is_unreachable else None
+        )
         return left <= 0
 
 
@@ -95,10 +97,10 @@ class Outage:
     may be dead. If they are alive, two leaders may distribute work for a while, which only causes duplicate work.
     """
 
-    __slots__ = ("adrift", "_since", "_until", "_overslept", "_followed")
+    __slots__ = ("registry_unreachable", "_since", "_until", "_overslept", "_followed")
 
     def __init__(self) -> None:
-        self.adrift = False
+        self.registry_unreachable = False
         """True while this instance cannot reach the registry."""
         self._since = self._until = 0
         self._overslept = (0, 0)
@@ -106,7 +108,7 @@ class Outage:
         self._followed = False
         """Whether a worker still follows that term."""
 
-    def heard(self, term: int, in_touch: int, now: int) -> None:
+    def on_pull(self, term: int, in_touch: int, now: int) -> None:
         """Record that a worker follows `term` and considers the registry reachable for another `in_touch` ns."""
         if in_touch <= 0:
             self._followed |= term == self._overslept[0]
@@ -117,7 +119,7 @@ class Outage:
 
     def holds(self, now: int) -> bool:
         """Whether the registry is unreachable for every responding instance, or was until a moment ago."""
-        return self.adrift and (now >= self._until or now < self._since + STEP_DOWN_DELAY_NS)
+        return self.registry_unreachable and (now >= self._until or now < self._since + STEP_DOWN_DELAY_NS)
 
     def retire(self, term: int, now: int) -> None:
         """Record that this instance has stopped leading.
@@ -133,7 +135,7 @@ class Outage:
         follow its term. Silence is not enough, because the others may have elected a new leader while it was cut off.
         """
         term, since = self._overslept
-        if not self.adrift or now < since + WAKE_UP_GRACE_NS or not (alone or self._followed):
+        if not self.registry_unreachable or now < since + WAKE_UP_GRACE_NS or not (alone or self._followed):
             return 0
         self._overslept = (0, 0)
         return term if self.holds(now) else 0

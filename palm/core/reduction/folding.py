@@ -201,14 +201,14 @@ class Whole(Zip):
     def base(self, header: Header, item: int) -> tuple[int, Path]:
         return int(item), path_of(item)
 
-    def take(self, header: Header, memory: DedupTable, batch: Batch, now: int) -> Joined:
-        taken = super().take(header, memory, batch, now)
-        for ready in taken.ready:
+    def add_batch(self, header: Header, table: DedupTable, batch: Batch, now: int) -> Joined:
+        joined = super().add_batch(header, table, batch, now)
+        for ready in joined.ready:
             ready.header = ready.header.formed(PayloadForm.PARTS)
             for place, payload in enumerate(ready.payloads):
                 if isinstance(payload, tuple) and not isinstance(payload, Failure):
                     ready.payloads[place] = self._pack([part for part in payload if isinstance(part, bytes)])
-        return taken
+        return joined
 
 
 def asked_again(batch: Batch, reduces: bool) -> tuple[Header, Sequence[int]]:

@@ -22,10 +22,10 @@ from palm.core.route import stages_before
 from palm.core.scheduling.balancer import Balancer
 from palm.core.scheduling.send_window import SendWindow
 from palm.core.scheduling.throughput import calls_ahead
-from palm.core.server.in_flight import open_to_all
+from palm.core.server.in_flight import unreserved_capacity
 from palm.core.server.outbox import LineKey, Outbox, Parcel
 from palm.core.server.replies import Replies
-from palm.core.server.spread import AT_ONCE
+from palm.core.server.spread import CHUNK_RESULTS
 
 MAX_EXPECTED_SERVERS = 64
 """Callers can name any server as the next stage, so only this many are looked up before there is a result for them."""
@@ -144,7 +144,7 @@ class Forwarder:
     def _windows_of(self, header: Header) -> list[SendWindow]:
         server, function = header.target
         if not self._is_sink(server):
-            return [link.window(header) for link in self._links.takers(header.target)]
+            return [link.window(header) for link in self._links.available_for(header.target)]
         link = sink_instance_for(header.job, self._links.of(server).values(), function)
         return [link.window(header)] if link is not None and link.usable and server in self._listed else []
 
@@ -163,12 +163,12 @@ class Forwarder:
         At the first stage only those of the header's client count, so that one client does not hold back another.
         """
         for line in self.outbox.lines.values():
-            onward, waiting = line.header, line.count if header.stage else line.by_client[header.job.client]
+            outgoing, waiting = line.header, line.count if header.stage else line.by_client[header.job.client]
             if (
-                onward.urgency == header.urgency
-                and onward.route == header.route
-                and header.stage in stages_before(onward.route, onward.stage)
-                and waiting >= max(1, sum(window.limit for window in self._windows_of(onward)))
+                outgoing.urgency == header.urgency
+                and outgoing.route == header.route
+                and header.stage in stages_before(outgoing.route, outgoing.stage)
+                and waiting >= max(1, sum(window.limit for window in self._windows_of(outgoing)))
             ):
                 return True
         return False
@@ -178,12 +178,12 @@ class Forwarder:
         if header.is_result:
             return True
         line = self.outbox.lines.get(self._key(header))
-        if line is not None and line.count >= AT_ONCE:
+        if line is not None and line.count >= CHUNK_RESULTS:
             return False
         least = min((window.out + window.destination.others for window in self._windows_of(header)), default=0)
-        return not least or least + count <= open_to_all(self._max_in_flight)
+        return not least or least + count <= unreserved_capacity(self._max_in_flight)
 
-    def ask(self, server: str, now: int) -> list[Effect]:
+    def request_load(self, server: str, now: int) -> list[Effect]:
         """Ping the server's instances of older releases to learn their load. Newer ones report it unasked."""
         links = self._links.of(server).values()
         return [self._links.ping(link, now) for link in links if link.usable and link.instance.slots is None]
@@ -223,7 +223,7 @@ class Forwarder:
         attempts = None
         if header.at_most_once:
             attempts = [attempt + 1 for attempt in table.attempts(items)]
-            table.asked(items, attempts)
+            table.note_attempts(items, attempts)
         batch = Batch(header, table.floor, items, returned.payloads, None, attempts, tries=returned.tries)
         parcel = Parcel(table, self.outbox.without_waiting(batch), _expires(returned, now))
         if returned.delay:
@@ -264,9 +264,9 @@ class Forwarder:
         return pings + [SendControl(peer, recall) for peer, recall in self._balancer.review(now)]
 
     def on_control(self, peer: Peer, control: Control, now: int) -> list[Effect]:
-        if self._links.heard(peer, now) or isinstance(control, Done):
+        if self._links.on_message(peer, now) or isinstance(control, Done):
             self._balancer.hurry(now)
-        return self._links.told(peer, control)
+        return self._links.on_control(peer, control)
 
     def listed(self, server: str) -> None:
         self._listed.add(server)

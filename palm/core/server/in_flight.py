@@ -9,7 +9,7 @@ from palm.core.delivery.dedup import DedupTable
 from palm.core.effect import Withdraw
 from palm.core.event import Occupied, Unable
 from palm.core.message import Batch, Header, JobId, Peer, Recall
-from palm.core.server.dedup_tables import Row, row_of
+from palm.core.server.dedup_tables import TableKey, table_key
 from palm.core.server.receipts import Receipt
 
 
@@ -18,7 +18,7 @@ class Ticket:
     """The messages of one `Invoke`. `left` is the number that are unfinished."""
 
     header: Header
-    memory: DedupTable
+    table: DedupTable
     expires: int | None
     left: int
     batch: Batch
@@ -28,12 +28,12 @@ class Ticket:
     """Set if the sender wants `Done` reports."""
 
 
-def open_to_all(most: int) -> int:
+def unreserved_capacity(limit: int) -> int:
     """Return how much of the limit is available to any client.
 
     The last quarter is reserved for clients below their fair share, so that early clients cannot lock out later ones.
     """
-    return most - most // 4
+    return limit - limit // 4
 
 
 def withdrawals(tickets: Iterable[tuple[int, int]], recall: Recall) -> Iterator[Withdraw]:
@@ -64,14 +64,14 @@ class InFlight:
         """Each client's part of `count`. Clients without messages are removed."""
         self._next_ticket = 0
 
-    def begin(self, taken: Ticket, now: int) -> int:
+    def begin(self, accepted: Ticket, now: int) -> int:
         """Register a ticket, and return its number for the `Invoke`."""
         ticket = self._next_ticket
         self._next_ticket += 1
-        self._tickets[ticket] = taken
+        self._tickets[ticket] = accepted
         if self.count == 0:
             self.progress_at = now
-        self._add(taken.header.job.client, taken.left)
+        self._add(accepted.header.job.client, accepted.left)
         return ticket
 
     def _add(self, client: Peer, count: int) -> None:
@@ -84,26 +84,26 @@ class InFlight:
         """Return the tickets with their numbers, oldest first."""
         return list(self._tickets.items())
 
-    def has_some_of(self, client: Peer) -> bool:
+    def has_messages_of(self, client: Peer) -> bool:
         """Whether the client has unfinished messages here."""
         return client in self._of
 
-    def room(self, client: Peer, most: int) -> int:
+    def room(self, client: Peer, limit: int) -> int:
         """Return how many more messages the client may send, given the instance's overall limit."""
         here = self._of.get(client, 0)
-        share = most // (len(self._of) + (not here))
-        return max(0, open_to_all(most) - self.count, min(share - here, most - self.count))
+        share = limit // (len(self._of) + (not here))
+        return max(0, unreserved_capacity(limit) - self.count, min(share - here, limit - self.count))
 
     def end(self, ticket: int, count: int) -> Ticket:
         """Record that `count` messages of the ticket have finished, and return the ticket."""
-        taken = self._tickets[ticket]
-        taken.left -= count
-        if not taken.left:
+        accepted = self._tickets[ticket]
+        accepted.left -= count
+        if not accepted.left:
             del self._tickets[ticket]
-        self._add(taken.header.job.client, -count)
-        return taken
+        self._add(accepted.header.job.client, -count)
+        return accepted
 
-    def cannot(self, event: Unable, now: int) -> None:
+    def set_unable(self, event: Unable, now: int) -> None:
         if not self.unable.why:
             self._unable_since = now
         self.unable = event
@@ -115,15 +115,15 @@ class InFlight:
         """
         if self.unable.why:
             return self.unable.why, self._unable_since
-        function = next((taken.header.target.function for taken in self._tickets.values()), "")
+        function = next((accepted.header.target.function for accepted in self._tickets.values()), "")
         if self.occupied.function and function:
             return self.occupied.function, self.occupied.since
         return function, self.progress_at
 
-    def rows(self) -> set[Row]:
+    def table_keys(self) -> set[TableKey]:
         """Return the keys of the dedup tables that have unfinished messages."""
-        return {row_of(taken.header) for taken in self._tickets.values()}
+        return {table_key(accepted.header) for accepted in self._tickets.values()}
 
-    def is_once(self, job: JobId) -> bool:
+    def has_at_most_once(self, job: JobId) -> bool:
         """Whether the job has unfinished at-most-once messages here."""
-        return any(taken.header.at_most_once for taken in self._tickets.values() if taken.header.job == job)
+        return any(accepted.header.at_most_once for accepted in self._tickets.values() if accepted.header.job == job)

@@ -8,7 +8,7 @@ from palm.core.effect import Follow
 from palm.core.event import InstanceDown, InstanceUp, Listed
 from palm.core.message import Batch, Header, JobId
 from palm.core.reduction.folding import Pack, Whole
-from palm.core.server.dedup_tables import DedupTables, Row, row_of
+from palm.core.server.dedup_tables import DedupTables, TableKey, table_key
 from palm.core.server.siblings import Siblings
 
 
@@ -18,34 +18,34 @@ class Joining:
     `join` is the sink's join mode, and `pack` is set for a reducer. Other kinds of server never buffer anything.
     """
 
-    def __init__(self, join: Join, pack: Pack | None, siblings: Siblings, memories: DedupTables) -> None:
+    def __init__(self, join: Join, pack: Pack | None, siblings: Siblings, tables: DedupTables) -> None:
         self._join = join
         self._pack = pack
         self._siblings = siblings
-        self._memories = memories
-        self._joiners: dict[Row, Zip | JoinInOrder] = {}
+        self._tables = tables
+        self._joiners: dict[TableKey, Zip | JoinInOrder] = {}
         """The joiner of each job and stage. Every key also has a dedup table."""
-        self.moved: set[Row] = set()
+        self.moved: set[TableKey] = set()
         """The keys in `_joiners` whose messages now go to another instance."""
 
     def concerns(self, header: Header) -> bool:
         return self._join != "arrival" or (self._pack is not None and header.parts)
 
     def of(self, header: Header) -> Zip | JoinInOrder:
-        row = row_of(header)
-        join = self._joiners.get(row)
+        key = table_key(header)
+        join = self._joiners.get(key)
         if join is None:
-            join = self._joiners[row] = joiner(self._join) if self._pack is None else Whole(self._pack)
+            join = self._joiners[key] = joiner(self._join) if self._pack is None else Whole(self._pack)
         return join
 
     def waiting(self, job: JobId) -> list[DedupTable]:
         """Return the dedup tables of the job's stages that have a joiner."""
-        memories = self._memories
-        return [memories.by_row[row] for row in memories.rows_of.get(job, ()) if row in self._joiners]
+        tables = self._tables
+        return [tables.by_key[key] for key in tables.keys_of.get(job, ()) if key in self._joiners]
 
-    def forget(self, row: Row) -> None:
-        self._joiners.pop(row, None)
-        self.moved.discard(row)
+    def forget(self, key: TableKey) -> None:
+        self._joiners.pop(key, None)
+        self.moved.discard(key)
 
     # -- other instances ----------------------------------------------------------------------------------------------
 
@@ -59,25 +59,25 @@ class Joining:
     def is_elsewhere(self, header: Header) -> bool:
         return self._pack is None and self._siblings.job_moved_elsewhere(header)
 
-    def heed(self, event: InstanceUp | InstanceDown | Listed, now: int) -> None:
-        self._siblings.heed(event, now)
+    def on_registry_event(self, event: InstanceUp | InstanceDown | Listed, now: int) -> None:
+        self._siblings.on_registry_event(event, now)
         self.moved = {
-            row for row in self._joiners if self._siblings.job_moved_elsewhere(self._memories.by_row[row].header)
+            key for key in self._joiners if self._siblings.job_moved_elsewhere(self._tables.by_key[key].header)
         }
 
     def leave(self) -> None:
         """Mark all jobs as moved, because this instance is draining."""
         self.moved.update(self._joiners)
 
-    def release(self, running: set[Row]) -> list[tuple[DedupTable, Batch]]:
+    def release(self, running: set[TableKey]) -> list[tuple[DedupTable, Batch]]:
         """Remove and return the messages of moved jobs, each with its dedup table.
 
         To preserve order, a stage is skipped while it has running messages.
         """
         released = []
-        for row in [row for row in self._joiners if row in self.moved and row not in running]:
-            memory = self._memories.by_row[row]
-            self.moved.discard(row)
-            for item in self._joiners[row].release(memory):
-                released.append((memory, Batch(memory.header.of(item), memory.floor, [item], [b""])))
+        for key in [key for key in self._joiners if key in self.moved and key not in running]:
+            table = self._tables.by_key[key]
+            self.moved.discard(key)
+            for item in self._joiners[key].release(table):
+                released.append((table, Batch(table.header.of(item), table.floor, [item], [b""])))
         return released

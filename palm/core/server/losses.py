@@ -18,12 +18,12 @@ class Losses:
     """Builds the `LostMessages` reports of an instance of `server`. Its dedup tables record where results went."""
 
     def __init__(
-        self, server: str, memories: DedupTables, callers: Callers, onward: Forwarder, results: ResultSender
+        self, server: str, tables: DedupTables, callers: Callers, forwarder: Forwarder, results: ResultSender
     ) -> None:
         self._server = server
-        self._memories = memories
+        self._tables = tables
         self._callers = callers
-        self._onward = onward
+        self._forwarder = forwarder
         self._results = results
 
     def silenced(self, event: InstanceUp) -> list[Effect]:
@@ -32,26 +32,24 @@ class Losses:
         At-most-once messages are not reported: they keep waiting for that leader's answer.
         """
         effects: list[Effect] = []
-        for silent in self._onward.silenced_by(event.instance):
-            for (job, *_), memory in self._memories.by_row.items():
-                is_once = self._results.are_once(job)
+        for silent in self._forwarder.silenced_by(event.instance):
+            for (job, *_), table in self._tables.by_key.items():
+                is_once = self._results.is_at_most_once(job)
                 if job.client in self._callers and not is_once:
-                    effects += report_lost(
-                        job, memory.messages_at(silent), event.instance.server, silent, suspect=False
-                    )
+                    effects += report_lost(job, table.messages_at(silent), event.instance.server, silent, suspect=False)
         return effects
 
     def gone(self, event: InstanceDown) -> list[Effect]:
         """Report the messages held by an instance that left the registry, unless it drained and handed them over."""
-        link = self._onward.link(event.peer)
+        link = self._forwarder.link(event.peer)
         if link is None or link.leaving or link.instance.server != event.server:
             return []
         # An instance that was still responding has only lost its lease, unless its host reports that it exited.
         suspect = link.instance.role != "leader" and (link.suspected or event.died)
         effects: list[Effect] = []
-        for (job, *_), memory in self._memories.by_row.items():
+        for (job, *_), table in self._tables.by_key.items():
             if job.client in self._callers:
-                there, moved = memory.messages_at(event.peer), memory.moved_from(event.peer)
+                there, moved = table.messages_at(event.peer), table.moved_from(event.peer)
                 effects += report_lost(job, there, event.server, event.peer, suspect=suspect)
                 if suspect:
                     effects += report_lost(job, moved, event.server, event.peer, suspect=True, kept=True)
@@ -67,7 +65,7 @@ class Losses:
             if job.client in self._callers:
                 of_job.setdefault(job, set()).add(int(sequence))
         return [
-            word
+            report
             for job, sequences in of_job.items()
-            for word in report_lost(job, sorted(sequences), self._server, worker, suspect=True, kept=True)
+            for report in report_lost(job, sorted(sequences), self._server, worker, suspect=True, kept=True)
         ]

@@ -59,7 +59,7 @@ from palm.core.peers.links import Links
 from palm.core.peers.presence import Presence
 from palm.core.reduction.folding import Pack
 from palm.core.route import stages_before
-from palm.core.server.dedup_tables import DedupTables, row_of
+from palm.core.server.dedup_tables import DedupTables, table_key
 from palm.core.server.forwarder import Forwarder
 from palm.core.server.in_flight import InFlight, Ticket, withdrawals
 from palm.core.server.joining import Joining
@@ -137,32 +137,34 @@ class ServerNode:
         self._join = join
         self._joins = join != "arrival" or pack is not None
         self._pack = pack
-        self._memories = DedupTables()
-        self._running = InFlight(now)
+        self._tables = DedupTables()
+        self._in_flight = InFlight(now)
         self._siblings = Siblings(peer, server)
-        self._joining = Joining(join, pack, self._siblings, self._memories)
+        self._joining = Joining(join, pack, self._siblings, self._tables)
         self._callers = Callers(peer=peer, server=server, cluster=cluster)
         self._replies = Replies(self._callers, max_in_flight)
-        self._onward = Forwarder(Links(cluster=cluster, name=server), self._replies, self._tables_behind, max_in_flight)
-        self._receipts = Receipts(self._onward.is_backed_up)
-        self._results = ResultSender(self._onward, self._replies, self._to_leader)
-        self._losses = Losses(server, self._memories, self._callers, self._onward, self._results)
-        self._presence = Presence(self._callers, self._memories.jobs_of)
+        self._forwarder = Forwarder(
+            Links(cluster=cluster, name=server), self._replies, self._tables_behind, max_in_flight
+        )
+        self._receipts = Receipts(self._forwarder.is_backed_up)
+        self._results = ResultSender(self._forwarder, self._replies, self._to_leader)
+        self._losses = Losses(server, self._tables, self._callers, self._forwarder, self._results)
+        self._presence = Presence(self._callers, self._tables.jobs_of)
 
     @property
     def in_flight(self) -> int:
         """The number of messages that have been accepted and have not finished."""
-        return self._running.count
+        return self._in_flight.count
 
     def backlog(self) -> Mapping[str, int]:
         """Return how many results are waiting here for each server of a later stage."""
-        return self._onward.outbox.by_server()
+        return self._forwarder.outbox.by_server()
 
     # -- the Node protocol --------------------------------------------------------------------------------------------
 
     @property
     def deadline(self) -> int | None:
-        first = self._onward.deadline
+        first = self._forwarder.deadline
         for due in (self._results.due, self._receipts.deadline, self._callers.deadline, self._presence.deadline):
             if due is not None and (first is None or due < first):
                 first = due
@@ -172,17 +174,17 @@ class ServerNode:
         effects = self._react(event, now)
         if self.draining:
             # A disconnected client, if it is still alive, will find another instance.
-            effects += self._presence.leave(now, gives_back=self._gives_back, patience=0)
+            effects += self._presence.abandon_departed(now, can_reject=self._can_reject_later, patience=0)
             self._joining.leave()
         if self._joining.moved:
             effects += self._hand_back(now)
-        if self._onward.outbox.count:
-            effects += self._onward.flush(now)
+        if self._forwarder.outbox.count:
+            effects += self._forwarder.flush(now)
         if self._receipts.owed:
             effects += self._receipts.report(now)
-        if self.draining and not self._has_drained and self._running.count == 0 and self._results.due is None:
-            self._has_drained = not self._onward.outbox.count and self._replies.may_exit(now)
-            effects += [Drained()] if self._has_drained else self._presence.seek(now)
+        if self.draining and not self._has_drained and self._in_flight.count == 0 and self._results.due is None:
+            self._has_drained = not self._forwarder.outbox.count and self._replies.may_exit(now)
+            effects += [Drained()] if self._has_drained else self._presence.look_up_leases(now)
         return effects
 
     def _react(self, event: Event, now: int) -> list[Effect]:
@@ -192,7 +194,7 @@ class ServerNode:
             case Finished():
                 return self._finished(event, now)
             case ControlReceived():
-                return self._heard(event, now)
+                return self._on_control(event, now)
             case Bounced():
                 return self._bounced(event, now)
             case LinkClosed():
@@ -202,21 +204,21 @@ class ServerNode:
             case InstanceUp() | InstanceDown() | Listed():
                 return self._peers_changed(event, now)
             case Tick():
-                goes_on = bool(self._running.count or self._waiting)
-                effects = self._presence.look(now, gives_back=self._gives_back, goes_on=goes_on)
-                effects = [effect for effect in effects if not self._is_once(effect)]
+                has_work = bool(self._in_flight.count or self._waiting)
+                effects = self._presence.tick(now, can_reject=self._can_reject_later, has_work=has_work)
+                effects = [effect for effect in effects if not self._abandons_at_most_once(effect)]
                 self._replies.tick(now)
-                return self._onward.tick(now) + effects + self._sweep(now) + self._results.go_on(now)
+                return self._forwarder.tick(now) + effects + self._sweep(now) + self._results.send_next_chunk(now)
             case Yielded():
                 return self._replies.send_early(event)
             case Occupied():
-                self._running.occupied = event
+                self._in_flight.occupied = event
             case Unable():
-                self._running.cannot(event, now)
+                self._in_flight.set_unable(event, now)
                 return self.withdraw(event.functions)
             case DrainAsked():
                 self.draining = True
-                return self._onward.drain(now) + self.withdraw() + self._presence.ask()
+                return self._forwarder.drain(now) + self.withdraw() + self._presence.probe()
             case Malformed():
                 self.counters.bad_frames += 1
         return []
@@ -224,25 +226,25 @@ class ServerNode:
     def _peers_changed(self, event: InstanceUp | InstanceDown | Listed, now: int) -> list[Effect]:
         server = event.instance.server if isinstance(event, InstanceUp) else event.server
         if server == self.server and self._siblings.are_followed:
-            self._joining.heed(event, now)
-            if not self._onward.follows(server):
+            self._joining.on_registry_event(event, now)
+            if not self._forwarder.follows(server):
                 return []
         match event:
             case InstanceUp():
-                return self._losses.silenced(event) + self._onward.instance_up(event, now)
+                return self._losses.silenced(event) + self._forwarder.instance_up(event, now)
             case InstanceDown():
-                return self._losses.gone(event) + self._onward.instance_down(event)
+                return self._losses.gone(event) + self._forwarder.instance_down(event)
             case Listed():
-                self._onward.listed(event.server)
+                self._forwarder.listed(event.server)
                 return []
 
     def pong(self, number: int, now: int) -> Pong:
         """Return the instance's current status."""
         counters = self.counters
-        busy_in, since = self._running.busy()
+        busy_in, since = self._in_flight.busy()
         return Pong(
             number=number,
-            in_flight=self._running.count,
+            in_flight=self._in_flight.count,
             handled=counters.handled,
             failed=counters.failed,
             duplicates=counters.duplicates,
@@ -251,12 +253,12 @@ class ServerNode:
             draining=self.draining,
             bad_frames=counters.bad_frames,
             uptime_us=(now - self._started) // 1_000,
-            unable=tuple(sorted(self._running.unable.functions)),
+            unable=tuple(sorted(self._in_flight.unable.functions)),
             worker_trip_us=self.worker_trip // 1_000,
         )
 
     @property
-    def _gives_back(self) -> bool:
+    def _can_reject_later(self) -> bool:
         """Whether accepted messages may still be rejected.
 
         On a worker they belong to the leader, and in an ordered sink they have already had their turn.
@@ -268,26 +270,26 @@ class ServerNode:
         return self._pack is not None
 
     def has_dialed(self, peer: Peer) -> bool:
-        return self._onward.link(peer) is not None
+        return self._forwarder.link(peer) is not None
 
     def held(self, still_open: Container[JobId] = ()) -> list[str]:
         """Describe the state still held for jobs that are not in `still_open`. Used to detect leaks."""
         held = [
-            f"remembers {len(memory)} messages of job {key[0].number}"
-            for key, memory in self._memories.by_row.items()
+            f"remembers {len(table)} messages of job {key[0].number}"
+            for key, table in self._tables.by_key.items()
             if key[0] not in still_open
         ]
-        return held + ([f"is holding {self._waiting} results"] if self._waiting else [])
+        return held + ([f"holds {self._waiting} results"] if self._waiting else [])
 
     @property
     def _waiting(self) -> int:
-        return self._onward.outbox.count + self._replies.count
+        return self._forwarder.outbox.count + self._replies.count
 
-    def missed(self, now: int) -> str:
+    def leader_unreachable_by_client(self, now: int) -> str:
         """Return this server's leader if a caller can reach this instance but not the leader, or else ""."""
-        return self._callers.missed(now)
+        return self._callers.unreachable_leader(now)
 
-    def is_unheard(self, siblings: Mapping[Peer, Instance], now: int) -> bool:
+    def is_unreachable(self, siblings: Mapping[Peer, Instance], now: int) -> bool:
         """Whether this leader should step down because others cannot reach it.
 
         It should if most other instances have a caller that cannot reach it, or if most instances cannot reach it
@@ -295,41 +297,41 @@ class ServerNode:
         instances cannot reach each other, the one that clients can reach leads.
         """
         others = [sibling for sibling in siblings.values() if sibling.peer != self.peer and not sibling.draining]
-        if 2 * sum(sibling.missed == self.peer for sibling in others) > len(others):
+        if 2 * sum(sibling.leader_unreachable_by_client == self.peer for sibling in others) > len(others):
             return True
-        complaints = sum(sibling.unheard == self.peer for sibling in others)
+        complaints = sum(sibling.silent_leader == self.peer for sibling in others)
         if 2 * complaints <= len(others):
             return False
         return 2 * complaints > len(others) + 1 or self._callers.are_silent(now, but=siblings)
 
     # -- links --------------------------------------------------------------------------------------------------------
 
-    def _heard(self, event: ControlReceived, now: int) -> list[Effect]:
+    def _on_control(self, event: ControlReceived, now: int) -> list[Effect]:
         peer, control = event.peer, event.control
         match control:
             case Hello():
-                return self._greeted(peer, control, now)
+                return self._on_hello(peer, control, now)
             case Ping():
-                if not self._callers.heard(peer, now):
+                if not self._callers.on_message(peer, now):
                     return [self._stranger(peer)]
                 if control.counts:
                     return [ActivityReport(peer, self.pong(control.number, now))]
-                self._callers.misses(peer, control.unheard)
+                self._callers.set_unreachable_leader(peer, control.unheard)
                 if control.draining:
                     self._callers.mark_draining(peer)
                 pong = self.pong(control.number, now)._replace(held=self._receipts.held_for(peer))
                 effects = [SendControl(peer, pong), *self._forget_ended(peer, control)]
                 if self.leads:
-                    effects += self._onward.expect(control.onward)
-                return effects + self._go_on(peer, control, now) + self._replies.on_ping(peer, now)
+                    effects += self._forwarder.expect(control.onward)
+                return effects + self._advance_ordered(peer, control, now) + self._replies.on_ping(peer, now)
             case Over():
                 return self._job_over(JobId(peer, control.incarnation, control.number))
             case Cancel():
-                return self._given_up(control) if peer in self._callers or peer == self.leader else []
+                return self._on_cancel(control) if peer in self._callers or peer == self.leader else []
             case WhoHas():
                 return self._answer_who_has(peer, control) if peer in self._callers else []
             case GiveBack(incarnation, number, sequences):
-                if peer in self._callers and self._gives_back:
+                if peer in self._callers and self._can_reject_later:
                     return [Abandon(JobId(peer, incarnation, number), frozenset(sequences), is_over=False)]
                 return []
             case Recall():
@@ -342,11 +344,11 @@ class ServerNode:
                     if peer in self._callers
                     else [self._stranger(peer)]
                 )
-        return self._onward.on_control(peer, control, now)
+        return self._forwarder.on_control(peer, control, now)
 
-    def _greeted(self, peer: Peer, hello: Hello, now: int) -> list[Effect]:
-        word = self._callers.greeted(peer, hello, now)
-        return [SendControl(peer, word), *(self._replies.resume(peer, now) if peer in self._callers else [])]
+    def _on_hello(self, peer: Peer, hello: Hello, now: int) -> list[Effect]:
+        message = self._callers.on_hello(peer, hello, now)
+        return [SendControl(peer, message), *(self._replies.resume(peer, now) if peer in self._callers else [])]
 
     def _stranger(self, peer: Peer) -> SendControl:
         return SendControl(peer, Refused("STRANGER", "say Hello first"))
@@ -354,7 +356,7 @@ class ServerNode:
     def _sweep(self, now: int) -> list[Effect]:
         effects: list[Effect] = []
         for client in self._callers.silent(now):
-            if not self.leads and self._running.has_some_of(client):
+            if not self.leads and self._in_flight.has_messages_of(client):
                 self._callers.known_by_jobs(client, now)  # the leader may still be connected to it
             else:
                 effects += self._forget_client(client)
@@ -363,61 +365,61 @@ class ServerNode:
     def _forget_client(self, client: Peer) -> list[Effect]:
         self._replies.drop(client)
         self._receipts.forget(client)
-        return [effect for job in list(self._memories.jobs_of.get(client, {})) for effect in self._forget(job)]
+        return [effect for job in list(self._tables.jobs_of.get(client, {})) for effect in self._forget(job)]
 
     def _forget_ended(self, client: Peer, ping: Ping) -> list[Effect]:
         """End the jobs that the client's heartbeat no longer lists, in case its `Over` message was lost."""
-        jobs = self._memories.jobs_of.get(client)
+        jobs = self._tables.jobs_of.get(client)
         if not jobs:
             return []
         still_open = frozenset(ping.open_jobs)
         ended = [job for job in jobs if job.number < ping.next_job and job.number not in still_open]
         return [effect for job in ended for effect in self._job_over(job)]
 
-    def _go_on(self, client: Peer, ping: Ping, now: int) -> list[Effect]:
+    def _advance_ordered(self, client: Peer, ping: Ping, now: int) -> list[Effect]:
         """Release the messages in an ordered sink whose predecessors have finished, possibly on another instance."""
         if self._join != "order" or not ping.watermark:
             return []
         effects: list[Effect] = []
         floors = dict(zip(ping.open_jobs, ping.watermark, strict=False))
-        for job in self._memories.jobs_of.get(client, ()):
-            for memory in self._joining.waiting(job):
-                if memory.floor < floors.get(job.number, 0):
-                    memory.advance(floors[job.number])
-                    effects += self._received_to_join(memory, Batch(memory.header, memory.floor, [], []), now)
+        for job in self._tables.jobs_of.get(client, ()):
+            for table in self._joining.waiting(job):
+                if table.floor < floors.get(job.number, 0):
+                    table.advance(floors[job.number])
+                    effects += self._received_to_join(table, Batch(table.header, table.floor, [], []), now)
         return effects
 
     def _job_over(self, job: JobId) -> list[Effect]:
-        self._memories.end(job)
+        self._tables.end(job)
         return self._forget(job)
 
     def _answer_who_has(self, client: Peer, asked: WhoHas) -> list[Effect]:
         """Tell the client which of these messages are queued or running here, so that it does not resend them."""
         job = JobId(client, asked.incarnation, asked.number)
-        memories = self._memories.of_job(job)
-        held_back = self._onward.outbox.sequences_of(job)
+        tables = self._tables.of_job(job)
+        held_back = self._forwarder.outbox.sequences_of(job)
         has = [
             sequence
             for sequence in asked.sequences
-            if sequence in held_back or any(memory.runs(sequence) for memory in memories)
+            if sequence in held_back or any(table.is_running(sequence) for table in tables)
         ]
         return [SendControl(client, Has(asked.incarnation, asked.number, tuple(has)))] if has else []
 
-    def _given_up(self, word: Cancel) -> list[Effect]:
+    def _on_cancel(self, message: Cancel) -> list[Effect]:
         """Skip the cancelled messages that have not started, and pass the cancellation on to later stages."""
-        job, sequences = word
+        job, sequences = message
         effects: list[Effect] = [Abandon(job, frozenset(sequences))]
-        self._onward.outbox.cancel(job, frozenset(sequences))
-        for memory in self._memories.of_job(job):
-            effects += [SendControl(peer, Cancel(job, tuple(went))) for peer, went in memory.give_up(sequences).items()]
+        self._forwarder.outbox.cancel(job, frozenset(sequences))
+        for table in self._tables.of_job(job):
+            effects += [SendControl(peer, Cancel(job, tuple(went))) for peer, went in table.cancel(sequences).items()]
         return effects
 
     def _forget(self, job: JobId) -> list[Effect]:
         """Drop all state of the job. It may reappear if its client was only disconnected."""
-        for row in self._memories.forget(job):
-            self._joining.forget(row)
+        for key in self._tables.forget(job):
+            self._joining.forget(key)
         self._results.forget(job)
-        self._onward.outbox.cancel(job)
+        self._forwarder.outbox.cancel(job)
         self._replies.forget(job)
         return [Abandon(job)]
 
@@ -426,148 +428,148 @@ class ServerNode:
     def _received(self, peer: Peer, batch: Batch, now: int) -> list[Effect]:
         header = batch.header
         if batch.statuses is not None and (returned := _returned_among(batch)):
-            self._onward.returned(peer, picked(batch, returned), now)
+            self._forwarder.returned(peer, picked(batch, returned), now)
             if len(returned) == len(batch):
                 return []
             batch = picked(batch, sorted(set(range(len(batch))).difference(returned)))
-        if not self._callers.heard(peer, now):
+        if not self._callers.on_message(peer, now):
             return [self._stranger(peer)]
         receipt = None
         if len(header.route) > 1 and self._callers.is_paced(peer):
             receipt = self._receipts.arrived(peer, header, len(batch))
-        if header.is_result or header.leg or header.target.server != self.server or header.job in self._memories.over:
+        if header.is_result or header.leg or header.target.server != self.server or header.job in self._tables.over:
             self.counters.stale += len(batch)
             return []
         if not self.leads:
             # BUSY invites another attempt, since this instance may be the next leader unless it is draining.
             self.counters.turned_away += len(batch)
-            memory = None
+            table = None
             if header.at_most_once and not header.parts:
-                memory = self._memory_of(header, now)
-                memory.asked(batch.sequences, batch.attempts)
-                batch = picked(batch, memory.ask(batch.sequences, batch.attempts))
+                table = self._table_for(header, now)
+                table.note_attempts(batch.sequences, batch.attempts)
+                batch = picked(batch, table.unrefused(batch.sequences, batch.attempts))
             status = Status.AWAY if self.draining else Status.BUSY
-            return self._refuse(memory, header, batch.sequences, status, now)
-        return self._take(batch, peer, receipt, now)
+            return self._refuse(table, header, batch.sequences, status, now)
+        return self._accept(batch, peer, receipt, now)
 
-    def hand(self, batch: Batch, now: int) -> list[Effect]:
+    def accept_from_leader(self, batch: Batch, now: int) -> list[Effect]:
         """Accept messages from this worker's leader. No limit applies, because the leader enforces its own."""
-        if batch.header.job in self._memories.over or batch.header.target.server != self.server:
+        if batch.header.job in self._tables.over or batch.header.target.server != self.server:
             self.counters.stale += len(batch)
             return []
-        self._callers.heard_of(batch.header.job.client, now)
-        return self._take(batch, self.leader, None, now)
+        self._callers.on_relayed_message(batch.header.job.client, now)
+        return self._accept(batch, self.leader, None, now)
 
     def release(self, ticket: int, sequences: Sequence[int], status: Status | None, now: int) -> list[Effect]:
         """Give up messages of an `Invoke` that will not run here. `status` (AWAY or BUSY) is reported unless None."""
-        taken = self._end(ticket, len(sequences), now)
-        if status is not None and self._can_return(taken):
-            return self._return(taken, sequences, status, now)
-        return self._give_back(taken, sequences, status, now)
+        accepted = self._end(ticket, len(sequences), now)
+        if status is not None and self._can_return(accepted):
+            return self._return(accepted, sequences, status, now)
+        return self._give_back(accepted, sequences, status, now)
 
-    def _give_back(self, taken: Ticket, sequences: Sequence[int], status: Status | None, now: int) -> list[Effect]:
-        memory, header = taken.memory, taken.header
-        if self._memories.by_row.get(row_of(header)) is not memory:
+    def _give_back(self, accepted: Ticket, sequences: Sequence[int], status: Status | None, now: int) -> list[Effect]:
+        table, header = accepted.table, accepted.header
+        if self._tables.by_key.get(table_key(header)) is not table:
             return []  # the job was forgotten; if its client is back, it has resent them
-        waited_for = list(filter(memory.runs, sequences))
+        waited_for = list(filter(table.is_running, sequences))
         for sequence in waited_for:
-            memory.untake(sequence)
+            table.unmark_running(sequence)
         if status is None or not waited_for:
             return []
         self.counters.turned_away += len(waited_for)
-        return self._refuse(memory, header, waited_for, status, now)
+        return self._refuse(table, header, waited_for, status, now)
 
-    def _memory_of(self, header: Header, now: int) -> DedupTable:
-        memory = self._memories.by_row.get(row_of(header))
-        if memory is None:
-            memory = self._memories.begin(header)
+    def _table_for(self, header: Header, now: int) -> DedupTable:
+        table = self._tables.by_key.get(table_key(header))
+        if table is None:
+            table = self._tables.begin(header)
             self._callers.known_by_jobs(header.job.client, now)
-        return memory
+        return table
 
-    def _take(self, batch: Batch, sender: Peer | None, receipt: Receipt | None, now: int) -> list[Effect]:
+    def _accept(self, batch: Batch, sender: Peer | None, receipt: Receipt | None, now: int) -> list[Effect]:
         header = batch.header
-        memory = self._memory_of(header, now)
-        memory.header = header
-        memory.advance(batch.watermark)
+        table = self._table_for(header, now)
+        table.header = header
+        table.advance(batch.watermark)
         if header.at_most_once:
-            memory.asked(batch.sequences, batch.attempts)
+            table.note_attempts(batch.sequences, batch.attempts)
         built_in = header.target.function in BUILT_IN
         if self._joins and self._joining.concerns(header) and not built_in:
-            return self._received_to_join(memory, batch, now)
+            return self._received_to_join(table, batch, now)
         if header.at_most_once and not header.parts:
-            batch = picked(batch, memory.ask(batch.sequences, batch.attempts))
+            batch = picked(batch, table.unrefused(batch.sequences, batch.attempts))
 
-        fresh = memory.take_all(batch.sequences)
+        fresh = table.mark_all_running(batch.sequences)
         effects: list[Effect] = []
         if len(fresh) < len(batch):
-            effects += self._answer_again(memory, batch, set(fresh), now)
+            effects += self._answer_again(table, batch, set(fresh), now)
             batch = picked(batch, fresh)
         if header.parts:
-            memory.note_parts(batch.sequences)
-        room = 0 if self._takes_nothing_of(header) else self._running.room(header.job.client, self._max_in_flight)
+            table.note_parts(batch.sequences)
+        room = 0 if self._rejects_all_of(header) else self._in_flight.room(header.job.client, self._max_in_flight)
         if header.leg or built_in:
             room = len(batch)
         if len(batch) > room:
             # Accept the part that fits, or a batch larger than the limit would be resent forever.
             rest = picked(batch, list(range(room, len(batch))))
-            effects += self._reject(Ticket(header, memory, _expires(rest, now), len(rest), rest, sender, None), now)
+            effects += self._reject(Ticket(header, table, _expires(rest, now), len(rest), rest, sender, None), now)
             batch = picked(batch, list(range(room)))
-        return effects + (self._admit(memory, batch, now, sender, receipt) if len(batch) else [])
+        return effects + (self._admit(table, batch, now, sender, receipt) if len(batch) else [])
 
-    def _received_to_join(self, memory: DedupTable, batch: Batch, now: int) -> list[Effect]:
+    def _received_to_join(self, table: DedupTable, batch: Batch, now: int) -> list[Effect]:
         """Accept messages in a sink or reducer that joins them, and run those that are now ready."""
         header = batch.header
         join = self._joining.of(header)
         effects: list[Effect] = [*self._joining.follow()]
         text = denial_reason(self._join, header)
         if text:
-            fresh = picked(batch, memory.take_all(batch.sequences))
+            fresh = picked(batch, table.mark_all_running(batch.sequences))
             failure = Failure("BAD_REQUEST", "BadRequest", text, "", self.server, header.target.function, self.peer)
             ends = [Status.FAILED] * len(fresh)
-            return self._settle(memory, header, fresh.sequences, [failure] * len(fresh), ends, None, now)
-        join.forget(memory.floor)
+            return self._settle(table, header, fresh.sequences, [failure] * len(fresh), ends, None, now)
+        join.forget(table.floor)
         if (
             self._joining.is_elsewhere(header)
-            or self._takes_nothing_of(header)
-            or not self._running.room(header.job.client, self._max_in_flight)
+            or self._rejects_all_of(header)
+            or not self._in_flight.room(header.job.client, self._max_in_flight)
         ):
-            fits = [i for i, item in enumerate(batch.sequences) if join.knows(header, memory, item)]
+            fits = [i for i, item in enumerate(batch.sequences) if join.knows(header, table, item)]
             rest = sorted(set(range(len(batch))).difference(fits))
             if rest:
-                effects += self._turn_away(memory, picked(batch, rest), now)
+                effects += self._reject_to_client(table, picked(batch, rest), now)
             batch = picked(batch, fits)
-        taken = join.take(header, memory, batch, now)
-        self.counters.stale += taken.stale
-        for item in taken.again:
+        joined = join.add_batch(header, table, batch, now)
+        self.counters.stale += joined.stale
+        for item in joined.again:
             once = Batch(header.of(item), batch.watermark, [item], [b""], batch.remaining)
-            effects += self._answer_again(memory, once, set(), now)
-        for ready in taken.ready:
-            effects += self._admit(memory, ready, now)
+            effects += self._answer_again(table, once, set(), now)
+        for ready in joined.ready:
+            effects += self._admit(table, ready, now)
         return effects
 
     def _hand_back(self, now: int) -> list[Effect]:
         """Reject the messages buffered for a join, because this instance is draining or the job has moved."""
-        released = self._joining.release(self._running.rows())
-        return [effect for memory, batch in released for effect in self._turn_away(memory, batch, now)]
+        released = self._joining.release(self._in_flight.table_keys())
+        return [effect for table, batch in released for effect in self._reject_to_client(table, batch, now)]
 
     def _admit(
-        self, memory: DedupTable, batch: Batch, now: int, sender: Peer | None = None, receipt: Receipt | None = None
+        self, table: DedupTable, batch: Batch, now: int, sender: Peer | None = None, receipt: Receipt | None = None
     ) -> list[Effect]:
         """Start the messages. Those that ended at an earlier stage pass through, and those that cannot run fail."""
         header = batch.header
         if batch.remaining is not None and batch.remaining <= 0:
             return self._settle(
-                memory, header, batch.sequences, [b""] * len(batch), [Status.EXPIRED] * len(batch), None, now
+                table, header, batch.sequences, [b""] * len(batch), [Status.EXPIRED] * len(batch), None, now
             )
         if batch.statuses is not None:
             ended = [i for i, status in enumerate(batch.statuses) if status != Status.OK]
             rest = [i for i, status in enumerate(batch.statuses) if status == Status.OK]
             passed = picked(batch, ended)
             expires = None if batch.remaining is None else now + batch.remaining
-            effects = self._settle(memory, header, passed.sequences, passed.payloads, passed.statuses, expires, now)
+            effects = self._settle(table, header, passed.sequences, passed.payloads, passed.statuses, expires, now)
             batch = picked(batch, rest)
             batch.statuses = None
-            return effects + (self._admit(memory, batch, now, sender, receipt) if rest else [])
+            return effects + (self._admit(table, batch, now, sender, receipt) if rest else [])
         if header.target.function not in self.functions and header.target.function not in BUILT_IN:
             failure = Failure(
                 "NO_FUNCTION",
@@ -579,30 +581,30 @@ class ServerNode:
                 instance=self.peer,
             )
             return self._settle(
-                memory, header, batch.sequences, [failure] * len(batch), [Status.FAILED] * len(batch), None, now
+                table, header, batch.sequences, [failure] * len(batch), [Status.FAILED] * len(batch), None, now
             )
         count = len(batch)
         if header.is_call and not header.leg:
             if batch.remaining is not None and (wait := self.shedder.excessive_wait(header, batch.remaining, now)):
                 payloads: list[Payload] = [overloaded(self.server, wait)] * count
-                return self._settle(memory, header, batch.sequences, payloads, [Status.EXPIRED] * count, None, now)
+                return self._settle(table, header, batch.sequences, payloads, [Status.EXPIRED] * count, None, now)
             self.shedder.count(header, count, now)
-        taken = Ticket(header, memory, _expires(batch, now), count, batch, sender, receipt)
+        accepted = Ticket(header, table, _expires(batch, now), count, batch, sender, receipt)
         if receipt is not None:
             receipt.held += count
         self._presence.watch(now)
-        return [Invoke(self._running.begin(taken, now), batch, taken.expires, self._takes_retries(taken))]
+        return [Invoke(self._in_flight.begin(accepted, now), batch, accepted.expires, self._takes_retries(accepted))]
 
     def _end(self, ticket: int, count: int, now: int, succeeded: int = 0, failed: int = 0) -> Ticket:
         """Record that `count` messages of the ticket have left. `succeeded` and `failed` count those that ran."""
-        taken = self._running.end(ticket, count)
-        if taken.receipt is not None:
-            taken.receipt.succeeded += succeeded
-            taken.receipt.failed += failed
-            self._receipts.left(taken.receipt, count)
-        if taken.header.is_call and not taken.header.leg:
-            self.shedder.count(taken.header, -count, now, succeeded + failed)
-        return taken
+        accepted = self._in_flight.end(ticket, count)
+        if accepted.receipt is not None:
+            accepted.receipt.succeeded += succeeded
+            accepted.receipt.failed += failed
+            self._receipts.left(accepted.receipt, count)
+        if accepted.header.is_call and not accepted.header.leg:
+            self.shedder.count(accepted.header, -count, now, succeeded + failed)
+        return accepted
 
     # -- messages that go back to their sender ------------------------------------------------------------------------
 
@@ -610,71 +612,73 @@ class ServerNode:
         """Return all messages that have not started to their senders, or only those for these functions."""
         return [
             Withdraw(ticket)
-            for ticket, taken in self._running.tickets()
-            if (functions is None or taken.header.target.function in functions)
-            and (self._can_return(taken) or (functions is not None and self._can_refuse(taken)))
+            for ticket, accepted in self._in_flight.tickets()
+            if (functions is None or accepted.header.target.function in functions)
+            and (self._can_return(accepted) or (functions is not None and self._can_refuse(accepted)))
         ]
 
     def _recall(self, sender: Peer, recall: Recall) -> list[Effect]:
         tickets = (
-            (ticket, taken.left)
-            for ticket, taken in self._running.tickets()
-            if taken.sender == sender and recall.flow in (0, taken.header.flow) and self._can_return(taken)
+            (ticket, accepted.left)
+            for ticket, accepted in self._in_flight.tickets()
+            if accepted.sender == sender and recall.flow in (0, accepted.header.flow) and self._can_return(accepted)
         )
         return list(withdrawals(tickets, recall))
 
-    def _can_return(self, taken: Ticket) -> bool:
+    def _can_return(self, accepted: Ticket) -> bool:
         """Whether the sender can give these messages to another instance, without earlier stages running again."""
-        header = taken.header
+        header = accepted.header
         if self._join == "order" or (header.at_most_once and header.parts):
             return False  # parts have no attempt numbers, so a duplicate of a returned one could run twice
         if header.leg:
-            return self.leader_takes_back and taken.sender == self.leader
-        return header.stage == 0 or self._callers.takes_back(taken.sender)
+            return self.leader_takes_back and accepted.sender == self.leader
+        return header.stage == 0 or self._callers.takes_back(accepted.sender)
 
-    def _can_refuse(self, taken: Ticket) -> bool:
+    def _can_refuse(self, accepted: Ticket) -> bool:
         """Whether the client can send these messages again from the start of their route."""
-        return self._join != "order" and not taken.header.leg and not taken.header.at_most_once
+        return self._join != "order" and not accepted.header.leg and not accepted.header.at_most_once
 
-    def _takes_retries(self, taken: Ticket) -> bool:
-        return self._can_return(taken) and bool(taken.header.leg or self._callers.takes_back(taken.sender))
+    def _takes_retries(self, accepted: Ticket) -> bool:
+        return self._can_return(accepted) and bool(accepted.header.leg or self._callers.takes_back(accepted.sender))
 
-    def _reject(self, taken: Ticket, now: int) -> list[Effect]:
+    def _reject(self, accepted: Ticket, now: int) -> list[Effect]:
         """Reject new messages. If their client is the cause, it is told instead of the previous stage."""
-        client = taken.header.job.client
-        if self._can_return(taken) and not (self._callers.is_gone(client) or self._replies.has_enough(client)):
-            return self._return(taken, taken.batch.sequences, Status.AWAY if self.draining else Status.BUSY, now)
-        return self._turn_away(taken.memory, taken.batch, now)
+        client = accepted.header.job.client
+        if self._can_return(accepted) and not (self._callers.is_gone(client) or self._replies.has_enough(client)):
+            return self._return(accepted, accepted.batch.sequences, Status.AWAY if self.draining else Status.BUSY, now)
+        return self._reject_to_client(accepted.table, accepted.batch, now)
 
     def _return(
-        self, taken: Ticket, sequences: Sequence[int], status: Status, now: int, retry: Retry | None = None
+        self, accepted: Ticket, sequences: Sequence[int], status: Status, now: int, retry: Retry | None = None
     ) -> list[Effect]:
         """Return messages to their sender. Those for a later stage carry their payloads, which it may have dropped."""
-        memory = taken.memory
-        if self._memories.by_row.get(row_of(taken.header)) is not memory:
+        table = accepted.table
+        if self._tables.by_key.get(table_key(accepted.header)) is not table:
             return []
-        header = latest_leg(memory, taken.header)
-        wanted = list(filter(memory.runs, sequences))
+        header = latest_leg(table, accepted.header)
+        wanted = list(filter(table.is_running, sequences))
         for sequence in wanted:
-            memory.untake(sequence)
+            table.unmark_running(sequence)
         if retry is None:
             self.counters.turned_away += len(wanted)
         items = list(sequences) if header.leg else wanted  # a leader counts cancelled messages until it is told
         if not items or (header.leg and not self.leader_takes_back):
             return []
-        if not header.leg and (header.stage == 0 or taken.header.leg or not self._callers.takes_back(taken.sender)):
-            return self._refuse(memory, header, items, status, now, retry if header.stage == 0 else None)
-        attempts = memory.refuse(items) if header.at_most_once else None
+        if not header.leg and (
+            header.stage == 0 or accepted.header.leg or not self._callers.takes_back(accepted.sender)
+        ):
+            return self._refuse(table, header, items, status, now, retry if header.stage == 0 else None)
+        attempts = table.refuse(items) if header.at_most_once else None
         batch = Batch(header, 0, items, [b""] * len(items), None, attempts, [status] * len(items))
-        batch.tries, batch.delay = retry or (taken.batch.tries, 0)
+        batch.tries, batch.delay = retry or (accepted.batch.tries, 0)
         if header.leg:
             batch.header, batch.statuses = header.on(Leg.FROM_WORKER, header.term), [Status.BUSY] * len(items)
             return self._to_leader(batch)
-        assert taken.sender is not None, "takes_back is false without a sender"
-        payload_of = dict(zip(taken.batch.sequences, taken.batch.payloads, strict=True))
+        assert accepted.sender is not None, "takes_back is false without a sender"
+        payload_of = dict(zip(accepted.batch.sequences, accepted.batch.payloads, strict=True))
         batch.payloads = [payload_of[item] for item in items]
-        batch.remaining = None if taken.expires is None else max(0, taken.expires - now)
-        return [Send(taken.sender, batch)]
+        batch.remaining = None if accepted.expires is None else max(0, accepted.expires - now)
+        return [Send(accepted.sender, batch)]
 
     def _bounced(self, event: Bounced, now: int) -> list[Effect]:
         batch, header = event.batch, event.batch.header
@@ -683,36 +687,36 @@ class ServerNode:
             return []
         returned = _returned_among(batch)
         if not returned:
-            return self._onward.bounced(event.peer, batch, now)
-        memory = self._memories.by_row.get(row_of(header))
-        effects = self._refuse(memory, header, picked(batch, returned).sequences, Status.BUSY, now)
+            return self._forwarder.bounced(event.peer, batch, now)
+        table = self._tables.by_key.get(table_key(header))
+        effects = self._refuse(table, header, picked(batch, returned).sequences, Status.BUSY, now)
         rest = picked(batch, sorted(set(range(len(batch))).difference(returned)))
-        return effects + (self._onward.bounced(event.peer, rest, now) if rest else [])
+        return effects + (self._forwarder.bounced(event.peer, rest, now) if rest else [])
 
-    def _is_once(self, effect: Effect) -> bool:
+    def _abandons_at_most_once(self, effect: Effect) -> bool:
         """Whether the effect would reject at-most-once messages, which would make their client resend them."""
-        return isinstance(effect, Abandon) and self._running.is_once(effect.job)
+        return isinstance(effect, Abandon) and self._in_flight.has_at_most_once(effect.job)
 
-    def _takes_nothing_of(self, header: Header) -> bool:
+    def _rejects_all_of(self, header: Header) -> bool:
         # The client's state is ignored on a worker, whose leader may still be connected to the client. It is also
         # ignored for at-most-once messages, because rejecting one would make the client send it again.
         client = header.job.client
-        if header.target.function in self._running.unable.functions and self._gives_back:
+        if header.target.function in self._in_flight.unable.functions and self._can_reject_later:
             return True
         has_enough = self._callers.is_gone(client) or self._replies.has_enough(client)
         return self.draining or (self.leads and not header.at_most_once and has_enough)
 
-    def _turn_away(self, memory: DedupTable, batch: Batch, now: int) -> list[Effect]:
+    def _reject_to_client(self, table: DedupTable, batch: Batch, now: int) -> list[Effect]:
         """Reject messages. Even a later stage tells the client directly, because the client decides when to resend."""
         for sequence in batch.sequences:
-            memory.untake(sequence)
+            table.unmark_running(sequence)
         self.counters.turned_away += len(batch)
         status = Status.AWAY if self.draining else Status.BUSY
-        return self._refuse(memory, batch.header, batch.sequences, status, now)
+        return self._refuse(table, batch.header, batch.sequences, status, now)
 
     def _refuse(
         self,
-        memory: DedupTable | None,
+        table: DedupTable | None,
         header: Header,
         sequences: Sequence[int],
         status: Status,
@@ -725,8 +729,8 @@ class ServerNode:
         messages the rejection carries the attempt number, and any duplicate of that attempt is rejected too.
         """
         attempts = None
-        if memory is not None and header.at_most_once and not header.parts:
-            attempts = memory.refuse(sequences)
+        if table is not None and header.at_most_once and not header.parts:
+            attempts = table.refuse(sequences)
         count = len(sequences)
         later = str(header.target).encode() if header.stage else b""
         batch = Batch(header.at(len(header.route)), 0, sequences, [later] * count, None, attempts, [status] * count)
@@ -734,23 +738,23 @@ class ServerNode:
             batch.tries, batch.delay = retry
         return self._replies.send(batch, now) if count else []
 
-    def _answer_again(self, memory: DedupTable, batch: Batch, fresh: set[int], now: int) -> list[Effect]:
+    def _answer_again(self, table: DedupTable, batch: Batch, fresh: set[int], now: int) -> list[Effect]:
         """Answer duplicates from the dedup table. Those that are still running are ignored."""
         self.counters.duplicates += len(batch) - len(fresh)
         remaining = None if batch.remaining is None else now + batch.remaining
         ended: dict[Peer | None, tuple[list[int], list[Payload], list[int]]] = {}
-        under_way = self._results.under_way(memory)
+        under_way = self._results.being_sent(table)
         for i, sequence in enumerate(batch.sequences):
-            answer = None if i in fresh or sequence in under_way else memory.recall(sequence)
+            answer = None if i in fresh or sequence in under_way else table.cached_answer(sequence)
             if answer is not None:
-                sequences, payloads, statuses = ended.setdefault(memory.last_sent_to(sequence), ([], [], []))
+                sequences, payloads, statuses = ended.setdefault(table.last_sent_to(sequence), ([], [], []))
                 sequences.append(sequence)
                 payloads.append(answer.payload)
                 statuses.append(answer.status)
         return [
             effect
             for before, columns in ended.items()
-            for effect in self._results.forward(memory, batch.header, *columns, remaining, now, before, batch.deaths)
+            for effect in self._results.forward(table, batch.header, *columns, remaining, now, before, batch.deaths)
         ]
 
     # -- results out --------------------------------------------------------------------------------------------------
@@ -760,62 +764,66 @@ class ServerNode:
         effects: list[Effect] = []
         sequences, payloads, statuses = event.sequences, event.payloads, event.statuses
         if statuses is None:
-            taken = self._end(event.ticket, count, now, count)
+            accepted = self._end(event.ticket, count, now, count)
         else:
             failed = statuses.count(Status.FAILED)
             retried = sum(isinstance(payload, Retry) for payload in payloads) if Status.BUSY in statuses else 0
             self.counters.failed += failed
             count -= statuses.count(Status.EXPIRED) + statuses.count(Status.CANCELLED) + statuses.count(Status.BUSY)
-            taken = self._end(event.ticket, len(statuses), now, count - failed, failed + retried)
+            accepted = self._end(event.ticket, len(statuses), now, count - failed, failed + retried)
             if Status.CANCELLED in statuses or Status.BUSY in statuses:
-                effects = self._not_ended(taken, event, statuses, now)
+                effects = self._not_ended(accepted, event, statuses, now)
                 kept = [i for i, status in enumerate(statuses) if status not in (Status.CANCELLED, Status.BUSY)]
                 sequences = [sequences[i] for i in kept]
                 payloads, statuses = [payloads[i] for i in kept], [statuses[i] for i in kept]
-        header = taken.header
+        header = accepted.header
         if sequences:
-            self._running.progress_at = now
+            self._in_flight.progress_at = now
         self.counters.handled += count
-        memory = self._memories.by_row.get(row_of(header))
-        if memory is None or not sequences:
+        table = self._tables.by_key.get(table_key(header))
+        if table is None or not sequences:
             return effects
-        effects += self._settle(memory, header, sequences, payloads, statuses, taken.expires, now)
-        if self._replies.has_enough(header.job.client) and self._gives_back and not self._running.is_once(header.job):
+        effects += self._settle(table, header, sequences, payloads, statuses, accepted.expires, now)
+        if (
+            self._replies.has_enough(header.job.client)
+            and self._can_reject_later
+            and not self._in_flight.has_at_most_once(header.job)
+        ):
             effects.append(Abandon(header.job, is_over=False))
         return effects
 
-    def _not_ended(self, taken: Ticket, event: Finished, statuses: list[int], now: int) -> list[Effect]:
+    def _not_ended(self, accepted: Ticket, event: Finished, statuses: list[int], now: int) -> list[Effect]:
         """Handle the messages of the event that were abandoned or withdrawn, or are to be retried."""
         effects: list[Effect] = []
         skipped: list[int] = []
         withdrawn: list[int] = []
         for sequence, payload, status in zip(event.sequences, event.payloads, statuses, strict=True):
             if isinstance(payload, Retry):
-                effects += self._return(taken, [sequence], Status.BUSY, now, payload)
+                effects += self._return(accepted, [sequence], Status.BUSY, now, payload)
             elif status in (Status.CANCELLED, Status.BUSY):
                 (withdrawn if status == Status.BUSY else skipped).append(sequence)
         if withdrawn:
-            effects += self._return(taken, withdrawn, Status.AWAY if self.draining else Status.BUSY, now)
-        return effects + (self._skipped(taken, skipped, now) if skipped else [])
+            effects += self._return(accepted, withdrawn, Status.AWAY if self.draining else Status.BUSY, now)
+        return effects + (self._skipped(accepted, skipped, now) if skipped else [])
 
-    def _skipped(self, taken: Ticket, sequences: list[int], now: int) -> list[Effect]:
+    def _skipped(self, accepted: Ticket, sequences: list[int], now: int) -> list[Effect]:
         """Handle messages that were abandoned before they started.
 
         A client that still wants them was only disconnected, and is told to resend them.
         """
-        if not taken.header.leg:
-            return self._give_back(taken, sequences, Status.AWAY if self.draining else Status.BUSY, now)
-        if self._memories.by_row.get(row_of(taken.header)) is not taken.memory:
+        if not accepted.header.leg:
+            return self._give_back(accepted, sequences, Status.AWAY if self.draining else Status.BUSY, now)
+        if self._tables.by_key.get(table_key(accepted.header)) is not accepted.table:
             return []
         nothing: list[Payload] = [b""] * len(sequences)
         # Tell the leader, or it would count them as running here forever.
         return self._settle(
-            taken.memory, taken.header, sequences, nothing, [Status.EXPIRED] * len(sequences), None, now
+            accepted.table, accepted.header, sequences, nothing, [Status.EXPIRED] * len(sequences), None, now
         )
 
     def _settle(
         self,
-        memory: DedupTable,
+        table: DedupTable,
         header: Header,
         sequences: Sequence[int],
         payloads: list[Payload],
@@ -828,23 +836,23 @@ class ServerNode:
         The outcome of a message that the client no longer wants is dropped, unless it goes to a leader, which would
         otherwise count the message as running forever.
         """
-        kept = memory.answer_all(sequences, payloads, statuses)
+        kept = table.answer_all(sequences, payloads, statuses)
         if self._pack is not None:
             # A repeated request may fold a different range of messages, and the client would always reject the old
             # table.
-            memory.forget(sequences)
+            table.forget(sequences)
         elif self._join == "arrival":
-            self._memories.bound(header, sequences, payloads)
+            self._tables.bound(header, sequences, payloads)
         if statuses is not None:
             self.counters.expired += sum(1 for status in statuses if status == Status.EXPIRED)
-        if len(kept) < len(sequences) and not latest_leg(memory, header).leg:
+        if len(kept) < len(sequences) and not latest_leg(table, header).leg:
             self.counters.stale += len(sequences) - len(kept)
             sequences = [sequences[i] for i in kept]
             payloads = [payloads[i] for i in kept]
             statuses = None if statuses is None else [statuses[i] for i in kept]
         if not sequences:
             return []
-        return self._results.forward(memory, header, sequences, payloads, statuses, expires, now, None)
+        return self._results.forward(table, header, sequences, payloads, statuses, expires, now, None)
 
     def _to_leader(self, batch: Batch) -> list[Effect]:
         return [] if self.leader is None else [Send(self.leader, batch)]
@@ -852,7 +860,7 @@ class ServerNode:
     def _tables_behind(self, header: Header) -> list[DedupTable]:
         """Return the dedup tables of the stages that produce results for this header, if the job is still known."""
         before = stages_before(header.route, header.stage)
-        tables = (self._memories.by_row.get((header.job, stage, TaskKind.RUN)) for stage in before)
+        tables = (self._tables.by_key.get((header.job, stage, TaskKind.RUN)) for stage in before)
         return [table for table in tables if table is not None]
 
     def died_with(self, worker: Peer, messages: Iterable[tuple[JobId, int]]) -> list[Effect]:

@@ -19,11 +19,11 @@ ENOUGH_BYTES = STANDING_BYTES // 2
 class Replies:
     """Sends results to clients, and buffers up to a fixed count in total and `QUEUED_BYTES` for each client."""
 
-    def __init__(self, callers: Callers, most: int) -> None:
+    def __init__(self, callers: Callers, limit: int) -> None:
         self.count = 0
         """Results that are being held."""
         self._callers = callers
-        self._most = most
+        self._limit = limit
         self._held: dict[Peer, list[Batch]] = {}
         self._bytes: dict[Peer, int] = {}
         self._full: set[Peer] = set()
@@ -46,7 +46,7 @@ class Replies:
     def _hold(self, client: Peer, batch: Batch, now: int) -> None:
         self._callers.known_by_jobs(client, now)
         held_bytes = self._bytes.get(client, 0) + _bytes_of(batch)
-        if self.count + len(batch) <= self._most and held_bytes <= QUEUED_BYTES:
+        if self.count + len(batch) <= self._limit and held_bytes <= QUEUED_BYTES:
             self._held.setdefault(client, []).append(batch)
             self._bytes[client] = held_bytes
             self.count += len(batch)

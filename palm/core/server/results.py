@@ -25,22 +25,22 @@ POLL_INTERVAL_NS = 50_000_000
 class _Spreading:
     """Messages whose many results are being sent in chunks."""
 
-    memory: DedupTable
+    table: DedupTable
     header: Header
     sequences: Sequence[int]
     expires: int | None
-    piece: dict[Header, Columns]
+    chunk: dict[Header, Columns]
     rest: Iterator[dict[Header, Columns]]
 
 
 class ResultSender:
     """Decides where each batch of results goes.
 
-    `onward` sends to the next stage, `replies` to clients, and `to_leader` to this worker's leader.
+    `forwarder` sends to the next stage, `replies` to clients, and `to_leader` to this worker's leader.
     """
 
-    def __init__(self, onward: Forwarder, replies: Replies, to_leader: Callable[[Batch], list[Effect]]) -> None:
-        self._onward = onward
+    def __init__(self, forwarder: Forwarder, replies: Replies, to_leader: Callable[[Batch], list[Effect]]) -> None:
+        self._forwarder = forwarder
         self._replies = replies
         self._to_leader = to_leader
         self._headers: dict[JobId, dict[Header, Header]] = {}
@@ -54,22 +54,22 @@ class ResultSender:
 
     @property
     def due(self) -> int | None:
-        """When `go_on` must be called next, or None if nothing is waiting."""
+        """When `send_next_chunk` must be called next, or None if nothing is waiting."""
         return self._due if self._spreading else None
 
     def hurry(self, now: int) -> None:
         """Check for room at the next tick, because the next stage has finished something."""
         self._due = min(self._due, now)
 
-    def under_way(self, memory: DedupTable) -> set[int]:
+    def being_sent(self, table: DedupTable) -> set[int]:
         """Return the messages whose results are still being sent to the client in chunks.
 
         Duplicates of these are ignored, because a second copy of the results would only add to the delay.
         """
-        going = (one for line in self._spreading.values() for one in line if one.memory is memory)
+        going = (one for line in self._spreading.values() for one in line if one.table is table)
         return {item for one in going if self._next_header(one.header).is_result for item in one.sequences}
 
-    def are_once(self, job: JobId) -> bool:
+    def is_at_most_once(self, job: JobId) -> bool:
         """Whether the job is at-most-once."""
         return any(header.at_most_once for header in self._headers.get(job, ()))
 
@@ -79,7 +79,7 @@ class ResultSender:
 
     def forward(
         self,
-        memory: DedupTable,
+        table: DedupTable,
         header: Header,
         sequences: Sequence[int],
         payloads: list[Payload],
@@ -93,30 +93,30 @@ class ResultSender:
             sequences, payloads, statuses = outward(sequences, payloads, statuses)
             if not sequences:
                 return []
-        latest = latest_leg(memory, header)
+        latest = latest_leg(table, header)
         if statuses is not None and Status.MANY in statuses and not latest.leg:
-            return self._spread(memory, latest, sequences, payloads, statuses, expires, now)
-        onward = self._next_header(latest)
+            return self._spread(table, latest, sequences, payloads, statuses, expires, now)
+        outgoing = self._next_header(latest)
         batch = Batch(
-            onward,
-            memory.floor,
+            outgoing,
+            table.floor,
             sequences if isinstance(sequences, range) else list(sequences),
             payloads,
             None if expires is None else max(0, expires - now),
             # A stage that rejects a message echoes the attempt, and the client ignores all but the latest one.
-            memory.attempts(sequences) if header.at_most_once else None,
+            table.attempts(sequences) if header.at_most_once else None,
             None if statuses is None else list(statuses),
             deaths,
         )
-        if onward.leg:
+        if outgoing.leg:
             return self._to_leader(batch)
-        if onward.is_result:
+        if outgoing.is_result:
             return self._replies.send(batch, now)
-        return self._onward.send(memory, batch, before, now)
+        return self._forwarder.send(table, batch, before, now)
 
     def _spread(
         self,
-        memory: DedupTable,
+        table: DedupTable,
         header: Header,
         sequences: Sequence[int],
         payloads: list[Payload],
@@ -125,71 +125,71 @@ class ResultSender:
         now: int,
     ) -> list[Effect]:
         """Start sending a batch in which some messages have many results."""
-        pieces = spread(header, sequences, payloads, statuses)
-        one = _Spreading(memory, header, sequences, expires, next(pieces), pieces)
+        chunks = spread(header, sequences, payloads, statuses)
+        one = _Spreading(table, header, sequences, expires, next(chunks), chunks)
         self._spreading.setdefault(header.job, []).append(one)
         if self._has_room(one):
-            return self._send_piece(one, now)
+            return self._send_chunk(one, now)
         return []
 
     def _has_room(self, one: _Spreading) -> bool:
         """Whether the next stage has room for the next chunk. If it rejected one part, the whole message would be
         resent.
         """
-        return all(self._onward.has_room(header, len(items)) for header, (items, _, _) in one.piece.items())
+        return all(self._forwarder.has_room(header, len(items)) for header, (items, _, _) in one.chunk.items())
 
-    def _send_piece(self, one: _Spreading, now: int) -> list[Effect]:
+    def _send_chunk(self, one: _Spreading, now: int) -> list[Effect]:
         """Send the next chunk. A part that was sent before goes to the same instance again."""
-        memory, header, piece = one.memory, one.header, one.piece
+        table, header, chunk = one.table, one.header, one.chunk
         line = self._spreading.pop(header.job)
         following = next(one.rest, None)
         if following is None:
             line.remove(one)
         else:
-            one.piece, self._due = following, now
+            one.chunk, self._due = following, now
         if line:
             self._spreading[header.job] = line
         remaining = None if one.expires is None else max(0, one.expires - now)
         effects: list[Effect] = []
-        for onward, (items, results, ends) in piece.items():
-            attempts = memory.attempts(items) if header.at_most_once else None
-            whole = Batch(onward, memory.floor, items, results, remaining, attempts, ends)
-            if onward.is_result:
+        for outgoing, (items, results, ends) in chunk.items():
+            attempts = table.attempts(items) if header.at_most_once else None
+            whole = Batch(outgoing, table.floor, items, results, remaining, attempts, ends)
+            if outgoing.is_result:
                 effects += self._replies.send(whole, now)
                 continue
             places: dict[Peer | None, list[int]] = {}
             for place, item in enumerate(items):
-                places.setdefault(memory.last_sent_to(item), []).append(place)
+                places.setdefault(table.last_sent_to(item), []).append(place)
             for before, indices in places.items():
-                effects += self._onward.send(memory, picked(whole, indices), before, now)
+                effects += self._forwarder.send(table, picked(whole, indices), before, now)
         return effects
 
-    def go_on(self, now: int) -> list[Effect]:
+    def send_next_chunk(self, now: int) -> list[Effect]:
         """Send the next chunk that the next stage has room for, if any."""
         waiting = [one for line in self._spreading.values() for one in line]
         for one in waiting:
             if self._has_room(one):
                 self._due = now
-                return self._send_piece(one, now)
+                return self._send_chunk(one, now)
         self._due = now + POLL_INTERVAL_NS
-        servers = {header.target.server for one in waiting for header in one.piece}
-        return [effect for server in sorted(servers) for effect in self._onward.ask(server, now)]
+        servers = {header.target.server for one in waiting for header in one.chunk}
+        return [effect for server in sorted(servers) for effect in self._forwarder.request_load(server, now)]
 
     def _next_header(self, header: Header) -> Header:
         headers = self._headers.setdefault(header.job, {})
-        onward = headers.get(header)
-        if onward is None:
+        outgoing = headers.get(header)
+        if outgoing is None:
             if header.leg:
-                onward = header.on(Leg.FROM_WORKER, header.term)
+                outgoing = header.on(Leg.FROM_WORKER, header.term)
             else:
-                onward = header.at(stage_after(header.route, header.stage))
-            headers[header] = onward
-        return onward
+                outgoing = header.at(stage_after(header.route, header.stage))
+            headers[header] = outgoing
+        return outgoing
 
 
-def latest_leg(memory: DedupTable, header: Header) -> Header:
+def latest_leg(table: DedupTable, header: Header) -> Header:
     """Return `header` readdressed to the client or leader that most recently sent messages for this stage."""
-    latest = memory.header
+    latest = table.header
     if (latest.leg, latest.term) == (header.leg, header.term):
         return header
     return header.on(Leg(latest.leg), latest.term)

@@ -34,7 +34,7 @@ class Siblings:
         self.are_followed = True
         return [Follow(self._server)]
 
-    def heed(self, event: InstanceUp | InstanceDown | Listed, now: int) -> None:
+    def on_registry_event(self, event: InstanceUp | InstanceDown | Listed, now: int) -> None:
         match event:
             case InstanceUp():
                 self._links[event.instance.peer] = Link(event.instance, now)

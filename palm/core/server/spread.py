@@ -11,7 +11,7 @@ from palm.core.delivery.parts import divide
 from palm.core.message import Header, Payload, Split, Status
 from palm.core.route import branches_after, stage_after
 
-AT_ONCE = 2_048
+CHUNK_RESULTS = 2_048
 """The number of results in a chunk. One message can have 65,536, and must not hold up other messages."""
 
 Columns = tuple[list[int], list[Payload], list[int]]
@@ -27,34 +27,34 @@ def targets_of(header: Header) -> list[int]:
 def spread(
     header: Header, items: Sequence[int], payloads: Sequence[Payload], statuses: Sequence[int]
 ) -> Iterator[dict[Header, Columns]]:
-    """Yield the results in order, grouped by header, in chunks of about `AT_ONCE`.
+    """Yield the results in order, grouped by header, in chunks of about `CHUNK_RESULTS`.
 
     A message without a result skips the branches and goes to the stage that joins them.
     """
-    onward: dict[Header, Columns] = {}
+    chunk: dict[Header, Columns] = {}
     ahead = header.at(stage_after(header.route, header.stage))
     size = 0
     for item, payload, status in zip(items, payloads, statuses, strict=True):
         if not isinstance(payload, Split):
-            _put(onward, ahead.of(item), [item], [payload], status)
+            _put(chunk, ahead.of(item), [item], [payload], status)
             continue
         results = payload.results
-        for first in range(0, len(results), AT_ONCE):
-            if size >= AT_ONCE:
-                yield onward
-                onward, size = {}, 0
-            some = results[first : first + AT_ONCE]
+        for first in range(0, len(results), CHUNK_RESULTS):
+            if size >= CHUNK_RESULTS:
+                yield chunk
+                chunk, size = {}, 0
+            some = results[first : first + CHUNK_RESULTS]
             size += len(some)
             parts = divide(item, header.stage, payload.fork, len(results), range(first, first + len(some)))
             for stage in dict.fromkeys(stage for stage, _ in some):
                 places = [place for place, (target, _) in enumerate(some) if target == stage]
                 to = header.at(stage).of(parts[0])
-                _put(onward, to, [parts[i] for i in places], [some[i][1] for i in places], Status.OK)
-    yield onward
+                _put(chunk, to, [parts[i] for i in places], [some[i][1] for i in places], Status.OK)
+    yield chunk
 
 
-def _put(onward: dict[Header, Columns], header: Header, items: list[int], payloads: list[Payload], status: int) -> None:
-    columns = onward.setdefault(header, ([], [], []))
+def _put(chunk: dict[Header, Columns], header: Header, items: list[int], payloads: list[Payload], status: int) -> None:
+    columns = chunk.setdefault(header, ([], [], []))
     columns[0].extend(items)
     columns[1].extend(payloads)
     columns[2].extend([status] * len(items))

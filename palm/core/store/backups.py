@@ -99,7 +99,7 @@ class Backups:
         if other is None or other.number != number or other.command is None:
             return None
         other.command, other.answered_at = None, now
-        self.links.heard(peer, now)
+        self.links.on_message(peer, now)
         if isinstance(answer, SnapshotChunk):
             return answer
         other.state = answer

@@ -59,8 +59,8 @@ class StoreCodec(Protocol):
 class ReachabilityReports(Protocol):
     """Reports of unreachable leaders, which `palm.core.server.node` collects."""
 
-    def missed(self, now: int) -> str: ...
-    def is_unheard(self, siblings: Mapping[Peer, Instance], now: int) -> bool: ...
+    def leader_unreachable_by_client(self, now: int) -> str: ...
+    def is_unreachable(self, siblings: Mapping[Peer, Instance], now: int) -> bool: ...
 
 
 class StoreNode:
@@ -259,10 +259,10 @@ class StoreNode:
         return [Follow(self._me.server)]
 
     def _observe_term(self, term: int) -> bool:
-        return self.leadership.heard_of(term)
+        return self.leadership.observe_term(term)
 
     def _on_elected(self, event: Elected, now: int) -> list[Effect]:
-        if not self.leadership.take(event.term, event.until, now):
+        if not self.leadership.renew(event.term, event.until, now):
             return []
         if self.primary is not None and self.primary.term == event.term:
             return []
@@ -287,18 +287,19 @@ class StoreNode:
         """
         if self._inner_publishes_role or self.primary is not None:
             return []
-        missed, before = self._reports.missed(now), self._unreachable_primary
+        missed, before = self._reports.leader_unreachable_by_client(now), self._unreachable_primary
         self._unreachable_primary = missed
-        return [] if missed == before else [PublishRole("", 0, missed=missed)]
+        return [] if missed == before else [PublishRole("", 0, leader_unreachable_by_client=missed)]
 
     def _step_aside(self, now: int) -> list[Effect]:
         if self.primary is None:
             return []
-        self.primary.is_unreachable = self._reports.is_unheard(self._siblings, now)
+        self.primary.is_unreachable = self._reports.is_unreachable(self._siblings, now)
         # A node that leads workers makes this decision itself.
         return (
             [StepAside()]
-            if not self._inner_publishes_role and self._step_down_policy.lasts(self.primary.is_unreachable, now)
+            if not self._inner_publishes_role
+            and self._step_down_policy.should_step_down(self.primary.is_unreachable, now)
             else []
         )
 

@@ -150,8 +150,8 @@ class Primary:
         self.record, self._revision, self._is_old = record, revision, False
 
     def on_control(self, peer: Peer, control: Control, now: int) -> list[Effect]:
-        self.others.links.heard(peer, now)
-        return self.others.links.told(peer, control)
+        self.others.links.on_message(peer, now)
+        return self.others.links.on_control(peer, control)
 
     def on_answer(self, peer: Peer, number: int, answer: Answer, now: int) -> None:
         """Handle a backup's answer to a command."""

@@ -41,7 +41,7 @@ BUGS = (
     ),
     Planted(
         "silence-says-nothing",
-        "core.parallel.butterfly:ButterflyNode._look_around",
+        "core.parallel.butterfly:ButterflyNode._tick_leader",
         instead("silent", "[]"),
         "while the registry is down, a leader waits forever for a dead worker",
         {"poison/no-registry": "never expired job main", "butterfly/no-registry": "exactly-once"},
@@ -87,15 +87,15 @@ BUGS = (
     ),
     Planted(
         "unheard-caller",
-        "core.server.node:ServerNode._heard",
-        without("misses"),
+        "core.server.node:ServerNode._on_control",
+        without("set_unreachable_leader"),
         "a client's report that it cannot reach the leader is ignored",
         {"butterfly/leader-out-of-reach": "latency", "butterfly/stage-out-of-reach": "latency"},
     ),
     Planted(
         "left-behind-the-old-leader",
         "core.client.node:ClientNode._instance_up",
-        without("silenced_behind"),
+        without("leader_replaced_downstream"),
         "a client keeps waiting for a later stage's unreachable leader after another one is elected",
         {"butterfly/leader-out-of-reach": "latency"},
     ),
@@ -176,7 +176,7 @@ BUGS = (
     Planted(
         "suspects-close-a-worker-for-good",
         "core.parallel.dispatch:Dispatch._try_suspects",
-        result("{} | {peer for peer, one in workers.items() if any(piece.deaths for piece in one.pieces)}"),
+        result("{} | {peer for peer, one in workers.items() if any(unit.deaths for unit in one.units)}"),
         "a worker that retries a suspected poison message gets no other work until it finishes",
         {"butterfly/calls-itself": "exactly-once", "butterfly/long-suspects": "latency"},
     ),

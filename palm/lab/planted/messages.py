@@ -50,7 +50,7 @@ BUGS = (
     ),
     Planted(
         "busy-is-final",
-        "core.client.resending:Resending.turned_away",
+        "core.client.resending:Resending.on_rejected",
         without("delay"),
         "a message that a server rejected as busy is not resent",
         {
@@ -61,7 +61,7 @@ BUGS = (
     ),
     Planted(
         "lost-and-not-asked-for",
-        "core.client.resending:Resending.lost_behind",
+        "core.client.resending:Resending.lost_downstream",
         without("requeue"),
         "the client does not resend messages that a later stage has lost",
         {"reduce/reducer-restarts": "results"},
@@ -88,7 +88,7 @@ BUGS = (
     ),
     Planted(
         "long-on-its-way-is-late",
-        "core.client.resending:Resending._may_be_away",
+        "core.client.resending:Resending._may_be_in_transit",
         first("return False"),
         "a message still in transit on a slow link is resent, which slows the link further",
         {"network/slow-link": "never redelivered job large"},
@@ -111,7 +111,7 @@ BUGS = (
         "given-back-and-run",
         "core.server.node:ServerNode._recall",
         first(
-            "held = [taken for _, taken in self._running.tickets() if taken.header.flow == recall.flow]\n"
+            "held = [taken for _, taken in self._in_flight.tickets() if taken.header.flow == recall.flow]\n"
             "return [effect for one in held for effect in self._return(one, one.batch.sequences, Status.BUSY, 0)]"
         ),
         "an instance runs messages that it has given back, so they run twice",
@@ -134,7 +134,7 @@ BUGS = (
     Planted(
         "lost-wake-up",
         "core.client.node:ClientNode._instance_up",
-        instead("go_on", "[]"),
+        instead("start_ready_jobs", "[]"),
         "a job that is waiting for its servers is not woken when they register",
         {"registered/late-start": "exactly-once"},
     ),
@@ -171,14 +171,14 @@ BUGS = (
     ),
     Planted(
         "no-dedup-at-the-server",
-        "core.delivery.dedup:DedupTable.take",
+        "core.delivery.dedup:DedupTable.mark_running",
         never("floor", "_rows_with"),
         "a message that arrives twice is run twice",
         {"network/doubled-and-reordered": "at-most-once"},
     ),
     Planted(
         "answer-not-repeated",
-        "core.server.node:ServerNode._take",
+        "core.server.node:ServerNode._accept",
         without("_answer_again"),
         "a message whose response was lost is recognized as a duplicate but not answered again",
         {"registered/answer-lost": "exactly-once"},

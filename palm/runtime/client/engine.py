@@ -128,7 +128,7 @@ class ClientEngine:
             self.membership.on_state = self._state_changed
         self.node.incarnation = await self.registration.start()
         if self.membership is not None and self.membership.is_guarded:
-            await self._rise()
+            await self._register_permitted_role()
 
     def _is_awaited(self, server: str) -> bool:
         return any(
@@ -143,7 +143,7 @@ class ClientEngine:
 
     def _state_changed(self, state: State) -> None:
         if state == "securing":
-            self.host.spawn(self._rise(), "register with the permitted role")
+            self.host.spawn(self._register_permitted_role(), "register with the permitted role")
 
     @property
     def operates(self) -> bool:
@@ -166,7 +166,7 @@ class ClientEngine:
             return ""
         return f"this client is no longer a member of the secure cluster, because its record {key} was deleted"
 
-    async def _rise(self) -> None:
+    async def _register_permitted_role(self) -> None:
         """Register as an operator, or on behalf of a server, if the registry allows it."""
         peer = self.host.transport.peer
         places = [operator_key(self.cluster, peer)]

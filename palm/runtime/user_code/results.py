@@ -6,7 +6,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, 
 from typing import Any, Protocol
 
 from palm.core.delivery.parts import MAX_PARTS
-from palm.core.limits import MOST_PAYLOAD_BYTES
+from palm.core.limits import PAYLOAD_CEILING_BYTES
 from palm.core.message import Split, Status
 from palm.core.route import Branch
 from palm.runtime.user_code.envelope import CURRENT, Work
@@ -145,7 +145,7 @@ class ResultRouter:
                 "TOO_LARGE",
                 "PayloadTooLarge",
                 f"returned {len(payload)} bytes, over the limit of {self._limit} "
-                f"(yield it in pieces, or give the server's class max_payload_bytes = ..., up to {MOST_PAYLOAD_BYTES})",
+                f"(yield it in pieces, or set the class's max_payload_bytes = ..., up to {PAYLOAD_CEILING_BYTES})",
             )
         return payload
 
