@@ -1,4 +1,4 @@
-"""`palm drain`: lets instances finish their messages and leave."""
+"""`palm drain`: tells instances to finish their messages and exit."""
 
 from __future__ import annotations
 
@@ -23,16 +23,20 @@ def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:
         "To upgrade without a gap, use palm restart.",
     )
     parser.add_argument("server", type=name, help="the server's name")
-    parser.add_argument("--instance", default="", metavar="ID", help="only this one: its id, or how that begins")
+    parser.add_argument("--instance", default="", metavar="ID", help="drain only the instance with this id or prefix")
     parser.add_argument(
-        "--wait", type=seconds, default=35.0, metavar="S", help="for them to leave (default: %(default)g s)"
+        "--wait",
+        type=seconds,
+        default=35.0,
+        metavar="S",
+        help="seconds to wait for them to exit (default: %(default)g)",
     )
     add_client_options(parser)
     parser.set_defaults(run=run)
 
 
 def run(args: argparse.Namespace) -> int:
-    """0: all of them have left; 1: one has not left within --wait, or there is none."""
+    """Return 0 if all instances have exited, and 1 if there are none or one is still running after --wait."""
     try:
         with open_client(args) as client:
             departures = client.drain(args.server, instance=args.instance, timeout=args.wait)
@@ -55,5 +59,5 @@ def _state(one: Departure) -> str:
     if one.left:
         return "has left"
     if one.heard:
-        return "drains, and has not left yet (look again with `palm ps`)"
+        return "is still draining (check again with `palm ps`)"
     return "has not started to drain: it is unreachable, or is the last instance and waits for its replacement"

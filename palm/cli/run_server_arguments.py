@@ -18,7 +18,7 @@ _AS_IN = "run_server(SomeServer, 'some_server', ['some_function'])"
 
 
 class Announced(NamedTuple):
-    """What a program asks `run_server` to serve."""
+    """The validated arguments of a `run_server` call."""
 
     server: Callable[[], object]
     name: str
@@ -26,7 +26,7 @@ class Announced(NamedTuple):
 
 
 def announced(server: Any, name: Any, functions: Any) -> Announced:
-    """The checked arguments. `BadRequest` says what to write instead."""
+    """Validate the arguments of `run_server`. Raises BadRequest with a suggested fix."""
     _check_place()
     if name is None and isinstance(server, type):
         name = default_name(server.__name__)
@@ -35,46 +35,46 @@ def announced(server: Any, name: Any, functions: Any) -> Announced:
 
 
 def default_name(class_name: str) -> str:
-    """The name of a server that nobody has named: `some_server` for `SomeServer`."""
+    """Return a server's default name, such as `some_server` for `SomeServer`."""
     return "".join("_" + c.lower() if c.isupper() and i else c.lower() for i, c in enumerate(class_name))
 
 
 def _check_place() -> None:
-    """Raise `BadRequest` if the call is at a place where a server cannot run until it is told to stop."""
+    """Raise BadRequest if `run_server` is called from a REPL, a thread or a running event loop."""
     if hasattr(sys, "ps1") and sys.argv[1:2] != ["run"]:
         raise BadRequest(
-            "run_server serves until it is told to stop, so it is for files: write the class into one that ends with "
-            "this call (in a notebook, by %%writefile server.py), and start it in a terminal by `palm run server.py`; "
-            "`palm.testing.simulate` tries the class here"
+            "run_server blocks until it is stopped, so it is for files: put the class in a file that ends with"
+            "this call (in a notebook, use %%writefile server.py), and start it with`palm run server.py`; "
+            "to try the class here, use `palm.testing.simulate`"
         )
     if threading.current_thread() is not threading.main_thread():
         raise BadRequest(
-            "run_server is called in a thread, and signals that stop a server reach the main thread only: "
-            "call it there, or start `palm run` as a process of its own"
+            "run_server is called in a thread, but only the main thread receives stop signals: "
+            "call it there, or start `palm run` as a separate process"
         )
     if asyncio._get_running_loop() is not None:
         raise BadRequest(
-            "run_server is called in a running event loop, and has one of its own: "
+            "run_server is called in a running event loop, but it starts its own: "
             "call it outside of asyncio.run(...), as the last line of the file"
         )
 
 
 def _check_arguments(server: object, name: object, functions: object) -> None:
-    """Raise `BadRequest` for something that is no class, no name or no list of names."""
+    """Raise BadRequest unless the arguments are a class or factory, a name and a list of names."""
     if not isinstance(name, str) or isinstance(server, str):
         raise BadRequest(f"run_server takes the class, the server's name and its functions' names: {_AS_IN}")
     if isinstance(server, RegisteredServer) or not callable(server):
         what = f"an object of class {type(server).__name__}"
         raise BadRequest(
-            f"run_server makes the server itself, in each of its processes, and is given {what}: "
-            "name the class, or say how to make one, as in run_server(lambda: SomeServer(1), 'some_server')"
+            f"run_server creates the server in each of its processes, but is given {what}: "
+            "pass the class or a factory, as in run_server(lambda: SomeServer(1), 'some_server')"
         )
     if inspect.isfunction(server) and _wants(server):
         raise BadRequest(
             f"run_server is given the function {server.__name__!r}: make it a method of a RegisteredServer, and name "
             f"that class, as in {_AS_IN}"
         )
-    if callable(functions) or not all(isinstance(function, str) for function in functions or ()):  # type: ignore[attr-defined]  # else Python says it
+    if callable(functions) or not all(isinstance(function, str) for function in functions or ()):  # type: ignore[attr-defined]  # a non-iterable raises TypeError
         raise BadRequest(f"run_server takes functions by their names: {_AS_IN}")
 
 
@@ -84,7 +84,7 @@ def _wants(function: object) -> bool:
 
 
 def left_out(program: Program, server: object) -> Iterator[str]:
-    """A line for each further server in the program, which is never served, as `run_server` does not return."""
+    """Yield a warning for each later `run_server` call, which is never reached because the first does not return."""
     served = getattr(server, "__name__", "")
     if program.class_name or not os.path.isfile(program.file):
         return
@@ -95,7 +95,7 @@ def left_out(program: Program, server: object) -> Iterator[str]:
         if calls and calls[0][0] == served:
             for other, name in calls[1:]:
                 yield (
-                    f"this process serves {served} only, as run_server does not return; {other} needs one of its own: "
+                    f"this process serves {served} only, as run_server does not return; {other} needs its own process:"
                     f"palm run {program.file}:{other} --name {name}"
                 )
 

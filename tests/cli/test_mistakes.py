@@ -47,7 +47,7 @@ def said(capfd: pytest.CaptureFixture[str], *arguments: Any) -> str:
 @pytest.mark.parametrize(
     ("arguments", "words"),
     [
-        ((Some(), "some"), "an object of class Some: name the class"),
+        ((Some(), "some"), "an object of class Some: pass the class"),
         (("some", Some, ["up"]), "the class, the server's name and its functions' names"),
         ((Some, ["up"], "some"), "the class, the server's name and its functions' names"),
         ((Some, "some", [Some.up]), "functions by their names"),

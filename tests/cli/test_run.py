@@ -242,7 +242,7 @@ def test_user_threads_can_finish_before_exit(tmp_path: Path) -> None:
         server = made.serve(script=str(script))
         server.interrupt()
         assert server.wait() == 0
-        assert "after them: of-mine" in server.said
+        assert "before exiting: of-mine" in server.said
         assert "the last page is written" in server.said and "the book is closed" in server.said
 
 

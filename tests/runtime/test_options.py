@@ -76,7 +76,7 @@ def test_coroutine_cannot_use_the_process_option() -> None:
     async def f(self: object, payload: bytes) -> bytes:
         return payload
 
-    with pytest.raises(BadRequest, match="'f' has process=True and is async: .* write `def`"):
+    with pytest.raises(BadRequest, match="'f' has process=True and is async: .* use `def`"):
         palm.function(process=True)(f)
 
 
