@@ -376,7 +376,7 @@ def _drain_on_signals(signals: Signals, drain: Callable[[], None]) -> None:
         settle()
         os._exit(130)
 
-    signals.tell(stop_signal_handler(on_signal, stop_at_once))
+    signals.set_handler(stop_signal_handler(on_signal, stop_at_once))
 
 
 def _set(stop: asyncio.Future[None]) -> bool:

@@ -53,7 +53,7 @@ class Collector:
             case "entries":
                 for row in what:
                     entry = entry_of(row)
-                    self._recorder.take(entry._replace(job=self._jobs.get(entry.job, entry.job)))
+                    self._recorder.append(entry._replace(job=self._jobs.get(entry.job, entry.job)))
             case "bitten":
                 self._add_bites(what, self._bitten.get(peer, {}))
                 self._bitten[peer] = what

@@ -257,7 +257,7 @@ class RealTestbed:
         _broadcast(lives, begin=step)
         return Done(lambda: self.collector.touched.get(step, 0), (undo,))
 
-    def heard(self, entry: Entry) -> None:
+    def on_entry(self, entry: Entry) -> None:
         """Do nothing. The user code runs in another process, so no fault can be injected into its stack from here."""
 
     # -- processes ----------------------------------------------------------------------------------------------------

@@ -15,7 +15,7 @@ from palm.scenario import yaml_strict
 from palm.scenario.cpu import CLIENT_CPU, CPU
 from palm.scenario.distributions import DELAY
 from palm.scenario.files import find_at
-from palm.scenario.forms import TEXT, FieldKey, Form, block_of, map_of, take, whole
+from palm.scenario.forms import TEXT, FieldKey, Form, block_of, map_of, parse_block, whole
 from palm.scenario.world import LINKS, LinkBlock
 from palm.scenario.yaml_strict import Node, Text, YamlList, YamlMapping, at
 from palm.sim.draws import ZERO, Distribution
@@ -73,7 +73,7 @@ def calibrated(root: Node) -> Node:
     fitted = yaml_strict.parse(yaml_strict.read_file(path), str(path))
     if isinstance(at(fitted, "palm"), Text):
         _version(at(fitted, "palm"))  # checked first, because other versions may have different keys
-    take(fitted, Calibration, what="calibration")
+    parse_block(fitted, Calibration, what="calibration")
     assert isinstance(fitted, YamlMapping), "it was parsed as a mapping"
     servers = at(root, "world", "servers")
     ours, theirs = _entries(servers), _entries(fitted.entries.get("servers"))

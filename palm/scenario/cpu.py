@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import Annotated
 
 from palm.scenario.distributions import DELAY
-from palm.scenario.forms import DURATION, FieldKey, Form, schema_of, take
+from palm.scenario.forms import DURATION, FieldKey, Form, parse_block, schema_of
 from palm.sim.draws import ZERO, Distribution
 from palm.sim.processor import Costs
 
@@ -36,7 +36,7 @@ def _form(shape: type[_Cpu] | type[_ClientCpu], example: str) -> Form[Costs]:
 
     return Form(
         expected,
-        lambda node: _costs(take(node, shape, what="cpu")),
+        lambda node: _costs(parse_block(node, shape, what="cpu")),
         lambda: {**schema_of(shape), "description": expected},
     )
 

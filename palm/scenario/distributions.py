@@ -8,7 +8,7 @@ from typing import Annotated, Any, Callable, Mapping
 from palm.errors import BadRequest
 from palm.scenario import units
 from palm.scenario.files import lines_at
-from palm.scenario.forms import DURATION, SIZE, TEXT, D, FieldKey, Form, choice, list_of, schema_of, take, whole
+from palm.scenario.forms import DURATION, SIZE, TEXT, D, FieldKey, Form, choice, list_of, parse_block, schema_of, whole
 from palm.scenario.yaml_strict import Node, Text, YamlMapping, at
 from palm.sim.draws import Distribution, Empirical, Fixed, LogNormal, Mix, Normal, Uniform
 
@@ -54,7 +54,7 @@ def _made(shape: type[D], what: str, make: Callable[[D], Distribution]) -> Form[
     expected = f"the keys of {what}"
 
     def read(node: Node) -> Distribution:
-        values = take(node, shape, what=what)
+        values = parse_block(node, shape, what=what)
         if isinstance(values, _Quantiles):
             check_quantiles(node, values.p50, values.p99)
         try:
@@ -68,7 +68,7 @@ def _made(shape: type[D], what: str, make: Callable[[D], Distribution]) -> Form[
 def _part(node: Node) -> tuple[float, Distribution]:
     if not isinstance(node, YamlMapping) or "weight" not in node.entries:
         node.refuse("a part of a mix: its weight and one distribution, as {weight: 9, fixed: 1ms}")
-    weight = take(YamlMapping({"weight": node.entries["weight"]}, node.place), _Weight, what="part")
+    weight = parse_block(YamlMapping({"weight": node.entries["weight"]}, node.place), _Weight, what="part")
     rest = {name: value for name, value in node.entries.items() if name != "weight"}
     return float(weight.weight), DELAY.read(YamlMapping(rest, node.place))
 

@@ -24,9 +24,9 @@ from palm.scenario.forms import (
     keys_of,
     list_of,
     one_of,
+    parse_block,
     scalar,
     schema_of,
-    take,
     whole,
 )
 from palm.scenario.sources import FUNCTION, Run
@@ -340,7 +340,7 @@ def _check_in(phase: Phase) -> Form[Check]:
         shape = CHECKS[name]
         if phase not in shape.phases:
             node.entries["check"].place.refuse(f"{name} belongs under {' or '.join(shape.phases)}, not under {phase}")
-        check = take(node, shape, what=f"check {name}", beside=keys_of(_CheckKeys))
+        check = parse_block(node, shape, what=f"check {name}", beside=keys_of(_CheckKeys))
         if isinstance(check, Latency):
             if check.p50_ns is None and check.p99_ns is None:
                 node.place.refuse("check latency needs p50, p99 or both")

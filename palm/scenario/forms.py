@@ -1,8 +1,8 @@
 """Converts YAML nodes to typed values. A `Form` parses one value, and a dataclass describes a whole block.
 
 A block is a frozen dataclass whose fields are annotated with a `FieldKey`, which gives the field's key in the file and
-its form. `take` parses a mapping into such a class and rejects unknown keys. The JSON Schema is generated from the same
-annotations.
+its form. `parse_block` parses a mapping into such a class and rejects unknown keys. The JSON Schema is generated from
+the same annotations.
 """
 
 from __future__ import annotations
@@ -242,7 +242,7 @@ def required_of(block: type[DataclassType]) -> tuple[str, ...]:
     )
 
 
-def take(node: Node, block: type[D], *, what: str, beside: Iterable[str] = ()) -> D:
+def parse_block(node: Node, block: type[D], *, what: str, beside: Iterable[str] = ()) -> D:
     """Parse a mapping as `block`. Keys listed in `beside` are ignored, and other unknown keys are rejected.
 
     A field named `line` is set to the mapping's first line number.
@@ -281,7 +281,7 @@ def block_of(
     """
 
     def read(node: Node) -> D:
-        value = take(node, block, what=what)
+        value = parse_block(node, block, what=what)
         if check is not None:
             check(value, node)
         return value

@@ -13,7 +13,7 @@ from typing import Any
 from palm.scenario import yaml_strict
 from palm.scenario.calibration import calibrated
 from palm.scenario.distributions import shared_schemas
-from palm.scenario.forms import schema_of, take
+from palm.scenario.forms import parse_block, schema_of
 from palm.scenario.jobs import route_schema
 from palm.scenario.model import FOUND_FORMAT as FOUND_FORMAT
 from palm.scenario.model import VERSION as VERSION
@@ -37,7 +37,7 @@ def parse(text: str, file: str = "scenario") -> Scenario:
     if isinstance(found, YamlMapping) and "format" in found.entries:
         read_format(found.entries["format"])
     root = calibrated(root)
-    scenario = take(root, Scenario, what="scenario")
+    scenario = parse_block(root, Scenario, what="scenario")
     check_references(scenario, root)
     return replace(scenario, file=file)
 

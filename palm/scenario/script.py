@@ -19,8 +19,8 @@ from palm.scenario.forms import (
     keys_of,
     list_of,
     one_of,
+    parse_block,
     schema_of,
-    take,
     whole,
 )
 from palm.scenario.yaml_strict import Node, YamlMapping
@@ -110,8 +110,8 @@ def _step(node: Node) -> Step:
         node.place.refuse(f"step needs the key 'do': {DO.expected}")
     do = DO.read(node.entries["do"])
     shape = ACTIONS[do]
-    common = take(node, _StepKeys, what=f"step with do: {do}", beside=keys_of(shape))
-    action = take(node, shape, what=f"step with do: {do}", beside=keys_of(_StepKeys))
+    common = parse_block(node, _StepKeys, what=f"step with do: {do}", beside=keys_of(shape))
+    action = parse_block(node, shape, what=f"step with do: {do}", beside=keys_of(_StepKeys))
     triggers: list[Trigger] = [one for one in (common.after, common.when) if one is not None]
     if common.at_ns is not None:
         triggers.append(At(at_ns=common.at_ns))

@@ -28,9 +28,9 @@ from palm.scenario.forms import (
     list_of,
     map_of,
     one_of,
+    parse_block,
     scalar,
     schema_of,
-    take,
     whole,
 )
 from palm.scenario.names import LINK_PATTERN, LOCAL, parse_between
@@ -163,7 +163,7 @@ def _host(node: Node) -> HostBlock:
     """Parse `{zone: a}` or an empty value."""
     if isinstance(node, Text) and node.kind == "null":
         return HostBlock()
-    return take(node, HostBlock, what="host")
+    return parse_block(node, HostBlock, what="host")
 
 
 _HOST = Form("a host, as {zone: a}", _host, lambda: {**schema_of(HostBlock), "type": ["object", "null"]})
@@ -284,7 +284,7 @@ class Loss:
 
 def _loss(node: Node) -> Loss:
     """`1%`, or `{chance: 1%, burst: 3}`."""
-    return Loss(chance=CHANCE.read(node)) if isinstance(node, Text) else take(node, Loss, what="loss")
+    return Loss(chance=CHANCE.read(node)) if isinstance(node, Text) else parse_block(node, Loss, what="loss")
 
 
 _LOSS = Form(

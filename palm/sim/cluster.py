@@ -178,7 +178,7 @@ class Cluster:
         self.disks: dict[str, Disk] = {}
         """The disks of durable instances, by instance name."""
         self._labels: dict[str, SimInstance] = {}
-        self.world.registry.on_watch = self._told
+        self.world.registry.on_watch = self._on_watch_events
 
     @property
     def registry(self) -> RegistryServer:
@@ -381,7 +381,7 @@ class Cluster:
             else:
                 there.pop(peer, None)
 
-    def _told(self, client: str, events: int) -> None:
+    def _on_watch_events(self, client: str, events: int) -> None:
         instance = self._labels.get(client)
         if instance is not None:
             self._note(EntryKind.WATCH_EVENT, instance, str(events))

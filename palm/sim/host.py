@@ -373,7 +373,7 @@ class Host:
     def thaw(self) -> None:
         """Resume after `freeze`, running the deferred callbacks in order. A suspended host stays suspended."""
         self._stopped = False
-        self._go_on()
+        self._run_deferred()
         for part in self._attached:
             part.thaw()
 
@@ -385,7 +385,7 @@ class Host:
             self.kernel.trace.record(self.label, self.place, "freeze")
             self.world_changed()
 
-    def _go_on(self) -> None:
+    def _run_deferred(self) -> None:
         if self.alive and self.frozen and not (self._stopped or self.suspended):
             self.frozen = False
             self.kernel.trace.record(self.label, self.place, "thaw")
@@ -416,7 +416,7 @@ class Host:
             self.suspended = False
             self.transport.resume()
             self.registry.resume()
-            self._go_on()
+            self._run_deferred()
             for part in self._attached:
                 part.resume()
 

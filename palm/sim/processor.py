@@ -69,11 +69,11 @@ class Machine:
         self._since = kernel_now
         return self._virtual
 
-    def put(self, lane: Processor) -> None:
+    def activate(self, lane: Processor) -> None:
         self._active[lane] = None
         self._plan()
 
-    def take(self, lane: Processor) -> None:
+    def deactivate(self, lane: Processor) -> None:
         self._active.pop(lane, None)
         self._plan()
 
@@ -89,9 +89,9 @@ class Machine:
         if lanes:
             left = max(0, min(lane.through_at for lane in self._active) - self.now())
             wait = -(-left * lanes // (self._at_once(lanes) * _FINE))
-            self._timer = self._kernel.call_at(self._kernel.now + wait, self._look)
+            self._timer = self._kernel.call_at(self._kernel.now + wait, self._on_timer)
 
-    def _look(self) -> None:
+    def _on_timer(self) -> None:
         self._timer = None
         now = self.now()
         for lane in list(self._active):
@@ -158,7 +158,7 @@ class Processor:
         """Finish the current work. Called by the machine."""
         work, self._current = self._current, None
         assert work is not None, "only lanes with work are active"
-        self._machine.take(self)
+        self._machine.deactivate(self)
         work.done()
         if self._current is None:
             self._next()
@@ -169,12 +169,12 @@ class Processor:
             self._is_own = queue is self._own
             self._current = queue.popleft()
             self.through_at = self._machine.now() + self._current.left
-            self._machine.put(self)
+            self._machine.activate(self)
 
     def _put_down(self) -> _Work:
         """Preempt the current work, and return the remainder."""
         work, self._current = self._current, None
         assert work is not None, "there is present work"
         work.left = max(0, self.through_at - self._machine.now())
-        self._machine.take(self)
+        self._machine.deactivate(self)
         return work

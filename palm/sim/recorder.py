@@ -48,13 +48,13 @@ class Recorder:
         attempt: int = 1,
         detail: str = "",
     ) -> None:
-        # `Entry(...)` and `take`, inlined because this runs for every hop.
+        # `Entry(...)` and `append`, inlined because this runs for every hop.
         entry = _new(Entry, (self._clock.now, kind, job, sequence, server, instance, attempt, detail))
         self.entries.append(entry)
         if self.notice is not None:
             self.notice(entry)
 
-    def take(self, entry: Entry) -> None:
+    def append(self, entry: Entry) -> None:
         """Append an existing entry."""
         self.entries.append(entry)
         if self.notice is not None:

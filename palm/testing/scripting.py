@@ -20,7 +20,7 @@ from palm.scenario.checks.verdict import Verdict
 from palm.scenario.distributions import written
 from palm.scenario.document import Tree, flow, quoted, said
 from palm.scenario.expectations import CHECK, CHECKS
-from palm.scenario.forms import D, take
+from palm.scenario.forms import D, parse_block
 from palm.scenario.jobs import JobBlock, Messages
 from palm.scenario.names import HalfOf, InstanceOf, LeaderOf, Named, OneOf, TheRegistry, members_meant
 from palm.scenario.script import SCRIPT, Step
@@ -73,7 +73,7 @@ def _as_word(key: str, value: Any) -> Any:
 def read_block(shape: type[D], keys: Mapping[str, Any], what: str) -> D:
     """Parse keyword arguments as one block of a scenario file."""
     try:
-        return take(yaml_strict.parse(flow(as_tree(keys)), what), shape, what=what)
+        return parse_block(yaml_strict.parse(flow(as_tree(keys)), what), shape, what=what)
     except ScenarioError as error:
         raise BadRequest(str(error)) from None
 

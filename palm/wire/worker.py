@@ -186,7 +186,7 @@ class Asked(Protocol):
 # -- encoding by the instance -----------------------------------------------------------------------------------------
 
 
-def birth(server: str, instance: Peer, max_payload_bytes: int, native: bytes = b"", db: str = "") -> bytes:
+def encode_init(server: str, instance: Peer, max_payload_bytes: int, native: bytes = b"", db: str = "") -> bytes:
     word = pb.Birth(server=server, instance=instance, max_payload_bytes=max_payload_bytes, native=native, db=db)
     return _framed(pb.ToWorker(birth=word))
 
@@ -270,7 +270,7 @@ def _version(version: tuple[int, int]) -> pb.Version:
 # -- decoding by the instance -----------------------------------------------------------------------------------------
 
 
-def heard(read: bytearray) -> list[Said]:
+def decode_messages(read: bytearray) -> list[Said]:
     """Remove the complete frames from the start of `read` and decode them. Raises BadFrame for an invalid one."""
     return [_decoded(body) for body in _bodies(read)]
 
@@ -421,7 +421,7 @@ def said(word: Offers | WorkerReady | Ring | Failed | Native) -> bytes:
             return _framed(pb.FromWorker(native=data))
 
 
-def told(outcomes: Sequence[bytes | None | Native]) -> bytes:
+def encode_outcomes(outcomes: Sequence[bytes | None | Native]) -> bytes:
     """Encode the outcomes of one call, which may cover several messages."""
     [*_, last] = outcomes
     if type(last) is bytes and len(outcomes) == 1:
@@ -444,7 +444,7 @@ def _before(size: int) -> bytes:
 def orders(read: Iterator[bytes]) -> Iterator[tuple[str, list[bytes], bytes] | None]:
     """Yield the instance's messages as (function, payloads, native data), and finally None.
 
-    The first item carries the native data that was passed to `birth`.
+    The first item carries the native data that was passed to `encode_init`.
     """
     for body in read:
         word = pb.ToWorker.FromString(body)

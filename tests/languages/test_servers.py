@@ -326,13 +326,13 @@ def test_small_results_are_read_in_bulk(language: Language) -> None:
     with connection.open, connection.theirs:
         assert connection.words is not None
         connection.words.setblocking(True)
-        connection.words.sendall(adapter.birth())
+        connection.words.sendall(adapter.init_message())
         read, outcomes, rings = bytearray(), bytearray(), []
         while not rings or not rings[-1].over:
             is_writing = bool(rings) and rings[-1].more
             if connection.words in select.select([connection.words, *[connection.ended] * is_writing], [], [])[0]:
                 read += connection.words.recv(1 << 16)
-            for word in worker.heard(read):
+            for word in worker.decode_messages(read):
                 if isinstance(word, worker.WorkerReady):
                     assert word.shares == (language.process == "java")
                     memory = connection.memory if word.shares else None

@@ -163,9 +163,9 @@ def test_endless_outcomes_do_not_starve_the_loop() -> None:
             nonlocal left
             left -= 1
             if left:
-                executor._bring_home(bring_another)
+                executor._call_on_loop(bring_another)
 
-        executor._bring_home(bring_another)
+        executor._call_on_loop(bring_another)
         while left:
             turns += 1
             await asyncio.sleep(0)

@@ -131,7 +131,7 @@ class BlockingWorker:
 
     def begin(self, server: str, instance: Peer, max_payload_bytes: int) -> None:
         """Tell the process to create its server. Raises WorkerDied or StartFailed."""
-        self._birth = worker.birth(server, instance, max_payload_bytes)
+        self._birth = worker.encode_init(server, instance, max_payload_bytes)
         self._driver.start()
         self._run_until(lambda: self._is_ready)
         self._events.clear()
@@ -179,7 +179,7 @@ class BlockingWorker:
 
     # -- called by the driver -----------------------------------------------------------------------------------------
 
-    def birth(self) -> bytes:
+    def init_message(self) -> bytes:
         return self._birth
 
     def work(self, function: str, messages: Sequence[ChildMessages], sizes: Sequence[int] | None) -> bytes:

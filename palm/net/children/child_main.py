@@ -24,7 +24,7 @@ from logging.handlers import QueueHandler
 from typing import Any, NamedTuple
 
 from palm.errors import place_in
-from palm.net.children.python import told, unpacked
+from palm.net.children.python import pack_outcome, unpacked
 from palm.net.system import forks
 from palm.observe.logged_exception import exception_in
 from palm.runtime.children.server import ChildServer
@@ -155,10 +155,10 @@ class ChildLife:
                 forks.end(outcomes)
             if after:
                 after(time.monotonic_ns() - began)
-            self._tell(worker.told([told(one) for one in outcomes]))
+            self._write_outcome(worker.encode_outcomes([pack_outcome(one) for one in outcomes]))
             if time.monotonic_ns() - self._rung > NOTIFY_INTERVAL_NS:
-                self._ring()
-        self._ring(over=True)
+                self._notify()
+        self._notify(over=True)
 
     def _is_cancelled(self) -> bool:
         poll = select.poll()  # a new one each time, because user code may ask from several threads
@@ -173,17 +173,17 @@ class ChildLife:
             except BlockingIOError:  # the instance is withdrawing calls, and will write the final byte
                 select.select([self._turns], [], [])
 
-    def _tell(self, outcome: bytes) -> None:
+    def _write_outcome(self, outcome: bytes) -> None:
         """Write an outcome to the pipe. The instance reads it at the next notification, or when this process dies."""
         size = len(outcome)
         if self._written + size > MAX_PENDING_BYTES:
-            self._ring(more=size > MAX_PENDING_BYTES)
+            self._notify(more=size > MAX_PENDING_BYTES)
         self._written += size
         written = os.write(self._ended, outcome)
         while written < len(outcome):
             written += os.write(self._ended, memoryview(outcome)[written:])
 
-    def _ring(self, *, over: bool = False, more: bool = False) -> None:
+    def _notify(self, *, over: bool = False, more: bool = False) -> None:
         now = time.monotonic_ns()
         self.voice.send(worker.Ring(over, now - self._rung, more))
         self._written, self._rung = 0, now

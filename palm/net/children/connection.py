@@ -55,7 +55,7 @@ class ChildConnection:
 class CallCodec(Protocol):
     """Encodes calls and decodes outcomes for a child of one language."""
 
-    def birth(self) -> bytes:
+    def init_message(self) -> bytes:
         """Encode the message that tells the process to create its server."""
         ...
 
@@ -77,6 +77,6 @@ class LanguageAdapter(CallCodec, Protocol):
         """Create the connection for a process that is about to start."""
         ...
 
-    def heard(self, word: worker.Own, parent: Parent, say: Callable[[bytes], None]) -> None:
+    def handle_message(self, word: worker.Own, parent: Parent, say: Callable[[bytes], None]) -> None:
         """Handle a message that only children of this language send. `say` sends a reply."""
         ...

@@ -93,7 +93,7 @@ class WorkerDriver:
         if connection.words is not None:
             self._poller.add_reader(connection.words.fileno(), self._receive)
         if connection.process is not None:  # its offers were read already
-            self.send(self._codec.birth())
+            self.send(self._codec.init_message())
 
     def finish(self) -> None:
         """Report everything that the process has left behind at its exit, and stop listening."""
@@ -241,7 +241,7 @@ class WorkerDriver:
         except OSError as error:
             is_open = isinstance(error, BlockingIOError)
         try:
-            for message in worker.heard(self._unread):
+            for message in worker.decode_messages(self._unread):
                 self._on_message(message)
         except BadFrame as error:
             self._events.on_violation(str(error))
@@ -260,7 +260,7 @@ class WorkerDriver:
             case worker.Native() | worker.FunctionRequest() | worker.Logged():
                 self._events.on_message(message)
             case worker.Offers():
-                self.send(self._codec.birth())
+                self.send(self._codec.init_message())
             case worker.WorkerReady(shares):
                 self._memory = self._connection.memory if shares else None
                 self._close_listener()

@@ -113,7 +113,7 @@ def _first_words(listener: socket.socket, process: Process, name: str) -> tuple[
         try:
             while data := speaker.recv(1 << 16):
                 read += data
-                for word in worker.heard(read):
+                for word in worker.decode_messages(read):
                     if isinstance(word, worker.Offers):
                         return word, speaker
                     if isinstance(word, worker.Failed):
@@ -183,8 +183,8 @@ class ExternalAdapter:
         connection.open.callback(self._leave)
         return connection
 
-    def birth(self) -> bytes:
-        return worker.birth(self._duty.server, self._duty.peer, self._duty.max_payload_bytes, db=self._db)
+    def init_message(self) -> bytes:
+        return worker.encode_init(self._duty.server, self._duty.peer, self._duty.max_payload_bytes, db=self._db)
 
     def work(self, function: str, messages: Sequence[ChildMessages], sizes: Sequence[int] | None) -> bytes:
         self._messages = messages
@@ -209,7 +209,7 @@ class ExternalAdapter:
             return False
         return max(map(len, results)) <= self._duty.max_payload_bytes
 
-    def heard(self, word: worker.Own, parent: Parent, say: Callable[[bytes], None]) -> None:
+    def handle_message(self, word: worker.Own, parent: Parent, say: Callable[[bytes], None]) -> None:
         if isinstance(word, worker.Native):
             raise BadFrame("a worker process sent a Python-only control message")
         if isinstance(word, worker.Logged):

@@ -103,7 +103,7 @@ class ChildProcess:
         self._parent.ended(outcomes, took_ns, over=over)
 
     def on_message(self, message: worker.Own) -> None:
-        self._adapter.heard(message, self._parent, self._driver.send)
+        self._adapter.handle_message(message, self._parent, self._driver.send)
 
     def on_silence(self, error: str) -> None:
         if error:

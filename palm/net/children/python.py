@@ -61,8 +61,8 @@ class Python:
                 passed=(*ends, *self._inherits),
             )
 
-    def birth(self) -> bytes:
-        return worker.birth("", Peer(""), 0, pickle.dumps(self._birth, pickle.HIGHEST_PROTOCOL))
+    def init_message(self) -> bytes:
+        return worker.encode_init("", Peer(""), 0, pickle.dumps(self._birth, pickle.HIGHEST_PROTOCOL))
 
     def work(self, function: str, messages: Sequence[ChildMessages], sizes: Sequence[int] | None) -> bytes:
         return worker.native_work(function, *packed(messages, sizes))
@@ -72,7 +72,7 @@ class Python:
             return outcomes
         return [one if type(one) is bytes else _outcome(one) for one in outcomes]
 
-    def heard(self, word: worker.Own, parent: Parent, say: Callable[[bytes], None]) -> None:
+    def handle_message(self, word: worker.Own, parent: Parent, say: Callable[[bytes], None]) -> None:
         assert isinstance(word, Native), "a Python child makes requests through its own client"
         what, *rest = pickle.loads(word.data)
         match what:
@@ -122,7 +122,7 @@ def unpacked(payloads: list[Any], native: bytes) -> tuple[list[ChildMessages], S
     return messages, sizes
 
 
-def told(outcome: Any) -> bytes | None | Native:
+def pack_outcome(outcome: Any) -> bytes | None | Native:
     """Encode the outcome of one message for the parent."""
     if type(outcome) is bytes:
         return outcome

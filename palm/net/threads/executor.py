@@ -100,7 +100,7 @@ class _Batch:
         self.done = done
         self.ended: deque[Any] = deque()
 
-    def tell(self) -> None:
+    def deliver(self) -> None:
         """Pass the outcomes finished so far to `done`. Runs on the event loop."""
         ended = self.ended
         if count := len(ended):
@@ -125,7 +125,7 @@ class ThreadExecutor:
         self._paces: dict[str, _Pace] = {}
         self._queue: SimpleQueue[_Batch | None] = SimpleQueue()
         self._current: _Batch | None = None
-        self._looks = False
+        self._is_polling = False
         self._works = False
         self._beside = 0  # threads in the pool for concurrent functions
         self._beside_queue: SimpleQueue[tuple[Callable[[Any], Any], Any, Callable[[Any], None]] | None] = SimpleQueue()
@@ -183,17 +183,17 @@ class ThreadExecutor:
             self._begin(self._work, f"palm-{self._name}", self._main)
         self._given += 1
         self._queue.put(batch)
-        if not self._looks:
-            self._looks = True
-            self._loop.call_later(POLL_INTERVAL_S, self._look)
+        if not self._is_polling:
+            self._is_polling = True
+            self._loop.call_later(POLL_INTERVAL_S, self._poll)
 
-    def _look(self) -> None:
+    def _poll(self) -> None:
         current = self._current
         if current is not None:
-            current.tell()
-        self._looks = self._given > 0
-        if self._looks:
-            self._loop.call_later(POLL_INTERVAL_S, self._look)
+            current.deliver()
+        self._is_polling = self._given > 0
+        if self._is_polling:
+            self._loop.call_later(POLL_INTERVAL_S, self._poll)
 
     def waits(self, label: str) -> None:
         self._paces.setdefault(label, _Pace()).never = True
@@ -234,16 +234,16 @@ class ThreadExecutor:
                     forks.end(ended[-1])
                 now = perf_counter_ns()
                 if now - last > FLUSH_INTERVAL_NS:
-                    self._bring_home(batch.tell)
+                    self._call_on_loop(batch.deliver)
                     last = now
-            self._bring_home(partial(self._finish, batch, thread_time_ns() - begin))
+            self._call_on_loop(partial(self._finish, batch, thread_time_ns() - begin))
             del batch, run, ended, item  # hold no payload while waiting for the next
             self._current = None
 
     def _finish(self, batch: _Batch, spent: int) -> None:
         self._given -= 1
         batch.pace.record(len(batch.items), spent)
-        batch.tell()
+        batch.deliver()
         if self._quick and not self._quick_has_turn:
             self._run_quick()
 
@@ -276,11 +276,11 @@ class ThreadExecutor:
                 outcome = await run(item)
             if forks.is_child:
                 forks.end(outcome)
-            self._bring_home(lambda: finish(index, outcome))
+            self._call_on_loop(lambda: finish(index, outcome))
 
         def ended(index: int, task: asyncio.Task[None]) -> None:
             if task.cancelled():  # cancelled before it started; later, `run` returns an outcome
-                self._bring_home(lambda: finish(index, None))
+                self._call_on_loop(lambda: finish(index, None))
 
         return side.start([one(index, item) for index, item in enumerate(items)], ended)
 
@@ -304,7 +304,7 @@ class ThreadExecutor:
             outcome = run(item)
             if forks.is_child:
                 forks.end(outcome)
-            self._bring_home(partial(done, outcome))
+            self._call_on_loop(partial(done, outcome))
             del work, run, item, done, outcome  # hold no payload while waiting for the next
 
     def _finish_beside(self, done: Callable[[int, Any], None], index: int, outcome: Any) -> None:
@@ -327,7 +327,7 @@ class ThreadExecutor:
                 bug = RuntimeError(f"thread {name} ended with {error!r}")
                 bug.__cause__ = error
                 context = {"message": str(bug), "exception": bug}
-                self._bring_home(lambda: self._loop.call_exception_handler(context))
+                self._call_on_loop(lambda: self._loop.call_exception_handler(context))
 
         if main is not None:
             main.begin(run)
@@ -336,7 +336,7 @@ class ThreadExecutor:
 
     # -- returning to the event loop ----------------------------------------------------------------------------------
 
-    def _bring_home(self, callback: Callable[[], None]) -> None:
+    def _call_on_loop(self, callback: Callable[[], None]) -> None:
         """Schedule a callback on the event loop from any thread. One wakeup serves all callbacks queued before it."""
         self._home.append(callback)
         if not self._home_pending and not self._closed:

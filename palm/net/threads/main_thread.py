@@ -99,7 +99,7 @@ class Signals:
     def numbers(self) -> set[signal.Signals]:
         return set(self._before)
 
-    def tell(self, handle: Callable[[int], None]) -> None:
+    def set_handler(self, handle: Callable[[int], None]) -> None:
         """Call `handle` on the running event loop with the number of each signal."""
 
         def read() -> None:

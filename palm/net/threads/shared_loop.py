@@ -159,7 +159,7 @@ class SharedLoop:
 
     # -- callers ------------------------------------------------------------------------------------------------------
 
-    def take(self) -> bool:
+    def borrow(self) -> bool:
         """Borrow the loop from its thread. Returns False if it is closed. The caller must hold `slot`."""
         if not self._baton.acquire(blocking=False):
             self._is_asked = True
@@ -222,7 +222,7 @@ class Turn:
             self._defer_interrupts()
         if not shared.slot.acquire(blocking=False):
             self._stand_by()
-        elif not shared.take():
+        elif not shared.borrow():
             shared.slot.release()
             self._restore_interrupts()
             raise ClientClosed("the client is closed: make a new one")

@@ -112,7 +112,7 @@ class Children:
         """Called periodically with the function whose call has exceeded `LONG_CALL_NS`, and the call's start time."""
         self.unable: Callable[[str], None] = lambda why: None
         """Called with the reason when no child can start, and with "" once one has started again."""
-        self._is_occupied = self._looks = False
+        self._is_occupied = self._is_watching = False
         self.marks: Marks = lambda name, header, sequence: None
         """Called when user code reaches a mark."""
         self._all: dict[_Place, None] = {}
@@ -127,7 +127,7 @@ class Children:
         """A child just failed to start, and the backoff delay is not over yet."""
         self._slowest = 0
         """The longest time that a child has taken to start (ns)."""
-        self._patience = 0
+        self._start_timeout_ns = 0
         """The start timeout (ns), which doubles after a child exceeds it. 0 until the first child has started."""
         self._closing = False
         """Whether the pool is closing, so that no more children are started."""
@@ -140,7 +140,7 @@ class Children:
     def run(self, work: Assignment) -> None:
         """Queue work for the next idle child."""
         self._waiting.append(work)
-        self._go_on()
+        self._dispatch()
 
     @property
     def is_unable(self) -> bool:
@@ -171,28 +171,28 @@ class Children:
         while self._all:
             await self._host.sleep(POLL_INTERVAL_NS)
 
-    def _go_on(self) -> None:
+    def _dispatch(self) -> None:
         while self._waiting and self._idle:
-            self._idle.pop().take(self._waiting.popleft())
+            self._idle.pop().assign(self._waiting.popleft())
         starting = sum(not place.was_ready for place in self._all)
         if not self._paused and not self._closing:
             for _ in range(len(self._waiting) - starting):
                 self._make()
 
-    def look(self) -> None:
+    def watch_long_calls(self) -> None:
         """Start checking periodically for long calls, until no child is busy."""
-        if not self._looks:
-            self._looks = True
-            self._host.call_at(self._host.now() + RECLAIM_AFTER_NS, self._look)
+        if not self._is_watching:
+            self._is_watching = True
+            self._host.call_at(self._host.now() + RECLAIM_AFTER_NS, self._check_long_calls)
 
-    def _look(self) -> None:
+    def _check_long_calls(self) -> None:
         now, long_ago = self._host.now(), self._host.now() - LONG_CALL_NS
         busy = [(place.since, place.work.function) for place in self._all if place.work is not None]
         since, function = min(busy, default=(now, ""))
         function = function if since <= long_ago else ""
         if function or self._is_occupied:
             self.occupied(function, since)
-        self._is_occupied, self._looks = bool(function), bool(busy)
+        self._is_occupied, self._is_watching = bool(function), bool(busy)
         for place in list(self._all):
             if place.work is not None and place.since <= now - RECLAIM_AFTER_NS:
                 place.take_back()
@@ -202,29 +202,29 @@ class Children:
                 if place.since <= long_ago and not place.work.is_wanted(long_ago) and not place.may_stop(long_ago):
                     place.kill()
         if busy:
-            self._host.call_at(now + RECLAIM_AFTER_NS, self._look)
+            self._host.call_at(now + RECLAIM_AFTER_NS, self._check_long_calls)
 
     def _make(self) -> None:
         place = _Place(self)
         self._all[place] = None
         place.child = self._start(self._duty, place)
-        after = self._patience or START_TIMEOUT_NS
-        self._host.call_at(self._host.now() + after, lambda: self._has_had(place, after))
+        after = self._start_timeout_ns or START_TIMEOUT_NS
+        self._host.call_at(self._host.now() + after, lambda: self._on_start_timeout(place, after))
 
-    def _has_had(self, place: _Place, after: int) -> None:
+    def _on_start_timeout(self, place: _Place, after: int) -> None:
         """Handle the start timeout of a child, which expired after `after` ns."""
         if place not in self._all or place.was_ready:
             return
-        if not self._patience:
+        if not self._start_timeout_ns:
             self._warn(f"{self._duty.server}: child {place.child.name} is still starting after {after / 1e9:g} s")
         else:
-            self._patience = max(self._patience, 2 * after)  # it may have been slow rather than stuck
+            self._start_timeout_ns = max(self._start_timeout_ns, 2 * after)  # it may have been slow rather than stuck
             place.why = f"took {after / 1e9:.3g} s and was ended"
             place.child.kill()
 
     def _resume(self) -> None:
         self._paused = False
-        self._go_on()
+        self._dispatch()
         if not self._all and not self._closing:
             self._make()  # no work is waiting, because it was handed to other instances
 
@@ -237,20 +237,20 @@ class Children:
 
     # -- called by children -------------------------------------------------------------------------------------------
 
-    def is_ready(self, place: _Place) -> None:
+    def on_ready(self, place: _Place) -> None:
         was_unable = self.why_not != ""
         self._failed_starts, self.why_not = 0, ""
         self._slowest = max(self._slowest, self._host.now() - place.since)
-        self._patience = max(START_TIMEOUT_NS, START_TIMEOUT_FACTOR * self._slowest)
-        self.is_idle(place)
+        self._start_timeout_ns = max(START_TIMEOUT_NS, START_TIMEOUT_FACTOR * self._slowest)
+        self.on_idle(place)
         if was_unable:
             self.unable("")
 
-    def is_idle(self, place: _Place) -> None:
+    def on_idle(self, place: _Place) -> None:
         self._idle.append(place)
-        self._go_on()
+        self._dispatch()
 
-    def is_gone(self, place: _Place, how: str) -> None:
+    def on_gone(self, place: _Place, how: str) -> None:
         del self._all[place]
         if place in self._idle:
             self._idle.remove(place)
@@ -298,9 +298,9 @@ class _Place:
         self._preview: Preview | None = None
         """The sink for the streamed results of its current message, if any."""
 
-    def take(self, work: Assignment) -> None:
+    def assign(self, work: Assignment) -> None:
         self.work, self.since, self.cancelled_at = work, self._children.now(), None
-        self._children.look()
+        self._children.watch_long_calls()
         self.child.give(work.function, work.messages, work.sizes)
         work.begins(self.kill)
 
@@ -321,7 +321,7 @@ class _Place:
 
     def ready(self) -> None:
         self.was_ready = True
-        self._children.is_ready(self)
+        self._children.on_ready(self)
 
     def ended(self, outcomes: Sequence[Any], took: int, *, over: bool) -> None:
         self._end_preview()
@@ -332,7 +332,7 @@ class _Place:
         self.since = self._children.now()
         if over:
             self.work = None
-            self._children.is_idle(self)
+            self._children.on_idle(self)
         work.ended(outcomes, took)
         if over:
             work.over("")
@@ -367,4 +367,4 @@ class _Place:
 
     def died(self, how: str) -> None:
         self._end_preview()
-        self._children.is_gone(self, self.why or how)
+        self._children.on_gone(self, self.why or how)

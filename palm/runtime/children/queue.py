@@ -286,10 +286,10 @@ class ChildBatch:
             queue.reporter.stats_of[queue.name].ran += took * len(outcomes) // calls
         for group in self._taken(len(outcomes)):
             end = first + len(group.places)
-            self._tell(group, outcomes[first:end])
+            self._report(group, outcomes[first:end])
             first = end
 
-    def _tell(self, group: MessageGroup, outcomes: Sequence[Any]) -> None:
+    def _report(self, group: MessageGroup, outcomes: Sequence[Any]) -> None:
         places = group.places
         if Raised in set(map(type, outcomes)):
             for place, one in zip(places, outcomes, strict=True):
@@ -328,7 +328,7 @@ class ChildBatch:
             self._timer.cancel()
         assert how or not self._left, "a live child has reported all its outcomes"
         for group, outcomes in self._timed_out:
-            self._tell(group, outcomes)
+            self._report(group, outcomes)
         for group in reversed(self._left):  # the messages of the call that was running
             self._queue.lost(group, how)
         self._queue.over()

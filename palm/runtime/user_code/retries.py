@@ -28,14 +28,14 @@ class Retries:
         """Return the retry for a message whose function has raised, or the failure that ends it if there is none."""
         options, now = self._options, self._host.now()
         if tries > options.retries:
-            return _told(failure, f"{tries} tries")
+            return _with_tries(failure, f"{tries} tries")
         self._draws += 1
         due = now + self._backoff.delay_ns(tries, self._host.draw(f"retry/{self._name}", self._draws).random())
         if expires is not None and due >= expires:
-            return _told(failure, f"{tries} of {options.retries + 1} tries; its deadline leaves no time for more")
+            return _with_tries(failure, f"{tries} of {options.retries + 1} tries; its deadline leaves no time for more")
         self._stats.record_retry(failure, now, due, tries)
         return Retry(tries, max(1_000, due - now))
 
 
-def _told(failure: Failure, tries: str) -> Failure:
+def _with_tries(failure: Failure, tries: str) -> Failure:
     return failure._replace(text=f"{failure.text} ({tries})")

@@ -50,7 +50,7 @@ class SimTestbed:
     def leader(self, server: str) -> Sequence[SimInstance]:
         return self._cluster.leader(server)
 
-    def heard(self, entry: Entry) -> None:
+    def on_entry(self, entry: Entry) -> None:
         self._points.reached(entry)
 
     # -- links and connections ----------------------------------------------------------------------------------------

@@ -232,7 +232,7 @@ class _Run:
         self._script.begin()
         self._start_clients()
         if any(isinstance(check, Converged) for check in self._scenario.expect.eventually):
-            self._look_at_views("")
+            self._compare_views("")
         for store in self._stores:
             self._cluster.client(store.client, store.place, store.begin)
         self._run_phases()
@@ -249,13 +249,13 @@ class _Run:
             else:
                 start()
 
-    def _look_at_views(self, seen: str) -> None:
+    def _compare_views(self, seen: str) -> None:
         """Record when the processes' views start or stop agreeing with the registry."""
         behind = self._cluster.behind()
         if bool(behind) != bool(seen) or self._kernel.now == 0:
             kind = EntryKind.DIVERGED if behind else EntryKind.CONVERGED
             self._cluster.recorder.add(kind, detail=behind)
-        self._kernel.call_at(self._kernel.now + COMPARE_INTERVAL_NS, partial(self._look_at_views, behind))
+        self._kernel.call_at(self._kernel.now + COMPARE_INTERVAL_NS, partial(self._compare_views, behind))
 
     def close(self) -> None:
         self._cluster.world.close()

@@ -139,7 +139,7 @@ class Script(Generic[A]):
     def on_entry(self, entry: Entry) -> None:
         """Check an event of the run against the triggers."""
         self._notice(entry)
-        self._testbed.heard(entry)
+        self._testbed.on_entry(entry)
 
     def _matches(self, trigger: When, entry: Entry) -> bool:
         if trigger.server is not None and entry.server != trigger.server:

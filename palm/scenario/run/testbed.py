@@ -57,6 +57,6 @@ class Testbed(InstanceFaults[A], Protocol[A]):
         """Arm a fault to be injected when user code reaches its mark."""
         ...
 
-    def heard(self, entry: Entry) -> None:
+    def on_entry(self, entry: Entry) -> None:
         """Handle an event that was just recorded. Called from the code that caused the event."""
         ...
