@@ -42,10 +42,17 @@ class Change(NamedTuple):
     version: Version
 
 
+AttachOrigin = Callable[["Operations", Wake, Request], Steps[Request]]
+"""Adds the current message to a request that a server function makes."""
+
+
 class Operations:
     """The steps of every store operation, on the whole store or on the keys of one session."""
 
-    def __init__(self, core: ClientCore, server: str, prefix: str, timeout: float | None) -> None:
+    def __init__(
+        self, core: ClientCore, server: str, prefix: str, timeout: float | None, attach: AttachOrigin | None = None
+    ) -> None:
+        self.attach = attach
         self.core = core
         self.server = check_name("server", server)
         self.prefix = prefix
@@ -131,6 +138,8 @@ class Operations:
         wrong = denial_reason(request)
         if wrong:
             raise StoreRefused(f"store of {self.server!r}: {wrong}")
+        if self.attach is not None and request.op != Op.WATCH:
+            request = yield from self.attach(self, wake, request)
         limit_s = self.timeout or self.core.timeout or CALL_TIMEOUT_S
         payload = write_request(request)
         engine = yield from self.core.connect(wake)
@@ -189,7 +198,7 @@ class _StoreBase:
     def _session_operations(self, name: str) -> Operations:
         mine = self._operations
         prefix = f"{mine.prefix}{check_name('session', name)}/"
-        return Operations(mine.core, mine.server, prefix, mine.timeout)
+        return Operations(mine.core, mine.server, prefix, mine.timeout, mine.attach)
 
 
 class Store(_StoreBase):

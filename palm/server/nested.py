@@ -6,6 +6,7 @@ deadline of the message being processed.
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any, Callable
 
 from palm.client.aclient import AsyncClient
@@ -18,6 +19,7 @@ from palm.core.route import RouteText, parse_route
 from palm.errors import BadRequest, DeadlineExpired
 from palm.runtime.user_code.envelope import CURRENT, Work
 from palm.runtime.user_code.process_context import ProcessContext, inside_of
+from palm.server.store_origin import Origins
 
 
 class Nested:
@@ -34,6 +36,7 @@ class Nested:
         )
         self.client = Client.of(self.core)
         self.aclient = AsyncClient.of(self.core)
+        self.origins = Origins()
 
     def stop(self, stopped: Callable[[], None]) -> None:
         if self.core.close():
@@ -76,13 +79,18 @@ def store(server: object) -> Store:
             raise BadRequest("self.store would block the event loop in an async function: use `await self.astore...`")
         return client.perform(steps)
 
-    return Store(Operations(nested(server).core, inside_of(server).server, "", _time_left()), perform)
+    return Store(_store_operations(server), perform)
 
 
 def astore(server: object) -> AsyncStore:
     """Return an asyncio handle on the server's own store."""
+    return AsyncStore(_store_operations(server), nested(server).aclient.perform)
+
+
+def _store_operations(server: object) -> Operations:
     own = nested(server)
-    return AsyncStore(Operations(own.core, inside_of(server).server, "", _time_left()), own.aclient.perform)
+    attach = partial(own.origins.attach, is_ordered=getattr(server, "join", None) == "order")
+    return Operations(own.core, inside_of(server).server, "", _time_left(), attach)
 
 
 def _time_left() -> float | None:

@@ -14,10 +14,11 @@ from palm.core.message import JobId, Peer
 from palm.core.store.replica import Answer, Append, Command, Fetch, SnapshotChunk, State, TermRequest
 from palm.core.store_data.append_buffer import AppendBuffer, blocks_of, grown_bytes
 from palm.core.store_data.items import StoreItem
-from palm.core.store_data.protocol import Code, Op, Reply, Request, WriteResult
+from palm.core.store_data.protocol import Code, Op, Origin, Reply, Request, WriteResult
 from palm.core.store_data.rows import (
     CallerRow,
     DroppedRange,
+    Fence,
     KeyRow,
     LogEntry,
     Position,
@@ -70,6 +71,7 @@ def _request(request: Request) -> pb.StoreRequest:
         start=request.start,
         after=request.after,
         epoch=request.epoch,
+        origin=None if request.origin is None else pb.StoreOrigin(**request.origin._asdict()),
     )
 
 
@@ -79,8 +81,22 @@ def _read_request(message: pb.StoreRequest) -> Request:
     except ValueError as error:
         raise BadFrame(f"this release does not know store operation {message.op}") from error
     return Request(
-        op, message.key, message.value, message.made, message.start, _number(message.after), _number(message.epoch)
+        op,
+        message.key,
+        message.value,
+        message.made,
+        message.start,
+        _number(message.after),
+        _number(message.epoch),
+        _read_origin(message.origin) if message.HasField("origin") else None,
     )
+
+
+def _read_origin(message: pb.StoreOrigin) -> Origin:
+    if not is_peer(message.scope):
+        raise BadFrame("the origin of a write has no valid scope")
+    token = _number(message.token) if message.HasField("token") else None
+    return Origin(message.scope, _number(message.sequence), _number(message.watermark), token)
 
 
 def _reply(reply: Reply) -> pb.StoreReply:
@@ -259,8 +275,10 @@ def _row(row: Row) -> pb.StoreRow:
         case ReplyRow(job, sequence, reply):
             said = pb.StoreRow.Said(job=_job(job), sequence=sequence, reply=None if reply is None else _reply(reply))
             return pb.StoreRow(said=said)
-        case CallerRow(job, floor, version):
+        case CallerRow(job, floor, version, fence):
             caller = pb.StoreRow.Caller(job=_job(job), gone=floor is None, floor=floor or 0, version=version)
+            if fence is not None:
+                caller.fence.CopyFrom(pb.StoreFence(**fence._asdict()))
             return pb.StoreRow(caller=caller)
         case PositionRow(epoch, position):
             return pb.StoreRow(mark=pb.StoreRow.Mark(epoch=epoch, position=_position(position)))
@@ -278,10 +296,15 @@ def _read_row(message: pb.StoreRow) -> Row:
             return ReplyRow(_read_job(said.job), said.sequence, reply)
         case "caller":
             caller = message.caller
-            return CallerRow(_read_job(caller.job), None if caller.gone else caller.floor, caller.version)
+            fence = _read_fence(caller.fence) if caller.HasField("fence") else None
+            return CallerRow(_read_job(caller.job), None if caller.gone else caller.floor, caller.version, fence)
         case "mark":
             return PositionRow(_number(message.mark.epoch), _read_position(message.mark.position))
     raise BadFrame("a store row that this release does not know")
+
+
+def _read_fence(message: pb.StoreFence) -> Fence:
+    return Fence(message.owner, message.token, message.first, message.writer, message.sequence)
 
 
 def disk_changes(rows: Iterable[Row]) -> Iterator[tuple[bytes, bytes | None]]:

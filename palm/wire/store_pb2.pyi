@@ -7,7 +7,7 @@ from typing import ClassVar as _ClassVar, Iterable as _Iterable, Mapping as _Map
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class StoreRequest(_message.Message):
-    __slots__ = ("op", "key", "value", "made", "start", "after", "epoch")
+    __slots__ = ("op", "key", "value", "made", "start", "after", "epoch", "origin")
     class Op(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
         __slots__ = ()
         NONE: _ClassVar[StoreRequest.Op]
@@ -33,6 +33,7 @@ class StoreRequest(_message.Message):
     START_FIELD_NUMBER: _ClassVar[int]
     AFTER_FIELD_NUMBER: _ClassVar[int]
     EPOCH_FIELD_NUMBER: _ClassVar[int]
+    ORIGIN_FIELD_NUMBER: _ClassVar[int]
     op: StoreRequest.Op
     key: str
     value: bytes
@@ -40,7 +41,34 @@ class StoreRequest(_message.Message):
     start: str
     after: int
     epoch: int
-    def __init__(self, op: _Optional[_Union[StoreRequest.Op, str]] = ..., key: _Optional[str] = ..., value: _Optional[bytes] = ..., made: bool = ..., start: _Optional[str] = ..., after: _Optional[int] = ..., epoch: _Optional[int] = ...) -> None: ...
+    origin: StoreOrigin
+    def __init__(self, op: _Optional[_Union[StoreRequest.Op, str]] = ..., key: _Optional[str] = ..., value: _Optional[bytes] = ..., made: bool = ..., start: _Optional[str] = ..., after: _Optional[int] = ..., epoch: _Optional[int] = ..., origin: _Optional[_Union[StoreOrigin, _Mapping]] = ...) -> None: ...
+
+class StoreOrigin(_message.Message):
+    __slots__ = ("scope", "sequence", "watermark", "token")
+    SCOPE_FIELD_NUMBER: _ClassVar[int]
+    SEQUENCE_FIELD_NUMBER: _ClassVar[int]
+    WATERMARK_FIELD_NUMBER: _ClassVar[int]
+    TOKEN_FIELD_NUMBER: _ClassVar[int]
+    scope: str
+    sequence: int
+    watermark: int
+    token: int
+    def __init__(self, scope: _Optional[str] = ..., sequence: _Optional[int] = ..., watermark: _Optional[int] = ..., token: _Optional[int] = ...) -> None: ...
+
+class StoreFence(_message.Message):
+    __slots__ = ("owner", "token", "first", "writer", "sequence")
+    OWNER_FIELD_NUMBER: _ClassVar[int]
+    TOKEN_FIELD_NUMBER: _ClassVar[int]
+    FIRST_FIELD_NUMBER: _ClassVar[int]
+    WRITER_FIELD_NUMBER: _ClassVar[int]
+    SEQUENCE_FIELD_NUMBER: _ClassVar[int]
+    owner: str
+    token: int
+    first: int
+    writer: str
+    sequence: int
+    def __init__(self, owner: _Optional[str] = ..., token: _Optional[int] = ..., first: _Optional[int] = ..., writer: _Optional[str] = ..., sequence: _Optional[int] = ...) -> None: ...
 
 class StoreChange(_message.Message):
     __slots__ = ("version", "kind", "key", "value")
@@ -162,16 +190,18 @@ class StoreRow(_message.Message):
         reply: StoreReply
         def __init__(self, job: _Optional[_Union[StoreJob, _Mapping]] = ..., sequence: _Optional[int] = ..., reply: _Optional[_Union[StoreReply, _Mapping]] = ...) -> None: ...
     class Caller(_message.Message):
-        __slots__ = ("job", "gone", "floor", "version")
+        __slots__ = ("job", "gone", "floor", "version", "fence")
         JOB_FIELD_NUMBER: _ClassVar[int]
         GONE_FIELD_NUMBER: _ClassVar[int]
         FLOOR_FIELD_NUMBER: _ClassVar[int]
         VERSION_FIELD_NUMBER: _ClassVar[int]
+        FENCE_FIELD_NUMBER: _ClassVar[int]
         job: StoreJob
         gone: bool
         floor: int
         version: int
-        def __init__(self, job: _Optional[_Union[StoreJob, _Mapping]] = ..., gone: bool = ..., floor: _Optional[int] = ..., version: _Optional[int] = ...) -> None: ...
+        fence: StoreFence
+        def __init__(self, job: _Optional[_Union[StoreJob, _Mapping]] = ..., gone: bool = ..., floor: _Optional[int] = ..., version: _Optional[int] = ..., fence: _Optional[_Union[StoreFence, _Mapping]] = ...) -> None: ...
     class Mark(_message.Message):
         __slots__ = ("epoch", "position")
         EPOCH_FIELD_NUMBER: _ClassVar[int]

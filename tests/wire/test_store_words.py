@@ -12,9 +12,10 @@ from hypothesis import strategies as st
 from palm.core.message import JobId, Peer
 from palm.core.store.replica import Append, Fetch, SnapshotChunk, State, TermRequest
 from palm.core.store_data.items import StoreItem
-from palm.core.store_data.protocol import Code, Op, Reply, Request, WriteResult
+from palm.core.store_data.protocol import Code, Op, Origin, Reply, Request, WriteResult
 from palm.core.store_data.rows import (
     CallerRow,
+    Fence,
     KeyRow,
     LogEntry,
     Position,
@@ -33,7 +34,9 @@ data = st.binary(max_size=8)
 names = st.text("abcdefghijklmnopqrstuvwxyz-_0", min_size=16, max_size=20).map(Peer)
 positions = st.builds(Position, numbers, numbers)
 jobs = st.builds(JobId, names, numbers, numbers)
-requests = st.builds(Request, st.sampled_from(Op), texts, data, st.booleans(), texts, numbers, numbers)
+origins = st.none() | st.builds(Origin, names, numbers, numbers, st.none() | numbers)
+fences = st.none() | st.builds(Fence, names, numbers, numbers, names, numbers)
+requests = st.builds(Request, st.sampled_from(Op), texts, data, st.booleans(), texts, numbers, numbers, origins)
 changes = st.builds(WriteResult, numbers, st.sampled_from(["set", "delete", "drop"]), texts, data)
 replies = st.builds(
     Reply,
@@ -52,8 +55,8 @@ entries = st.builds(LogEntry, positions, requests, jobs, numbers, numbers)
 rows = (
     st.builds(KeyRow, texts, st.none() | st.builds(StoreItem, data, numbers), st.just(0))
     | st.builds(ReplyRow, jobs, numbers, st.none() | replies)
-    | st.builds(CallerRow, jobs, st.none(), numbers)
-    | st.builds(CallerRow, jobs, numbers, numbers)
+    | st.builds(CallerRow, jobs, st.none(), numbers, st.none())
+    | st.builds(CallerRow, jobs, numbers, numbers, fences)
     | st.builds(PositionRow, numbers, positions)
 )
 images = st.builds(

@@ -10,11 +10,12 @@ from __future__ import annotations
 from itertools import islice
 from typing import Iterable, Iterator, Literal
 
-from palm.core.message import JobId
+from palm.core.message import JobId, Peer
+from palm.core.store import fencing
 from palm.core.store.change_log import ChangeLog
 from palm.core.store_data.append_buffer import append, grown_bytes
 from palm.core.store_data.items import StoreItem, StoreItems
-from palm.core.store_data.protocol import MAX_VALUE_BYTES, Code, Op, Reply, Request, WriteResult
+from palm.core.store_data.protocol import MAX_VALUE_BYTES, Code, Op, Origin, Reply, Request, WriteResult
 from palm.core.store_data.rows import CallerRow, DroppedRange, KeyRow, LogEntry, Position, PositionRow, ReplyRow, Row
 
 MAX_STORE_BYTES = 1 << 30
@@ -68,7 +69,7 @@ class StoreCopy:
 
     def complete(self) -> None:
         """Finish loading: sort the jobs by their last write, and start the change log."""
-        self._callers = {caller.job: caller for caller in sorted(self._callers.values(), key=_version_of)}
+        self._callers = {caller.job: caller for caller in sorted(self._callers.values(), key=_write_order)}
         self._history.begin(self.position)
 
     @classmethod
@@ -189,6 +190,21 @@ class StoreCopy:
             return "through"
         return self._replies.get(job, {}).get(sequence)
 
+    def staleness(self, request: Request, writer: str) -> str:
+        """Return the reason why a function's write comes too late, or "" if it does not. `writer` is its process."""
+        origin = request.origin
+        caller = None if origin is None else self._callers.get(_job_of(origin))
+        if origin is None or caller is None:
+            return ""
+        refused = f"the write to {request.key!r:.200} for message {origin.sequence} was refused"
+        if origin.sequence < (caller.floor or 0):
+            return f"{refused}, because that message has already ended"
+        if caller.fence and fencing.is_stale(
+            caller.fence, writer, origin, has_later_writes=self.version > caller.version
+        ):
+            return f"{refused}, because another instance of this ordered sink has taken over the job"
+        return ""
+
     def refusal(self, request: Request) -> str:
         """Return the reason why the write would exceed a size limit, or "" if it fits."""
         if request.op == Op.APPEND:
@@ -218,6 +234,9 @@ class StoreCopy:
         assert entry.position.version == self.version + 1, f"{entry.position} does not follow {self.position}"
         reply, rows, changes = self._outcome(entry)
         rows += self._remember(entry, reply)
+        if entry.request.origin is not None:
+            rows += self._remember_origin(entry, entry.request.origin)
+        rows += self._evict([row.job for row in rows if isinstance(row, CallerRow)])
         rows.append(PositionRow(self.epoch, entry.position))
         before = [self.put(row) for row in rows]
         self._history.add(entry, changes, rows)
@@ -284,12 +303,30 @@ class StoreCopy:
         job, floor = entry.job, entry.floor
         rows: list[Row] = [CallerRow(job, floor, entry.position.version), ReplyRow(job, entry.sequence, reply)]
         rows += [ReplyRow(job, sequence, None) for sequence in self._replies.get(job, {}) if sequence < floor]
-        if job not in self._callers and len(self._callers) >= MAX_CALLERS:
-            oldest = next(iter(self._callers))
+        return rows
+
+    def _remember_origin(self, entry: LogEntry, origin: Origin) -> list[Row]:
+        """Return the rows that record the progress of the job whose function made the write."""
+        job = _job_of(origin)
+        before = self._callers.get(job, CallerRow(job, 0))
+        floor = max(before.floor or 0, origin.watermark)
+        fence = None if origin.token is None else fencing.advance(before.fence, entry.job.client, origin)
+        return [CallerRow(job, floor, entry.position.version, fence)]
+
+    def _evict(self, writing: list[JobId]) -> list[Row]:
+        """Return the rows that forget the jobs that wrote least recently, to make room for those in `writing`."""
+        excess = len(self._callers) + sum(job not in self._callers for job in writing) - MAX_CALLERS
+        rows: list[Row] = []
+        for oldest in islice((job for job in self._callers if job not in writing), max(0, excess)):
             rows.append(CallerRow(oldest, None))
             rows += [ReplyRow(oldest, sequence, None) for sequence in self._replies.get(oldest, {})]
         return rows
 
 
-def _version_of(caller: CallerRow) -> int:
-    return caller.version
+def _job_of(origin: Origin) -> JobId:
+    return JobId(Peer(origin.scope), 0, 0)
+
+
+def _write_order(caller: CallerRow) -> tuple[int, bool]:
+    """Sort jobs as `apply` stores them: by their last write, and the writer's own job before that of its origin."""
+    return caller.version, caller.job[1:] == (0, 0)

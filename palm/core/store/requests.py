@@ -144,7 +144,7 @@ class Requests:
             # Wait only for the write's own version; later writes may still be rolled back.
             self._uncommitted.append((before.version, pending, before))
             return
-        wrong = store.refusal(request)
+        wrong = store.staleness(request, pending.header.job.client) or store.refusal(request)
         if wrong:
             self._uncommitted.append((store.version, pending, self._refuse(pending, wrong)))
             return

@@ -38,6 +38,18 @@ class Code(IntEnum):
     """Some of the changes that the watch asked for are no longer retained."""
 
 
+class Origin(NamedTuple):
+    """The message whose function makes a write."""
+
+    scope: str
+    """Identifies the message's job and stage. It has the form of a peer ID."""
+    sequence: int
+    watermark: int
+    """All of the job's messages below this sequence number have ended."""
+    token: int | None = None
+    """The fencing token of an ordered sink (see `palm.core.store.fencing`), or None for other servers."""
+
+
 class Request(NamedTuple):
     """A request to the store.
 
@@ -52,6 +64,7 @@ class Request(NamedTuple):
     start: str = ""
     after: int = 0
     epoch: int = 0
+    origin: Origin | None = None
 
 
 class WriteResult(NamedTuple):

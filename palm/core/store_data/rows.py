@@ -56,16 +56,30 @@ class ReplyRow(NamedTuple):
     reply: Reply | None
 
 
+class Fence(NamedTuple):
+    """Which process of an ordered sink has a job. Processes are named by the peer ID of their store client."""
+
+    owner: str
+    """The process that took over the job last. It did so with `token`, at message `first`."""
+    token: int
+    first: int
+    writer: str
+    """The process that wrote last."""
+    sequence: int
+    """The highest message that has written since the takeover."""
+
+
 class CallerRow(NamedTuple):
     """A row for a job that has written to the store.
 
     The job's messages below `floor` have completed, and its last write created `version`. A `floor` of None deletes the
-    row.
+    row. The jobs whose functions write have such rows too, under their `Origin.scope`.
     """
 
     job: JobId
     floor: int | None
     version: int = 0
+    fence: Fence | None = None
 
 
 class PositionRow(NamedTuple):
