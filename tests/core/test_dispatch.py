@@ -544,7 +544,7 @@ def test_who_gives_up_a_message_gives_up_its_parts():
     """And no others."""
     dispatch = Dispatch()
     dispatch.add(1, batch_of(*(Part(sequence, ((0, 2),)) for sequence in (0, 1)), header=PARTS_OF_ONE), None)
-    [[_, _, gone]], workers = dispatch.cancel(JOB, {0})
+    [[_, _, gone, _]], workers = dispatch.cancel(JOB, {0})
     assert [int(one) for one in gone] == [0] and workers == [] and dispatch.queued == 1
 
 

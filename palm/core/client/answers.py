@@ -32,12 +32,15 @@ def new_outcomes(job: JobState, batch: Batch) -> tuple[Sequence[int], list[Paylo
 def of_this_attempt(
     job: JobState, batch: Batch, sequences: Sequence[int], payloads: list[Payload], statuses: list[int]
 ) -> tuple[Sequence[int], list[Payload], list[int]]:
-    """Filter out rejections of earlier attempts. Those messages have been resent since, and may be running."""
+    """Filter out rejections of earlier attempts. Those messages have been resent since, and may be running.
+
+    A rejection can name a later attempt than the client's, because stages and leaders also resend returned messages.
+    """
     attempts = dict(zip(batch.sequences, batch.attempts or [1] * len(batch), strict=True))
     kept = [
         i
         for i, sequence in enumerate(sequences)
-        if statuses[i] not in REJECTED or attempts[sequence] == job.open_messages[sequence].attempt
+        if statuses[i] not in REJECTED or attempts[sequence] >= job.open_messages[sequence].attempt
     ]
     return [sequences[i] for i in kept], [payloads[i] for i in kept], [statuses[i] for i in kept]
 

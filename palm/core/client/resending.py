@@ -180,9 +180,9 @@ class Resending:
         # The payload names the stage if it is a later one, because a server can be on the route twice.
         first = job.take_back([sequences[index] for index in refused if not payloads[index]])
         later = job.take_back([sequences[index] for index in refused if payloads[index]])
-        for group in first + later:
+        for group in first + later if job.at_most_once else ():
             # The attempt number identifies a duplicate of the refused message, or of this refusal.
-            group.attempt += job.at_most_once
+            group.attempt = max([group.attempt, *(batch.attempts or ())]) + 1
         for group in first:
             group.before = None
             if batch.tries:

@@ -450,6 +450,7 @@ class ButterflyNode:
     ) -> list[Effect]:
         effects: list[Effect] = []
         for ended in lead.give_back(job, ticket):
+            self.server.raise_attempts(ended.ticket, ended.sequences, ended.attempts)
             effects += self._redirect(self.server.release(ended.ticket, ended.sequences, status, now), now)
         return effects
 

@@ -46,6 +46,8 @@ class AdmissionEnded(NamedTuple):
     ticket: int
     header: Header
     sequences: list[int]
+    attempts: list[int] | None = None
+    """The latest attempts of at-most-once messages. Each return from a worker has added one."""
 
 
 class Assigned(NamedTuple):
@@ -176,8 +178,9 @@ class Dispatch:
     def _suspects(self, unit: WorkUnit) -> Backlog:
         return self._once if unit.deaths < LAST else self._again
 
-    def _end(self, unit: WorkUnit, indices: Iterable[int]) -> AdmissionEnded:
-        ended = AdmissionEnded(unit.ticket, unit.header, [unit.sequences[i] for i in indices])
+    def _end(self, unit: WorkUnit, indices: Sequence[int]) -> AdmissionEnded:
+        attempts = [unit.attempts[i] for i in indices] if unit.attempts and unit.header.at_most_once else None
+        ended = AdmissionEnded(unit.ticket, unit.header, [unit.sequences[i] for i in indices], attempts)
         self._forget(unit.header, ended.sequences)
         return ended
 

@@ -212,7 +212,7 @@ class Forwarder:
                 index
                 for index, item in enumerate(batch.sequences)
                 if table.last_sent_to(item) == peer
-                and (not header.at_most_once or table.attempts([item])[0] == attempts[index])
+                and (not header.at_most_once or table.attempts([item])[0] <= attempts[index])
             ]
             if ours:
                 self._requeue(table, picked(batch, ours), peer, now)
@@ -222,7 +222,7 @@ class Forwarder:
         table.note_unsent(items, peer)
         attempts = None
         if header.at_most_once:
-            attempts = [attempt + 1 for attempt in table.attempts(items)]
+            attempts = [attempt + 1 for attempt in returned.attempts or [1] * len(items)]
             table.note_attempts(items, attempts)
         batch = Batch(header, table.floor, items, returned.payloads, None, attempts, tries=returned.tries)
         parcel = Parcel(table, self.outbox.without_waiting(batch), _expires(returned, now))

@@ -94,6 +94,9 @@ class InFlight:
         share = limit // (len(self._of) + (not here))
         return max(0, unreserved_capacity(limit) - self.count, min(share - here, limit - self.count))
 
+    def __getitem__(self, ticket: int) -> Ticket:
+        return self._tickets[ticket]
+
     def end(self, ticket: int, count: int) -> Ticket:
         """Record that `count` messages of the ticket have finished, and return the ticket."""
         accepted = self._tickets[ticket]

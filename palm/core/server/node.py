@@ -460,6 +460,16 @@ class ServerNode:
         self._callers.on_relayed_message(batch.header.job.client, now)
         return self._accept(batch, self.leader, None, now)
 
+    def raise_attempts(self, ticket: int, sequences: Sequence[int], attempts: Sequence[int] | None) -> None:
+        """Record the attempts that a leader has used for its workers, before it returns these messages.
+
+        The sender then continues from there. Otherwise it would reuse a number that a worker has already refused, and
+        that worker would drop the message as a duplicate. Releases up to 0.2.0 accept only their own number.
+        """
+        accepted = self._in_flight[ticket]
+        if accepted.sender is not None and self._callers.is_paced(accepted.sender):
+            accepted.table.note_attempts(sequences, attempts)
+
     def release(self, ticket: int, sequences: Sequence[int], status: Status | None, now: int) -> list[Effect]:
         """Give up messages of an `Invoke` that will not run here. `status` (AWAY or BUSY) is reported unless None."""
         accepted = self._end(ticket, len(sequences), now)

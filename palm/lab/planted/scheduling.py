@@ -87,6 +87,13 @@ BUGS = (
         {"load/drain-parallel": "exactly-once"},
     ),
     Planted(
+        "attempt-used-twice",
+        "core.server.node:ServerNode.raise_attempts",
+        first("return"),
+        "a message that a leader has returned is resent with an attempt that a worker has already refused",
+        {"load/drain-leader": "exactly-once"},
+    ),
+    Planted(
         "duplicate-return-believed",
         "core.server.forwarder:Forwarder.returned",
         _trust_every_return,
