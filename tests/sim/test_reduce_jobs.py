@@ -142,16 +142,16 @@ def test_group_that_kills_its_reducers_is_dead_lettered() -> None:
 
 
 def test_reduction_in_child_processes_loses_only_the_poison_message() -> None:
-    """An instance also dies during the job."""
+    """An instance also dies during the job. The two messages of key "d" reach one worker, so they meet in one fold."""
     with simulate(Apart, name="join", instances=3, seed=3, service_s=0.001) as sim:
         client = sim.client(timeout=300)
         messages = [b"a%d;" % number for number in range(600)]
-        job = client.job([*messages[:403], b"die", b"d", *messages[403:]], ["join.both"], errors="yield")
+        job = client.job([*messages, b"die", b"d"], ["join.both"], errors="yield")
         sim.at(0.5, lambda: sim.crash("join[1]"))
         results = list(client.submit(job))
         [error] = [one for one in results if isinstance(one, Exception)]
         assert sorted(one for one in results if isinstance(one, bytes)) == [b"".join(messages), b"die"]
-        assert isinstance(error, DeadLettered) and error.sequence == 404
+        assert isinstance(error, DeadLettered) and error.sequence == 601
         assert tuple(job.ledger) == (602, 601, 0, 0, 1, 0)
 
 
