@@ -65,7 +65,16 @@ class Fabric:
         self._ports: dict[str, int] = {}
         self._connections: dict[Connection, None] = {}
         self._dialing: dict[Address, dict[Connection, None]] = {}
+        self.orders_peers = False
+        """Whether peer ids sort in the order in which their processes started. Senders break ties in that order."""
+        self._peers = 0
         network.on_change(self, self.changed)
+
+    def peer_id(self, random_bits: int) -> str:
+        """Return the id of a new process, from 128 random bits."""
+        self._peers += 1
+        digits = f"{random_bits:032x}"
+        return f"{self._peers % 256:02x}{digits[2:]}" if self.orders_peers else digits
 
     def changed(self) -> None:
         """Re-evaluate every connection after a rule or the state of a host has changed."""

@@ -74,7 +74,7 @@ class SimTransport:
         self.process = process
         self.settings = settings
         self.label = process.name if process.life == 0 else f"{process.name}#{process.life}"
-        self.peer = Peer(f"{process.draw('peer').getrandbits(128):032x}")
+        self.peer = Peer(fabric.peer_id(process.draw("peer").getrandbits(128)))
         self.counters = TransportCounters()
         self._fabric = fabric
         self.listening = Listening(self, fabric, listen)

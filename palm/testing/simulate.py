@@ -70,6 +70,7 @@ class Simulation(OutsideServices):
         super().__init__(cluster_with(block, seed))
         self.cluster.can_be_secure = can_be_secure
         self.cluster.world.network.default_link = default_link(seed)
+        self.cluster.world.fabric.orders_peers = seed == 0
         self.cluster.world.network.add_host(CLIENT_PLACE)
         self._durable = durable
         self._clients: list[RecordedClient | RecordedAsyncClient] = []

@@ -240,3 +240,10 @@ def test_a_mistake_in_an_injected_step_is_named(action: str, keys: dict[str, str
 def test_a_short_job_reaches_every_instance(seed: int) -> None:
     with simulate(Echo, name="echo", instances=2, seed=seed) as sim:
         assert set(sim.client().map(numbers(6), "echo.host")) == {b"echo[0]", b"echo[1]"}
+
+
+def test_seed_0_uses_the_instances_in_order() -> None:
+    """A test that kills `echo[0]` in the middle of a short job expects it to be at work."""
+    with simulate(Echo, name="echo", instances=4) as sim:
+        client = sim.client()
+        assert client.call("echo.host", b"") == b"echo[0]"
