@@ -43,8 +43,8 @@ def _check_place() -> None:
     """Raise BadRequest if `run_server` is called from a REPL, a thread or a running event loop."""
     if hasattr(sys, "ps1") and sys.argv[1:2] != ["run"]:
         raise BadRequest(
-            "run_server blocks until it is stopped, so it is for files: put the class in a file that ends with"
-            "this call (in a notebook, use %%writefile server.py), and start it with`palm run server.py`; "
+            "run_server blocks until it is stopped, so it is for files: put the class in a file that ends with "
+            "this call (in a notebook, use %%writefile server.py), and start it with `palm run server.py`; "
             "to try the class here, use `palm.testing.simulate`"
         )
     if threading.current_thread() is not threading.main_thread():
@@ -95,7 +95,7 @@ def left_out(program: Program, server: object) -> Iterator[str]:
         if calls and calls[0][0] == served:
             for other, name in calls[1:]:
                 yield (
-                    f"this process serves {served} only, as run_server does not return; {other} needs its own process:"
+                    f"this process serves {served} only, as run_server does not return; {other} needs its own process: "
                     f"palm run {program.file}:{other} --name {name}"
                 )
 

@@ -243,7 +243,7 @@ class _ServerProcess:
         )
         if not without_key(address)[1] and not is_loopback(ip):
             say(
-                f"palm: {options.name} is open: anyone who can reach that port can call it, use its store and drain it"
+                f"palm: {options.name} is open: anyone who can reach that port can call it, use its store and drain it "
                 "(`palm secure on` restricts access to members)"
             )
         await asyncio.to_thread(settle)  # flush first, because a notified program may look for that line

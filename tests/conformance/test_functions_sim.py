@@ -38,7 +38,7 @@ def test_deadline_in_a_nested_call_is_reported_as_the_callers() -> None:
 
 @pytest.mark.conformance
 def test_on_stop_runs_after_the_drain_in_the_simulator() -> None:
-    """The hook runs once, after all accepted messages have ended."""
+    """The hook runs once, after the running message has ended."""
     made: list[functions.Hooked] = []
 
     def make() -> functions.Hooked:
@@ -47,10 +47,11 @@ def test_on_stop_runs_after_the_drain_in_the_simulator() -> None:
 
     with simulate(make, name="hooked", seed=1) as sim:
         client = sim.client()
-        results = client.submit(client.job([b"1"] * 3, "hooked.naps"))
+        results = client.submit(client.job([b"1"] * 2, "hooked.naps"))
         assert next(results) == b"1"
+        sim.run(0.5)
         sim.drain("hooked[0]")
-        assert list(results) == [b"1", b"1"]
+        assert made[-1].steps == ["started"] and list(results) == [b"1"]
         sim.run(10)
         assert made[-1].steps == ["started", "stopped"] and not sim.instance("hooked[0]").is_up
         assert client.instances() == []

@@ -138,6 +138,10 @@ def numbered(seconds, count):
 
 
 everywhere = pytest.mark.parametrize("layout", ["first", "later", "parallel"])
+# For expensive tests. CI covers the other layouts with the smaller scenarios in scenarios/load.
+everywhere_if_long = pytest.mark.parametrize(
+    "layout", ["first", pytest.param("later", marks=pytest.mark.long), pytest.param("parallel", marks=pytest.mark.long)]
+)
 
 
 # -- fairness ---------------------------------------------------------------------------------------------------------
@@ -316,7 +320,9 @@ def test_sequential_calls_rotate_over_the_workers(layout):
         client = work.sim.client()
         for _ in range(60):
             client.call(work.route(), b"0.002")
-        assert list(Counter(number for _, number, _ in work.runs).values()) == pytest.approx([20] * 3, abs=1)
+        # A stage hears that its messages have finished a little later than the client, and may skip a worker meanwhile.
+        tolerance = 4 if layout == "later" else 1
+        assert list(Counter(number for _, number, _ in work.runs).values()) == pytest.approx([20] * 3, abs=tolerance)
 
 
 # -- staying busy -----------------------------------------------------------------------------------------------------
@@ -406,7 +412,7 @@ def test_crash_leaves_only_a_few_messages_in_doubt(layout, instance):
 # -- rate limits ------------------------------------------------------------------------------------------------------
 
 
-@everywhere
+@everywhere_if_long
 @pytest.mark.parametrize(("function", "payload"), [("limited", b"0.001"), ("limited_wait", b"2")])
 def test_rate_holds_for_the_whole_server_as_workers_come_and_go(layout, function, payload):
     with cluster(layout, workers=2) as work:
@@ -429,7 +435,7 @@ def test_bad_rate_is_refused(rate):
 # -- overload ---------------------------------------------------------------------------------------------------------
 
 
-@everywhere
+@everywhere_if_long
 @pytest.mark.parametrize(
     ("per_second", "clients", "limit", "error"),
     [
@@ -470,7 +476,7 @@ def test_slow_start_of_a_function_rejects_no_call():
 # -- failing instances ------------------------------------------------------------------------------------------------
 
 
-@everywhere
+@everywhere_if_long
 @pytest.mark.parametrize(
     ("function", "payload", "count", "most"),
     [("nap", b"0.02", 600, 20), ("nap", b"20", 30, 8), ("wait", b"0.02", 3000, 100), ("retried", b"0.02", 600, 0)],

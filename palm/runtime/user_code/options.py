@@ -150,7 +150,7 @@ def function(
                 raise BadRequest(f"function {name!r} has batch={batch} and yields: return a list of lists instead")
         if process and (inspect.iscoroutinefunction(wanted) or inspect.isasyncgenfunction(wanted)):
             raise BadRequest(
-                f"function {name!r} has process=True and is async: child processes are for CPU-bound code,"
+                f"function {name!r} has process=True and is async: child processes are for CPU-bound code, "
                 "so use `def` or remove process=True"
             )
         if codec not in ("", *CODECS):

@@ -89,7 +89,7 @@ def coded_pair(function: Function, name: str) -> Function:
     if way is None and (is_typed and one != other or give is not _same and result != one):
         said = [in_words(hint) for hint in (one, other, result)]
         raise BadRequest(
-            f"function {name!r} is a reduction, so its two payloads and its result must have the same"
+            f"function {name!r} is a reduction, so its two payloads and its result must have the same "
             f"type, but its hints are {said[0]}, {said[1]} -> {said[2]}"
         )
     if take is give is _same:
