@@ -320,7 +320,7 @@ def test_a_client_that_never_linked_is_forgotten_too() -> None:
 def test_a_refusal_for_a_client_that_never_comes_is_forgotten_too() -> None:
     """Nothing else of it is here."""
     server, one = Server(server="two", linked=False), peer_of("one")
-    server.node.leads = False
+    server.node.state.leads = False
     server.greet(one)
     server.receive(0, header=Header(JOB, BOTH, 1), peer=one)
     assert server.node.held() == ["holds 1 results"]

@@ -37,7 +37,7 @@ def test_who_turns_away_says_which_attempt() -> None:
     server.receive(1, header=ONCE, attempts=[3])
     assert server.sent_to(CLIENT) == [Item(1, b"", Status.BUSY, 3)]
     worker = Server()
-    worker.node.leads = False
+    worker.node.state.leads = False
     worker.receive(1, header=ONCE, attempts=[3])
     assert worker.sent_to(CLIENT) == [Item(1, b"", Status.BUSY, 3)]
 

@@ -42,7 +42,8 @@ from palm.core.parallel.worker import MAX_CREDIT, MS, LeaderLink
 from palm.core.peers.links import HEARTBEAT_INTERVAL_NS
 from palm.core.peers.terms import WAKE_UP_GRACE_NS, Leadership, Outage, StepDownPolicy
 from palm.core.reduction.folding import Pack, asked_again, spelled_out
-from palm.core.server.node import Counters, ServerNode
+from palm.core.server.node import ServerNode
+from palm.core.server.state import Counters
 from palm.core.text.names import BUILT_IN
 
 
@@ -84,7 +85,7 @@ class ButterflyNode:
             slots=slots,
             now=now,
         )
-        self.server.leads = False
+        self.server.state.leads = False
         self._slots = slots
         self._own_credit = MAX_CREDIT
         """How many messages it runs itself while it leads without workers."""
@@ -135,7 +136,7 @@ class ButterflyNode:
             effects += self._on_lease_expired(now)
         effects += self._react(event, now)
         if self.lead is not None:
-            if self.server.draining:  # leave returned messages to the next leader
+            if self.server.state.draining:  # leave returned messages to the next leader
                 effects += self._release(self.lead, Status.AWAY, now)
             effects += self._hand_out(self.lead, now)
         effects += self._publish_role(now)
@@ -189,7 +190,7 @@ class ButterflyNode:
         if self.lead is not None:
             self.lead.set_own_credit(self._own_credit)
         if event.why:
-            effects += self.server.withdraw() if self.lead is None else self.lead.recall_own()
+            effects += self.server.rejections.withdraw() if self.lead is None else self.lead.recall_own()
         return effects + self._of_leader_link(self.leader_link.set_able(not event.why, now))
 
     @property
@@ -230,7 +231,7 @@ class ButterflyNode:
                 case Abandon():
                     out += self._abandon(effect, now)
                 case Withdraw() if self.lead is not None:
-                    status = Status.AWAY if self.server.draining else Status.BUSY
+                    status = self.server.state.rejection_status
                     out += [effect, *self._release(self.lead, status, now, ticket=effect.ticket)]
                 case SendControl(client, Has() as has) if self.lead is not None:
                     out.append(SendControl(client, self.lead.without_assigned(client, has)))
@@ -331,7 +332,7 @@ class ButterflyNode:
             self.server.counters.stale += len(batch)
             return []
         return self._of_leader_link(self.leader_link.on_message(peer, None, now)) + self._redirect(
-            self.server.accept_from_leader(batch, now), now
+            self.server.admission.accept_from_leader(batch, now), now
         )
 
     def _answered(self, worker: Peer, batch: Batch, now: int) -> list[Effect]:
@@ -373,13 +374,13 @@ class ButterflyNode:
     # -- roles --------------------------------------------------------------------------------------------------------
 
     def _elected(self, event: Elected, now: int) -> list[Effect]:
-        if not self.leadership.renew(event.term, event.until, now) or self.server.draining:
+        if not self.leadership.renew(event.term, event.until, now) or self.server.state.draining:
             return []
         if self.lead is not None and self.lead.term == event.term:
             return []
         effects = self._of_leader_link(self.leader_link.work_for(None, now))
-        self.server.leads = True
-        self.server.leader = None
+        self.server.state.leads = True
+        self.server.state.leader = None
         scatter = None if self._scatter is None else Scatter(self._scatter)
         absent = self.peer, self.leader_link.left_silent
         expects = any(sibling.peer not in absent and not sibling.draining for sibling in self._siblings.values())
@@ -436,13 +437,13 @@ class ButterflyNode:
         if lead is None:
             return []
         self._next_ticket = lead.next_ticket
-        self.server.leads = False
+        self.server.state.leads = False
         effects = self._release(lead, Status.BUSY, now)
         for ended in lead.give_up():
             # A draining leader also rejects the messages that workers are running, and the next leader asks the workers
             # for the results. At-most-once messages get no answer, so that they are not resent.
-            status = Status.AWAY if self.server.draining and not ended.header.at_most_once else None
-            effects += self._redirect(self.server.release(ended.ticket, ended.sequences, status, now), now)
+            status = Status.AWAY if self.server.state.draining and not ended.header.at_most_once else None
+            effects += self._redirect(self.server.completion.release(ended.ticket, ended.sequences, status, now), now)
         return effects + self._find_leader(now)
 
     def _release(
@@ -451,7 +452,7 @@ class ButterflyNode:
         effects: list[Effect] = []
         for ended in lead.give_back(job, ticket):
             self.server.raise_attempts(ended.ticket, ended.sequences, ended.attempts)
-            effects += self._redirect(self.server.release(ended.ticket, ended.sequences, status, now), now)
+            effects += self._redirect(self.server.completion.release(ended.ticket, ended.sequences, status, now), now)
         return effects
 
     def _drain(self, event: DrainAsked, now: int) -> list[Effect]:
@@ -506,8 +507,8 @@ class ButterflyNode:
         leader = max(leaders, key=_term_of, default=None)
         if leader is not None and leader.term < self.leadership.latest:
             leader = None
-        self.server.leader = None if leader is None else leader.peer
-        self.server.leader_takes_back = leader is not None and leader.slots is not None
+        self.server.state.leader = None if leader is None else leader.peer
+        self.server.state.leader_takes_back = leader is not None and leader.slots is not None
         return self._of_leader_link(self.leader_link.work_for(leader, now))
 
 

@@ -109,10 +109,10 @@ BUGS = (
     ),
     Planted(
         "given-back-and-run",
-        "core.server.node:ServerNode._recall",
+        "core.server.rejections:Rejections.recall",
         first(
             "held = [taken for _, taken in self._in_flight.tickets() if taken.header.flow == recall.flow]\n"
-            "return [effect for one in held for effect in self._return(one, one.batch.sequences, Status.BUSY, 0)]"
+            "return [out for one in held for out in self.return_to_sender(one, one.batch.sequences, Status.BUSY, 0)]"
         ),
         "an instance runs messages that it has given back, so they run twice",
         {"load/recall": "at-most-once"},
@@ -178,8 +178,8 @@ BUGS = (
     ),
     Planted(
         "answer-not-repeated",
-        "core.server.node:ServerNode._accept",
-        without("_answer_again"),
+        "core.server.admission:Admission._accept",
+        without("answer_again"),
         "a message whose response was lost is recognized as a duplicate but not answered again",
         {"registered/answer-lost": "exactly-once"},
     ),
@@ -192,7 +192,7 @@ BUGS = (
     ),
     Planted(
         "refused-without-a-stage",
-        "core.server.node:ServerNode._refuse",
+        "core.server.rejections:Rejections.refuse",
         never("stage"),
         "a rejection by a later stage is attributed to the first stage",
         {"pressure/full-sink": "at-most-once"},

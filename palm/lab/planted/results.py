@@ -101,7 +101,7 @@ BUGS = (
     Planted(
         "kept-by-who-goes",
         "core.server.node:ServerNode.handle",
-        without("_hand_back"),
+        without("reject_moved"),
         "a draining sink keeps the messages that are waiting for their turn",
         {"flow/ordered-sink-drains": "exactly-once"},
     ),
@@ -115,7 +115,7 @@ BUGS = (
     Planted(
         "last-waits-for-ever",
         "core.server.node:ServerNode._on_control",
-        instead("_advance_ordered", "[]"),
+        instead("advance_ordered", "[]"),
         "an ordered sink does not notice that the message it is waiting for has completed",
         {"flow/last-in-order": "exactly-once"},
     ),
@@ -143,7 +143,7 @@ BUGS = (
     ),
     Planted(
         "expired-and-run",
-        "core.server.node:_expires",
+        "core.server.admission:_expires",
         result("None"),
         "user code runs for messages whose deadline has passed",
     ),

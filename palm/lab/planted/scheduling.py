@@ -67,7 +67,7 @@ BUGS = (
     # -- returned messages ---------------------------------------------------------------------------------------------
     Planted(
         "drain-returns-nothing",
-        "core.server.node:ServerNode.withdraw",
+        "core.server.rejections:Rejections.withdraw",
         result("[]"),
         "a draining instance runs its whole queue instead of returning it",
         {"load/drain-first-stage": "custom"},
@@ -124,7 +124,7 @@ BUGS = (
     ),
     Planted(
         "retry-stays-at-the-instance",
-        "core.server.node:ServerNode._takes_retries",
+        "core.server.rejections:Rejections.takes_retries",
         result("False"),
         "a message is retried on the broken instance until it has no retries left",
         {"load/outlier-with-retries": "exactly-once"},

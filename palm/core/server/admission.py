@@ -1,0 +1,268 @@
+"""Decides what an instance does with each incoming message."""
+
+from __future__ import annotations
+
+from palm.core.delivery.dedup import DedupTable
+from palm.core.delivery.joins import denial_reason
+from palm.core.effect import Effect, Invoke, SendControl
+from palm.core.message import (
+    Batch,
+    Failure,
+    Header,
+    Payload,
+    Peer,
+    Ping,
+    Refused,
+    Status,
+    picked,
+)
+from palm.core.overload import overloaded
+from palm.core.peers.callers import Callers
+from palm.core.peers.presence import Presence
+from palm.core.server.completion import Completion
+from palm.core.server.dedup_tables import DedupTables, table_key
+from palm.core.server.forwarder import Forwarder
+from palm.core.server.in_flight import InFlight, Ticket
+from palm.core.server.joining import Joining
+from palm.core.server.receipts import Receipt, Receipts
+from palm.core.server.rejections import Rejections
+from palm.core.server.shedding import Shedder
+from palm.core.server.state import ServerState
+from palm.core.text.names import BUILT_IN
+
+
+class Admission:
+    """Turns incoming batches into `Invoke` effects.
+
+    Duplicates are answered from the dedup table, messages over the instance's limit are rejected, and messages for a
+    sink that joins are buffered until they are ready. A message that has expired or cannot run ends here.
+    """
+
+    def __init__(
+        self,
+        state: ServerState,
+        tables: DedupTables,
+        in_flight: InFlight,
+        callers: Callers,
+        receipts: Receipts,
+        shedder: Shedder,
+        rejections: Rejections,
+        completion: Completion,
+        joining: Joining,
+        forwarder: Forwarder,
+        presence: Presence,
+    ) -> None:
+        self._state = state
+        self._tables = tables
+        self._in_flight = in_flight
+        self._callers = callers
+        self._receipts = receipts
+        self._shedder = shedder
+        self._rejections = rejections
+        self._completion = completion
+        self._joining = joining
+        self._forwarder = forwarder
+        self._presence = presence
+        self._joins = state.join != "arrival" or state.pack is not None
+
+    def on_batch(self, peer: Peer, batch: Batch, now: int) -> list[Effect]:
+        """Handle a batch from a client or an earlier stage, or one that a later stage has returned."""
+        header = batch.header
+        if batch.statuses is not None and (returned := returned_among(batch)):
+            self._forwarder.returned(peer, picked(batch, returned), now)
+            if len(returned) == len(batch):
+                return []
+            batch = picked(batch, sorted(set(range(len(batch))).difference(returned)))
+        if not self._callers.on_message(peer, now):
+            return [stranger(peer)]
+        receipt = None
+        if len(header.route) > 1 and self._callers.is_paced(peer):
+            receipt = self._receipts.arrived(peer, header, len(batch))
+        if (
+            header.is_result
+            or header.leg
+            or header.target.server != self._state.server
+            or header.job in self._tables.over
+        ):
+            self._state.counters.stale += len(batch)
+            return []
+        if not self._state.leads:
+            # BUSY invites another attempt, since this instance may be the next leader unless it is draining.
+            self._state.counters.turned_away += len(batch)
+            table = None
+            if header.at_most_once and not header.parts:
+                table = self._table_for(header, now)
+                table.note_attempts(batch.sequences, batch.attempts)
+                batch = picked(batch, table.unrefused(batch.sequences, batch.attempts))
+            status = self._state.rejection_status
+            return self._rejections.refuse(table, header, batch.sequences, status, now)
+        return self._accept(batch, peer, receipt, now)
+
+    def accept_from_leader(self, batch: Batch, now: int) -> list[Effect]:
+        """Accept messages from this worker's leader. No limit applies, because the leader enforces its own."""
+        if batch.header.job in self._tables.over or batch.header.target.server != self._state.server:
+            self._state.counters.stale += len(batch)
+            return []
+        self._callers.on_relayed_message(batch.header.job.client, now)
+        return self._accept(batch, self._state.leader, None, now)
+
+    def _table_for(self, header: Header, now: int) -> DedupTable:
+        table = self._tables.by_key.get(table_key(header))
+        if table is None:
+            table = self._tables.begin(header)
+            self._callers.known_by_jobs(header.job.client, now)
+        return table
+
+    def _accept(self, batch: Batch, sender: Peer | None, receipt: Receipt | None, now: int) -> list[Effect]:
+        header = batch.header
+        table = self._table_for(header, now)
+        table.header = header
+        table.advance(batch.watermark)
+        if header.at_most_once:
+            table.note_attempts(batch.sequences, batch.attempts)
+        built_in = header.target.function in BUILT_IN
+        if self._joins and self._joining.concerns(header) and not built_in:
+            return self._received_to_join(table, batch, now)
+        if header.at_most_once and not header.parts:
+            batch = picked(batch, table.unrefused(batch.sequences, batch.attempts))
+
+        fresh = table.mark_all_running(batch.sequences)
+        effects: list[Effect] = []
+        if len(fresh) < len(batch):
+            effects += self._completion.answer_again(table, batch, set(fresh), now)
+            batch = picked(batch, fresh)
+        if header.parts:
+            table.note_parts(batch.sequences)
+        room = (
+            0
+            if self._rejections.applies_to(header)
+            else self._in_flight.room(header.job.client, self._state.max_in_flight)
+        )
+        if header.leg or built_in:
+            room = len(batch)
+        if len(batch) > room:
+            # Accept the part that fits, or a batch larger than the limit would be resent forever.
+            rest = picked(batch, list(range(room, len(batch))))
+            effects += self._rejections.reject(
+                Ticket(header, table, _expires(rest, now), len(rest), rest, sender, None), now
+            )
+            batch = picked(batch, list(range(room)))
+        return effects + (self._admit(table, batch, now, sender, receipt) if len(batch) else [])
+
+    def _admit(
+        self, table: DedupTable, batch: Batch, now: int, sender: Peer | None = None, receipt: Receipt | None = None
+    ) -> list[Effect]:
+        """Start the messages. Those that ended at an earlier stage pass through, and those that cannot run fail."""
+        header = batch.header
+        if batch.remaining is not None and batch.remaining <= 0:
+            return self._completion.settle(
+                table, header, batch.sequences, [b""] * len(batch), [Status.EXPIRED] * len(batch), None, now
+            )
+        if batch.statuses is not None:
+            ended = [i for i, status in enumerate(batch.statuses) if status != Status.OK]
+            rest = [i for i, status in enumerate(batch.statuses) if status == Status.OK]
+            passed = picked(batch, ended)
+            expires = None if batch.remaining is None else now + batch.remaining
+            effects = self._completion.settle(
+                table, header, passed.sequences, passed.payloads, passed.statuses, expires, now
+            )
+            batch = picked(batch, rest)
+            batch.statuses = None
+            return effects + (self._admit(table, batch, now, sender, receipt) if rest else [])
+        if header.target.function not in self._state.functions and header.target.function not in BUILT_IN:
+            failure = Failure(
+                "NO_FUNCTION",
+                "NoSuchFunction",
+                f"server {self._state.server!r} has no function {header.target.function!r}; "
+                f"it lists {', '.join(self._state.functions)}",
+                server=self._state.server,
+                function=header.target.function,
+                instance=self._state.peer,
+            )
+            return self._completion.settle(
+                table, header, batch.sequences, [failure] * len(batch), [Status.FAILED] * len(batch), None, now
+            )
+        count = len(batch)
+        if header.is_call and not header.leg:
+            if batch.remaining is not None and (wait := self._shedder.excessive_wait(header, batch.remaining, now)):
+                payloads: list[Payload] = [overloaded(self._state.server, wait)] * count
+                return self._completion.settle(
+                    table, header, batch.sequences, payloads, [Status.EXPIRED] * count, None, now
+                )
+            self._shedder.count(header, count, now)
+        accepted = Ticket(header, table, _expires(batch, now), count, batch, sender, receipt)
+        if receipt is not None:
+            receipt.held += count
+        self._presence.watch(now)
+        return [
+            Invoke(
+                self._in_flight.begin(accepted, now), batch, accepted.expires, self._rejections.takes_retries(accepted)
+            )
+        ]
+
+    def _received_to_join(self, table: DedupTable, batch: Batch, now: int) -> list[Effect]:
+        """Accept messages in a sink or reducer that joins them, and run those that are now ready."""
+        header = batch.header
+        join = self._joining.of(header)
+        effects: list[Effect] = [*self._joining.follow()]
+        text = denial_reason(self._state.join, header)
+        if text:
+            fresh = picked(batch, table.mark_all_running(batch.sequences))
+            failure = Failure(
+                "BAD_REQUEST", "BadRequest", text, "", self._state.server, header.target.function, self._state.peer
+            )
+            ends = [Status.FAILED] * len(fresh)
+            return self._completion.settle(table, header, fresh.sequences, [failure] * len(fresh), ends, None, now)
+        join.forget(table.floor)
+        if (
+            self._joining.is_elsewhere(header)
+            or self._rejections.applies_to(header)
+            or not self._in_flight.room(header.job.client, self._state.max_in_flight)
+        ):
+            fits = [i for i, item in enumerate(batch.sequences) if join.knows(header, table, item)]
+            rest = sorted(set(range(len(batch))).difference(fits))
+            if rest:
+                effects += self._rejections.reject_to_client(table, picked(batch, rest), now)
+            batch = picked(batch, fits)
+        joined = join.add_batch(header, table, batch, now)
+        self._state.counters.stale += joined.stale
+        for item in joined.again:
+            once = Batch(header.of(item), batch.watermark, [item], [b""], batch.remaining)
+            effects += self._completion.answer_again(table, once, set(), now)
+        for ready in joined.ready:
+            effects += self._admit(table, ready, now)
+        return effects
+
+    def advance_ordered(self, client: Peer, ping: Ping, now: int) -> list[Effect]:
+        """Release the messages in an ordered sink whose predecessors have finished, possibly on another instance."""
+        if self._state.join != "order" or not ping.watermark:
+            return []
+        effects: list[Effect] = []
+        floors = dict(zip(ping.open_jobs, ping.watermark, strict=False))
+        for job in self._tables.jobs_of.get(client, ()):
+            for table in self._joining.waiting(job):
+                if table.floor < floors.get(job.number, 0):
+                    table.advance(floors[job.number])
+                    effects += self._received_to_join(table, Batch(table.header, table.floor, [], []), now)
+        return effects
+
+    def reject_moved(self, now: int) -> list[Effect]:
+        """Reject the messages buffered for a join, because this instance is draining or the job has moved."""
+        released = self._joining.release(self._in_flight.table_keys())
+        return [effect for table, batch in released for effect in self._rejections.reject_to_client(table, batch, now)]
+
+
+def stranger(peer: Peer) -> SendControl:
+    """Return the reply to a peer that has not sent `Hello`."""
+    return SendControl(peer, Refused("STRANGER", "say Hello first"))
+
+
+def returned_among(batch: Batch) -> list[int]:
+    """Return the indices of the messages that an instance is returning to the stage before it."""
+    if batch.statuses is None or batch.header.is_result:
+        return []
+    return [index for index, status in enumerate(batch.statuses) if status in (Status.BUSY, Status.AWAY)]
+
+
+def _expires(batch: Batch, now: int) -> int | None:
+    return None if batch.remaining is None else now + batch.remaining

@@ -1,0 +1,170 @@
+"""Rejects messages that an instance will not run, and returns them to whoever can send them elsewhere."""
+
+from __future__ import annotations
+
+from typing import Container, Sequence
+
+from palm.core.delivery.dedup import DedupTable
+from palm.core.effect import Effect, Send, Withdraw
+from palm.core.message import (
+    Batch,
+    Header,
+    Leg,
+    Peer,
+    Recall,
+    Retry,
+    Status,
+)
+from palm.core.peers.callers import Callers
+from palm.core.server.dedup_tables import DedupTables, table_key
+from palm.core.server.in_flight import InFlight, Ticket, withdrawals
+from palm.core.server.replies import Replies
+from palm.core.server.results import latest_leg
+from palm.core.server.state import ServerState
+
+
+class Rejections:
+    """Decides whether messages may be sent back, and to whom.
+
+    An instance gives up messages when it is full, draining or unable to run a function, when its sender recalls them,
+    and when a function is to be retried. Returning them to the sender is best, because earlier stages do not run
+    again. If the sender cannot take them, the client is told instead, and resends them from the start of the route.
+    """
+
+    def __init__(
+        self, state: ServerState, tables: DedupTables, in_flight: InFlight, callers: Callers, replies: Replies
+    ) -> None:
+        self._state = state
+        self._tables = tables
+        self._in_flight = in_flight
+        self._callers = callers
+        self._replies = replies
+
+    def applies_to(self, header: Header) -> bool:
+        """Whether all new messages with this header must be rejected, however much room there is."""
+        # The client's state is ignored on a worker, whose leader may still be connected to the client. It is also
+        # ignored for at-most-once messages, because rejecting one would make the client send it again.
+        client = header.job.client
+        if header.target.function in self._in_flight.unable.functions and self._state.can_reject_later:
+            return True
+        has_enough = self._callers.is_gone(client) or self._replies.has_enough(client)
+        return self._state.draining or (self._state.leads and not header.at_most_once and has_enough)
+
+    def withdraw(self, functions: Container[str] | None = None) -> list[Effect]:
+        """Return all messages that have not started to their senders, or only those for these functions."""
+        return [
+            Withdraw(ticket)
+            for ticket, accepted in self._in_flight.tickets()
+            if (functions is None or accepted.header.target.function in functions)
+            and (self.can_return(accepted) or (functions is not None and self._can_refuse(accepted)))
+        ]
+
+    def recall(self, sender: Peer, recall: Recall) -> list[Effect]:
+        """Withdraw the unstarted messages that their sender has asked to have back."""
+        tickets = (
+            (ticket, accepted.left)
+            for ticket, accepted in self._in_flight.tickets()
+            if accepted.sender == sender and recall.flow in (0, accepted.header.flow) and self.can_return(accepted)
+        )
+        return list(withdrawals(tickets, recall))
+
+    def can_return(self, accepted: Ticket) -> bool:
+        """Whether the sender can give these messages to another instance, without earlier stages running again."""
+        header = accepted.header
+        if self._state.join == "order" or (header.at_most_once and header.parts):
+            return False  # parts have no attempt numbers, so a duplicate of a returned one could run twice
+        if header.leg:
+            return self._state.leader_takes_back and accepted.sender == self._state.leader
+        return header.stage == 0 or self._callers.takes_back(accepted.sender)
+
+    def _can_refuse(self, accepted: Ticket) -> bool:
+        """Whether the client can send these messages again from the start of their route."""
+        return self._state.join != "order" and not accepted.header.leg and not accepted.header.at_most_once
+
+    def takes_retries(self, accepted: Ticket) -> bool:
+        """Whether a retry of these messages is left to their sender."""
+        return self.can_return(accepted) and bool(accepted.header.leg or self._callers.takes_back(accepted.sender))
+
+    def reject(self, accepted: Ticket, now: int) -> list[Effect]:
+        """Reject new messages. If their client is the cause, it is told instead of the previous stage."""
+        client = accepted.header.job.client
+        if self.can_return(accepted) and not (self._callers.is_gone(client) or self._replies.has_enough(client)):
+            return self.return_to_sender(accepted, accepted.batch.sequences, self._state.rejection_status, now)
+        return self.reject_to_client(accepted.table, accepted.batch, now)
+
+    def return_to_sender(
+        self, accepted: Ticket, sequences: Sequence[int], status: Status, now: int, retry: Retry | None = None
+    ) -> list[Effect]:
+        """Return messages to their sender. Those for a later stage carry their payloads, which it may have dropped."""
+        table = accepted.table
+        if self._tables.by_key.get(table_key(accepted.header)) is not table:
+            return []
+        header = latest_leg(table, accepted.header)
+        wanted = list(filter(table.is_running, sequences))
+        for sequence in wanted:
+            table.unmark_running(sequence)
+        if retry is None:
+            self._state.counters.turned_away += len(wanted)
+        items = list(sequences) if header.leg else wanted  # a leader counts cancelled messages until it is told
+        if not items or (header.leg and not self._state.leader_takes_back):
+            return []
+        if not header.leg and (
+            header.stage == 0 or accepted.header.leg or not self._callers.takes_back(accepted.sender)
+        ):
+            return self.refuse(table, header, items, status, now, retry if header.stage == 0 else None)
+        attempts = table.refuse(items) if header.at_most_once else None
+        batch = Batch(header, 0, items, [b""] * len(items), None, attempts, [status] * len(items))
+        batch.tries, batch.delay = retry or (accepted.batch.tries, 0)
+        if header.leg:
+            batch.header, batch.statuses = header.on(Leg.FROM_WORKER, header.term), [Status.BUSY] * len(items)
+            return self._state.to_leader(batch)
+        assert accepted.sender is not None, "takes_back is false without a sender"
+        payload_of = dict(zip(accepted.batch.sequences, accepted.batch.payloads, strict=True))
+        batch.payloads = [payload_of[item] for item in items]
+        batch.remaining = None if accepted.expires is None else max(0, accepted.expires - now)
+        return [Send(accepted.sender, batch)]
+
+    def give_back(self, accepted: Ticket, sequences: Sequence[int], status: Status | None, now: int) -> list[Effect]:
+        """Remove unstarted messages from the dedup table, and report `status` to their client unless it is None."""
+        table, header = accepted.table, accepted.header
+        if self._tables.by_key.get(table_key(header)) is not table:
+            return []  # the job was forgotten; if its client is back, it has resent them
+        waited_for = list(filter(table.is_running, sequences))
+        for sequence in waited_for:
+            table.unmark_running(sequence)
+        if status is None or not waited_for:
+            return []
+        self._state.counters.turned_away += len(waited_for)
+        return self.refuse(table, header, waited_for, status, now)
+
+    def reject_to_client(self, table: DedupTable, batch: Batch, now: int) -> list[Effect]:
+        """Reject messages. Even a later stage tells the client directly, because the client decides when to resend."""
+        for sequence in batch.sequences:
+            table.unmark_running(sequence)
+        self._state.counters.turned_away += len(batch)
+        status = self._state.rejection_status
+        return self.refuse(table, batch.header, batch.sequences, status, now)
+
+    def refuse(
+        self,
+        table: DedupTable | None,
+        header: Header,
+        sequences: Sequence[int],
+        status: Status,
+        now: int,
+        retry: Retry | None = None,
+    ) -> list[Effect]:
+        """Send a rejection to the client.
+
+        A later stage puts its name in the payload, because the stages before it have already run. For at-most-once
+        messages the rejection carries the attempt number, and any duplicate of that attempt is rejected too.
+        """
+        attempts = None
+        if table is not None and header.at_most_once and not header.parts:
+            attempts = table.refuse(sequences)
+        count = len(sequences)
+        later = str(header.target).encode() if header.stage else b""
+        batch = Batch(header.at(len(header.route)), 0, sequences, [later] * count, None, attempts, [status] * count)
+        if retry is not None:
+            batch.tries, batch.delay = retry
+        return self._replies.send(batch, now) if count else []
