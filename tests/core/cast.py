@@ -177,7 +177,7 @@ class Client(Harness):
 
     def ledger(self, number: int = 1) -> Ledger:
         job = self.node.jobs[number]
-        ends = job.ends
+        ends = job.counts
         return Ledger(job.sent, ends.delivered, ends.failed, ends.expired, ends.dead_lettered, job.in_flight)
 
 

@@ -286,7 +286,7 @@ def test_results_are_delivered_once() -> None:
     client.answer(0, 1)
     client.answer(0)
     assert client.delivered() == [Item(0, b"r0"), Item(1, b"r1")]
-    assert client.node.jobs[1].duplicates == 3
+    assert client.node.jobs[1].counts.duplicates == 3
 
 
 def test_an_answer_nobody_asked_for_is_dropped() -> None:
@@ -297,7 +297,7 @@ def test_an_answer_nobody_asked_for_is_dropped() -> None:
     client.answer(7)
     job.id = job.id._replace(incarnation=8)
     client.answer(0)
-    assert client.delivered() == [] and client.node.stale == 1 and job.duplicates == 1
+    assert client.delivered() == [] and client.node.stale == 1 and job.counts.duplicates == 1
 
 
 def test_failures_and_expiries_are_delivered_as_such() -> None:

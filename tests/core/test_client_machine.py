@@ -247,7 +247,7 @@ class ClientMachine(RuleBasedStateMachine):
                 "more than one payload beyond it"
             )
             if number not in self.source_over:
-                assert job.demanded == demanded
+                assert job.usage.demanded == demanded
                 assert demanded or unended or self.untaken[number] or not job.ready, "an empty window asks for more"
 
     @invariant()
@@ -255,7 +255,9 @@ class ClientMachine(RuleBasedStateMachine):
         flying = Counter[Peer]()
         for number, job in self.client.node.jobs.items():
             results = sum(size for _, size in self.untaken[number])
-            assert job.held_bytes == sum(len(job.open_messages.payload(one)) for one in job.open_messages) + results
+            assert (
+                job.usage.held_bytes == sum(len(job.open_messages.payload(one)) for one in job.open_messages) + results
+            )
             flying.update(f.link.instance.peer for f in job.open_messages.values() if f.link is not None)
         for link in self.client.node.instances():
             assert link.outstanding == flying[link.instance.peer]
@@ -288,7 +290,7 @@ class ClientMachine(RuleBasedStateMachine):
         for number in (1, 2, 3):
             assert sorted(self.ends[number]) == list(range(self.sent[number]))
             self.take_outcomes(number, 1_000)
-            assert self.client.ledger(number).in_flight == 0 and self.client.node.jobs[number].held_bytes == 0
+            assert self.client.ledger(number).in_flight == 0 and self.client.node.jobs[number].usage.held_bytes == 0
         self.the_ledger_adds_up()
 
 

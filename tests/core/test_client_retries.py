@@ -42,7 +42,7 @@ def test_without_an_answer_a_message_is_sent_again_after_5_10_and_20_seconds() -
         seen += [((step.now - BEGIN) / S, effect.batch.attempts) for effect in step.effects if isinstance(effect, Send)]
     assert seen == [(0, None), (5, [2]), (15, [3]), (35, [4]), (55, [5]), (75, [6])]
     assert set(client.sent()) == {Item(0, b"a", 0, attempt) for attempt in range(1, 7)}
-    assert client.node.jobs[1].retries == 5
+    assert client.node.jobs[1].counts.retries == 5
 
 
 def test_what_an_instance_says_it_has_is_not_sent_again() -> None:
@@ -102,7 +102,7 @@ def test_an_instance_whose_second_copy_came_back_may_have_died_with_the_first() 
     assert first.peer == again.peer
     client.post(Bounced(again.peer, again.batch, "unreachable"))
     client.down("one", 0 if first.peer == ONE else 1)
-    assert client.node.jobs[1].deaths_of(0) == (Death("one", first.peer),)
+    assert client.node.jobs[1].deaths.of(0) == (Death("one", first.peer),)
 
 
 def test_a_message_that_idle_instances_never_answer_is_dead_lettered() -> None:
@@ -244,7 +244,7 @@ def test_who_is_heard_again_did_not_die_with_anything() -> None:
     client.up()
     assert set(had[ONE]) < set(sent_by_peer(client)[ONE]) and len(client.sent()) == 3 * MAX_SUSPECTS
     job = client.node.jobs[1]
-    assert {sequence for sequence in job.open_messages if job.deaths_of(sequence)} == set(had[peer_of("one", 1)])
+    assert {sequence for sequence in job.open_messages if job.deaths.of(sequence)} == set(had[peer_of("one", 1)])
 
 
 def test_an_instance_of_a_later_stage_that_is_heard_again_did_not_die_either() -> None:
@@ -345,7 +345,7 @@ def test_a_message_says_with_whom_it_was_that_died() -> None:
     client.offer(b"a", b"b")
     worker = peer_of("one", 7)
     client.post(ControlReceived(peer_of("one"), LostMessages(7, 1, "one", worker, (0,), True, kept=True)))
-    assert client.node.jobs[1].retries == 0, "its leader goes on with it"
+    assert client.node.jobs[1].counts.retries == 0, "its leader goes on with it"
     client.down()
     here = client.up("one", 1)
     client.answer(0, peer=here)
@@ -378,7 +378,7 @@ def test_instances_that_lose_their_leases_together_are_no_deaths() -> None:
     for index in range(2 * MAX_DEATHS):
         client.up("one", index + 1)
         client.down("one", index, silent=False)
-    assert client.ledger() == Ledger(sent=1, in_flight=1) and not client.node.jobs[1].suspects
+    assert client.ledger() == Ledger(sent=1, in_flight=1) and not client.node.jobs[1].queue.suspects
 
 
 def test_who_leaves_cleanly_is_no_death() -> None:
@@ -475,7 +475,7 @@ def test_what_went_elsewhere_from_a_silent_instance_may_have_killed_it(why: str)
         client.alive(6, peer_of("one", 1))
     assert client.sent_to(peer_of("one", 1)) == [Item(0, b"a", 0, 2)]
     client.down("one")
-    assert client.node.jobs[1].deaths_of(0) == (Death("one", ONE),)
+    assert client.node.jobs[1].deaths.of(0) == (Death("one", ONE),)
 
 
 def test_what_an_instance_has_refused_did_not_kill_it() -> None:
@@ -490,7 +490,7 @@ def test_what_an_instance_has_refused_did_not_kill_it() -> None:
     client.answer(0, statuses=[Status.AWAY], payloads=[b""])
     client.down("one")
     assert client.sent_to(peer_of("one", 1)) == [Item(0, b"a", 0, 2)]
-    assert client.node.jobs[1].deaths_of(0) == ()
+    assert client.node.jobs[1].deaths.of(0) == ()
 
 
 def test_what_a_lost_leader_had_is_asked_for_again_and_not_suspected() -> None:
@@ -510,7 +510,7 @@ def test_suspects_of_a_later_stage_go_few_at_a_time_and_then_alone() -> None:
     client.forget()
     report_lost(client, *range(16), 20, instance=1)
     assert [item.sequence for item in client.sent()] == [0]
-    assert len(client.node.jobs[1].deaths_of(20)) == 1, "it waited here"
+    assert len(client.node.jobs[1].deaths.of(20)) == 1, "it waited here"
     client.offer(b"new")
     assert [item.sequence for item in client.sent()] == [0, 40]
 
@@ -627,7 +627,7 @@ def test_one_death_is_counted_once_however_many_say_so() -> None:
     client = two_stages(b"a")
     for _ in range(MAX_DEATHS):
         report_lost(client, 0)
-    assert client.delivered() == [] and len(client.node.jobs[1].deaths[0]["two"]) == 1
+    assert client.delivered() == [] and len(client.node.jobs[1].deaths.by_message[0]["two"]) == 1
 
 
 def test_a_message_that_kills_three_instances_of_a_later_stage_is_dead_lettered_with_their_names() -> None:

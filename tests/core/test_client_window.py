@@ -43,11 +43,11 @@ def test_the_default_window_grows_while_messages_are_quick() -> None:
         client = ready(window=window)
         job = client.node.jobs[1]
         while job.sent < 4 * WINDOW:
-            some = range(job.sent, job.sent + job.demanded)
+            some = range(job.sent, job.sent + job.usage.demanded)
             client.offer(*[b"x"] * len(some))
             client.answer(*some)
             client.post(Taken(1, len(some), len(some), 0))
-        assert (job.demanded > WINDOW) == grows
+        assert (job.usage.demanded > WINDOW) == grows
 
 
 def test_a_window_passes_with_what_its_caller_has_taken() -> None:
@@ -96,14 +96,14 @@ def test_one_stuck_message_holds_the_others_back_in_time() -> None:
     client.offer(*[b"x"] * MIN_WINDOW)
     client.answer(*range(1, MIN_WINDOW))
     client.post(Taken(1, MIN_WINDOW - 1, MIN_WINDOW - 1, 0))
-    while job.demanded:
-        first, wanted = job.sent, job.demanded
+    while job.usage.demanded:
+        first, wanted = job.sent, job.usage.demanded
         client.offer(*[b"x"] * wanted)
         client.answer(*range(first, first + wanted))
         client.post(Taken(1, wanted, wanted, 0))
     assert (MAX_WINDOWS_AHEAD - 1) * MIN_WINDOW < job.sent <= MAX_WINDOWS_AHEAD * MIN_WINDOW and job.watermark == 0
     client.answer(0)
-    assert job.demanded > 0
+    assert job.usage.demanded > 0
 
 
 def test_a_slow_caller_holds_back_bytes_too() -> None:
@@ -112,9 +112,9 @@ def test_a_slow_caller_holds_back_bytes_too() -> None:
     client.offer(b"x" * 100, b"x")
     client.forget()
     client.answer(0, 1, payloads=[b"y" * 950, b""], statuses=[Status.OK, Status.EMPTY])
-    assert client.demanded() == 0 and client.node.jobs[1].held_bytes == 950
+    assert client.demanded() == 0 and client.node.jobs[1].usage.held_bytes == 950
     client.post(Taken(1, 2, 2, 950))
-    assert client.node.jobs[1].held_bytes == 0
+    assert client.node.jobs[1].usage.held_bytes == 0
 
 
 def test_a_slow_source_of_large_payloads_is_not_asked_for_more_than_fits() -> None:
@@ -127,9 +127,9 @@ def test_a_slow_source_of_large_payloads_is_not_asked_for_more_than_fits() -> No
     client.post(Taken(1, 1, 1, 2))
     client.alive(10, ONE)
     job = client.node.jobs[1]
-    assert job.demanded * 100 <= 1_600, "the first few are asked for slow_start_limit"
-    client.offer(*[b"x" * 100] * job.demanded)
-    assert client.node.jobs[1].demanded == 0
+    assert job.usage.demanded * 100 <= 1_600, "the first few are asked for slow_start_limit"
+    client.offer(*[b"x" * 100] * job.usage.demanded)
+    assert client.node.jobs[1].usage.demanded == 0
 
 
 def test_what_a_source_withholds_is_asked_for_again_once_there_is_room() -> None:

@@ -45,12 +45,12 @@ def test_a_message_is_delivered_once_all_its_parts_are_there() -> None:
     client = opened()
     first, second = divide(0, 0, 9, 2)
     parts_to(client, [second], [b"two"])
-    assert client.delivered() == [] and client.node.jobs[1].held_bytes == 2 + 3
+    assert client.delivered() == [] and client.node.jobs[1].usage.held_bytes == 2 + 3
     parts_to(client, [second, first], [b"two", b"one"])
     (item,) = client.delivered()
     assert (item.sequence, item.payload, item.status) == (0, (b"one", b"two"), Status.MANY)
     client.post(Taken(1, 1, 1, 6))
-    assert client.node.jobs[1].held_bytes == 1
+    assert client.node.jobs[1].usage.held_bytes == 1
     assert client.ledger() == (2, 1, 0, 0, 0, 1)
 
 
@@ -94,10 +94,10 @@ def test_parts_of_a_message_that_has_ended_are_duplicates() -> None:
     client = opened()
     parts = divide(0, 0, 9, 2)
     parts_to(client, parts, [b"one", b"two"])
-    held = client.node.jobs[1].held_bytes
+    held = client.node.jobs[1].usage.held_bytes
     parts_to(client, parts, [b"one", b"two"])
-    assert len(client.delivered()) == 1 and client.node.jobs[1].duplicates == 2
-    assert client.node.jobs[1].held_bytes == held and not client.node.jobs[1].gathering
+    assert len(client.delivered()) == 1 and client.node.jobs[1].counts.duplicates == 2
+    assert client.node.jobs[1].usage.held_bytes == held and not client.node.jobs[1].parts.by_message
 
 
 def test_a_server_sends_the_parts_of_a_split_and_sends_them_again() -> None:

@@ -161,7 +161,7 @@ def test_a_table_of_a_message_that_has_ended_is_dropped_and_the_others_are_sent_
     client.forget()
     client.fold(0, b"x")
     assert [(item.sequence, item.attempt) for item in client.sent_to(peer_of("one"))] == [(0, 2)]
-    assert client.of(Absorbed) == [] and client.node.jobs[1].duplicates == 2
+    assert client.of(Absorbed) == [] and client.node.jobs[1].counts.duplicates == 2
     client.fold(0, b"x", count=1)
     assert client.of(Absorbed) == [Absorbed(1, 0, 1)]
 

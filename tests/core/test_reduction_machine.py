@@ -131,9 +131,9 @@ class Reductions(System):
         assert isinstance(node, ClientNode)
         if 1 in node.jobs:
             job = node.jobs[1]
-            counts = Ledger(job.sent, job.ends.delivered, 0, 0, 0, job.in_flight)
+            counts = Ledger(job.sent, job.counts.delivered, 0, 0, 0, job.in_flight)
             assert counts.adds_up and job.sent == self.offered, counts
-            assert len(job.open_messages) + job.demanded <= WINDOW
+            assert len(job.open_messages) + job.usage.demanded <= WINDOW
 
     @rule(data=st.data())
     def answer_late(self, data: st.DataObject) -> None:
@@ -192,7 +192,7 @@ class Reductions(System):
         assert self.ended and self.offered == MESSAGES
         client = self.places[CLIENT].harness.node
         assert isinstance(client, ClientNode)
-        assert list(client.jobs) == [1] and client.jobs[1].ends.delivered == MESSAGES
+        assert list(client.jobs) == [1] and client.jobs[1].counts.delivered == MESSAGES
         for _ in range(4):
             self.wait(0.5)
             self.quiet(2)

@@ -242,8 +242,8 @@ class System(RuleBasedStateMachine):
         if 1 in node.jobs:
             job = node.jobs[1]
             assert job.sent == self.offered and len(job.open_messages) + len(self.results) == self.offered
-            counts = Ledger(job.sent, job.ends.delivered, 0, 0, 0, job.in_flight)
-            assert counts.adds_up and len(job.open_messages) + job.untaken + job.demanded <= WINDOW
+            counts = Ledger(job.sent, job.counts.delivered, 0, 0, 0, job.in_flight)
+            assert counts.adds_up and len(job.open_messages) + job.usage.untaken + job.usage.demanded <= WINDOW
 
     # -- healed -------------------------------------------------------------------------------------------------------
 

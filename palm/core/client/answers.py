@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from typing import Sequence
 
-from palm.core.client.jobs import JobState, PartEnd
+from palm.core.client.jobs import JobState
+from palm.core.client.part_buffer import PartEnd
 from palm.core.delivery.parts import Part
 from palm.core.message import Batch, Payload, Status
 
@@ -22,7 +23,7 @@ def new_outcomes(job: JobState, batch: Batch) -> tuple[Sequence[int], list[Paylo
             if sequence in job.open_messages:
                 first.setdefault(sequence, i)
         known = list(first.values())
-        job.duplicates += len(sequences) - len(known)
+        job.counts.duplicates += len(sequences) - len(known)
         sequences = [sequences[i] for i in known]
         payloads = [payloads[i] for i in known]
         statuses = None if statuses is None else [statuses[i] for i in known]
@@ -55,7 +56,7 @@ def gathered(job: JobState, batch: Batch) -> tuple[list[int], list[Payload], lis
     for part, payload, status in zip(batch.sequences, batch.payloads, statuses, strict=True):
         sequence = int(part)
         if sequence not in job.open_messages or sequence in ends or not isinstance(part, Part):
-            job.duplicates += 1
+            job.counts.duplicates += 1
         elif status in REJECTED:
             ends[sequence] = (payload, status)
         else:

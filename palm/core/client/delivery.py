@@ -13,7 +13,7 @@ from palm.core.overload import read_overloaded
 def deliver(
     job: JobState, sequences: Sequence[int], payloads: list[Payload], statuses: Sequence[int] | None
 ) -> Deliver:
-    ends = job.ends
+    ends = job.counts
     if statuses is None or not any(statuses):
         statuses = None
         ok = len(sequences)
@@ -28,9 +28,7 @@ def deliver(
         ends.overloaded += sum(read_overloaded(payload) is not None for payload in expired)
         ends.dead_lettered += sum(1 for status in statuses if status == Status.DEAD_LETTERED)
         ends.failed += sum(1 for status in statuses if status in (Status.FAILED, Status.CANCELLED, Status.UNKNOWN_FATE))
-    job.untaken += len(sequences)
-    job.untaken_ok += ok
     size = sum(map(len, payloads)) if statuses is None else sum(map(results_bytes, payloads, statuses))
-    job.held_bytes += size
+    job.usage.add_outcomes(len(sequences), ok, size)
     job.window.record_results(len(sequences), size)
     return Deliver(job.id.number, sequences, payloads, None if statuses is None else list(statuses))

@@ -28,14 +28,14 @@ def explain(job: JobState, links: Links, now: int, is_up: Callable[[Peer], bool]
         return f"no live instance of {', '.join(absent)}"
     if not job.in_flight and not job.source_ended:
         return "its source has not produced the next message"
-    if not job.open_messages and job.untaken:
-        return f"{job.untaken} results are ready, but the caller is not reading them"
+    if not job.open_messages and job.usage.untaken:
+        return f"{job.usage.untaken} results are ready, but the caller is not reading them"
     in_flight = [f"{len(job.open_messages)} of {job.sent} messages in flight"] if counts else []
-    again = [f"{job.retries} sent again"] if job.retries else []
+    again = [f"{job.counts.retries} sent again"] if job.counts.retries else []
     parts = [", ".join(in_flight + again)] if in_flight or again else []
     if job.phase is not None:
         parts.append(f"{job.phase.absorbed} in {job.phase.reduction.held} partial results or in later stages")
-    have_some = {flight.link for flight in job.flights()}
+    have_some = {flight.link for flight in job.timeouts.flights()}
     for server in dict.fromkeys(stage.server for stage in job.whole_route):
         there = links.of(server).values()
         # For a later stage, the client does not know which instances hold the messages.

@@ -10,7 +10,8 @@ from __future__ import annotations
 from collections import OrderedDict
 from typing import Callable, Sequence
 
-from palm.core.client.jobs import JobState, Waiting
+from palm.core.client.jobs import JobState
+from palm.core.client.send_queue import Waiting
 from palm.core.delivery.joins import sink_instance_for
 from palm.core.delivery.quarantine import MAX_SUSPECTS
 from palm.core.effect import Effect, Send, SendControl
@@ -68,8 +69,8 @@ class LoadBalancer:
 
     def dispatch(self, job: JobState, now: int) -> list[Effect]:
         """Send the job's waiting messages, or put it in line behind other jobs. Call `serve_lines` afterwards."""
-        job.wake(now)
-        if not job.waiting and not job.suspects and not job.quarantine:
+        job.queue.wake(now)
+        if not job.queue.waiting and not job.queue.suspects and not job.queue.quarantine:
             return []
         links, sink = self._destinations_of(job.header)
         if not links:
@@ -79,7 +80,7 @@ class LoadBalancer:
         effects: list[Effect] = []
         must_wait = key in self.lines and not any(link.destination.is_congested(now) for link in links)
         self._send_waiting(job, links, 0 if must_wait else _ALL, now, effects)
-        if job.waiting and number not in self._held_back:
+        if job.queue.waiting and number not in self._held_back:
             finished = sum(link.window(job.header).finished_total for link in links)
             line = self.lines.get(key) or self.lines.setdefault(key, _Line(finished, now))
             line.jobs[number] = job
@@ -87,11 +88,14 @@ class LoadBalancer:
             line.finished = finished
             if job.header.is_call:
                 effects += self._shed(job, line, now)
-        if not job.suspects and not job.quarantine:
+        if not job.queue.suspects and not job.queue.quarantine:
             return effects
         effects += self._dispatch_suspects(job, links, now)
         in_order = self._links.has_ordered_sink(job.route)
-        while job.quarantine and (lost := job.quarantine.next(job.open_messages, in_order=in_order)) is not None:
+        while (
+            job.queue.quarantine
+            and (lost := job.queue.quarantine.next(job.open_messages, in_order=in_order)) is not None
+        ):
             link = lost.before if lost.before in links else min(links, key=_outstanding)
             effects.append(self._depart(job, lost, lost.sequences, link, now))
         return effects
@@ -116,9 +120,9 @@ class LoadBalancer:
             return True
         room = sum(link.window(job.header).room(now) for link in links)
         sent = self._send_waiting(job, links, max(1, room // min(len(line.jobs), TURNS_PER_WINDOW)), now, effects)
-        if not job.waiting or number in self._held_back:
+        if not job.queue.waiting or number in self._held_back:
             del line.jobs[number]
-            if job.suspects:
+            if job.queue.suspects:
                 effects += self._dispatch_suspects(job, links, now)
             return True
         if sent:
@@ -128,9 +132,9 @@ class LoadBalancer:
     def _shed(self, job: JobState, line: _Line, now: int) -> list[Effect]:
         """Reject the newest calls for as long as they cannot be answered by their deadlines."""
         effects: list[Effect] = []
-        newest = job.waiting[-1] if job.accepted_at == now else None
-        while job.waiting:
-            group = job.waiting[-1]
+        newest = job.queue.waiting[-1] if job.accepted_at == now else None
+        while job.queue.waiting:
+            group = job.queue.waiting[-1]
             if group.expires is None or group.attempt > 1 or group.avoid is not None:
                 break
             ahead, remaining = len(job.open_messages) + len(line.jobs) - 1, group.expires - now
@@ -141,7 +145,7 @@ class LoadBalancer:
             rejected = list(job.open_messages.present(group.sequences[-count:]))
             group.sequences = group.sequences[:-count]
             if not group.sequences:
-                job.waiting.pop()
+                job.queue.waiting.pop()
             if rejected:
                 payloads: list[Payload] = [overloaded(self._bottleneck(job), wait)] * len(rejected)
                 effects += self._outcomes(job, rejected, payloads, [Status.EXPIRED] * len(rejected))
@@ -159,8 +163,8 @@ class LoadBalancer:
     def _send_waiting(self, job: JobState, links: list[Link], most: int, now: int, effects: list[Effect]) -> int:
         """Send up to `most` waiting messages, and return how many. Repeats for the same instance need no room."""
         sent = 0
-        while job.waiting:
-            group = job.waiting[0]
+        while job.queue.waiting:
+            group = job.queue.waiting[0]
             sequences = job.open_messages.present(group.sequences)
             if job.deaths:
                 sequences = list(filter(job.waits, sequences))
@@ -179,7 +183,7 @@ class LoadBalancer:
                 if count < len(sequences):
                     group.sequences, group.before = sequences[count:], None
                     break
-            job.waiting.popleft()
+            job.queue.waiting.popleft()
         return sent
 
     def _without_suspects(self, job: JobState, group: Waiting, sequences: Sequence[int]) -> list[int]:
@@ -187,7 +191,7 @@ class LoadBalancer:
         suspects = list(filter(job.is_suspect, sequences))
         self._release(job, suspects)
         for sequence in suspects:
-            job.suspect(sequence, group.attempt, group.expires)
+            job.queue.suspect(sequence, group.attempt, group.expires)
         return [sequence for sequence in sequences if not job.is_suspect(sequence)]
 
     def _depart_as_fits(
@@ -200,7 +204,7 @@ class LoadBalancer:
         effects: list[Effect],
     ) -> int:
         """Spread the messages over the instances that have room, and return how many were sent."""
-        is_large = job.held_bytes > AHEAD_BYTES
+        is_large = job.usage.held_bytes > AHEAD_BYTES
         share, start = _share(sequences, links), 0
         are_new, links = _are_all_new(links), _ready_links(links)
         while start < len(sequences):
@@ -263,18 +267,18 @@ class LoadBalancer:
 
     def _dispatch_suspects(self, job: JobState, links: list[Link], now: int) -> list[Effect]:
         effects: list[Effect] = []
-        while job.suspects:
-            sequence = job.suspects[0].sequences[0]
+        while job.queue.suspects:
+            sequence = job.queue.suspects[0].sequences[0]
             if not job.waits(sequence):
-                job.suspects.popleft()
+                job.queue.suspects.popleft()
                 continue
-            alone = job.killed_again(sequence)
+            alone = job.deaths.count(sequence, job.route[0].server) > 1
             free = [link for link in links if self._may_try(link, alone)]
             if not free:
                 break
             link = min(free, key=lambda link: (len(self._quarantine.get(link.instance.peer, ())), link.is_blocked))
             self._quarantine.setdefault(link.instance.peer, {})[job.id.number, sequence] = alone
-            effects.append(self._depart(job, job.suspects.popleft(), [sequence], link, now))
+            effects.append(self._depart(job, job.queue.suspects.popleft(), [sequence], link, now))
         return effects
 
     def _may_try(self, link: Link, alone: bool) -> bool:
@@ -286,7 +290,7 @@ class LoadBalancer:
         job.depart(group, sequences, link, now)
         first = group.attempt == 1
         if not first:
-            job.retries += len(sequences)
+            job.counts.retries += len(sequences)
         batch = Batch(
             job.header,
             job.watermark,
@@ -295,7 +299,7 @@ class LoadBalancer:
             None if group.expires is None else max(0, group.expires - now),
             None if first else [group.attempt] * len(sequences),
             None,
-            job.deaths_of(sequences[0]) if job.deaths and len(sequences) == 1 else (),
+            job.deaths.of(sequences[0]) if job.deaths and len(sequences) == 1 else (),
             max(job.tries.get(sequence, 0) for sequence in sequences) if job.tries else 0,
         )
         return Send(link.instance.peer, batch)
@@ -305,10 +309,10 @@ class LoadBalancer:
 
         At-most-once messages keep waiting for that leader's answer.
         """
-        for flight in [] if job.at_most_once else [flight for flight in job.flights() if flight.link is link]:
+        for flight in [] if job.at_most_once else [flight for flight in job.timeouts.flights() if flight.link is link]:
             left = job.recall(flight)
-            job.moved_from(link.instance.peer, left)
-            job.requeue(Waiting(left, flight.attempt + 1, flight.expires))
+            job.deaths.moved_from(link.instance.peer, left)
+            job.queue.requeue(Waiting(left, flight.attempt + 1, flight.expires))
 
     def free_instances(self, job: JobState) -> None:
         """Release the quarantine slots of the job's suspects that have ended."""
@@ -320,7 +324,7 @@ class LoadBalancer:
 
         Otherwise an ordered sink could deadlock: it holds the late messages until the earlier one arrives.
         """
-        if late and job.suspects and job.suspects[0].sequences[0] < late[0]:
+        if late and job.queue.suspects and job.queue.suspects[0].sequences[0] < late[0]:
             self._release(job, late)
 
     def _release(self, job: JobState, sequences: Sequence[int]) -> None:

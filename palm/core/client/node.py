@@ -229,17 +229,17 @@ class ClientNode:
         outstanding = self._pipeline.outstanding(job)
         if outstanding >= job.window.size:
             return []
-        used_bytes = job.held_bytes + len(job.open_messages) * (job.window.result_bytes or 0)
-        room = job.window.room(outstanding, used_bytes, job.demanded)
+        used_bytes = job.usage.held_bytes + len(job.open_messages) * (job.window.result_bytes or 0)
+        room = job.window.room(outstanding, used_bytes, job.usage.demanded)
         if job.phase is None:
             room = min(room, job.window.slow_start_limit(now) - outstanding)
             job.grows_at = job.window.grows_at(now)
-        room = min(room, MAX_WINDOWS_AHEAD * job.window.limit - (job.sent + job.demanded - job.watermark))
+        room = min(room, MAX_WINDOWS_AHEAD * job.window.limit - (job.sent + job.usage.demanded - job.watermark))
         # Ask for at least a quarter of a window, because each request wakes the thread that reads the source.
-        if room <= 0 or (job.demanded and room < job.window.size // 4):
+        if room <= 0 or (job.usage.demanded and room < job.window.size // 4):
             return []
-        job.demanded += room
-        return [Demand(number, room, job.source_bytes + max(1, job.window.limit_bytes - used_bytes))]
+        job.usage.demanded += room
+        return [Demand(number, room, job.usage.source_bytes + max(1, job.window.limit_bytes - used_bytes))]
 
     def _offered(self, event: Offered, now: int) -> list[Effect]:
         job = self.jobs.get(event.number)
@@ -247,18 +247,16 @@ class ClientNode:
             return []
         if event.payloads:
             job.accept(event.payloads, now, event.deadline)
-        job.demanded -= event.withheld
+        job.usage.demanded -= event.withheld
         return self._balancer.dispatch(job, now) + self._demand(event.number, job, now)
 
     def _taken(self, event: Taken, now: int) -> list[Effect]:
         job = self.jobs.get(event.number)
         if job is None:
             return []
-        job.untaken -= event.outcomes
-        job.held_bytes -= event.payload_bytes
+        job.usage.remove_outcomes(event.outcomes, event.delivered if job.phase is None else 0, event.payload_bytes)
         if job.phase is None:
-            job.untaken_ok -= event.delivered
-            job.ends.delivered += event.delivered
+            job.counts.delivered += event.delivered
             return self._demand(event.number, job, now)
         effects = self._demand(event.number, job, now)
         for one in (job, *self._pipeline.hidden_jobs(job)):
@@ -270,7 +268,7 @@ class ClientNode:
         if job is None or job.ended:
             return []
         job.source_ended = True
-        job.demanded = 0
+        job.usage.demanded = 0
         return self._maybe_over(number, job, now)
 
     def _cancelled(self, event: Cancelled, now: int) -> list[Effect]:
@@ -353,7 +351,7 @@ class ClientNode:
             payloads = [payloads[i] for i in keep]
             statuses = [statuses[i] for i in keep]
         if sequences:
-            job.refusals = 0
+            job.queue.reset_backoff()
             effects += self._outcomes(job, sequences, payloads, statuses)
         self._measure(job, peer, were_open - len(job.open_messages), statuses, now)
         return effects + self._continue_job(identity.number, job, now)
@@ -512,8 +510,8 @@ class ClientNode:
         for number, job in list(self.jobs.items()) if now >= self._catching_up_until else ():
             if job.endless and not job.open_messages and not job.source_ended and job.due() is None:
                 continue  # no calls are open
-            effects += self._end(job, job.expired(now), Status.EXPIRED)
-            effects += self._resending.late(job, job.overdue(now), now)
+            effects += self._end(job, job.timeouts.expired(now), Status.EXPIRED)
+            effects += self._resending.late(job, job.timeouts.overdue(now), now)
             effects += self._continue_job(number, job, now)
         return effects
 

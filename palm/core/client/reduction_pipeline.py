@@ -5,7 +5,7 @@ from __future__ import annotations
 from itertools import chain, repeat
 from typing import Callable, Sequence
 
-from palm.core.client.jobs import EndCounts, JobState
+from palm.core.client.jobs import JobCounts, JobState
 from palm.core.client.phases import DELIVERED, Account, Emission, Phase, in_order
 from palm.core.client.reduction import MAX_PARTIALS, Group, Round
 from palm.core.client.window import Window
@@ -136,11 +136,11 @@ class ReductionPipeline:
         open_ = job.open_messages.present(span.sequences)
         phase = job.phase
         if phase is None or len(open_) < span.count or not phase.reduction.fits(span):
-            job.duplicates += span.count
+            job.counts.duplicates += span.count
             for group in job.take_back(open_):
                 group.attempt += 1
                 group.before = None
-                job.requeue(group)
+                job.queue.requeue(group)
             return []
         job.end(open_)
         phase.absorbed += span.count
@@ -169,7 +169,7 @@ class ReductionPipeline:
             job.phase.reduction.gap(sequence)
         if job.parent is None:
             for status in ends:
-                count_end(job.ends, status)
+                count_end(job.counts, status)
         bad = [i for i, status in enumerate(ends) if status not in DELIVERED]
         good = [sequences[i] for i, status in enumerate(ends) if status in DELIVERED]
         if job.parent is None:
@@ -217,8 +217,7 @@ class ReductionPipeline:
             payloads = [payload.failure if isinstance(payload, DeadLetterPayload) else payload for payload in payloads]
         ends = [Status.MANY if end == Status.EMPTY else end for end in ends]
         root = job.root
-        root.untaken += len(sequences)
-        root.held_bytes += sum(map(results_bytes, payloads, ends))
+        root.usage.add_outcomes(len(sequences), 0, sum(map(results_bytes, payloads, ends)))
         statuses = ends if any(ends) else None
         return [Deliver(root.id.number, sequences, payloads, statuses, emitted, in_order, keys or None)]
 
@@ -251,7 +250,7 @@ class ReductionPipeline:
         effects: list[Effect] = []
         for status, count in ends.items():
             if count:
-                count_end(job.ends, status, count)
+                count_end(job.counts, status, count)
                 effects.append(Settled(job.id.number, count, status))
         return effects
 
@@ -299,7 +298,7 @@ class ReductionPipeline:
                 payload = payload._replace(server=job.route[-1].server, function=job.route[-1].function)
             ends.append((payload, status))
         account.ends = [status for _, status in ends if status != Status.OK]
-        job.root.emitted += len(ends)
+        job.root.counts.emitted += len(ends)
         if phase.next_job is None:
             places = list(range(phase.emitted, phase.emitted + len(ends)))
             phase.emitted += len(ends)
@@ -329,11 +328,11 @@ class ReductionPipeline:
             return []
         effects: list[Effect] = []
         while phase.backlog:
-            room = behind.window.room(self.outstanding(behind), behind.held_bytes)
+            room = behind.window.room(self.outstanding(behind), behind.usage.held_bytes)
             if room <= 0:
                 break
             behind.accept(phase.send_on(behind.sent, room), now)
-            behind.demanded = 0
+            behind.usage.demanded = 0
             effects += self._dispatch(behind, now)
         if phase.has_given_all:
             behind.source_ended = True
@@ -345,7 +344,7 @@ class ReductionPipeline:
 
         This includes results waiting for the next phase, and any partial results above `MAX_PARTIALS`.
         """
-        count = len(job.open_messages) + job.root.untaken + job.demanded
+        count = len(job.open_messages) + job.root.usage.untaken + job.usage.demanded
         if job.phase is not None:
             count += len(job.phase.backlog) + max(0, job.phase.reduction.held - MAX_PARTIALS)
         return count
@@ -367,11 +366,11 @@ class ReductionPipeline:
         if phase is None or not phase.absorbed:
             return []
         count, phase.absorbed = phase.absorbed, 0
-        count_end(job.ends, Status.CANCELLED, count)
+        count_end(job.counts, Status.CANCELLED, count)
         return [Settled(job.id.number, count, Status.CANCELLED)]
 
 
-def count_end(ends: EndCounts, status: int, count: int = 1) -> None:
+def count_end(ends: JobCounts, status: int, count: int = 1) -> None:
     """Count `count` messages that ended with this status."""
     if status in DELIVERED:
         ends.delivered += count

@@ -16,13 +16,14 @@ from typing import Callable, Sequence
 
 from palm.core.client.answers import REJECTED
 from palm.core.client.flights import Flight
-from palm.core.client.jobs import RETRY_LEVELS, JobState, Waiting
+from palm.core.client.jobs import JobState
 from palm.core.client.load_balancer import LoadBalancer
+from palm.core.client.send_queue import Waiting
+from palm.core.client.timeouts import RETRY_LEVELS
 from palm.core.delivery.lost_messages import MAX_REPORTED, is_poison
 from palm.core.effect import Effect, SendControl
 from palm.core.message import Batch, Failure, LostMessages, Payload, Peer, Status, WhoHas
 from palm.core.peers.links import Link, Links
-from palm.core.scheduling.send_window import REFUSAL_PAUSE
 from palm.core.store_data.protocol import FUNCTION as STORE
 
 MAX_ATTEMPTS = 12
@@ -63,13 +64,15 @@ class Resending:
             or instance.draining
             or job.route[0].function == STORE
         )
-        for sequence in job.moved_before(instance.peer):
+        for sequence in job.deaths.moved_before(instance.peer):
             if not clean:
-                job.died_with(sequence, instance.server, instance.peer)
+                job.deaths.record(sequence, instance.server, instance.peer)
         # A drained instance has forwarded its results. Resending its messages elsewhere would run them again.
         if job.route[0].server != instance.server or (instance.draining and len(job.route) > 1):
             return []
-        return self._lost_flights(job, [flight for flight in job.flights() if flight.link is link], link, clean)
+        return self._lost_flights(
+            job, [flight for flight in job.timeouts.flights() if flight.link is link], link, clean
+        )
 
     def _lost_flights(self, job: JobState, flights: list[Flight], link: Link, clean: bool) -> list[Effect]:
         """Requeue the messages of a lost instance, as suspects unless `clean` is true."""
@@ -81,14 +84,14 @@ class Resending:
                 unknown += left
                 continue
             if clean:
-                job.requeue(Waiting(left, flight.attempt + 1, flight.expires))
+                job.queue.requeue(Waiting(left, flight.attempt + 1, flight.expires))
                 continue
             for sequence in left:
-                dead = job.died_with(sequence, link.instance.server, link.instance.peer) or []
+                dead = job.deaths.record(sequence, link.instance.server, link.instance.peer) or []
                 if is_poison(dead):
                     effects += self._dead_letter(job, sequence, link.instance.server, dead, flight.attempt)
                 else:
-                    job.suspect(sequence, flight.attempt + 1, flight.expires)
+                    job.queue.suspect(sequence, flight.attempt + 1, flight.expires)
         return effects + self._end(job, unknown, Status.UNKNOWN_FATE)
 
     def lost_downstream(self, job: JobState, report: LostMessages) -> list[Effect]:
@@ -99,7 +102,7 @@ class Resending:
         """
         if report.kept:
             for sequence in job.open_messages.present(report.sequences):
-                job.died_with(sequence, report.server, report.instance)
+                job.deaths.record(sequence, report.server, report.instance)
             return []
         if not any(stage.server == report.server for stage in job.route[1:]):
             return []
@@ -110,7 +113,7 @@ class Resending:
             return self._suspect(job, report, left)
         for group in job.take_back(left):
             group.attempt += 1
-            job.requeue(group)
+            job.queue.requeue(group)
         return []
 
     def leader_replaced_downstream(self, job: JobState, leader: Link) -> None:
@@ -121,14 +124,14 @@ class Resending:
         if not job.at_most_once and any(stage.server == leader.instance.server for stage in job.route[1:]):
             for group in job.take_back(job.open_messages.present(range(job.floor, job.sent))):
                 group.attempt += 1
-                job.requeue(group)
+                job.queue.requeue(group)
 
     def _suspect(self, job: JobState, report: LostMessages, sequences: Sequence[int]) -> list[Effect]:
         effects: list[Effect] = []
         for sequence in sequences:
-            if sequence in job.quarantine:
+            if sequence in job.queue.quarantine:
                 continue  # only a leftover part of it was there; blame the suspects that are in flight
-            dead = job.died_with(sequence, report.server, report.instance)
+            dead = job.deaths.record(sequence, report.server, report.instance)
             if dead is None:
                 continue
             flight = job.open_messages[sequence]
@@ -137,7 +140,7 @@ class Resending:
                 continue
             job.take_back([sequence])
             again = Waiting([sequence], flight.attempt + 1, flight.expires, flight.link)
-            job.quarantine.add(sequence, again, len(dead))
+            job.queue.quarantine.add(sequence, again, len(dead))
         return effects
 
     def _dead_letter(self, job: JobState, sequence: int, server: str, dead: list[Peer], attempt: int) -> list[Effect]:
@@ -151,8 +154,8 @@ class Resending:
         """Requeue messages that certainly did not arrive, so that another instance can get them at once."""
         for group in job.take_back(sequences):
             if group.attempt > 1:  # an earlier copy may have arrived
-                job.moved_from(peer, group.sequences)
-            job.requeue(group)
+                job.deaths.moved_from(peer, group.sequences)
+            job.queue.requeue(group)
 
     def on_rejected(
         self,
@@ -188,13 +191,10 @@ class Resending:
             if batch.tries:
                 group.avoid = peer
                 job.tries.update(dict.fromkeys(group.sequences, batch.tries))
-            job.delay(group, now + batch.delay)
-        if later and now >= job.refused_until:  # one overload causes many refusals
-            job.refusals += 1
-            job.refused_until = now + REFUSAL_PAUSE.delay_ns(job.refusals)
+            job.queue.delay(group, now + batch.delay)
         for group in later:
             group.pinned = job.at_most_once
-            job.delay(group, job.refused_until)
+            job.queue.delay(group, job.queue.back_off(now))
         for window in windows:
             if not batch.tries:
                 window.refused(now)
@@ -212,7 +212,7 @@ class Resending:
             if job.at_most_once or flight.asked_at is not None:
                 effects += self.overdue(job, flight, now)
             else:
-                asked += job.mark_queried(flight, now)
+                asked += job.timeouts.mark_queried(flight, now)
         links = {link.instance.peer: link for stage in job.route for link in self._links.of(stage.server).values()}
         return effects + [
             SendControl(peer, WhoHas(job.id.incarnation, job.id.number, tuple(asked[start : start + MAX_REPORTED])))
@@ -227,7 +227,7 @@ class Resending:
         A suspect among them may be waiting for an earlier suspect that has not been sent yet, so make room for that
         one.
         """
-        job.confirm_held(sequences, now)
+        job.timeouts.confirm_held(sequences, now)
         self._balancer.give_way(job, job.open_messages.present(sequences))
         return self._balancer.dispatch(job, now)
 
@@ -240,7 +240,7 @@ class Resending:
         if job.at_most_once:
             if working or flight.waits < RETRY_LEVELS:  # wait as long as ordinary retries would
                 flight.waits += not working
-                job.extend_timeout(flight, now)
+                job.timeouts.extend_timeout(flight, now)
                 return []
             return self._end(job, job.recall(flight), Status.UNKNOWN_FATE)
         link = flight.link
@@ -249,7 +249,7 @@ class Resending:
             and self._may_be_in_transit(flight, link)
             and not (link.suspected and self._has_destinations(job))
         ):
-            job.postpone(flight, now)
+            job.timeouts.postpone(flight, now)
             return []
         left = job.recall(flight)
         attempt = flight.attempt + 1
@@ -258,9 +258,9 @@ class Resending:
             failures: list[Payload] = [Failure("WORKER_LOST", "NoAnswer", text, attempt=MAX_ATTEMPTS)] * len(left)
             return self._outcomes(job, left, failures, [Status.DEAD_LETTERED] * len(left)) if left else []
         if link is not None and link.suspected:
-            job.moved_from(link.instance.peer, left)
+            job.deaths.moved_from(link.instance.peer, left)
         self._balancer.give_way(job, left)
-        job.requeue(Waiting(left, attempt, flight.expires, link))
+        job.queue.requeue(Waiting(left, attempt, flight.expires, link))
         return []
 
     def _may_be_in_transit(self, flight: Flight, link: Link) -> bool:

@@ -82,7 +82,7 @@ BUGS = (
     ),
     Planted(
         "only-twice",
-        "core.client.jobs:JobState.suspect",
+        "core.client.send_queue:SendQueue.suspect",
         first("if attempt > 2: return"),
         "a message is never redelivered after two instances have died holding it",
     ),

@@ -283,7 +283,7 @@ class ClientEngine:
         job = self.node.jobs.get(number)
         if job is None:
             return None
-        ends = job.ends
+        ends = job.counts
         return Ledger(
             sent=job.sent,
             delivered=ends.delivered,
@@ -296,7 +296,7 @@ class ClientEngine:
     def emitted(self, number: int) -> int:
         """Return how many results the job's reductions have produced."""
         job = self.node.jobs.get(number)
-        return 0 if job is None else job.emitted
+        return 0 if job is None else job.counts.emitted
 
     def progress_at(self, number: int) -> int | None:
         """Return when the job last made progress, in host time, or None for an unknown job."""

@@ -216,7 +216,7 @@ class Reporter:
             total=job.sent if job.source_ended else tally.totals.get(number),
             failed=counts.failed + counts.expired + counts.dead_lettered,
             rate_per_s=self._measure_rate(number, ended, now),
-            needs_servers=not job.ready or len(job.open_messages) > 0 or (job.source_ended and not job.untaken),
+            needs_servers=not job.ready or len(job.open_messages) > 0 or (job.source_ended and not job.usage.untaken),
         )
 
     def _measure_rate(self, number: int, ended: int, now: int) -> float:

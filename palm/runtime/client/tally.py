@@ -58,13 +58,13 @@ class Tally:
         job, ledger = self._jobs[number], self._ledger_of(number)
         assert ledger is not None, "every job that the node knows has a ledger"
         return RouteCounts(
-            succeeded=ledger.delivered + job.untaken_ok,
+            succeeded=ledger.delivered + job.usage.untaken_ok,
             failed=ledger.failed - ledger.cancelled,
             expired=ledger.expired,
             dead_lettered=ledger.dead_lettered,
             cancelled=ledger.cancelled,
-            redelivered=job.retries,
-            rejected=job.ends.overloaded,
+            redelivered=job.counts.retries,
+            rejected=job.counts.overloaded,
         )
 
     def backlog(self) -> tuple[int, dict[str, int]]:
@@ -80,7 +80,7 @@ class Tally:
     def backlog_of(self, number: int) -> int:
         """Count the messages of a job that are not at any instance, including the rest of a source with a length."""
         job = self._jobs[number]
-        unsent = len(job.open_messages) - sum(flight.left for flight in job.flights())
+        unsent = len(job.open_messages) - sum(flight.left for flight in job.timeouts.flights())
         if number in self.queues:
             return unsent + len(self.queues[number])
         if job.source_ended or job.endless:

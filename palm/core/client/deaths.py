@@ -1,0 +1,73 @@
+"""Records which instances died while they held a job's messages."""
+
+from __future__ import annotations
+
+from typing import Sequence
+
+from palm.core.message import Death, Peer
+
+
+class Deaths:
+    """The evidence against possible poison messages of one job.
+
+    Deaths are counted per server, because a failing host may take down an instance of every stage.
+    """
+
+    def __init__(self) -> None:
+        self.by_message: dict[int, dict[str, list[Peer]]] = {}
+        """The dead instances of each server, for every open message that has any."""
+        self._moved: dict[Peer, set[int]] = {}
+        """For each silent instance, the messages that were resent elsewhere and that it may still hold."""
+
+    def __bool__(self) -> bool:
+        return bool(self.by_message)
+
+    def count(self, sequence: int, server: str) -> int:
+        """Return how many instances of the server died holding the message."""
+        return len(self.by_message.get(sequence, {}).get(server, ()))
+
+    def record(self, sequence: int, server: str, instance: Peer) -> list[Peer] | None:
+        """Record that `instance` of `server` died holding the message.
+
+        Returns all instances of that server that have died with it, or None if this death was already recorded.
+        """
+        dead = self.by_message.setdefault(sequence, {}).setdefault(server, [])
+        if instance in dead:
+            return None
+        dead.append(instance)
+        return dead
+
+    def of(self, sequence: int) -> tuple[Death, ...]:
+        """Return the instances, at any stage, that died holding the message."""
+        servers = self.by_message.get(sequence, {}).items()
+        return tuple(Death(server, instance) for server, dead in servers for instance in dead)
+
+    def moved_from(self, instance: Peer, sequences: Sequence[int]) -> None:
+        """Record that these messages are being resent elsewhere while the silent `instance` may still hold them.
+
+        If the instance turns out to be dead, each of them counts one more death.
+        """
+        self._moved.setdefault(instance, set()).update(sequences)
+
+    def moved_before(self, instance: Peer) -> list[int]:
+        """Remove and return the open messages that `moved_from` recorded for an instance that is now gone."""
+        return sorted(self._moved.pop(instance, ()))
+
+    def clear(self, instance: Peer) -> None:
+        """Undo all deaths recorded for the instance."""
+        for sequence, servers in list(self.by_message.items()):
+            for server, dead in list(servers.items()):
+                if instance in dead:
+                    dead.remove(instance)
+                    if not dead:
+                        del servers[server]
+            if not servers:
+                del self.by_message[sequence]
+
+    def forget(self, sequences: Sequence[int]) -> None:
+        """Drop the records of messages that have ended."""
+        if self.by_message:
+            for sequence in sequences:
+                self.by_message.pop(sequence, None)
+        for moved in self._moved.values():
+            moved.difference_update(sequences)

@@ -1,0 +1,113 @@
+"""Tracks when a job's messages become overdue or expire."""
+
+from __future__ import annotations
+
+from collections import deque
+from heapq import heappop, heappush
+from typing import Iterable, Sequence
+
+from palm.core.backoff import Backoff
+from palm.core.client.flights import Flight, OpenMessages
+
+RESEND_AFTER = Backoff(first_ns=5_000_000_000, max_ns=20_000_000_000)
+RETRY_LEVELS = 3
+"""The timeout for an answer doubles with each attempt: 5 s, 10 s, and 20 s from then on."""
+
+RECHECK_DELAY_NS = 1_000_000_000
+"""How soon an overdue flight is checked again. Instances have this long to confirm that they hold its messages before
+they are resent.
+"""
+
+
+class Timeouts:
+    """The answer timeouts of a job's flights, and the deadlines of its messages.
+
+    A job can have thousands of open messages, so there is one timeout per flight. Timeouts have only a few lengths, so
+    each length has a FIFO queue instead of a heap. Entries for finished messages are discarded lazily.
+    """
+
+    def __init__(self, open_messages: OpenMessages) -> None:
+        self._open = open_messages
+        self._levels: list[deque[Flight]] = [deque() for _ in range(RETRY_LEVELS + 1)]
+        """Flights in order of `due`, with one queue for each timeout length. The last queue is for quick rechecks."""
+        self._expiries: list[tuple[int, int, Sequence[int]]] = []  # a heap
+
+    def start(self, flight: Flight, *, will_query: bool) -> None:
+        """Start the timeout of a flight that was just sent. `will_query` leaves time to send `WhoHas` first."""
+        level = min(flight.attempt, RETRY_LEVELS) - 1
+        flight.due = flight.sent_at + RESEND_AFTER.delay_ns(level + 1) - (RECHECK_DELAY_NS if will_query else 0)
+        self._levels[level].append(flight)
+
+    def add_deadline(self, sequences: range, expires: int) -> None:
+        heappush(self._expiries, (expires, sequences.start, sequences))
+
+    def due(self, floor: int) -> int | None:
+        """Return the time of the next timeout or deadline, or None. All messages below `floor` have ended."""
+        first = None
+        for level in self._levels:
+            while level and not level[0].left:
+                level.popleft()
+            if level and (first is None or level[0].due < first):
+                first = level[0].due
+        while self._expiries:
+            expires, _, sequences = self._expiries[0]
+            if sequences[-1] >= floor and self._open.present(sequences):
+                return expires if first is None or expires < first else first
+            heappop(self._expiries)
+        return first
+
+    def flights(self) -> list[Flight]:
+        """Return all flights that have open messages, grouped by timeout length."""
+        return [flight for level in self._levels for flight in level if flight.left]
+
+    def overdue(self, now: int) -> list[Flight]:
+        """Remove the overdue flights from their queues, and return them."""
+        flights = []
+        for level in self._levels:
+            while level and (not level[0].left or level[0].due <= now):
+                flight = level.popleft()
+                if flight.left:
+                    flights.append(flight)
+        return flights
+
+    def mark_queried(self, flight: Flight, now: int) -> list[int]:
+        """Mark an overdue flight as queried, schedule a recheck, and return its messages."""
+        flight.asked_at = now
+        self.postpone(flight, now)
+        return self._open.of(flight)
+
+    def confirm_held(self, sequences: Iterable[int], now: int) -> None:
+        """Restart the timeout of queried messages, because an instance has confirmed that it holds them."""
+        theirs: dict[Flight, list[int]] = {}
+        for sequence in sequences:
+            flight = self._open.get(sequence)
+            if flight is not None and flight.asked_at is not None:
+                theirs.setdefault(flight, []).append(sequence)
+        for flight, some in theirs.items():
+            level = min(max(flight.waits, flight.attempt), RETRY_LEVELS - 1)
+            due = now + RESEND_AFTER.delay_ns(level + 1) - RECHECK_DELAY_NS
+            rest = Flight(flight.link, some, flight.attempt, flight.sent_at, due, flight.expires, flight.window)
+            rest.waits = level + 1
+            self._open.move(some, rest)
+            flight.remove(len(some))
+            if rest.window is not None:
+                rest.window.add(len(some))
+            self._levels[level].append(rest)
+
+    def extend_timeout(self, flight: Flight, now: int) -> None:
+        """Restart the timeout of an overdue flight."""
+        level = min(flight.waits, RETRY_LEVELS) - 1
+        flight.due = now + RESEND_AFTER.delay_ns(level + 1)
+        self._levels[level].append(flight)
+
+    def postpone(self, flight: Flight, now: int) -> None:
+        """Schedule an overdue flight to be checked again soon."""
+        flight.due = now + RECHECK_DELAY_NS
+        self._levels[-1].append(flight)
+
+    def expired(self, now: int) -> list[int]:
+        """Return the open messages whose deadline has passed."""
+        late: list[int] = []
+        while self._expiries and self._expiries[0][0] <= now:
+            late += self._open.present(heappop(self._expiries)[2])
+        return late

@@ -1,0 +1,39 @@
+"""Tracks how much of its window a job is using."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+
+@dataclass(slots=True)
+class WindowUsage:
+    """What counts against a job's window besides its open messages: requests, bytes and unconsumed outcomes."""
+
+    demanded: int = 0
+    """The number of payloads requested from the source and not yet received. Meaningless for single calls."""
+    source_bytes: int = 0
+    """The total size of the payloads read from the source."""
+    untaken: int = 0
+    """The number of outcomes that are ready and that the caller has not consumed."""
+    untaken_ok: int = 0
+    """How many of the `untaken` outcomes are successful results."""
+    held_bytes: int = 0
+    """The memory used by the payloads and parts of open messages, and by unconsumed results."""
+
+    def add_payloads(self, count: int, size_bytes: int) -> None:
+        """Record that requested payloads have arrived from the source."""
+        self.demanded -= count
+        self.source_bytes += size_bytes
+        self.held_bytes += size_bytes
+
+    def add_outcomes(self, count: int, succeeded: int, size_bytes: int) -> None:
+        """Record that outcomes are ready for the caller."""
+        self.untaken += count
+        self.untaken_ok += succeeded
+        self.held_bytes += size_bytes
+
+    def remove_outcomes(self, count: int, succeeded: int, size_bytes: int) -> None:
+        """Record that the caller has consumed outcomes."""
+        self.untaken -= count
+        self.untaken_ok -= succeeded
+        self.held_bytes -= size_bytes
