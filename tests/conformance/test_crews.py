@@ -176,17 +176,21 @@ def test_abandoned_calls_run_if_the_notification_is_disabled() -> None:
 
 
 def seconds_after_giving_up(world: World, kind: str) -> float:
-    """Return how long the next call takes after earlier calls were abandoned."""
+    """Return how long the next call takes after earlier calls were abandoned.
+
+    It takes the same route, because a call on another one would not queue behind them.
+    """
+    route = ["front.doze", f"{kind}.who"]
 
     async def give_up(client: AsyncClient) -> None:
-        calls = [asyncio.ensure_future(client.call(["front.doze", f"{kind}.who"], b"1000|")) for _ in range(60)]
+        calls = [asyncio.ensure_future(client.call(route, b"1000|")) for _ in range(60)]
         await asyncio.sleep(1)
         for call in calls:
             call.cancel()
         ends = await asyncio.gather(*calls, return_exceptions=True)
         assert all(isinstance(end, asyncio.CancelledError) for end in ends)
         begin = world.now()
-        assert await client.call(f"{kind}.who", b"0|", timeout=100)
+        assert await client.call(route, b"0|", timeout=100)
         seconds.append(world.now() - begin)
 
     seconds: list[float] = []

@@ -275,6 +275,7 @@ def test_shrinking_keeps_a_surviving_instance() -> None:
     """If only one instance remained, its crash would break any check."""
     file = str(ROOT / "few.yaml")
     text = FEW.replace("check: goodput, job: main, least: 45/s", "check: exactly-once, job: main")
+    text = text.replace('at: 1s, do: crash, who: "clean[1]"', "when: {event: handling, nth: 50}, do: crash, who: that")
     with planted("acknowledge-before-work"):
         with Trials(file, 1, Target("exactly-once", "main"), seconds=600) as runs:
             shrunk = shrink(text, file, runs)
