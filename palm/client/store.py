@@ -6,10 +6,33 @@ Each operation is an ordinary message to the server's leader, so it is retried a
 
 from __future__ import annotations
 
-from typing import Any, AsyncIterator, Awaitable, Callable, Generic, Iterator, Literal, NamedTuple, Self, TypeVar
+from typing import (
+    Any,
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    Generic,
+    Iterator,
+    Literal,
+    NamedTuple,
+    Self,
+    SupportsIndex,
+    TypeVar,
+)
 
 from palm.client.client_core import CALL_TIMEOUT_S, ClientCore, Steps, Wake, check_seconds
-from palm.core.store_data.protocol import FUNCTION, WRITES, Code, Op, Reply, Request, WriteResult, denial_reason
+from palm.core.store_data.protocol import (
+    COUNTER_RANGE,
+    FUNCTION,
+    WRITES,
+    Code,
+    Op,
+    Reply,
+    Request,
+    WriteResult,
+    denial_reason,
+    old_release_reason,
+)
 from palm.core.text.names import check_name
 from palm.errors import PalmError, StoreRefused, StoreUnavailable, WaitTimeout, WatchGap
 from palm.wire.store import read_reply, write_request
@@ -77,6 +100,20 @@ class Operations:
     def append(self, wake: Wake, value: bytes, key: str) -> Steps[int]:
         reply = yield from self._request(wake, Request(Op.APPEND, self._key(key), self._bytes(value, key)))
         return reply.size
+
+    def compare_and_set(self, wake: Wake, key: str, expected: bytes | None, value: bytes) -> Steps[bool]:
+        expected = None if expected is None else self._bytes(expected, key)
+        request = Request(Op.COMPARE_AND_SET, self._key(key), self._bytes(value, key), expected=expected)
+        reply = yield from self._request(wake, request)
+        return bool(reply.size)
+
+    def increment(self, wake: Wake, key: str, amount: int) -> Steps[int]:
+        if not isinstance(amount, SupportsIndex):
+            raise TypeError(f"the amount to add to {key!r:.200} is {type(amount).__name__}, but an int is needed")
+        if int(amount) not in COUNTER_RANGE:
+            raise StoreRefused(f"the amount to add to {key!r:.200} is not a signed 64-bit integer")
+        reply = yield from self._request(wake, Request(Op.INCREMENT, self._key(key), b"%d" % amount))
+        return int(reply.value)
 
     def delete(self, wake: Wake, key: str) -> Steps[bool]:
         reply = yield from self._request(wake, Request(Op.DELETE, self._key(key)))
@@ -164,6 +201,8 @@ class Operations:
                 raise StoreRefused(reply.text)
             if reply.code == Code.GAP:
                 raise WatchGap(f"watch of {request.key!r:.200} in the store of {self.server!r}: {reply.text}")
+            if request.is_extended and reply.code == Code.OK and not reply.key:  # see `extended_op` in store.proto
+                raise StoreRefused(old_release_reason(request, f"the leader of {self.server!r}"))
             if reply.code != Code.WAITING:
                 return reply
             waits_for = reply.text
@@ -258,6 +297,59 @@ class Store(_StoreBase):
             StoreRefused: The key or value is too large, or a disk is full.
         """
         self.set(value, key)
+
+    def put_if_absent(self, key: str, value: bytes) -> bool:
+        """Write a value only if the key does not exist.
+
+        Args:
+            key: The key to create.
+            value: Its value.
+
+        Returns:
+            True if the value was written.
+
+        Raises:
+            StoreRefused: The key or value is too large, a disk is full, or a replica runs release 0.2.0 or older.
+        """
+        return self.compare_and_set(key, None, value)
+
+    def compare_and_set(self, key: str, expected: bytes | None, value: bytes) -> bool:
+        """Write a value only if the key still has the expected one.
+
+        Args:
+            key: The key to write.
+            expected: The value that the key must have, or None if it must not exist.
+            value: The new value.
+
+        Returns:
+            True if the value was written.
+
+        Raises:
+            StoreRefused: The two values exceed 16 MiB together, a disk is full, or a replica runs release 0.2.0 or
+                older.
+        """
+        written: bool = self._perform(lambda wake: self._operations.compare_and_set(wake, key, expected, value))
+        return written
+
+    def increment(self, key: str, amount: int = 1) -> int:
+        """Add to a counter atomically. A missing key counts as 0, and the value is stored in decimal, as in `b"42"`.
+
+        In a server function, the increment is applied once even if the message runs twice, and both runs get the same
+        result. This does not hold for functions with `batch` or for reductions.
+
+        Args:
+            key: The counter's key.
+            amount: The number to add, which may be negative.
+
+        Returns:
+            The new value.
+
+        Raises:
+            StoreRefused: The value or the result is not a signed 64-bit integer, a disk is full, or a replica runs
+                release 0.2.0 or older.
+        """
+        total: int = self._perform(lambda wake: self._operations.increment(wake, key, amount))
+        return total
 
     def append(self, value: bytes, key: str) -> int:
         """Append to a value atomically. A missing key is created.
@@ -422,6 +514,18 @@ class AsyncStore(_StoreBase):
     async def put(self, key: str, value: bytes) -> None:
         """Write a value, replacing any previous one. See `Store.put`."""
         await self.set(value, key)
+
+    async def put_if_absent(self, key: str, value: bytes) -> bool:
+        """Write a value only if the key does not exist. See `Store.put_if_absent`."""
+        return await self.compare_and_set(key, None, value)
+
+    async def compare_and_set(self, key: str, expected: bytes | None, value: bytes) -> bool:
+        """Write a value only if the key still has the expected one. See `Store.compare_and_set`."""
+        return await self._await(lambda wake: self._operations.compare_and_set(wake, key, expected, value))
+
+    async def increment(self, key: str, amount: int = 1) -> int:
+        """Add to a counter atomically. See `Store.increment`."""
+        return await self._await(lambda wake: self._operations.increment(wake, key, amount))
 
     async def append(self, value: bytes, key: str) -> int:
         """Append to a value atomically. See `Store.append`."""

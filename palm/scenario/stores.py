@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Annotated
 
-from palm.scenario.forms import DURATION, NAME, FieldKey, block_of, list_of, whole
+from palm.scenario.forms import DURATION, FLAG, NAME, FieldKey, block_of, list_of, whole
 
 S = 1_000_000_000
 
@@ -25,6 +25,8 @@ class StoreUse:
     pause_ns: Annotated[int, FieldKey("pause", DURATION)] = 0
     timeout_ns: Annotated[int, FieldKey("timeout", DURATION)] = 20 * S
     """The timeout for one operation. The outcome of an operation that times out is unknown."""
+    atomic: Annotated[bool, FieldKey("atomic", FLAG)] = False
+    """Whether clients use increments, compare-and-set and put-if-absent instead of sets and appends."""
     line: int = 0
 
 

@@ -89,7 +89,7 @@ def astore(server: object) -> AsyncStore:
 
 def _store_operations(server: object) -> Operations:
     own = nested(server)
-    attach = partial(own.origins.attach, is_ordered=getattr(server, "join", None) == "order")
+    attach = partial(own.origins.attach, server)
     return Operations(own.core, inside_of(server).server, "", _time_left(), attach)
 
 

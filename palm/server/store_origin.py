@@ -7,8 +7,9 @@ from hashlib import blake2b
 
 from palm.client.client_core import Steps, Wake
 from palm.client.store import Operations
+from palm.core.delivery.parts import path_of
 from palm.core.store.key_value import MAX_CALLERS
-from palm.core.store_data.protocol import WRITES, Origin, Request
+from palm.core.store_data.protocol import WRITES, Op, Origin, Request
 from palm.runtime.user_code.envelope import CURRENT, Envelope, Work
 
 
@@ -19,12 +20,16 @@ class Origins:
         self._tokens: OrderedDict[str, int] = OrderedDict()
         """The fencing token for each job, for as many jobs as the store remembers."""
 
-    def attach(self, operations: Operations, wake: Wake, request: Request, *, is_ordered: bool) -> Steps[Request]:
-        """Return the request with its origin, if the store needs one. `is_ordered` is true in an ordered sink."""
-        work = CURRENT.get()
-        if work is None or not is_ordered:
+    def attach(self, server: object, operations: Operations, wake: Wake, request: Request) -> Steps[Request]:
+        """Return the request of a function of `server` with its origin, if the store needs one."""
+        work, is_ordered = CURRENT.get(), getattr(server, "join", None) == "order"
+        if work is None or not (is_ordered or request.op == Op.INCREMENT) or not _has_message(server, work):
             return request
         origin = _origin_of(work)
+        if request.op == Op.INCREMENT and not work.together:  # a second run may be in a different batch
+            origin = origin._replace(increment=_next_increment(work, request.key))
+        if not is_ordered:
+            return request if origin.increment is None else request._replace(origin=origin)
         if origin.scope not in self._tokens:  # also before a read, which a later write may be based on
             version = yield from operations.now(wake)
             # A cancelled message may have been taken over before this process first used the store.
@@ -33,6 +38,22 @@ class Origins:
                 self._tokens.popitem(last=False)
         origin = origin._replace(token=self._tokens[origin.scope])
         return request._replace(origin=origin) if request.op in WRITES else request
+
+
+def _has_message(server: object, work: Work) -> bool:
+    """Whether the work belongs to a client's message. Reductions and `on_term` only borrow the form of one."""
+    return getattr(server, "kind", "") != "ReduceServer" and work.batch.header.target.function != "on_term"
+
+
+def _next_increment(work: Work, key: str) -> int:
+    """Identify an increment by its message, its key, and the number of earlier ones of that key in this execution."""
+    if work.increments is None or work.increments[0] != work.index:
+        work.increments = work.index, {}
+    counts = work.increments[1]
+    counts[key] = counts.get(key, 0) + 1
+    item = work.batch.sequences[work.index]
+    part = [(step.stage, step.place) for step in path_of(item)]  # `fork` differs if an earlier stage ran twice
+    return int.from_bytes(_digest(int(item), part, int(work.batch.header.task), key, counts[key])[:8])
 
 
 def _origin_of(work: Work) -> Origin:

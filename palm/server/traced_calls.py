@@ -67,7 +67,7 @@ class _TracedNested(Nested):
 def _begin_store_operation(payload: Any) -> effects.Effect | None:
     request = read_request(payload)
     name = "put" if request.op is Op.SET else request.op.name.lower()
-    value = f" {show(request.value)}" if request.op in (Op.SET, Op.APPEND) else ""
+    value = f" {show(request.value)}" if request.op in WRITES - {Op.DELETE, Op.DROP} else ""
     return effects.begin(STORE, f"store.{name} {request.key}{value}", writes=request.op in WRITES)
 
 
@@ -75,7 +75,11 @@ def _describe_reply(payload: Any, raw: bytes) -> str:
     reply, operation = read_reply(raw), read_request(payload).op
     if reply.code != Code.OK:
         return STORE_NOT_READY if reply.code == Code.WAITING else reply.text or "None"
-    return {Op.GET: show(reply.value), Op.LIST: f"{len(reply.keys)} keys"}.get(operation, "")
+    if operation == Op.COMPARE_AND_SET:
+        return str(bool(reply.size))
+    return {Op.GET: show(reply.value), Op.INCREMENT: show(reply.value), Op.LIST: f"{len(reply.keys)} keys"}.get(
+        operation, ""
+    )
 
 
 def _apply_delay(effect: effects.Effect) -> Steps[None]:

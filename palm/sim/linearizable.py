@@ -9,9 +9,11 @@ from __future__ import annotations
 
 from typing import Iterable, Literal, NamedTuple
 
+from palm.core.store_data.protocol import counter_of
+
 STEPS = 2_000_000
 
-Kind = Literal["get", "set", "append", "delete"]
+Kind = Literal["get", "set", "append", "delete", "compare_and_set", "increment"]
 
 
 class Operation(NamedTuple):
@@ -20,12 +22,14 @@ class Operation(NamedTuple):
     Args:
         client: The client's name.
         key: The key.
-        kind: `"get"`, `"set"`, `"append"` or `"delete"`.
-        value: The value that was written or appended.
-        result: The value or None for a get, the new length for an append, or whether the key existed for a delete.
+        kind: `"get"`, `"set"`, `"append"`, `"delete"`, `"compare_and_set"` or `"increment"`.
+        value: The value that was written or appended, or the amount of an increment in decimal.
+        result: The value or None for a get, the new length for an append, whether the key existed for a delete,
+            whether a compare-and-set wrote, or the new number for an increment.
         called: The time at which the operation started.
         returned: The time at which it returned. None means that its outcome is unknown: it may have taken effect
             at any later time, or never.
+        expected: The value that a compare-and-set requires. None, for a missing key, makes it a put-if-absent.
     """
 
     client: str
@@ -35,6 +39,7 @@ class Operation(NamedTuple):
     result: bytes | int | None
     called: int
     returned: int | None
+    expected: bytes | None = None
 
 
 class Finding(NamedTuple):
@@ -87,6 +92,15 @@ def step(state: bytes | None, operation: Operation) -> tuple[bool, bytes | None]
             return not known or operation.result == len(value), value
         case "delete":
             return not known or bool(operation.result) == (state is not None), None
+        case "compare_and_set":
+            matches = state == operation.expected
+            return not known or bool(operation.result) == matches, operation.value if matches else state
+        case "increment":
+            before = 0 if state is None else counter_of(state)
+            if before is None:
+                return not known, state  # the store refuses it
+            total = before + int(operation.value)
+            return not known or operation.result == total, b"%d" % total
 
 
 class _Event:

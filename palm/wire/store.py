@@ -64,7 +64,9 @@ def read_reply(payload: bytes) -> Reply:
 
 def _request(request: Request) -> pb.StoreRequest:
     return pb.StoreRequest(
-        op=request.op.value,  # type: ignore[arg-type]  # enum as int
+        op="WATCH" if request.is_extended else request.op.name,
+        extended_op=request.op.name if request.is_extended else None,
+        expected=request.expected,
         key=request.key,
         value=request.value,
         made=request.made,
@@ -77,9 +79,9 @@ def _request(request: Request) -> pb.StoreRequest:
 
 def _read_request(message: pb.StoreRequest) -> Request:
     try:
-        op = Op(message.op)
+        op = Op(message.extended_op or message.op)
     except ValueError as error:
-        raise BadFrame(f"this release does not know store operation {message.op}") from error
+        raise BadFrame(f"this release does not know store operation {message.extended_op or message.op}") from error
     return Request(
         op,
         message.key,
@@ -89,6 +91,7 @@ def _read_request(message: pb.StoreRequest) -> Request:
         _number(message.after),
         _number(message.epoch),
         _read_origin(message.origin) if message.HasField("origin") else None,
+        message.expected if message.HasField("expected") else None,
     )
 
 
@@ -96,7 +99,8 @@ def _read_origin(message: pb.StoreOrigin) -> Origin:
     if not is_peer(message.scope):
         raise BadFrame("the origin of a write has no valid scope")
     token = _number(message.token) if message.HasField("token") else None
-    return Origin(message.scope, _number(message.sequence), _number(message.watermark), token)
+    increment = message.increment if message.HasField("increment") else None
+    return Origin(message.scope, _number(message.sequence), _number(message.watermark), token, increment)
 
 
 def _reply(reply: Reply) -> pb.StoreReply:
@@ -182,6 +186,7 @@ def write_answer(answer: Answer) -> bytes:
         position=_position(answer.position),
         epoch=answer.epoch,
         error=answer.error[:_TEXT],
+        extended=answer.extended,
     )
     return pb.StoreAnswer(term=answer.term, state=state).SerializeToString()
 
@@ -197,7 +202,9 @@ def read_answer(payload: bytes) -> Answer:
             if not is_peer(state.copy):
                 raise BadFrame("a replica has no valid name")
             position = _read_position(state.position)
-            return State(term, state.copy, state.durable, position, _number(state.epoch), state.error[:_TEXT])
+            return State(
+                term, state.copy, state.durable, position, _number(state.epoch), state.error[:_TEXT], state.extended
+            )
     raise BadFrame("a replica's answer that this release does not know")
 
 

@@ -7,7 +7,7 @@ from typing import ClassVar as _ClassVar, Iterable as _Iterable, Mapping as _Map
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class StoreRequest(_message.Message):
-    __slots__ = ("op", "key", "value", "made", "start", "after", "epoch", "origin")
+    __slots__ = ("op", "key", "value", "made", "start", "after", "epoch", "origin", "extended_op", "expected")
     class Op(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
         __slots__ = ()
         NONE: _ClassVar[StoreRequest.Op]
@@ -18,6 +18,8 @@ class StoreRequest(_message.Message):
         DROP: _ClassVar[StoreRequest.Op]
         LIST: _ClassVar[StoreRequest.Op]
         WATCH: _ClassVar[StoreRequest.Op]
+        COMPARE_AND_SET: _ClassVar[StoreRequest.Op]
+        INCREMENT: _ClassVar[StoreRequest.Op]
     NONE: StoreRequest.Op
     GET: StoreRequest.Op
     SET: StoreRequest.Op
@@ -26,6 +28,8 @@ class StoreRequest(_message.Message):
     DROP: StoreRequest.Op
     LIST: StoreRequest.Op
     WATCH: StoreRequest.Op
+    COMPARE_AND_SET: StoreRequest.Op
+    INCREMENT: StoreRequest.Op
     OP_FIELD_NUMBER: _ClassVar[int]
     KEY_FIELD_NUMBER: _ClassVar[int]
     VALUE_FIELD_NUMBER: _ClassVar[int]
@@ -34,6 +38,8 @@ class StoreRequest(_message.Message):
     AFTER_FIELD_NUMBER: _ClassVar[int]
     EPOCH_FIELD_NUMBER: _ClassVar[int]
     ORIGIN_FIELD_NUMBER: _ClassVar[int]
+    EXTENDED_OP_FIELD_NUMBER: _ClassVar[int]
+    EXPECTED_FIELD_NUMBER: _ClassVar[int]
     op: StoreRequest.Op
     key: str
     value: bytes
@@ -42,19 +48,23 @@ class StoreRequest(_message.Message):
     after: int
     epoch: int
     origin: StoreOrigin
-    def __init__(self, op: _Optional[_Union[StoreRequest.Op, str]] = ..., key: _Optional[str] = ..., value: _Optional[bytes] = ..., made: bool = ..., start: _Optional[str] = ..., after: _Optional[int] = ..., epoch: _Optional[int] = ..., origin: _Optional[_Union[StoreOrigin, _Mapping]] = ...) -> None: ...
+    extended_op: StoreRequest.Op
+    expected: bytes
+    def __init__(self, op: _Optional[_Union[StoreRequest.Op, str]] = ..., key: _Optional[str] = ..., value: _Optional[bytes] = ..., made: bool = ..., start: _Optional[str] = ..., after: _Optional[int] = ..., epoch: _Optional[int] = ..., origin: _Optional[_Union[StoreOrigin, _Mapping]] = ..., extended_op: _Optional[_Union[StoreRequest.Op, str]] = ..., expected: _Optional[bytes] = ...) -> None: ...
 
 class StoreOrigin(_message.Message):
-    __slots__ = ("scope", "sequence", "watermark", "token")
+    __slots__ = ("scope", "sequence", "watermark", "token", "increment")
     SCOPE_FIELD_NUMBER: _ClassVar[int]
     SEQUENCE_FIELD_NUMBER: _ClassVar[int]
     WATERMARK_FIELD_NUMBER: _ClassVar[int]
     TOKEN_FIELD_NUMBER: _ClassVar[int]
+    INCREMENT_FIELD_NUMBER: _ClassVar[int]
     scope: str
     sequence: int
     watermark: int
     token: int
-    def __init__(self, scope: _Optional[str] = ..., sequence: _Optional[int] = ..., watermark: _Optional[int] = ..., token: _Optional[int] = ...) -> None: ...
+    increment: int
+    def __init__(self, scope: _Optional[str] = ..., sequence: _Optional[int] = ..., watermark: _Optional[int] = ..., token: _Optional[int] = ..., increment: _Optional[int] = ...) -> None: ...
 
 class StoreFence(_message.Message):
     __slots__ = ("owner", "token", "first", "writer", "sequence")
@@ -263,15 +273,17 @@ class StoreAnswer(_message.Message):
     def __init__(self, term: _Optional[int] = ..., state: _Optional[_Union[StoreState, _Mapping]] = ..., image: _Optional[_Union[StoreImage, _Mapping]] = ...) -> None: ...
 
 class StoreState(_message.Message):
-    __slots__ = ("copy", "durable", "position", "epoch", "error")
+    __slots__ = ("copy", "durable", "position", "epoch", "error", "extended")
     COPY_FIELD_NUMBER: _ClassVar[int]
     DURABLE_FIELD_NUMBER: _ClassVar[int]
     POSITION_FIELD_NUMBER: _ClassVar[int]
     EPOCH_FIELD_NUMBER: _ClassVar[int]
     ERROR_FIELD_NUMBER: _ClassVar[int]
+    EXTENDED_FIELD_NUMBER: _ClassVar[int]
     copy: str
     durable: bool
     position: StorePosition
     epoch: int
     error: str
-    def __init__(self, copy: _Optional[str] = ..., durable: bool = ..., position: _Optional[_Union[StorePosition, _Mapping]] = ..., epoch: _Optional[int] = ..., error: _Optional[str] = ...) -> None: ...
+    extended: bool
+    def __init__(self, copy: _Optional[str] = ..., durable: bool = ..., position: _Optional[_Union[StorePosition, _Mapping]] = ..., epoch: _Optional[int] = ..., error: _Optional[str] = ..., extended: bool = ...) -> None: ...

@@ -39,6 +39,29 @@ def appends_are_applied_once_and_in_order(client: Client) -> None:
     assert store.get("log") == b"0123456789"
 
 
+def conditional_writes_need_the_expected_value(client: Client) -> None:
+    """An empty value is not the same as a missing key."""
+    store = client.store("plain").session("conditional")
+    assert not store.compare_and_set("a", b"", b"x") and store.get("a") is None
+    assert store.put_if_absent("a", b"") and not store.put_if_absent("a", b"x")
+    assert store.compare_and_set("a", b"", b"y") and not store.compare_and_set("a", b"", b"z")
+    assert store.get("a") == b"y"
+
+
+def counters_are_decimal_64_bit_integers(client: Client) -> None:
+    """A refused increment changes nothing."""
+    store = client.store("parallel").session("counters")
+    assert [store.increment("n"), store.increment("n", -3), store.get("n")] == [1, -2, b"-2"]
+    store.put("text", b"1.5")
+    with pytest.raises(StoreRefused, match="not a decimal integer"):
+        store.increment("text")
+    with pytest.raises(StoreRefused, match="would become -9223372036854775810"):
+        store.increment("n", -(2**63))
+    with pytest.raises(TypeError, match="is float, but an int is needed"):
+        store.increment("n", 0.5)  # type: ignore[arg-type]  # the mistake under test
+    assert store.increment("n", 0) == -2
+
+
 def store_generates_unique_keys(client: Client) -> None:
     """The generated keys belong to the session."""
     store = client.store("plain").session("made")
@@ -126,6 +149,8 @@ def a_large_value_comes_back_whole_and_one_over_the_limit_is_refused(client: Cli
 CHECKS: list[Check] = [
     get_returns_the_last_written_value,
     appends_are_applied_once_and_in_order,
+    conditional_writes_need_the_expected_value,
+    counters_are_decimal_64_bit_integers,
     store_generates_unique_keys,
     sessions_are_isolated_and_dropped_whole,
     long_listings_are_complete,

@@ -6,10 +6,11 @@ import pytest
 
 from palm.core.message import Status
 from palm.core.store import key_value, requests
+from palm.core.store.replica import SnapshotChunk, State
 from palm.core.store.requests import HOLD_TIMEOUT_NS
-from palm.core.store_data.protocol import Code, Op, Request
+from palm.core.store_data.protocol import Code, Op, Origin, Request
 from palm.core.store_data.rows import Position
-from tests.core.shelf import EPOCH, ME, NEAR, Shelf, counting, in_service, member
+from tests.core.shelf import EPOCH, ME, NEAR, TERM, Shelf, counting, in_service, member
 
 GET, SET = Request(Op.GET, "a"), Request(Op.SET, "a", b"x")
 WATCH = Request(Op.WATCH, "", after=2, epoch=EPOCH)
@@ -93,3 +94,32 @@ def test_only_the_latest_refusals_are_remembered(monkeypatch: pytest.MonkeyPatch
         shelf.primary.ask(pending)
         shelf.turn()
     assert codes(shelf) == [Code.REFUSED, Code.REFUSED, Code.REFUSED, Code.OK]
+
+
+def test_replica_of_an_older_release_gets_a_snapshot_and_blocks_only_new_operations() -> None:
+    shelf = in_service(NEAR)
+    others, increment = shelf.primary.others, Request(Op.INCREMENT, "n", b"1")
+    shelf.ask(increment)
+    old = State(TERM, NEAR.peer, False, Position(EPOCH, 2), EPOCH, extended=False)
+    shelf.primary.on_answer(NEAR.peer, others.by_peer[NEAR.peer].number, old, shelf.now)
+    shelf.turn()
+    assert isinstance(others.commands[-1].command, SnapshotChunk)
+    shelf.ask(increment)
+    shelf.ask(SET)
+    shelf.say(NEAR, 4)
+    assert codes(shelf) == [Code.OK, Code.REFUSED, Code.OK]
+
+
+def test_increment_is_remembered_until_its_message_ends_or_the_table_is_full(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(key_value, "MAX_INCREMENTS", 2)
+    shelf = in_service()
+
+    def increment(sequence: int, watermark: int = 0) -> bytes | str:
+        shelf.ask(Request(Op.INCREMENT, "n", b"1", origin=Origin(NEAR.peer, sequence, watermark, None, sequence)))
+        reply = shelf.primary.requests.responses.pop().reply
+        assert reply is not None
+        return reply.value or reply.text
+
+    assert [increment(sequence) for sequence in (0, 1, 0, 1, 2, 1, 0)] == [b"1", b"2", b"1", b"2", b"3", b"2", b"4"]
+    assert increment(3, watermark=3) == b"5"
+    assert "has already ended" in str(increment(0))

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from palm import Client
-from tests.support.cluster import LETTERS, cluster
+from palm import Client, StoreRefused
+from tests.support.cluster import LETTERS, cluster, wait_until
 
 RELEASES = ["c6dcf6d", "111f6cd"]
 SLOW = Path(__file__).with_name("slow.py")
@@ -77,3 +77,34 @@ def test_releases_share_slow_jobs_at_every_stage(released: str, kind: str) -> No
         workers = instances if kind == "Plain" else [*instances[1:4], *instances[5:]]
         assert {int(pid) for row in rows for pid in row[1:]} >= {one.pid for one in workers}
         assert instances[1].wait() == 0
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("release", RELEASES)
+def test_atomic_store_operations_wait_for_the_end_of_an_upgrade(released: str) -> None:
+    """The older instance is first the leader, and later a backup that joins a store with increments in its log."""
+    with cluster() as made, Client(made.endpoint, timeout=40) as client:
+        store = client.store("kv")
+
+        def is_refused() -> bool:
+            try:
+                store.increment("n", 0)
+            except StoreRefused as error:
+                assert "runs an older one" in str(error)
+                return True
+            return False
+
+        older = made.start("run", LETTERS, "--name", "kv", script=released)
+        store.put("n", b"5")
+        assert is_refused()
+        newer = made.serve("--name", "kv")
+        older.interrupt()
+        assert older.wait() == 0
+        wait_until(lambda: not is_refused(), 20, lambda: "still refused")
+        assert store.increment("n") == 6
+        made.start("run", LETTERS, "--name", "kv", script=released)
+        wait_until(is_refused, 30, lambda: "not refused")
+        store.append(b"0", "n")
+        newer.interrupt()
+        assert newer.wait() == 0
+        assert store.get("n") == b"60"

@@ -44,6 +44,24 @@ def test_duplicated_append_is_detected() -> None:
     assert linearizable([append, did("get", b"", b"xx", 2, 3)]).holds is False
 
 
+def test_lost_or_repeated_increment_is_detected() -> None:
+    first = did("increment", b"2", 2, 0, 5)
+    assert [linearizable([first, did("increment", b"3", total, 1, 4)]).holds for total in (5, 3, 8)] == [
+        True,
+        False,
+        False,
+    ]
+
+
+def test_only_one_conditional_write_may_win() -> None:
+    """Both expect a missing key at first, and then the same value."""
+    one, two = did("compare_and_set", b"a", 1, 1, 5), did("compare_and_set", b"b", 1, 1, 5)
+    assert linearizable([one, two]).holds is False
+    assert linearizable([one, two._replace(result=0)]).holds
+    assert linearizable([one, two._replace(expected=b"a")]).holds
+    assert linearizable([one._replace(result=0)]).holds is False
+
+
 def test_search_gives_up_at_its_step_limit() -> None:
     """The result is then unknown, and not a guess."""
     many = [did("set", b"%d" % n, None, 0, 100) for n in range(12)]

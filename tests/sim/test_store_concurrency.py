@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import time
+from collections.abc import Iterator
 
 import pytest
 
-from palm import SinkServer
+import palm
+from palm import RegisteredServer, SinkServer
 from palm.testing.simulate import simulate
 
 
@@ -37,3 +40,54 @@ def test_frozen_ordered_sink_does_not_roll_the_store_back(slow: int) -> None:
             assert sorted(client.map(numbers, "totals.add", returns=int)) == list(numbers)
         sim.run(60)
         assert json.loads(store.get("total") or "") == [40, 820]
+
+
+class Counter(RegisteredServer):
+    def split(self, text: str) -> Iterator[str]:
+        yield from text.split()
+
+    def count(self, word: str) -> int:
+        self.store.increment("words")
+        total = self.store.increment("words")
+        self.mark("counted")
+        time.sleep(0.02)
+        return total
+
+    @palm.function(retries=1)
+    async def flaky(self, word: str) -> int:
+        totals = await asyncio.gather(self.astore.increment("words"), self.astore.increment("words"))
+        if self.message.tries == 1:
+            raise OSError("failed after counting")
+        return max(totals)
+
+    @palm.function(process=True, retries=1)
+    def in_child(self, word: str) -> int:
+        total = self.count(word)
+        if self.message.tries == 1:
+            raise OSError("failed after counting")
+        return total
+
+    @palm.function(batch=4)
+    def batched(self, words: list[str]) -> list[int]:
+        return [self.store.increment("words", 2) for _ in words]
+
+
+@pytest.mark.parametrize("fault", ["crash", "freeze"])
+def test_increments_count_once_when_messages_run_twice(fault: str) -> None:
+    """Each part of a message counts, and so does each increment of the same key."""
+    with simulate(Counter, name="counter", instances=3, seed=1) as sim:
+        client = sim.client(timeout=60)
+        client.store("counter").put("words", b"0")
+        sim.run(2)
+        sim.when("mark", sim.crash if fault == "crash" else lambda name: sim.freeze(name, 20), nth=10)
+        assert len(list(client.map(["a b a"] * 20, ["counter.split", "counter.count"]))) == 60
+        sim.run(30)
+        assert client.store("counter").get("words") == b"120"
+
+
+@pytest.mark.parametrize("function", ["flaky", "in_child", "batched"])
+def test_increments_count_once_for_each_client_and_call(function: str) -> None:
+    """A retry gets the result of the first run."""
+    with simulate(Counter, name="counter", seed=1) as sim:
+        clients = [sim.client(), sim.client()] * 2
+        assert [client.call(f"counter.{function}", "a", returns=int) for client in clients] == [2, 4, 6, 8]

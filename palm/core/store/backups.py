@@ -118,6 +118,13 @@ class Backups:
         said = other.state is not None and other.state.term == self._term
         return said or other.link.suspected or now - other.answered_at >= REPLICA_LOST_AFTER_NS
 
+    def old_release(self) -> str:
+        """Name an instance whose replica cannot apply extended requests, or return "" if there is none."""
+        for peer, other in self.by_peer.items():
+            if other.state is not None and not other.state.extended:
+                return f"instance {peer} on {other.link.instance.host}"
+        return ""
+
     def version_of(self, state: State | None) -> int:
         """Return the replica's version of the store, or -1 if it is unknown or the replica has diverged."""
         if state is None or state.term != self._term or state.epoch != self._copy.store.epoch:
@@ -168,7 +175,9 @@ class Backups:
         if entries is not None and other.image is None:
             # Replicate only entries that are on the local disk; later ones may still be rolled back.
             batch = batch_of(entry for entry in entries if entry.position.version <= persisted.version)
-            return Append(self._term, state.position, batch) if batch else None
+            # An older release cannot apply extended entries, so it gets their result in a snapshot.
+            if state.extended or not any(entry.request.is_extended for entry in batch):
+                return Append(self._term, state.position, batch) if batch else None
         if other.image is None:
             if not self._copy.is_persisted:
                 return None

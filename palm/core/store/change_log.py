@@ -102,4 +102,4 @@ def _weight(entry: LogEntry, changes: tuple[WriteResult, ...], rows: list[Row]) 
     made = sum(len(change.value) for change in changes if not grown_bytes(change.value))
     left = sum(row.grown for row in rows if isinstance(row, KeyRow) and not (row.item and grown_bytes(row.item.value)))
     dropped = sum(row.items.grown for row in rows if isinstance(row, DroppedRange))
-    return ROW_BYTES + len(entry.request.value) + made + left + dropped
+    return ROW_BYTES + entry.request.size + made + left + dropped

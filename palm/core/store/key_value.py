@@ -7,15 +7,26 @@ are part of the state (RIFL; Lee et al., 2015), so a write that is sent twice is
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from itertools import islice
 from typing import Iterable, Iterator, Literal
 
 from palm.core.message import JobId, Peer
 from palm.core.store import fencing
 from palm.core.store.change_log import ChangeLog
-from palm.core.store_data.append_buffer import append, grown_bytes
+from palm.core.store_data.append_buffer import Value, append, grown_bytes
 from palm.core.store_data.items import StoreItem, StoreItems
-from palm.core.store_data.protocol import MAX_VALUE_BYTES, Code, Op, Origin, Reply, Request, WriteResult
+from palm.core.store_data.protocol import (
+    COUNTER_RANGE,
+    MAX_VALUE_BYTES,
+    Code,
+    Op,
+    Origin,
+    Reply,
+    Request,
+    WriteResult,
+    counter_of,
+)
 from palm.core.store_data.rows import CallerRow, DroppedRange, KeyRow, LogEntry, Position, PositionRow, ReplyRow, Row
 
 MAX_STORE_BYTES = 1 << 30
@@ -25,6 +36,12 @@ PAGE_KEYS = 1_000
 
 MAX_CALLERS = 16_384
 """Maximum number of jobs whose replies are kept for deduplication. The job that wrote least recently is evicted."""
+
+MAX_INCREMENTS = 100_000
+"""Maximum number of increments by functions that are remembered, at about 500 bytes each. The oldest is evicted."""
+
+_ORIGIN = 1 << 62
+"""The job number that marks the rows of an `Origin.scope`. No client counts this far."""
 
 
 class StoreCopy:
@@ -44,6 +61,8 @@ class StoreCopy:
         """Saved replies to writes that their clients may still retry."""
         self._callers: dict[JobId, CallerRow] = {}
         """The jobs that have written, most recent last."""
+        self._increments: OrderedDict[tuple[JobId, int], int] = OrderedDict()
+        """The saved replies that belong to increments by functions, each with its version, oldest first."""
         self._history = ChangeLog()
         """The recent changes, up to `position`."""
 
@@ -70,6 +89,7 @@ class StoreCopy:
     def complete(self) -> None:
         """Finish loading: sort the jobs by their last write, and start the change log."""
         self._callers = {caller.job: caller for caller in sorted(self._callers.values(), key=_write_order)}
+        self._increments = OrderedDict(sorted(self._increments.items(), key=lambda one: one[1]))
         self._history.begin(self.position)
 
     @classmethod
@@ -132,6 +152,10 @@ class StoreCopy:
             replies[sequence] = reply
         elif not replies:
             del self._replies[job]
+        if reply is not None and job.number == _ORIGIN:
+            self._increments[job, sequence] = reply.version
+        else:
+            self._increments.pop((job, sequence), None)
         return ReplyRow(job, sequence, before)
 
     def _put_caller(self, caller: CallerRow) -> CallerRow:
@@ -190,6 +214,12 @@ class StoreCopy:
             return "through"
         return self._replies.get(job, {}).get(sequence)
 
+    def incremented(self, origin: Origin | None) -> Reply | None:
+        """Return the saved reply if an earlier execution of the message has already made this increment."""
+        if origin is None or origin.increment is None:
+            return None
+        return self._replies.get(_job_of(origin), {}).get(origin.increment)
+
     def staleness(self, request: Request, writer: str) -> str:
         """Return the reason why a function's write comes too late, or "" if it does not. `writer` is its process."""
         origin = request.origin
@@ -206,7 +236,13 @@ class StoreCopy:
         return ""
 
     def refusal(self, request: Request) -> str:
-        """Return the reason why the write would exceed a size limit, or "" if it fits."""
+        """Return the reason why the write cannot be applied to the current content, or "" if it can."""
+        if request.op == Op.INCREMENT:
+            total = self._sum(request)
+            if total is None:
+                return f"{request.key!r:.200} cannot be incremented: its value is not a decimal integer such as b'42'"
+            if total not in COUNTER_RANGE:
+                return f"{request.key!r:.200} would become {total}, which is not a signed 64-bit integer"
         if request.op == Op.APPEND:
             item = self.items.get(request.key)
             size = len(request.value) + (0 if item is None else len(item.value))
@@ -215,7 +251,7 @@ class StoreCopy:
                     f"{request.key!r:.200} would grow to {size} bytes, over the limit of {MAX_VALUE_BYTES} "
                     "(append to another key)"
                 )
-        if request.op in (Op.SET, Op.APPEND) and self.bytes + self._growth(request) > MAX_STORE_BYTES:
+        if request.op not in (Op.DELETE, Op.DROP) and self.bytes + self._growth(request) > MAX_STORE_BYTES:
             return (
                 f"the store holds {self.bytes} bytes, and {len(request.value)} more for {request.key!r:.200} exceed "
                 f"{MAX_STORE_BYTES} (delete keys, drop sessions, or use several servers)"
@@ -227,7 +263,13 @@ class StoreCopy:
         before = None if request.made else self.items.get(request.key)
         if before is None:
             return len(request.key) + len(request.value)
-        return len(request.value) - (len(before.value) if request.op == Op.SET else 0)
+        return len(request.value) - (0 if request.op == Op.APPEND else len(before.value))
+
+    def _sum(self, request: Request) -> int | None:
+        """Return the result of an increment, or None if the key's value is not a counter."""
+        item = self.items.get(request.key)
+        before = 0 if item is None else counter_of(item.value)
+        return None if before is None else before + int(request.value)
 
     def apply(self, entry: LogEntry) -> tuple[Reply, list[Row], list[Row]]:
         """Apply the next log entry. Return the reply, the new rows, and the replaced rows for `undo`."""
@@ -235,7 +277,7 @@ class StoreCopy:
         reply, rows, changes = self._outcome(entry)
         rows += self._remember(entry, reply)
         if entry.request.origin is not None:
-            rows += self._remember_origin(entry, entry.request.origin)
+            rows += self._remember_origin(entry, entry.request.origin, reply)
         rows += self._evict([row.job for row in rows if isinstance(row, CallerRow)])
         rows.append(PositionRow(self.epoch, entry.position))
         before = [self.put(row) for row in rows]
@@ -263,14 +305,19 @@ class StoreCopy:
             case Op.SET:
                 if request.made:
                     key = self._new_key(key, version)
-                change = WriteResult(version, "set", key, request.value)
-                return self._done(key, version), [self._row(key, StoreItem(request.value, version))], (change,)
+                return self._set(request.value, self._done(key, version))
+            case Op.COMPARE_AND_SET:
+                item = self.items.get(key)
+                if request.expected != (None if item is None else bytes(item.value)):
+                    return self._done(key, version), [], ()
+                return self._set(request.value, self._done(key, version)._replace(size=1))
+            case Op.INCREMENT:
+                total = str(self._sum(request)).encode()
+                return self._set(total, self._done(key, version)._replace(value=total))
             case Op.APPEND:
                 item = self.items.get(key)
                 value = request.value if item is None else append(item.value, request.value)
-                change = WriteResult(version, "set", key, value)
-                reply = self._done(key, version)._replace(size=len(value))
-                return reply, [self._row(key, StoreItem(value, version))], (change,)
+                return self._set(value, self._done(key, version)._replace(size=len(value)))
             case Op.DELETE:
                 if self.items.get(key) is None:
                     return Reply(Code.MISSING, key=key, version=version, epoch=self.epoch), [], ()
@@ -282,6 +329,11 @@ class StoreCopy:
                     (reply, [DroppedRange(items)], (WriteResult(version, "drop", key),)) if items else (reply, [], ())
                 )
         raise AssertionError(f"{request.op!r} is not a write")
+
+    def _set(self, value: Value, reply: Reply) -> tuple[Reply, list[Row], tuple[WriteResult, ...]]:
+        """Return the outcome of writing `value` to the key of `reply`."""
+        key, version = reply.key, reply.version
+        return reply, [self._row(key, StoreItem(value, version))], (WriteResult(version, "set", key, value),)
 
     def _row(self, key: str, item: StoreItem | None) -> KeyRow:
         before = self.items.get(key)
@@ -305,13 +357,25 @@ class StoreCopy:
         rows += [ReplyRow(job, sequence, None) for sequence in self._replies.get(job, {}) if sequence < floor]
         return rows
 
-    def _remember_origin(self, entry: LogEntry, origin: Origin) -> list[Row]:
-        """Return the rows that record the progress of the job whose function made the write."""
+    def _remember_origin(self, entry: LogEntry, origin: Origin, reply: Reply) -> list[Row]:
+        """Return the rows that record the progress of the job whose function made the write.
+
+        The reply to an increment is saved under `Origin.increment`, with the message's sequence number as its `size`.
+        """
         job = _job_of(origin)
         before = self._callers.get(job, CallerRow(job, 0))
         floor = max(before.floor or 0, origin.watermark)
         fence = None if origin.token is None else fencing.advance(before.fence, entry.job.client, origin)
-        return [CallerRow(job, floor, entry.position.version, fence)]
+        rows: list[Row] = [CallerRow(job, floor, entry.position.version, fence)]
+        if floor != before.floor:
+            rows += [
+                ReplyRow(job, one, None) for one, saved in self._replies.get(job, {}).items() if saved.size < floor
+            ]
+        if origin.increment is not None:
+            if len(self._increments) >= MAX_INCREMENTS:
+                rows.append(ReplyRow(*next(iter(self._increments)), None))
+            rows.append(ReplyRow(job, origin.increment, reply._replace(size=origin.sequence)))
+        return rows
 
     def _evict(self, writing: list[JobId]) -> list[Row]:
         """Return the rows that forget the jobs that wrote least recently, to make room for those in `writing`."""
@@ -324,9 +388,9 @@ class StoreCopy:
 
 
 def _job_of(origin: Origin) -> JobId:
-    return JobId(Peer(origin.scope), 0, 0)
+    return JobId(Peer(origin.scope), 0, _ORIGIN)
 
 
 def _write_order(caller: CallerRow) -> tuple[int, bool]:
     """Sort jobs as `apply` stores them: by their last write, and the writer's own job before that of its origin."""
-    return caller.version, caller.job[1:] == (0, 0)
+    return caller.version, caller.job.number == _ORIGIN

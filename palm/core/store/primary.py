@@ -47,8 +47,8 @@ class Primary:
     ) -> None:
         self.copy = copy
         self.term = term
-        self.requests = Requests(copy, me.server, term)
         self.others = Backups(copy, term, cluster=cluster, server=me.server, last_number=last_number)
+        self.requests = Requests(copy, me.server, term, self.others.old_release)
         self.is_used = False
         """Whether a client has sent a request in this term."""
         self.is_serving = False

@@ -67,6 +67,8 @@ class State(NamedTuple):
     epoch: int
     error: str = ""
     """The reason why the replica could not store the last changes, if any."""
+    extended: bool = True
+    """Whether the replica can apply entries for which `Request.is_extended` is true."""
 
 
 Command = TermRequest | Append | SnapshotChunk | Fetch
@@ -225,7 +227,7 @@ def batch_of(entries: Iterable[LogEntry]) -> tuple[LogEntry, ...]:
     batch: list[LogEntry] = []
     size = 0
     for entry in entries:
-        size += len(entry.request.value)
+        size += entry.request.size
         if batch and size > MAX_APPEND_BYTES:
             break
         batch.append(entry)

@@ -7,11 +7,11 @@ A request is queued while the store is unavailable. Its reply is held until ever
 from __future__ import annotations
 
 from collections import deque
-from typing import NamedTuple
+from typing import Callable, NamedTuple
 
 from palm.core.message import Header, JobId, Status
 from palm.core.store.replica import Replica
-from palm.core.store_data.protocol import WRITES, Code, Op, Reply, Request, denial_reason
+from palm.core.store_data.protocol import WRITES, Code, Op, Reply, Request, denial_reason, old_release_reason
 from palm.core.store_data.rows import LogEntry, Position
 
 HOLD_TIMEOUT_NS = 2_000_000_000
@@ -41,10 +41,11 @@ class Response(NamedTuple):
 class Requests:
     """Executes requests on `copy`, the replica of the primary for `term`, and holds replies until they are committed.
 
-    The owner must send the replies that accumulate in `responses`.
+    The owner must send the replies that accumulate in `responses`. `old_release` is `Backups.old_release`.
     """
 
-    def __init__(self, copy: Replica, server: str, term: int) -> None:
+    def __init__(self, copy: Replica, server: str, term: int, old_release: Callable[[], str] = str) -> None:
+        self._old_release = old_release
         self.responses: list[Response] = []
         self._copy = copy
         self._server = server
@@ -137,7 +138,7 @@ class Requests:
                 self._uncommitted.append((store.version, pending, reply))
             return
         refused = self._refused.get((pending.header.job, pending.sequence))
-        before = refused or store.answered(pending.header.job, pending.sequence)
+        before = refused or store.answered(pending.header.job, pending.sequence) or store.incremented(request.origin)
         if before == "through":
             return  # the client no longer needs a reply
         if before is not None:
@@ -145,6 +146,8 @@ class Requests:
             self._uncommitted.append((before.version, pending, before))
             return
         wrong = store.staleness(request, pending.header.job.client) or store.refusal(request)
+        if request.is_extended and (instance := self._old_release()):
+            wrong = old_release_reason(request, instance)
         if wrong:
             self._uncommitted.append((store.version, pending, self._refuse(pending, wrong)))
             return

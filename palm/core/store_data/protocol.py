@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from enum import IntEnum
 from typing import Literal, NamedTuple
 
@@ -22,9 +23,14 @@ class Op(IntEnum):
     DROP = 5
     LIST = 6
     WATCH = 7
+    COMPARE_AND_SET = 8
+    INCREMENT = 9
 
 
-WRITES = frozenset({Op.SET, Op.APPEND, Op.DELETE, Op.DROP})
+WRITES = frozenset({Op.SET, Op.APPEND, Op.DELETE, Op.DROP, Op.COMPARE_AND_SET, Op.INCREMENT})
+
+COUNTER_RANGE = range(-(1 << 63), 1 << 63)
+_DECIMAL = re.compile(rb"-?[0-9]{1,19}")
 
 
 class Code(IntEnum):
@@ -48,6 +54,8 @@ class Origin(NamedTuple):
     """All of the job's messages below this sequence number have ended."""
     token: int | None = None
     """The fencing token of an ordered sink (see `palm.core.store.fencing`), or None for other servers."""
+    increment: int | None = None
+    """Identifies an increment within `scope`. It is the same in every execution of the message."""
 
 
 class Request(NamedTuple):
@@ -55,6 +63,8 @@ class Request(NamedTuple):
 
     `key` is a prefix for DROP, LIST and WATCH, and for a SET with `made`, which asks the store to generate the key.
     LIST returns the keys after `start`. WATCH returns the changes after version `after` of `epoch`.
+    COMPARE_AND_SET writes only if the key has the value `expected`, or does not exist if that is None. INCREMENT adds
+    `value`, a decimal number.
     """
 
     op: Op
@@ -65,6 +75,17 @@ class Request(NamedTuple):
     after: int = 0
     epoch: int = 0
     origin: Origin | None = None
+    expected: bytes | None = None
+
+    @property
+    def is_extended(self) -> bool:
+        """Whether releases up to 0.2.0 cannot execute this request."""
+        return self.op in (Op.COMPARE_AND_SET, Op.INCREMENT)
+
+    @property
+    def size(self) -> int:
+        """The total size of its values in bytes."""
+        return len(self.value) + len(self.expected or b"")
 
 
 class WriteResult(NamedTuple):
@@ -79,8 +100,8 @@ class WriteResult(NamedTuple):
 class Reply(NamedTuple):
     """The store's reply to a request.
 
-    `version` is the key's version, or for LIST and WATCH the store's. `size` is the new length after an APPEND, or the
-    number of keys removed by a DROP. `more` is true if another page follows.
+    `version` is the key's version, or for LIST and WATCH the store's. `size` is the new length after an APPEND, the
+    number of keys removed by a DROP, or 1 if a COMPARE_AND_SET wrote. `more` is true if another page follows.
     """
 
     code: Code = Code.OK
@@ -110,4 +131,27 @@ def denial_reason(request: Request) -> str:
             f"value of {len(request.value)} bytes for {key!r:.200} exceeds {MAX_VALUE_BYTES} "
             "(split it over several keys, or keep it in a file and store its name)"
         )
+    if request.size > MAX_VALUE_BYTES:
+        return (
+            f"the expected and the new value for {key!r:.200} have {request.size} bytes together, which exceeds "
+            f"{MAX_VALUE_BYTES} (compare a short key that names the value instead)"
+        )
+    if request.op == Op.INCREMENT and counter_of(request.value) is None:
+        return f"the amount to add to {key!r:.200} is not a signed 64-bit integer"
     return ""
+
+
+def counter_of(value: Value) -> int | None:
+    """Parse a counter. Return None if the value is not a signed 64-bit integer in decimal."""
+    if len(value) > 20 or not _DECIMAL.fullmatch(bytes(value)):
+        return None
+    number = int(bytes(value))
+    return number if number in COUNTER_RANGE else None
+
+
+def old_release_reason(request: Request, instance: str) -> str:
+    """Return the error message for an extended request that `instance` prevents."""
+    return (
+        f"the write to {request.key!r:.200} was refused: compare_and_set, put_if_absent and increment need a "
+        f"release newer than 0.2.0 on every replica of the store, and {instance} runs an older one (finish the upgrade)"
+    )

@@ -14,6 +14,13 @@ BUGS = (
         {"store/minority": "linearizable"},
     ),
     Planted(
+        "increment-ignores-the-counter",
+        "core.store.key_value:StoreCopy._sum",
+        result("int(request.value)"),
+        "an increment overwrites the increments before it",
+        {"store/atomic": "linearizable"},
+    ),
+    Planted(
         "answered-before-the-disk",
         "core.store.replica:Replica._changed",
         first("self.persisted = self.store.position"),

@@ -41,6 +41,8 @@ class Work:
     """The invocation, or None in a reduction, whose calls do not belong to a single message."""
     entered: int = 0
     """When the function was first called with this work (ns), or 0."""
+    increments: tuple[int, dict[str, int]] | None = None
+    """The index of the last message that incremented keys in the store, and how often it did so for each key."""
 
     def status_if_unwanted(self) -> Status | None:
         """Return the status with which to abandon the running message, or None if its result is still wanted."""

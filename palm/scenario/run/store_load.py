@@ -27,6 +27,13 @@ KINDS: list[tuple[float, Kind, Op]] = [
 ]
 """The kinds of operation, with their cumulative probabilities."""
 
+ATOMIC_KINDS: list[tuple[float, Kind, Op]] = [
+    (0.35, "get", Op.GET),
+    (0.60, "increment", Op.INCREMENT),
+    (0.90, "compare_and_set", Op.COMPARE_AND_SET),
+    (1.00, "delete", Op.DELETE),
+]
+
 
 class StoreLoad:
     """One store client, which is also its engine's result sink. Reads that the store did not serve are not recorded."""
@@ -39,7 +46,9 @@ class StoreLoad:
         self.on_end: Callable[[], None] = lambda: None
         self.has_ended = False
         self._kernel = kernel
-        self._kinds = KINDS[:1] if reads_only else KINDS
+        self._kinds = KINDS[:1] if reads_only else ATOMIC_KINDS if use.atomic else KINDS
+        self._last_read: dict[str, bytes | None] = {}
+        """The value that this client last read from each key, which its compare-and-set expects."""
         self._random: Random = DrawKey(kernel.seed, f"{use.id}/{client}").random(0)
         self._engine: ClientEngine | None = None
         self._instrument: ClientInstrument | None = None
@@ -111,8 +120,11 @@ class StoreLoad:
         kind, op = next((kind, op) for limit, kind, op in self._kinds if draw < limit or len(self._kinds) == 1)
         key = f"k{self._random.randrange(self.use.keys)}"
         value = f"{self.client}:{number};".encode() if op in (Op.SET, Op.APPEND) else b""
-        self._at_hand = Operation(self.client, key, kind, value, None, self._kernel.now, None)
-        engine.offer(self._number, [write_request(Request(op, key, value))])
+        if op in (Op.INCREMENT, Op.COMPARE_AND_SET):
+            value = b"%d" % self._random.randrange(1, 1_000_000)
+        expected = self._last_read.get(key) if op == Op.COMPARE_AND_SET else None
+        self._at_hand = Operation(self.client, key, kind, value, None, self._kernel.now, None, expected)
+        engine.offer(self._number, [write_request(Request(op, key, value, expected=expected))])
 
     def _note(self, operation: Operation, payload: bytes) -> None:
         reply = read_reply(payload)
@@ -125,8 +137,10 @@ class StoreLoad:
         result: bytes | int | None = None
         match operation.kind:
             case "get":
-                result = reply.value if reply.code == Code.OK else None
-            case "append":
+                result = self._last_read[operation.key] = reply.value if reply.code == Code.OK else None
+            case "increment":
+                result = int(reply.value)
+            case "append" | "compare_and_set":
                 result = reply.size
             case "delete":
                 result = int(reply.code == Code.OK)
