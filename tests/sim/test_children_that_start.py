@@ -137,7 +137,7 @@ def test_child_may_start_as_slowly_as_earlier_ones(sim: Simulation) -> None:
     lose_a_child(client)
     assert client.call("starts.naps", b"0") == b"0"
     assert sim.instance("starts[0]").children == 2
-    assert b"child process starts[0]/child-1 has not been ready for 30 s" in client.call("starts._log_query", b"")
+    assert b"child process starts[0]/child-1 is still starting after 30 s" in client.call("starts._log_query", b"")
 
 
 def test_startup_timeout_grows_for_a_slower_child(sim: Simulation) -> None:
