@@ -1,6 +1,7 @@
 /** Requests that a running function makes: calls to other servers, and operations on its own store. */
 
 import { PalmError } from "./error.js";
+import { encode, resultDecoderFor } from "./payloads.js";
 import { read, text, Writer } from "./wire.js";
 
 const [CALL, GET, SET, APPEND, DELETE, LIST, DROP, NOW, CHANGES] = [0, 1, 2, 3, 4, 5, 6, 7, 8];
@@ -80,7 +81,8 @@ export class Message {
   }
 
   async call(route, payload, options) {
-    return (await this.#asks.ask(this, CALL, route, payload, options)).values[0];
+    const decode = resultDecoderFor(options?.returns);
+    return decode((await this.#asks.ask(this, CALL, route, encode(payload), options)).values[0]);
   }
 
   log(line, level = "info", mark = "") {
@@ -112,6 +114,10 @@ class Store {
 
   async get(key) {
     return (await this.#ask(GET, key)).values[0];
+  }
+
+  async put(key, value) {
+    await this.set(value, key);
   }
 
   async set(value, key = "") {

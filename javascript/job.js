@@ -1,4 +1,5 @@
 import { PalmError } from "./error.js";
+import { resultDecoderFor } from "./payloads.js";
 import { Writer, read, text } from "./wire.js";
 
 const GATHERED_BYTES = 1 << 18;
@@ -37,6 +38,10 @@ class Result {
 
   text() {
     return text(this.get());
+  }
+
+  json() {
+    return resultDecoderFor("json")(this.get());
   }
 }
 

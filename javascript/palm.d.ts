@@ -1,5 +1,8 @@
 export type Payload = Uint8Array | string;
 
+/** Any payload. Bytes travel unchanged, strings as UTF-8, and other values as JSON. */
+export type Value = Payload | number | boolean | null | object;
+
 export interface Options {
   /** Deliver results in the order of their messages. */
   ordered?: boolean;
@@ -32,12 +35,15 @@ export class PalmClient {
   /**
    * Sends one message and resolves to its result. `route` is "server.function", or a comma-separated list of stages.
    */
-  call(route: string, payload: Payload, options?: CallOptions): Promise<Uint8Array>;
+  call(route: string, payload: Value, options?: CallOptions & { returns?: "bytes" }): Promise<Uint8Array>;
+  call(route: string, payload: Value, options: CallOptions & { returns: "text" }): Promise<string>;
+  /** Sends one message and parses its result as JSON. The result is not validated against `T`. */
+  call<T = unknown>(route: string, payload: Value, options: CallOptions & { returns: "json" }): Promise<T>;
   /**
    * Starts a job that sends each payload and yields results as they arrive. It stays at most one window ahead of the
    * reader.
    */
-  job(route: string, payloads: Iterable<Payload> | AsyncIterable<Payload>, options?: JobOptions): PalmJob;
+  job(route: string, payloads: Iterable<Value> | AsyncIterable<Value>, options?: JobOptions): PalmJob;
   /** Closes the client. Open jobs and calls fail with ClientClosed. */
   close(): void;
 }
@@ -66,6 +72,8 @@ export interface Result {
   get(): Uint8Array;
   /** Like `get`, but decodes the value as UTF-8. */
   text(): string;
+  /** Like `get`, but parses the value as JSON. It is not validated against `T`. */
+  json<T = unknown>(): T;
 }
 
 export class PalmError extends Error {

@@ -3,6 +3,7 @@
 import { PalmError } from "./error.js";
 import { Gateways } from "./gateways.js";
 import { PalmJob } from "./job.js";
+import { encode, resultDecoderFor } from "./payloads.js";
 import { Writer } from "./wire.js";
 
 export { PalmError, PalmJob };
@@ -18,7 +19,12 @@ export class PalmClient {
     this.#gateways = new Gateways(named.length ? named : ["http://127.0.0.1:8080/"], token);
   }
 
-  call(route, payload, options = {}) {
+  async call(route, payload, options = {}) {
+    const decode = resultDecoderFor(options.returns);
+    return decode(await this.#send(route, payload, options));
+  }
+
+  #send(route, payload, options) {
     return new Promise((resolve, reject) => {
       const call = new Call(described(route, options).number(2, 1), bytes(payload), resolve, reject);
       const cancel = () => {
@@ -61,10 +67,7 @@ function described(route, options) {
 }
 
 function bytes(payload) {
-  const data = typeof payload === "string" ? new TextEncoder().encode(payload) : payload;
-  if (!(data instanceof Uint8Array)) {
-    throw new TypeError(`a payload is ${typeof payload}; a Uint8Array or a string is needed`);
-  }
+  const data = encode(payload);
   if (data.length > MAX_PAYLOAD_BYTES) {
     throw new PalmError("PayloadTooLarge", `a payload of ${data.length} bytes exceeds ${MAX_PAYLOAD_BYTES}: split it`, true);
   }

@@ -1,4 +1,4 @@
-import type { Payload } from "./palm.js";
+import type { Payload, Value } from "./palm.js";
 
 /** Metadata of the message that a function is handling, and access to the cluster. */
 export interface Message {
@@ -21,7 +21,9 @@ export interface Message {
   readonly trace: Uint8Array;
   readonly session: string;
   /** Calls another server and resolves to its result. The call inherits this message's deadline and trace id. */
-  call(route: string, payload: Payload, options?: { timeoutMs?: number }): Promise<Buffer>;
+  call(route: string, payload: Value, options?: { timeoutMs?: number; returns?: "bytes" }): Promise<Buffer>;
+  call(route: string, payload: Value, options: { timeoutMs?: number; returns: "text" }): Promise<string>;
+  call<T = unknown>(route: string, payload: Value, options: { timeoutMs?: number; returns: "json" }): Promise<T>;
   /** Writes a line to the instance's log, tagged with this message. */
   log(line: string, level?: "debug" | "info" | "warning" | "error"): void;
   /** Logs that the code has reached a named point. */
@@ -33,6 +35,8 @@ export interface Message {
 /** The key-value store of a server, which all its instances share. */
 export interface Store {
   get(key: string): Promise<Buffer | undefined>;
+  /** Stores a value, replacing any previous one. */
+  put(key: string, value: Payload): Promise<void>;
   /** Stores a value and resolves to its key, which is generated if omitted. */
   set(value: Payload, key?: string): Promise<string>;
   /** Appends to a key's value and resolves to the new length. */
@@ -72,10 +76,10 @@ export interface Change {
 }
 
 /** A result of a SourceServer for one branch of the route. */
-export class Output {
-  constructor(branch: string, result: Payload);
+export class Output<Result extends Value = Payload> {
+  constructor(branch: string, result: Result);
   readonly branch: string;
-  readonly result: Payload;
+  readonly result: Result;
 }
 
 type One = Payload | Output;
@@ -113,11 +117,30 @@ export interface FunctionOptions {
   outputs?: readonly string[];
 }
 
-/** A function, optionally with options. With `batch`, each call takes up to that many waiting messages. */
+/** The type of function `Its`, with payloads of type `In` and, unless `Out` is never, results of type `Out`. */
+type Retyped<Its, In, Out> = Its extends (...parameters: infer Parameters) => infer Result
+  ? (...parameters: { [I in keyof Parameters]: Decoded<Parameters[I], In> }) => [Out] extends [never] ? Result : Out | Promise<Out>
+  : never;
+type Decoded<Parameter, In> = Parameter extends Buffer ? In : Parameter extends (infer Item)[] ? Decoded<Item, In>[] : Parameter;
+
+type Returning<Its, In, Json> =
+  | { run: Retyped<Its, In, never>; returns?: "bytes" | "text" }
+  | { run: Retyped<Its, In, Json>; returns: "json" };
+
+/** A function with its encodings. A JSON payload is `any`, so that the function can declare the type that it expects. */
+type Encoded<Its, Json> =
+  | ({ takes?: "bytes" } & Returning<Its, Buffer, Json>)
+  | ({ takes: "text" } & Returning<Its, string, Json>)
+  | ({ takes: "json" } & Returning<Its, any, Json>);
+
+/**
+ * A function, optionally with options. `takes` and `returns` are the encodings of its payloads and results. With
+ * `batch`, each call takes up to that many waiting messages.
+ */
 export type ServerFunction<Its = Run> =
-  | (Its & { batch?: undefined })
-  | (FunctionOptions & { run: Its; batch?: undefined })
-  | (FunctionOptions & { run: Batch; batch: number });
+  | (Its & { batch?: undefined; takes?: undefined })
+  | (FunctionOptions & Encoded<Its, Value | void> & { batch?: undefined })
+  | (FunctionOptions & Encoded<Batch, (Value | undefined)[]> & { batch: number });
 
 /** Passed to `gather` in place of the result of a failed part. */
 export class PartFailed {

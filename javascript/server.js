@@ -5,6 +5,7 @@ import { connect } from "node:net";
 import { Worker } from "node:worker_threads";
 import { Asks, Message } from "./asks.js";
 import { framed, WORKER, words } from "./frames.js";
+import { decoderFor, encodeJson } from "./payloads.js";
 import { numbers, read, text, varint, Writer } from "./wire.js";
 
 const VERSION = 1;
@@ -13,6 +14,11 @@ const [RESULT, FAILED, NONE, SEVERAL, EXPIRED] = [0, 1, 2, 3, 4];
 const MAX_PENDING_BYTES = 32 << 10;
 const NOTIFY_INTERVAL_MS = 1;
 const EMPTY = new Uint8Array();
+
+/** The caller sent a payload that the function cannot take. See Failure in protos/worker.proto. */
+class BadPayload extends Error {
+  name = "palm.BadPayload";
+}
 
 /** A result of a SourceServer for one branch of the route. */
 export class Output {
@@ -39,7 +45,19 @@ export function serve(name, functions, options = {}) {
     process.on(signal, () => {});
   }
   const all = options.term ? { ...functions, on_term: (term, message) => options.term(Number(term), message) } : functions;
-  new Server(all, options).say(1, offers(name, all, options));
+  const server = new Server(all, options);
+  try {
+    Object.entries(all).forEach(checkFunction);
+  } catch (error) {
+    server.say(4, new Writer().text(1, error.message));
+    return;
+  }
+  server.say(1, offers(name, all, options));
+}
+
+function checkFunction([name, one]) {
+  decoderFor(one.takes, `cannot serve ${name}: takes`);
+  decoderFor(one.returns, `cannot serve ${name}: returns`);
 }
 
 function offers(name, functions, options) {
@@ -165,27 +183,22 @@ class Server {
       return ended;
     }
     const one = this.#functions[work.function];
-    const run = one.run ?? one;
-    try {
-      if (!one.batch) {
-        const folds = this.#options.kind === "ReduceServer" && Array.isArray(payloads[0]);
-        const result = folds ? fold(run, payloads[0], messages[0]) : run(payloads[0], messages[0]);
-        await collect(ended, typeof result?.then === "function" ? await result : result);
-        return ended;
+    const scatters = this.#options.kind === "ScatterGatherServer" && work.function === "scatter";
+    const folds = this.#options.kind === "ReduceServer" && Array.isArray(payloads[0]);
+    const inputs = payloads.map((payload) => decoded(payload, one.takes));
+    // A payload of the wrong type fails alone, and a batch function gets the others.
+    const isValid = (_, i) => !(inputs[i] instanceof BadPayload);
+    const results = await invoke(one, folds, inputs.filter(isValid), messages.filter(isValid));
+    let next = 0;
+    for (const input of inputs) {
+      const { value, thrown } = input instanceof BadPayload ? { thrown: [input] } : results[next++];
+      try {
+        await (thrown ? failure(ended, thrown[0], one) : collect(ended, value, folds ? "bytes" : one.returns, scatters));
+      } catch (error) {
+        failure(ended, error, one);
       }
-      const results = await run(payloads, messages);
-      if (!Array.isArray(results) || results.length !== payloads.length) {
-        throw new TypeError(`a function returned no array with a result for each of ${payloads.length} payloads`);
-      }
-      for (const result of results) {
-        await (result instanceof Error ? failure(ended, result, one) : collect(ended, result).catch((error) => failure(ended, error, one)));
-      }
-      return ended;
-    } catch (error) {
-      const failed = new Writer();
-      payloads.forEach(() => failure(failed, error, one));
-      return failed;
     }
+    return ended;
   }
 
   async #end() {
@@ -198,12 +211,46 @@ class Server {
   }
 }
 
-async function fold(run, [first, ...rest], message) {
-  let folded = first;
-  for (const next of rest) {
-    folded = bytes(await run(folded, next, message));
+/** Decodes a payload or each of its parts. Returns a BadPayload if that fails. */
+function decoded(payload, takes) {
+  const decode = decoderFor(takes);
+  try {
+    return Array.isArray(payload) ? payload.map((part) => (part instanceof Uint8Array ? decode(part) : part)) : decode(payload);
+  } catch (error) {
+    return new BadPayload(`cannot read its payload as ${takes}: ${error.message}`);
   }
-  return folded;
+}
+
+/** Calls a function once. Returns `{ value }` or `{ thrown: [error] }` for each input, as even undefined can be thrown. */
+async function invoke(one, folds, inputs, messages) {
+  const run = one.run ?? one;
+  const count = inputs.length; // the function may modify the array
+  try {
+    if (count === 0) {
+      return [];
+    }
+    if (!one.batch) {
+      return [{ value: await (folds ? fold(one, inputs[0], messages[0]) : run(inputs[0], messages[0])) }];
+    }
+    const results = await run(inputs, messages);
+    if (!Array.isArray(results) || results.length !== count) {
+      throw new TypeError(`a function returned no array with a result for each of ${count} payloads`);
+    }
+    return Array.from(results, (value) => (value instanceof Error ? { thrown: [value] } : { value }));
+  } catch (error) {
+    return Array(count).fill({ thrown: [error] });
+  }
+}
+
+/** Reduces the operands. Each intermediate result is encoded and decoded, as it would be between two calls. */
+async function fold(one, [first, ...rest], message) {
+  const run = one.run ?? one;
+  let folded = first;
+  for (const [i, next] of rest.entries()) {
+    const operand = i === 0 ? folded : decoderFor(one.takes)(bytes(folded, one.returns));
+    folded = await run(operand, next, message);
+  }
+  return bytes(folded, one.returns);
 }
 
 /** A series of calls to one function. */
@@ -298,18 +345,19 @@ function job(word) {
   return job;
 }
 
-async function collect(ended, result) {
+async function collect(ended, result, returns, scatters) {
   if (result === undefined || result === null) {
     return outcome(ended, NONE, EMPTY);
   }
-  if (typeof result === "string" || result instanceof Uint8Array) {
-    return outcome(ended, RESULT, bytes(result));
+  const isSeveral = typeof result.next === "function" || result[Symbol.asyncIterator] || (scatters && Array.isArray(result));
+  if (returns === "json" ? !isSeveral && !(result instanceof Output) : typeof result === "string" || result instanceof Uint8Array) {
+    return outcome(ended, RESULT, bytes(result, returns));
   }
   const results = new Writer();
   const kinds = new Set();
   for await (const one of result[Symbol.asyncIterator] || result[Symbol.iterator] ? result : [result]) {
     const isNamed = one instanceof Output;
-    results.bytes(1, bytes(isNamed ? one.result : one));
+    results.bytes(1, bytes(isNamed ? one.result : one, returns));
     if (isNamed) {
       results.bytes(2, bytes(one.branch));
     }
@@ -320,7 +368,11 @@ async function collect(ended, result) {
   return outcome(ended, SEVERAL, results.data());
 }
 
-function bytes(result) {
+function bytes(result, returns) {
+  if (returns === "json") {
+    const json = encodeJson(result);
+    return Buffer.from(json.buffer, json.byteOffset, json.length);
+  }
   if (typeof result === "string") {
     return Buffer.from(result);
   }
@@ -328,13 +380,13 @@ function bytes(result) {
     return result;
   }
   const kind = result?.constructor?.name ?? String(result);
-  throw new TypeError(`a function returned ${kind}; it may return a Uint8Array, a string, an Output, several of them, or nothing`);
+  throw new TypeError(`a function returned ${kind}; it may return a Uint8Array, a string, an Output, several of them, or nothing. For other values, set returns: "json"`);
 }
 
 function failure(ended, thrown, { retries, retryOn = () => true }) {
   const error = thrown instanceof Error ? thrown : new Error(String(thrown));
   const failure = new Writer().text(1, error.name).text(2, error.message).text(3, error.stack);
-  return outcome(ended, FAILED, failure.number(4, retries && retryOn(thrown) ? 1 : 0).data());
+  return outcome(ended, FAILED, failure.number(4, retries && !(error instanceof BadPayload) && retryOn(thrown) ? 1 : 0).data());
 }
 
 function outcome(ended, kind, payload) {

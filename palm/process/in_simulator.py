@@ -18,6 +18,7 @@ from palm.process.palm_command import environment
 from palm.runtime.user_code.envelope import CURRENT, Work, all_current
 from palm.runtime.user_code.outcomes import ForeignError, RetriableForeignError
 from palm.runtime.user_code.process_context import inside_of
+from palm.runtime.user_code.results import RefusedResult
 from palm.server.answers import execute_blocking
 from palm.server.other_languages import server_class
 from palm.server.servers import RegisteredServer
@@ -25,6 +26,7 @@ from palm.sim.host import Host
 from palm.sim.user_code import sandbox
 from palm.sim.user_code.surroundings import around
 from palm.wire.worker import (
+    BAD_PAYLOAD,
     CallResults,
     Found,
     FunctionRequest,
@@ -127,7 +129,7 @@ def _one_of_batch(outcome: Outcome) -> Any:
         return outcome.results
     try:
         return _result(outcome)
-    except ForeignError as thrown:
+    except (ForeignError, RefusedResult) as thrown:
         return thrown
 
 
@@ -142,6 +144,8 @@ def _outside(act: Callable[[], Any]) -> Any:
 
 def _result(outcome: Outcome) -> Any:
     if isinstance(outcome, Threw):
+        if outcome.kind == BAD_PAYLOAD:
+            raise RefusedResult("BAD_REQUEST", "BadPayload", outcome.text)
         raise (RetriableForeignError if outcome.may_retry else ForeignError)(
             outcome.kind, outcome.text, outcome.traceback
         )

@@ -152,6 +152,10 @@ class CallResults(NamedTuple):
     results: list[Any]
 
 
+BAD_PAYLOAD = "palm.BadPayload"
+"""The `Threw.kind` of a payload that does not match the function's types. The function was not called."""
+
+
 class Threw(NamedTuple):
     kind: str
     text: str

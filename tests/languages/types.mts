@@ -34,5 +34,34 @@ for await (const result of client.job("words.split", [one], { ordered: true, ses
   const { message, error }: { readonly message: number; readonly error?: Error } = result;
   console.log(message, error?.name ?? result.text());
 }
-// @ts-expect-error: payloads are text or bytes
-client.call("words.count", 7);
+// @ts-expect-error: undefined is not a payload
+client.call("words.count", undefined);
+
+interface Order {
+  item: string;
+  prices: number[];
+}
+serve("shop", {
+  plain: { retries: 1, run: (payload) => payload.subarray(1) },
+  upper: { takes: "text", run: (text) => text.toUpperCase() },
+  total: { takes: "json", returns: "json", run: async (order: Order) => order.prices.length },
+  lengths: { takes: "text", returns: "json", batch: 8, run: (texts, messages) => texts.map((text, i) => text.length + messages[i].tries) },
+  save: async (payload, { store }) => store.put("key", payload),
+});
+serve("total", { add: { takes: "json", returns: "json", run: (one: number, other: number) => one + other } }, { kind: "ReduceServer" });
+serve("fork", { sides: { returns: "json", run: (one) => new Output("left", { size: one.length }) } }, { kind: "SourceServer" });
+// @ts-expect-error: a number needs `returns: "json"`
+serve("shop", { count: { takes: "text", run: (text) => text.length } });
+// @ts-expect-error: text is not a Buffer
+serve("shop", { first: { takes: "text", run: (text) => text.subarray(1) } });
+// @ts-expect-error: no such encoding
+serve("shop", { echo: { takes: "xml", run: (text: string) => text } });
+
+const order: Order = { item: "tar", prices: [1.5] };
+const total: number = await client.call<number>("shop.total", order, { returns: "json" });
+const upper: string = await client.call("shop.upper", `${total}`, { returns: "text" });
+for await (const result of client.job("shop.total", [order])) {
+  console.log(upper, result.json<number>().toFixed());
+}
+// @ts-expect-error: the result is text
+const wrong: number = await client.call("shop.upper", "tar", { returns: "text" });

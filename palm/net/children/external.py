@@ -250,6 +250,8 @@ class ExternalAdapter:
         """Convert the outcome of the single message in `given`."""
         attempt = given.attempts[0] if given.attempts else 1
         if isinstance(outcome, worker.Threw):
+            if outcome.kind == worker.BAD_PAYLOAD:
+                return self._outcomes.raised(name, RefusedResult("BAD_REQUEST", "BadPayload", outcome.text), attempt)
             failure = self._outcomes.threw(name, outcome.kind, outcome.text, outcome.traceback, attempt)
             return Raised(failure) if outcome.may_retry else failure
         if isinstance(outcome, worker.Expired):

@@ -1,20 +1,25 @@
 package io.palm;
 
-import io.palm.Wire.Reader;
+import io.palm.Signature.BadPayload;
 import io.palm.Wire.Writer;
 import java.io.PrintWriter;
 import java.io.StringWriter;
 import java.lang.reflect.InvocationTargetException;
 import java.lang.reflect.Method;
-import java.lang.reflect.ParameterizedType;
 import java.nio.charset.StandardCharsets;
 import java.util.ArrayList;
 import java.util.Arrays;
+import java.util.Collections;
+import java.util.Iterator;
 import java.util.List;
+import java.util.Optional;
+import java.util.stream.Stream;
 
 /** One function of a server. Decodes its arguments, calls it, and encodes its results. */
 final class Function {
     private static final byte[] NOTHING = {};
+    /** The kind of failure that blames the payload instead of the function. See protos/worker.proto. */
+    private static final String BAD_PAYLOAD = "palm.BadPayload";
     static final int RESULT = 0;
     static final int FAILED = 1;
     static final int NONE = 2;
@@ -25,84 +30,68 @@ final class Function {
     final String name;
     private final Object server;
     private final Method method;
-    /** Whether it is a reducer that takes two payloads. */
-    private final boolean folds;
-    private final boolean takesTerm;
-    /** Whether it takes {@link Part} objects instead of plain results. */
-    private final boolean showsParts;
+    private final Signature signature;
 
     Function(Object server, PalmServer said, Method method, PalmFunction options) {
         this.server = server;
         this.method = method;
         this.options = options;
         name = options.name().isEmpty() ? method.getName() : options.name();
-        PalmServer.Kind kind = said == null ? PalmServer.Kind.REGISTERED : said.kind();
-        boolean gathers = kind == PalmServer.Kind.SCATTER_GATHER && name.equals("gather");
-        boolean zips = kind == PalmServer.Kind.SINK && said.join() == PalmServer.Join.ZIP;
-        takesTerm = name.equals("on_term");
-        folds = kind == PalmServer.Kind.REDUCE && !name.equals("key") && !takesTerm;
-        showsParts = gathers && said.partial() == PalmServer.Partial.SHOW;
-        Class<?> one = takesTerm ? long.class : gathers || zips || options.batch() > 0 ? List.class : byte[].class;
-        Class<?>[] takes = folds ? new Class<?>[] {one, one} : new Class<?>[] {one};
-        if (!Arrays.equals(method.getParameterTypes(), takes) || showsParts && !takesParts()) {
-            String wanted = showsParts ? "List<Part>" : one.getSimpleName() + (folds ? ", byte[]" : "");
-            throw new IllegalArgumentException(method + " does not take (" + wanted + ")");
-        }
+        signature = new Signature(said, name, method, options.batch() > 0);
         method.setAccessible(true); // the class may not be public
-    }
-
-    private boolean takesParts() {
-        return method.getGenericParameterTypes()[0] instanceof ParameterizedType list
-            && list.getActualTypeArguments()[0] == Part.class;
     }
 
     /** Calls the function once, and writes an outcome for each payload. */
     void call(List<byte[]> payloads, boolean areJoined, Writer ended) {
-        try {
-            if (options.batch() == 0) {
-                result(ended, invoke(payloads.get(0), areJoined));
-                return;
+        if (options.batch() == 0) {
+            try {
+                result(ended, invoke(signature.arguments(payloads.get(0), areJoined)));
+            } catch (ReflectiveOperationException | RuntimeException error) {
+                failure(ended, error instanceof InvocationTargetException ? error.getCause() : error);
             }
-            List<Object> all = new ArrayList<>();
-            for (byte[] payload : payloads) {
-                all.add(areJoined ? joined(payload) : payload);
+            return;
+        }
+        // A payload of the wrong type fails alone, and the function gets the others.
+        List<Object> batch = new ArrayList<>();
+        BadPayload[] rejected = new BadPayload[payloads.size()];
+        for (int i = 0; i < rejected.length; i++) {
+            try {
+                batch.add(signature.arguments(payloads.get(i), areJoined)[0]);
+            } catch (BadPayload error) {
+                rejected[i] = error;
             }
-            if (!(method.invoke(server, all) instanceof List<?> results) || results.size() != payloads.size()) {
-                throw new IllegalStateException(name + " did not return a list with a result for each of " + payloads.size() + " payloads");
-            }
-            for (Object one : results) {
-                each(ended, one);
-            }
-        } catch (InvocationTargetException thrown) {
-            failed(ended, payloads.size(), thrown.getCause());
-        } catch (ReflectiveOperationException | RuntimeException error) {
-            failed(ended, payloads.size(), error);
+        }
+        if (batch.size() < rejected.length) {
+            Message.CURRENT.get().retainMessages(i -> rejected[i] == null);
+        }
+        Iterator<?> results = batch.isEmpty() ? null : invokeBatch(batch).iterator();
+        for (BadPayload error : rejected) {
+            each(ended, error == null ? results.next() : error);
         }
     }
 
-    private Object invoke(byte[] payload, boolean isJoined) throws ReflectiveOperationException {
-        if (!isJoined) {
-            return method.invoke(server, takesTerm ? Long.valueOf(new String(payload, StandardCharsets.UTF_8)) : payload);
+    private Object invoke(Object[] arguments) throws ReflectiveOperationException {
+        if (!signature.folds) {
+            return method.invoke(server, arguments);
         }
-        List<?> parts = joined(payload);
-        if (!folds) {
-            return method.invoke(server, parts);
-        }
-        Object folded = parts.get(0);
-        for (Object next : parts.subList(1, parts.size())) {
-            folded = method.invoke(server, folded, next);
+        Object folded = arguments[0];
+        for (int i = 1; i < arguments.length; i++) {
+            folded = method.invoke(server, folded, arguments[i]);
         }
         return folded;
     }
 
-    /** Decodes a payload that consists of several parts. A part without a result is null. */
-    private List<Object> joined(byte[] payload) {
-        List<Object> results = new ArrayList<>();
-        for (Reader parts = new Reader(payload, 0, payload.length); parts.next(); ) {
-            Part part = Part.read(parts.part());
-            results.add(showsParts ? part : part.result());
+    /** Returns a result or an exception for each item of the batch. */
+    private List<?> invokeBatch(List<Object> batch) {
+        int size = batch.size(); // the function may modify the list
+        try {
+            if (method.invoke(server, batch) instanceof List<?> results && results.size() == size) {
+                return new ArrayList<>(results);
+            }
+            throw new IllegalStateException(name + " did not return a list with a result for each of " + size + " payloads");
+        } catch (ReflectiveOperationException | RuntimeException error) {
+            return Collections.nCopies(size, error instanceof InvocationTargetException ? error.getCause() : error);
         }
-        return results;
     }
 
     /** Writes the outcome of one message in a batch. */
@@ -118,43 +107,49 @@ final class Function {
         }
     }
 
-    private static void result(Writer ended, Object result) {
-        if (result instanceof byte[] one) {
-            outcome(ended, RESULT, one);
-            return;
-        }
+    private void result(Writer ended, Object returned) {
+        Object result = returned instanceof Optional<?> optional ? optional.orElse(null) : returned;
         if (result == null) {
             outcome(ended, NONE, NOTHING);
-            return;
+        } else if (result instanceof Output) {
+            several(ended, List.of(result).iterator());
+        } else if (result instanceof Iterable<?> many && !signature.returnsOneValue) {
+            several(ended, many.iterator());
+        } else if (result instanceof Iterator<?> many) {
+            several(ended, many);
+        } else if (result instanceof Stream<?> many) {
+            try (many) {
+                several(ended, many.iterator());
+            }
+        } else {
+            outcome(ended, RESULT, PayloadType.encode(result));
         }
+    }
+
+    private static void several(Writer ended, Iterator<?> all) {
         Writer results = new Writer();
         boolean named = false;
-        for (Object one : result instanceof Iterable<?> many ? many : List.of(result)) {
+        while (all.hasNext()) {
+            Object one = all.next();
             if (one instanceof Output output) {
                 results.bytes(1, output.result()).bytes(2, output.branch().getBytes(StandardCharsets.UTF_8));
                 named = true;
-            } else if (one instanceof byte[] plain && !named) {
-                results.bytes(1, plain);
+            } else if (one == null || named) {
+                throw new IllegalArgumentException("a function returned " + (named ? "a result without a branch after an Output" : "null among several results"));
             } else {
-                throw new ClassCastException("a function returned " + one.getClass().getName()
-                    + "; it may return byte[], null, Output, or an Iterable of byte[] or of Output");
+                results.bytes(1, PayloadType.encode(one));
             }
         }
         outcome(ended, SEVERAL, Arrays.copyOf(results.data(), results.size()));
     }
 
-    private void failed(Writer ended, int count, Throwable error) {
-        for (int i = 0; i < count; i++) {
-            failure(ended, error);
-        }
-    }
-
     private void failure(Writer ended, Throwable error) {
         StringWriter trace = new StringWriter();
         error.printStackTrace(new PrintWriter(trace));
-        boolean may = options.retries() > 0 && Arrays.stream(options.retryOn()).anyMatch(kind -> kind.isInstance(error));
+        boolean may = !(error instanceof BadPayload)
+            && options.retries() > 0 && Arrays.stream(options.retryOn()).anyMatch(kind -> kind.isInstance(error));
         Writer failure = new Writer()
-            .text(1, error.getClass().getName())
+            .text(1, error instanceof BadPayload ? BAD_PAYLOAD : error.getClass().getName())
             .text(2, error.getMessage() == null ? "" : error.getMessage())
             .text(3, trace.toString())
             .number(4, may ? 1 : 0);

@@ -7,7 +7,6 @@ import java.io.DataInputStream;
 import java.io.FileInputStream;
 import java.io.FileOutputStream;
 import java.io.IOException;
-import java.lang.reflect.Method;
 import java.lang.reflect.Proxy;
 import java.net.StandardProtocolFamily;
 import java.net.UnixDomainSocketAddress;
@@ -16,7 +15,6 @@ import java.nio.channels.Channels;
 import java.nio.channels.SocketChannel;
 import java.nio.file.Path;
 import java.time.Duration;
-import java.util.LinkedHashMap;
 import java.util.List;
 import java.util.Map;
 import java.util.concurrent.BlockingQueue;
@@ -70,7 +68,7 @@ public final class Palm {
     private volatile Path db;
     private final String path;
     private final SocketChannel channel;
-    private final Map<String, Function> functions = new LinkedHashMap<>();
+    private final Map<String, Function> functions;
     private final BlockingQueue<Work> given = new LinkedBlockingQueue<>();
     private final Object server;
     private final Thread runs = new Thread(this::run, "palm-functions");
@@ -82,17 +80,7 @@ public final class Palm {
         this.path = path;
         this.channel = channel;
         this.server = server;
-        PalmServer said = server.getClass().getAnnotation(PalmServer.class);
-        List<Class<?>> types = server instanceof Lifecycle ? List.of(server.getClass(), Lifecycle.class) : List.of(server.getClass());
-        for (Class<?> type : types) {
-            for (Method method : type.getMethods()) {
-                PalmFunction options = method.getAnnotation(PalmFunction.class);
-                if (options != null) {
-                    Function function = new Function(server, said, method, options);
-                    functions.put(function.name, function);
-                }
-            }
-        }
+        functions = Functions.of(server);
     }
 
     /**
@@ -178,6 +166,19 @@ public final class Palm {
     /** Calls another server with a timeout other than the default minute. Throws {@link PalmException.WaitTimeout}. */
     public static byte[] call(String route, byte[] payload, Duration timeout) {
         return ask(CALL, route, payload, "", timeout, null).values().get(0);
+    }
+
+    /** Calls another server with a value of any {@link PayloadType}, and decodes the result. */
+    public static <T> T call(String route, Object payload, Class<T> returns) {
+        return call(route, payload, PayloadType.of(returns), Duration.ZERO);
+    }
+
+    public static <T> T call(String route, Object payload, PayloadType<T> returns) {
+        return call(route, payload, returns, Duration.ZERO);
+    }
+
+    public static <T> T call(String route, Object payload, PayloadType<T> returns, Duration timeout) {
+        return returns.decodeResult(call(route, PayloadType.encode(payload), timeout));
     }
 
     /** Writes a line to the instance's log, tagged with the current message. */

@@ -52,6 +52,26 @@ public final class PalmClient implements AutoCloseable {
         }
     }
 
+    /**
+     * Sends a value of any {@link PayloadType}, and decodes the result. Throws {@link PalmException.MessageFailed} if
+     * the result does not match {@code returns}.
+     */
+    public <T> T call(String route, Object payload, Class<T> returns) {
+        return call(route, payload, returns, new Options());
+    }
+
+    public <T> T call(String route, Object payload, Class<T> returns, Options options) {
+        return call(route, payload, PayloadType.of(returns), options);
+    }
+
+    public <T> T call(String route, Object payload, PayloadType<T> returns) {
+        return call(route, payload, returns, new Options());
+    }
+
+    public <T> T call(String route, Object payload, PayloadType<T> returns, Options options) {
+        return returns.decodeResult(call(route, PayloadType.encode(payload), options));
+    }
+
     /** Sends one message without waiting. Cancelling the future cancels the call. */
     public CompletableFuture<byte[]> callAsync(String route, byte[] payload) {
         return callAsync(route, payload, new Options());
@@ -61,12 +81,30 @@ public final class PalmClient implements AutoCloseable {
         return new Call(route, payload, options, ForkJoinPool.commonPool()).answer;
     }
 
-    /** Starts a job that sends each payload and yields results as they arrive. Read all of them, or close the job. */
-    public PalmJob job(String route, Iterable<byte[]> payloads) {
-        return job(route, payloads.iterator(), new Options());
+    public <T> CompletableFuture<T> callAsync(String route, Object payload, Class<T> returns) {
+        return callAsync(route, payload, PayloadType.of(returns), new Options());
     }
 
-    public PalmJob job(String route, Iterator<byte[]> payloads, Options options) {
+    public <T> CompletableFuture<T> callAsync(String route, Object payload, PayloadType<T> returns, Options options) {
+        CompletableFuture<byte[]> call = callAsync(route, PayloadType.encode(payload), options);
+        CompletableFuture<T> decoded = call.thenApply(returns::decodeResult);
+        decoded.whenComplete((result, error) -> call.cancel(true)); // cancellation does not propagate upstream by itself
+        return decoded;
+    }
+
+    /**
+     * Starts a job that sends each payload and yields results as they arrive. Read all of them, or close the job. The
+     * payloads can have any {@link PayloadType}.
+     */
+    public <T> PalmJob job(String route, Iterable<T> payloads) {
+        return job(route, payloads, new Options());
+    }
+
+    public <T> PalmJob job(String route, Iterable<T> payloads, Options options) {
+        return job(route, payloads.iterator(), options);
+    }
+
+    public <T> PalmJob job(String route, Iterator<T> payloads, Options options) {
         return new PalmJob(gateways, described(route, options), options, payloads);
     }
 

@@ -6,8 +6,11 @@ import java.lang.annotation.RetentionPolicy;
 import java.lang.annotation.Target;
 
 /**
- * Marks a public method that clients can call as {@code "server.name"}. The method takes a {@code byte[]}. It returns a
- * {@code byte[]} or an {@link Output}, an {@link Iterable} of either for several results, or null for no result.
+ * Marks a method that clients can call as {@code "server.name"}. The method takes one payload of any
+ * {@link PayloadType}, or {@linkplain Param named parameters}. It returns a value or an {@link Output}, an
+ * {@link Iterable}, {@code Iterator} or {@code Stream} for several results, or null for no result.
+ *
+ * <p>The server does not start if such a method is private, shares its name with another, or has unsupported types.
  */
 @Retention(RetentionPolicy.RUNTIME)
 @Target(ElementType.METHOD)
@@ -37,7 +40,7 @@ public @interface PalmFunction {
     int concurrency() default 1;
 
     /**
-     * The maximum batch size, or 0 for no batching. A batch function takes a {@code List<byte[]>} of the waiting
+     * The maximum batch size, or 0 for no batching. A batch function takes a {@code List} of the waiting
      * payloads, and returns a {@code List} with one result for each. A {@link Throwable} in that list fails its
      * message, and a thrown exception fails the whole batch.
      */

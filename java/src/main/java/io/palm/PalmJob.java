@@ -8,6 +8,7 @@ import java.util.Deque;
 import java.util.Iterator;
 import java.util.List;
 import java.util.NoSuchElementException;
+import java.util.Objects;
 import java.util.Spliterator;
 import java.util.Spliterators;
 import java.util.concurrent.TimeUnit;
@@ -34,7 +35,7 @@ public final class PalmJob extends Gateways.Open implements Iterator<Result>, It
     private final Gateways gateways;
     private final Writer begin;
     private final long patienceNanos;
-    private final Iterator<byte[]> source;
+    private final Iterator<?> source;
     private final Thread reader = new Thread(this::read, "palm-source");
 
     /** Used only by the caller's thread. */
@@ -81,7 +82,7 @@ public final class PalmJob extends Gateways.Open implements Iterator<Result>, It
     private long readBytes;
     private long untilBytes;
 
-    PalmJob(Gateways gateways, Writer begin, Options options, Iterator<byte[]> source) {
+    PalmJob(Gateways gateways, Writer begin, Options options, Iterator<?> source) {
         this.gateways = gateways;
         this.begin = begin;
         this.source = source;
@@ -192,7 +193,7 @@ public final class PalmJob extends Gateways.Open implements Iterator<Result>, It
         try {
             boolean hasRoom = false;
             while ((hasRoom || isWanted()) && source.hasNext()) {
-                byte[] payload = source.next();
+                byte[] payload = PayloadType.encode(Objects.requireNonNull(source.next(), "a payload is null"));
                 PalmClient.check(payload);
                 hasRoom = offer(payload);
             }

@@ -24,6 +24,11 @@ public final class PalmStore {
         return Palm.ask(Palm.GET, key, NOTHING, session).values().stream().findFirst();
     }
 
+    /** Stores a value, replacing any previous one. */
+    public void put(String key, byte[] value) {
+        set(value, key);
+    }
+
     public void set(byte[] value, String key) {
         Palm.ask(Palm.SET, key, value, session);
     }

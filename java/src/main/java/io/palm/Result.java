@@ -15,4 +15,13 @@ public record Result(long message, byte[] value, PalmException error) {
         }
         return value;
     }
+
+    /** Like {@link #get()}, but decodes the value. Throws {@link PalmException.MessageFailed} if it has another type. */
+    public <T> T get(Class<T> type) {
+        return get(PayloadType.of(type));
+    }
+
+    public <T> T get(PayloadType<T> type) {
+        return type.decodeResult(get());
+    }
 }

@@ -5,6 +5,7 @@ import io.palm.Wire.Writer;
 import java.util.ArrayList;
 import java.util.Arrays;
 import java.util.List;
+import java.util.function.IntPredicate;
 import java.util.stream.IntStream;
 
 /** A series of calls to one function, which run one after another. */
@@ -81,6 +82,12 @@ final class Work {
             messages = IntStream.range(first, next).mapToObj(this::message).toList();
         }
         return messages;
+    }
+
+    /** Leaves out the messages of the current call whose index in the call is not accepted. */
+    void retainMessages(IntPredicate accepts) {
+        List<Message> all = messages();
+        messages = IntStream.range(0, all.size()).filter(accepts).mapToObj(all::get).toList();
     }
 
     private Message message(int i) {

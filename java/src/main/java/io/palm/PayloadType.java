@@ -1,0 +1,101 @@
+package io.palm;
+
+import java.lang.reflect.ParameterizedType;
+import java.lang.reflect.Type;
+import java.nio.ByteBuffer;
+import java.nio.CharBuffer;
+import java.nio.charset.CharacterCodingException;
+import java.nio.charset.StandardCharsets;
+
+/**
+ * The type of a payload or result, which determines its encoding. A {@code byte[]} travels unchanged, a {@code String}
+ * as UTF-8, and everything else as JSON.
+ *
+ * <p>Create one for a generic type with {@code new PayloadType<List<Order>>() {}}, and keep it in a constant.
+ *
+ * @param <T> the type of the decoded values
+ */
+public class PayloadType<T> {
+    private static final ClassValue<PayloadType<?>> OF_CLASS = new ClassValue<>() {
+        @Override
+        protected PayloadType<?> computeValue(Class<?> type) {
+            return new PayloadType<>(type);
+        }
+    };
+
+    private final Type type;
+    /** Null if the payload is bytes or text. */
+    private final JsonDecoder json;
+
+    /** Captures the type argument of an anonymous subclass. Throws IllegalArgumentException if it has no encoding. */
+    protected PayloadType() {
+        if (!(getClass().getGenericSuperclass() instanceof ParameterizedType generic)) {
+            throw new IllegalArgumentException("a PayloadType needs a type argument, as in new PayloadType<List<String>>() {}");
+        }
+        type = generic.getActualTypeArguments()[0];
+        json = jsonDecoder(type);
+    }
+
+    PayloadType(Type type) {
+        this.type = type;
+        json = jsonDecoder(type);
+    }
+
+    /** Returns the payload type for a class. Throws IllegalArgumentException if it has no encoding. */
+    @SuppressWarnings("unchecked") // the cache holds each class's own type
+    public static <T> PayloadType<T> of(Class<T> type) {
+        return (PayloadType<T>) OF_CLASS.get(type);
+    }
+
+    /** Encodes a value according to its class. Throws IllegalArgumentException if it has no encoding. */
+    public static byte[] encode(Object value) {
+        if (value instanceof byte[] bytes) {
+            return bytes;
+        }
+        String text = value instanceof String plain ? plain : JsonEncoder.encode(value);
+        try {
+            ByteBuffer encoded = StandardCharsets.UTF_8.newEncoder().encode(CharBuffer.wrap(text));
+            byte[] bytes = new byte[encoded.remaining()];
+            encoded.get(bytes);
+            return bytes;
+        } catch (CharacterCodingException error) {
+            throw new IllegalArgumentException("a string contains an unpaired surrogate, which UTF-8 cannot represent", error);
+        }
+    }
+
+    /** Decodes a payload. Throws IllegalArgumentException, naming the offending field, if it does not match the type. */
+    @SuppressWarnings("unchecked") // the decoder was built for T
+    public final T decode(byte[] payload) {
+        if (json != null) {
+            return (T) json.decode(Json.parse(text(payload)));
+        }
+        return (T) (Types.raw(type) == String.class ? text(payload) : payload);
+    }
+
+    @Override
+    public String toString() {
+        return type.getTypeName();
+    }
+
+    /** Decodes the result of a function that has already run. */
+    final T decodeResult(byte[] result) {
+        try {
+            return decode(result);
+        } catch (IllegalArgumentException error) {
+            throw new PalmException.MessageFailed("the result is not a valid " + this + ": " + error.getMessage(), false);
+        }
+    }
+
+    static String text(byte[] payload) {
+        try {
+            return StandardCharsets.UTF_8.newDecoder().decode(ByteBuffer.wrap(payload)).toString();
+        } catch (CharacterCodingException error) {
+            throw new IllegalArgumentException("the bytes are not UTF-8 text", error);
+        }
+    }
+
+    private static JsonDecoder jsonDecoder(Type type) {
+        Class<?> raw = Types.raw(type);
+        return raw == String.class || raw.isAssignableFrom(byte[].class) ? null : JsonDecoder.of(type);
+    }
+}

@@ -1,0 +1,127 @@
+package io.palm;
+
+import io.palm.Wire.Reader;
+import java.lang.reflect.Method;
+import java.lang.reflect.Type;
+import java.lang.reflect.TypeVariable;
+import java.nio.charset.StandardCharsets;
+import java.util.ArrayList;
+import java.util.Iterator;
+import java.util.List;
+import java.util.Optional;
+import java.util.stream.Stream;
+
+/** The declared types of a function: how a payload becomes its arguments, and whether it returns several results. */
+final class Signature {
+    /** Whether it is a reducer that takes two payloads. */
+    final boolean folds;
+    /** Whether a returned collection is one JSON result, rather than a result for each item. */
+    final boolean returnsOneValue;
+    private final boolean takesTerm;
+    /** Whether it takes {@link Part} objects instead of plain results. */
+    private final boolean showsParts;
+    /** The type of each payload or part. Null if {@link #named} is set. */
+    private final PayloadType<?> payloadType;
+    private final NamedParameters named;
+
+    /** Throws IllegalArgumentException if the method's types do not suit its role in the server. */
+    Signature(PalmServer server, String name, Method method, boolean isBatch) {
+        PalmServer.Kind kind = server == null ? PalmServer.Kind.REGISTERED : server.kind();
+        boolean gathers = kind == PalmServer.Kind.SCATTER_GATHER && name.equals("gather");
+        boolean scatters = kind == PalmServer.Kind.SCATTER_GATHER && name.equals("scatter");
+        takesTerm = name.equals("on_term");
+        boolean joins = !takesTerm && (gathers || kind == PalmServer.Kind.SINK && server.join() == PalmServer.Join.ZIP);
+        folds = kind == PalmServer.Kind.REDUCE && !name.equals("key") && !takesTerm;
+        showsParts = gathers && server.partial() == PalmServer.Partial.SHOW;
+
+        Type[] parameters = method.getGenericParameterTypes();
+        named = takesTerm || folds || joins || isBatch || !NamedParameters.areUsedBy(method) ? null : new NamedParameters(method);
+        Type payload = parameters.length == 0 ? Object.class : parameters[0];
+        if (takesTerm) {
+            require(parameters.length == 1 && payload == long.class, "it must take (long)");
+        } else if (folds) {
+            require(parameters.length == 2 && payload.equals(parameters[1]), "a reducer must take two parameters of the same type");
+        } else if (joins || isBatch) {
+            require(parameters.length == 1 && Types.raw(payload) == List.class, "it must take one List");
+            require(!NamedParameters.areUsedBy(method), "@Param does not apply to a batch or to parts: take a List of records");
+            payload = Types.argument(joins && isBatch ? Types.argument(payload, 0) : payload, 0);
+            require(!showsParts || payload == Part.class, "it must take (List<Part>)");
+        } else {
+            require(!(payload instanceof TypeVariable), "its parameter has the type variable " + payload + ": override it with a concrete type");
+        }
+        payloadType = named != null ? null : new PayloadType<>(showsParts ? byte[].class : payload);
+
+        Type result = method.getGenericReturnType();
+        if (isBatch) {
+            require(List.class.isAssignableFrom(Types.raw(result)) || Types.raw(result).isAssignableFrom(List.class), "it must return a List");
+            result = Types.argument(result, 0);
+        }
+        returnsOneValue = checkResult(result, scatters) || folds && Types.raw(result) == Types.raw(payload);
+    }
+
+    /**
+     * Returns the arguments for a payload, or all operands if the function {@link #folds}. Throws {@link BadPayload} if
+     * the payload does not match the declared type.
+     */
+    Object[] arguments(byte[] payload, boolean isJoined) {
+        try {
+            if (takesTerm) {
+                return new Object[] {Long.valueOf(new String(payload, StandardCharsets.UTF_8))};
+            } else if (named != null) {
+                return named.decode(payload);
+            } else if (isJoined) {
+                return folds ? parts(payload).toArray() : new Object[] {parts(payload)};
+            }
+            return new Object[] {payloadType.decode(payload)};
+        } catch (IllegalArgumentException error) {
+            throw new BadPayload("cannot read its payload as " + (named == null ? payloadType : named) + ": " + error.getMessage());
+        }
+    }
+
+    /** The caller sent a payload that the function cannot take. */
+    static final class BadPayload extends RuntimeException {
+        private static final long serialVersionUID = 1;
+
+        BadPayload(String text) {
+            super(text, null, false, false);
+        }
+    }
+
+    /** Decodes a payload that consists of several parts. A part without a result is null. */
+    private List<Object> parts(byte[] payload) {
+        List<Object> results = new ArrayList<>();
+        for (Reader parts = new Reader(payload, 0, payload.length); parts.next(); ) {
+            Part part = Part.read(parts.part());
+            results.add(showsParts ? part : part.result() == null ? null : payloadType.decode(part.result()));
+        }
+        return results;
+    }
+
+    /** Checks that a result type has an encoding. Returns false if it stands for several results, or does not say. */
+    private static boolean checkResult(Type type, boolean scatters) {
+        Class<?> raw = Types.raw(type);
+        Type item = Types.argument(type, 0);
+        if (raw == Optional.class) {
+            return checkResult(item, scatters);
+        } else if (isUntyped(type) || Iterable.class.isAssignableFrom(raw) && isUntyped(item)) {
+            return false;
+        }
+        boolean several = raw == Iterable.class || raw == Iterator.class || raw == Stream.class || scatters && Iterable.class.isAssignableFrom(raw);
+        if (!several || !isUntyped(item)) {
+            JsonDecoder.of(several ? item : type);
+        }
+        return !several;
+    }
+
+    private static boolean isUntyped(Type type) {
+        Class<?> raw = Types.raw(type);
+        return raw.isAssignableFrom(byte[].class) || raw == Output.class || raw == void.class || raw == Void.class
+            || Throwable.class.isAssignableFrom(raw);
+    }
+
+    private static void require(boolean condition, String problem) {
+        if (!condition) {
+            throw new IllegalArgumentException(problem);
+        }
+    }
+}

@@ -1,0 +1,177 @@
+"""Typed payloads and named parameters in Java and JavaScript, compared with Python's encodings."""
+
+from __future__ import annotations
+
+import math
+import os
+import random
+import shlex
+import shutil
+import struct
+import subprocess
+from collections.abc import Iterator
+from contextlib import contextmanager
+from datetime import UTC, date, datetime
+from decimal import Decimal
+from pathlib import Path
+from uuid import UUID
+
+import pytest
+
+from palm import Client, HandlerFailed, MessageFailed
+from palm.errors import BadRequest
+from palm.process.in_simulator import simulated
+from palm.testing import simulate
+from palm.wire.payloads import encode_value
+from tests.gateway.conftest import gateway
+from tests.support.cluster import cluster
+
+HERE = Path(__file__).parent
+ORDER = {"item": 'a"\\\n\x01ñ😀', "prices": [1.5, -0.25], "stock": {"tar": 2**53 - 1}, "next": None}
+
+JAVA = pytest.mark.parametrize("program", ["java"], indirect=True)
+NODE = pytest.mark.parametrize("program", ["node"], indirect=True)
+
+
+@pytest.fixture(params=["java", "node"])
+def program(request: pytest.FixtureRequest) -> list[str]:
+    """The command for Typed.java or typed.mjs, without the argument that selects a server."""
+    if request.param == "java":
+        quick_to_start = ["-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC"]
+        return ["java", *quick_to_start, "-cp", request.getfixturevalue("classes"), "Typed"]
+    if shutil.which("node") is None and not os.environ.get("CI"):
+        pytest.skip("no Node on this machine (`node`)")
+    return ["node", str(HERE / "typed.mjs")]
+
+
+@contextmanager
+def simulated_client(program: list[str], name: str = "shop") -> Iterator[Client]:
+    with simulate(simulated([*program, name]), name=name, seed=7) as sim:
+        yield sim.client(timeout=60)
+
+
+def assert_rejected(client: Client, route: str, payload: object, reason: str) -> None:
+    """Assert that the payload is blamed, as it is for a Python function with type hints."""
+    with pytest.raises(MessageFailed, match="cannot read its payload") as caught:
+        client.call(route, payload)
+    assert not isinstance(caught.value, HandlerFailed)
+    assert reason in str(caught.value)
+
+
+def check_batch_with_a_bad_payload(client: Client) -> None:
+    results = list(client.map([b"5", b"x", b"7", b"8"], "shop.numbered", ordered=True, errors="yield"))
+    assert type(results.pop(1)) is MessageFailed
+    assert results == [b"[5,0]", b"[7,2]", b"[8,3]"]
+
+
+def test_values_have_the_same_bytes_as_in_python(program: list[str]) -> None:
+    with simulated_client(program) as client:
+        assert client.call("shop.upper", "añil") == "AÑIL".encode()
+        nested = {**ORDER, "next": ORDER}
+        assert client.call("shop.order", nested) == encode_value(nested)
+        assert client.call("shop.split", "two boats") == b'["two","boats"]'
+        assert list(client.map([3], "shop.count", ordered=True)) == [b"0", b"1", b"2"]
+        assert client.call("shop.add", {"a": 2, "b": 3}) == b"5"
+        assert client.call("shop.add", {"a": 2}) == b"12"
+        with pytest.raises(HandlerFailed, match="JSON cannot represent Infinity"):
+            client.call("shop.inverse", 0)
+        assert_rejected(client, "shop.upper", b"\xff", "not ")
+        for malformed in (b"", b"{", b"[1,]", b"01", b"1 2", b"1.", b'"\\x"', b'"\n"', b"NaN", b"[" * 100_000):
+            assert_rejected(client, "shop.order", malformed, "JSON")
+        check_batch_with_a_bad_payload(client)
+
+
+def test_reducers_and_scatter_gather_take_typed_values(program: list[str]) -> None:
+    with simulated_client(program, "concat") as client:
+        assert list(client.map([[3], [1, 4], [2]], "concat.merge")) == [b"[1,2,3,4]"]
+    with simulated_client(program, "squares") as client:
+        assert client.call("squares.square", [1, 2, 3]) == b"[1,4,9]"
+
+
+def test_typed_client_calls_a_typed_server_on_real_processes(program: list[str]) -> None:
+    with cluster() as made:
+        shop = f"exec: {shlex.join(program)} shop"
+        for running in [made.start("run", shop), made.start("run", shop, "--name", "other")]:
+            running.wait_for("serves at")
+        called = subprocess.run([*program, gateway(made).url], stdout=subprocess.PIPE, text=True, timeout=120)
+        assert called.stdout.split() == ["TAR", "5", "boats", "1.5", "MessageFailed"]
+        with Client(made.endpoint, timeout=60) as client:
+            assert client.call("shop.save", "stored") == b"stored5"
+            assert_rejected(client, "shop.order", b"{", "JSON")
+            check_batch_with_a_bad_payload(client)
+
+
+@JAVA
+def test_java_writes_floats_and_other_scalars_as_python_does(program: list[str]) -> None:
+    generated = struct.unpack("2000d", random.Random(1).randbytes(16_000))
+    floats = [0.0, -0.0, 2.0, 2e23, 0.1 + 0.2, *(10.0**n for n in range(-8, 24)), *filter(math.isfinite, generated)]
+    untyped = {"floats": floats, "integers": [0, -(2**63), 2**64], "others": [True, None, "", {}, []]}
+    scalars = {
+        "size": "LARGE",
+        "id": UUID(int=7),
+        "day": date(2024, 2, 29),
+        "at": datetime(2024, 2, 29, 1, 2, 3, 456789, UTC),
+        "amount": Decimal("1.10"),
+        "raw": b"\xff\x00",
+        "tags": [3, 1],
+        "rows": {1: [2, 3]},
+    }
+    with simulated_client(program) as client:
+        assert client.call("shop.anything", untyped).split(b",") == encode_value(untyped).split(b",")
+        assert client.call("shop.scalars", scalars) == encode_value(scalars)
+        assert_rejected(client, "shop.scalars", {**scalars, "size": "HUGE"}, "[SMALL, LARGE], got HUGE at $.size")
+
+
+@JAVA
+def test_java_names_the_field_or_parameter_that_does_not_match(program: list[str]) -> None:
+    with simulated_client(program) as client:
+        assert_rejected(client, "shop.order", {**ORDER, "prices": [1, "2"]}, "got a string at $.prices[1]")
+        assert_rejected(client, "shop.order", {**ORDER, "item": None}, "expected a string, got null at $.item")
+        assert_rejected(client, "shop.order", {**ORDER, "next": {}}, "missing field item at $.next")
+        assert_rejected(client, "shop.add", {"a": 2**31}, "expected a 32-bit integer, got 2147483648 at $.a")
+        assert_rejected(client, "shop.add", {"a": 1.5}, "got 1.5 at $.a")
+        assert_rejected(client, "shop.add", {"b": 1}, "missing parameter a")
+        assert_rejected(client, "shop.add", {"a": 1, "c": 1}, "unknown parameter c")
+        assert client.call("shop.ping", {}) == client.call("shop.ping", b"") == b"pong"
+
+
+@JAVA
+def test_java_serves_inherited_and_package_private_functions(program: list[str]) -> None:
+    with simulated_client(program) as client:
+        assert client.call("shop.hidden", "x") == b"x"
+        assert client.call("shop.greet", "Ada") == b"hello Ada"
+        assert client.call("shop.inherited", [1]) == b"[2]"
+        assert client.call("shop.generic", "x") == b"x!"
+
+
+@JAVA
+def test_java_server_lists_every_function_that_it_cannot_serve(program: list[str]) -> None:
+    with pytest.raises(BadRequest) as caught:
+        simulated([*program, "unservable"])
+    for problem in (
+        "secret: it is private",
+        "twice: another function is named twice",
+        "thread: PALM has no encoding for java.lang.Thread",
+        "later: PALM has no encoding for java.util.concurrent.CompletableFuture",
+        "unnamed: its parameters have no names",
+        "preset: the default of a is invalid",
+        "batched: it must take one List",
+    ):
+        assert f"cannot serve Unservable.{problem}" in str(caught.value)
+
+
+@NODE
+def test_node_refuses_values_that_json_would_change(program: list[str]) -> None:
+    with simulated_client(program) as client:
+        for kind, name in {"map": "Map", "bytes": "Buffer", "hole": "undefined", "date": "Date"}.items():
+            with pytest.raises(HandlerFailed, match=f"JSON cannot represent {name}"):
+                client.call("shop.lossy", f'"{kind}"')
+        assert_rejected(client, "shop.order", {"id": 2**53 + 1}, "9007199254740993 does not fit")
+        exact = [f'"{2**53 + 1}', 0.30000000000000004, 2**53]
+        assert client.call("shop.order", exact) == encode_value(exact)
+
+
+@NODE
+def test_node_server_refuses_an_unknown_encoding(program: list[str]) -> None:
+    with pytest.raises(BadRequest, match="cannot serve echo: takes is xml"):
+        simulated([*program, "unservable"])

@@ -1,0 +1,49 @@
+/** The servers and the client of test_typed.py. The first argument selects one. */
+
+import { PalmClient } from "../../javascript/palm.js";
+import { serve } from "../../javascript/server.js";
+
+const json = (run, options) => ({ takes: "json", returns: "json", run, ...options });
+
+const shop = {
+  upper: { takes: "text", run: (text) => text.toUpperCase() },
+  order: json((order) => order, { retries: 2 }),
+  split: { takes: "text", returns: "json", run: (line) => line.split(" ") },
+  count: json(function* (end) {
+    for (let i = 0; i < end; i++) yield i;
+  }),
+  inverse: json((number) => 1 / number),
+  lossy: json((kind) => ({ value: { map: new Map(), bytes: Buffer.of(1), hole: [undefined], date: new Date(NaN) }[kind] })),
+  numbered: json((numbers, messages) => numbers.map((one, i) => [one, messages[i].sequence]), { batch: 8 }),
+  add: json(({ a, b = 10 }) => a + b),
+  async save(value, message) {
+    await message.store.put("key", value);
+    return `${await message.store.get("key")}${await message.call("other.add", { a: 2, b: 3 }, { returns: "json" })}`;
+  },
+};
+
+async function callShop(url) {
+  const client = new PalmClient(url);
+  console.log(await client.call("shop.upper", "tar", { returns: "text" }));
+  console.log(await client.call("shop.add", { a: 2, b: 3 }, { returns: "json" }));
+  console.log((await client.call("shop.split", "two boats", { returns: "json" }))[1]);
+  for await (const result of client.job("shop.order", [{ item: "tar", prices: [1.5], stock: {} }])) {
+    console.log(result.json().prices[0]);
+  }
+  await client.call("shop.upper", "tar", { returns: "json" }).catch((error) => console.log(error.name));
+  client.close();
+}
+
+const name = process.argv[2];
+if (name === "shop") {
+  serve(name, shop);
+} else if (name === "concat") {
+  serve(name, { merge: json((one, other) => [...one, ...other].sort()) }, { kind: "ReduceServer" });
+} else if (name === "squares") {
+  const functions = { scatter: json((all) => all), square: json((one) => one * one), gather: json((all) => all) };
+  serve(name, functions, { kind: "ScatterGatherServer" });
+} else if (name === "unservable") {
+  serve(name, { echo: { takes: "xml", run: (text) => text } });
+} else {
+  await callShop(name);
+}
