@@ -39,7 +39,7 @@ def program_of(target: str, arguments: tuple[str, ...]) -> Program:
     path, colon, class_name = target.rpartition(":")
     if not colon or not class_name.isidentifier():
         path, class_name = target, ""
-    if not path.endswith(".py") and os.sep not in path:
+    if not path.endswith(".py") and os.sep not in path and all(path.split(".")):
         return Program(module=path, is_imported=True, arguments=arguments, folder=os.getcwd(), class_name=class_name)
     _check_file(path)
     real_file = os.path.realpath(path)
@@ -47,6 +47,8 @@ def program_of(target: str, arguments: tuple[str, ...]) -> Program:
 
 
 def _check_file(path: str) -> None:
+    if os.path.isdir(path):
+        raise BadRequest(f"{path!r} is a directory: name a file or a module, as in palm run server.py")
     if not os.path.isfile(path):
         raise BadRequest(f"there is no file {path!r}")
 

@@ -68,6 +68,8 @@ class _RingHandler(logging.Handler):
         except Exception:  # the handlers that print the record report a bad format string
             text = str(record.msg)
         of: dict[str, Any] = record.__dict__
+        if record.exc_text and "palm_thrown" in of:
+            text += f"\n{record.exc_text}"
         ring.add(
             LogLine(
                 int(record.created * 1000),
@@ -82,6 +84,24 @@ class _RingHandler(logging.Handler):
 
 
 _HANDLER = _RingHandler()
+_SERVER_LOGGERS = {"palm.server"}
+
+
+def server_logger(name: str) -> logging.Logger:
+    """Return a logger whose records reach the buffer even after the program has reconfigured logging."""
+    _SERVER_LOGGERS.add(name)
+    restore_logging()
+    return logging.getLogger(name)
+
+
+def restore_logging() -> None:
+    """Undo the side effects of `dictConfig` and `fileConfig`, which remove all root handlers and by default disable
+    all existing loggers. Does nothing outside of an instance's user code.
+    """
+    if RING.get() is not None and _HANDLER not in logging.getLogger().handlers:
+        _install_handler()
+        for name in list(_SERVER_LOGGERS):
+            logging.getLogger(name).disabled = False
 
 
 @contextmanager

@@ -5,6 +5,7 @@ The program becomes `__main__`, which is where pickle, type hints, `inspect` and
 
 from __future__ import annotations
 
+import ast
 import builtins
 import importlib.util
 import os
@@ -24,6 +25,8 @@ if TYPE_CHECKING:
 _IMPORTED_LATE = ("encodings.idna", "shutil")
 """Modules that the standard library imports lazily."""
 
+_MAIN_TESTS = ("__name__ == '__main__'", "'__main__' == __name__")
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Program:
@@ -37,7 +40,8 @@ class Program:
     folder: str = ""
     """The working directory at startup, or "" if it no longer exists."""
     class_name: str = ""
-    """The server class to serve, or "" to let the program choose."""
+    """The server class to serve, or "" to let the program choose. With a class, the `if __name__ == "__main__"` block
+    of a file is skipped unless the file uses `run_server`."""
     command: tuple[str, ...] = ()
     """The command that starts a program in another language, used instead of a file or module."""
     begun: list[StartedWorker] = field(default_factory=list, repr=False, compare=False)
@@ -74,7 +78,7 @@ class Program:
         else:
             sys.path.insert(0, os.path.dirname(os.path.realpath(self.file)))
             _add_symlink_folder(self.file)
-            code = _file(main, os.path.abspath(self.file))
+            code = _file(main, os.path.abspath(self.file), self.class_name)
         sys.argv[:] = [main.__file__ if self.module else self.file, *self.arguments]  # type: ignore[list-item]  # set above
         sys.modules["__main__"] = main
         exec(code, vars(main))  # this is the program that the user asked to run
@@ -124,13 +128,33 @@ def ignoring_user_folder() -> Iterator[None]:
         sys.path.insert(0, folder)
 
 
-def _file(main: ModuleType, path: str) -> CodeType:
+def _file(main: ModuleType, path: str, class_name: str) -> CodeType:
     with open(path, "rb") as file:
         source = readable(file.read(), path)
     vars(main).update(__file__=path, __loader__=SourceFileLoader("__main__", path))
     enter_package(main, path, source)
     # Compiling bytes honours a byte order mark or encoding declaration. Do not inherit this file's `__future__`.
-    return compile(source, path, "exec", dont_inherit=True)
+    if not class_name:
+        return compile(source, path, "exec", dont_inherit=True)
+    tree = ast.parse(source, path)
+    if not any(_is_run_server(node) for node in ast.walk(tree)):
+        tree.body = [kept for statement in tree.body for kept in _without_main(statement, class_name)]
+    return compile(tree, path, "exec", dont_inherit=True)
+
+
+def _is_run_server(node: ast.AST) -> bool:
+    match node:
+        case ast.Name("run_server") | ast.Attribute(attr="run_server") | ast.alias("run_server"):
+            return True
+    return False
+
+
+def _without_main(statement: ast.stmt, class_name: str) -> list[ast.stmt]:
+    """Return what runs of a statement if the file is imported, unless its main block defines the server class."""
+    if not isinstance(statement, ast.If) or ast.unparse(statement.test) not in _MAIN_TESTS:
+        return [statement]
+    defines_class = any(isinstance(node, ast.ClassDef) and node.name == class_name for node in ast.walk(statement))
+    return [statement] if defines_class else statement.orelse
 
 
 def _module(main: ModuleType, name: str) -> CodeType:

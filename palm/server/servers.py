@@ -12,9 +12,10 @@ from typing import Any, Awaitable, Literal, Mapping, MutableMapping, Sequence, T
 from palm.client.store import AsyncStore, AsyncStoreSession, Store, StoreSession
 from palm.core.route import RouteText
 from palm.core.text.names import check_name
+from palm.observe.log_ring import server_logger
 from palm.runtime.user_code.envelope import CURRENT, Envelope, all_current, current
 from palm.runtime.user_code.process_context import inside_of
-from palm.server import nested
+from palm.server import nested, unserved
 
 Value = TypeVar("Value")
 
@@ -65,19 +66,19 @@ class RegisteredServer:
 
         `client`, `job`, `sequence` and `part` identify it, and stay the same if it is redelivered. `cancelled` becomes
         true when the result is no longer wanted. It also has `stage`, `attempt`, `tries`, `deadline_s`, `session` and
-        `trace`.
+        `trace`. In a unit test, it is message 0 of a session named "test".
         """
-        return current()
+        return unserved.message() if unserved.is_under_test(self) else current()
 
     @property
     def messages(self) -> list[Envelope]:
         """The messages being processed by a function with `batch=...`, in the same order as its payloads."""
-        return all_current()
+        return [unserved.message()] if unserved.is_under_test(self) else all_current()
 
     @property
     def log(self) -> logging.LoggerAdapter[logging.Logger]:
         """A logger named after the class. Its records include the current job, sequence number and trace id."""
-        return MessageLog(logging.getLogger(type(self).__name__))
+        return MessageLog(server_logger(type(self).__name__))
 
     def on_start(self) -> Awaitable[None] | None:
         """Override this to set up the instance before it accepts messages. It can be `def` or `async def`.
@@ -164,14 +165,15 @@ class RegisteredServer:
     def store(self) -> Store:
         """This server's key-value `Store`, shared by all of its instances and clients. For `def` functions.
 
-        Operations time out when the current message's deadline passes.
+        Operations time out when the current message's deadline passes. In a unit test, each server object has its own
+        store in memory.
         """
-        return nested.store(self)
+        return unserved.store(self) if unserved.is_under_test(self) else nested.store(self)
 
     @property
     def astore(self) -> AsyncStore:
         """This server's key-value store as an `AsyncStore`, for `async def` functions."""
-        return nested.astore(self)
+        return unserved.astore(self) if unserved.is_under_test(self) else nested.astore(self)
 
     @property
     def session(self) -> StoreSession:
@@ -179,12 +181,14 @@ class RegisteredServer:
 
         Reading it raises `LookupError` if the current message was sent without a session.
         """
-        return nested.store(self).session(_session_of(self.message))
+        store = unserved.store(self) if unserved.is_under_test(self) else nested.store(self)
+        return store.session(_session_of(self.message))
 
     @property
     def asession(self) -> AsyncStoreSession:
         """The asyncio version of `session`, for `async def` functions."""
-        return nested.astore(self).session(_session_of(self.message))
+        store = unserved.astore(self) if unserved.is_under_test(self) else nested.astore(self)
+        return store.session(_session_of(self.message))
 
     def mark(self, name: str) -> None:
         """Log that the code has reached a named point.
@@ -197,7 +201,9 @@ class RegisteredServer:
         Raises:
             palm.errors.BadRequest: The name is invalid.
         """
-        inside_of(self).marks(check_name("mark", name))
+        check_name("mark", name)
+        if not unserved.is_under_test(self):
+            inside_of(self).marks(name)
         self.log.info("mark %s", name)
 
 

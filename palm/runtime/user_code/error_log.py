@@ -11,6 +11,7 @@ from collections.abc import Callable
 
 from palm.core.message import Failure
 from palm.core.text.printable import several_lines
+from palm.observe.log_ring import restore_logging
 from palm.observe.logged_exception import LoggedException
 from palm.runtime.user_code.envelope import CURRENT
 
@@ -30,8 +31,10 @@ class ErrorLog:
         whether it was the last try.
         """
 
-    def tell(self, failure: Failure, place: str, tries: int = 1, most: int = 1) -> None:
-        """Log a failure at the source location `place`, in try number `tries` of `most`."""
+    def tell(
+        self, failure: Failure, place: str, tries: int = 1, most: int = 1, error: BaseException | None = None
+    ) -> None:
+        """Log a failure at the source location `place`, in try number `tries` of `most`. `error` is its exception."""
         now, key = self._now(), (failure.function, failure.kind, place, tries == most)
         at, more = self._said.get(key, (None, 0))
         if at is not None and now - at < REPEAT_INTERVAL_NS:
@@ -45,9 +48,16 @@ class ErrorLog:
         which, extra = _message_at_hand()
         extra["palm_thrown"] = LoggedException(failure.kind, failure.text, told)
         which += f", in try {tries} of {most}" if most > 1 else ""
-        LOG.error(
-            "%s.%s raised %s%s%s\n%s", failure.server, failure.function, failure.kind, which, since, told, extra=extra
-        )
+        restore_logging()
+        text, arguments = "%s.%s raised %s%s%s", (failure.server, failure.function, failure.kind, which, since)
+        if error is None:
+            LOG.error(text + "\n%s", *arguments, told, extra=extra)
+        elif LOG.isEnabledFor(logging.ERROR):
+            exc_info = type(error), error, error.__traceback__
+            file, line, caller, _ = LOG.findCaller()
+            record = LOG.makeRecord(LOG.name, logging.ERROR, file, line, text, arguments, exc_info, caller, extra)
+            record.exc_text = told  # formatters print this, which has no control characters and none of PALM's frames
+            LOG.handle(record)
 
 
 def _message_at_hand() -> tuple[str, dict[str, object]]:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
+from contextvars import copy_context
 from typing import Any, Callable, NamedTuple
 
 from palm.core.effect import Invoke
@@ -200,7 +201,7 @@ class FoldCall(RunningFold):
         return self._table(fold_tables(decode_tables(payload), self._called, failed), attempt)
 
     def _called(self, left: bytes, right: bytes) -> bytes:
-        result = self._function(left, right)
+        result = copy_context().run(self._function, left, right)
         if type(result) is not bytes:
             hint = ": encode it, e.g. result.encode()" if isinstance(result, str) else ""
             raise RefusedResult("BAD_RESULT", "TypeError", f"returned {type(result).__name__}, bytes are needed{hint}")

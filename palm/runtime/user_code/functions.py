@@ -13,6 +13,7 @@ from palm.core.kinds import kind_of, traits_of
 from palm.core.message import Header, TaskKind
 from palm.core.text.names import check_name
 from palm.errors import BadRequest, did_you_mean
+from palm.runtime.user_code.decorated import keep_async
 from palm.runtime.user_code.health_checks import health_checks_of
 from palm.runtime.user_code.hooks import NAMES
 from palm.runtime.user_code.options import options_of
@@ -39,7 +40,7 @@ def hooks_of(server: object) -> dict[str, Function]:
         hook: Callable[..., object] | None = getattr(server, name, None)
         if not callable(hook):
             raise BadRequest(f"class {type(server).__name__} has no {name!r}: a {kind.name} needs one")
-        hooks[name] = coded(hook, name, zips=name == "gather", parts=name == "scatter")
+        hooks[name] = coded(keep_async(hook), name, zips=name == "gather", parts=name == "scatter")
     on_term: Callable[[int], object] | None = getattr(server, "on_term", None)
     if callable(on_term) and options_of(on_term).process:
         hooks["on_term"] = _of_text(on_term)
@@ -97,6 +98,9 @@ def functions_of(server: object, names: Iterable[str]) -> dict[str, Function]:
             raise BadRequest(
                 f"class {kind} has no function {name!r}{did_you_mean(name, known)}; it has {', '.join(known) or 'none'}"
             )
+        function = keep_async(function)
+        if options_of(function).process and inspect.iscoroutinefunction(function):
+            raise BadRequest(f"function {name!r} has process=True and is async: write `def`, or leave process out")
         if traits.kind.folds:
             _takes(function, name, server, 2)
             _check_folds(type(server).__name__, name, function)

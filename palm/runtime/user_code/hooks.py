@@ -8,8 +8,9 @@ import traceback
 from typing import Any, Callable, NamedTuple
 
 from palm.errors import place_in
-from palm.observe.log_ring import RING, LogRing
+from palm.observe.log_ring import RING, LogRing, restore_logging
 from palm.ports.host import Executor
+from palm.runtime.user_code.decorated import keep_async
 from palm.runtime.user_code.health_checks import HealthCheck, health_checks_of
 
 Hook = Callable[..., Any]
@@ -33,7 +34,9 @@ NAMES = frozenset(_IN_ORDER)
 
 def lifecycle_of(server: object) -> Lifecycle:
     found = (getattr(server, name, None) for name in _IN_ORDER)
-    on_start, on_stop, on_term = (hook if callable(hook) and not _is_palms(hook) else None for hook in found)
+    on_start, on_stop, on_term = (
+        keep_async(hook) if callable(hook) and not _is_palms(hook) else None for hook in found
+    )
     return Lifecycle(on_start, on_stop, on_term, health_checks_of(server))
 
 
@@ -53,6 +56,7 @@ def run_hook(
             hook(*arguments)
         except (Exception, SystemExit):  # reported through `done`
             return _last_traceback()
+        restore_logging()
         return ""
 
     async def run_async(one: object) -> str:
@@ -61,6 +65,7 @@ def run_hook(
             await hook(*arguments)
         except (Exception, SystemExit):  # reported through `done`
             return _last_traceback()
+        restore_logging()
         return ""
 
     if inspect.iscoroutinefunction(hook):

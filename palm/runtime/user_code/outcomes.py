@@ -138,7 +138,7 @@ class Outcomes:
                 frames = frames.tb_next
             where = "" if frames is None else f"{frames.tb_frame.f_code.co_filename}:{frames.tb_lineno}"
         if failure.reason != "BAD_REQUEST":
-            self._raised.tell(failure, where, tries, most)
+            self._raised.tell(failure, where, tries, most, None if isinstance(error, RefusedResult) else error)
         return failure
 
     def threw(self, name: str, kind: str, text: str, trace: str, attempt: int) -> Failure:

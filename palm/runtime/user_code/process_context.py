@@ -8,11 +8,14 @@ from __future__ import annotations
 from typing import Callable, Protocol, TypeVar
 
 from palm.core.message import Header
+from palm.errors import BadRequest
 from palm.ports.host import Host
 from palm.runtime.client.world import ClientWorld
 from palm.runtime.user_code.envelope import CURRENT
 
 _NAME = "_palm_inside"
+MEMORY_STORE = "_palm_memory_store"
+"""The attribute that holds the store of a server object that is not served."""
 CLOSE_NS = 2_000_000_000
 POLL_INTERVAL_NS = 5_000_000
 
@@ -80,10 +83,18 @@ class ProcessContext:
 
 def bind(server: object, inside: ProcessContext) -> None:
     """Run the object's code in this context from now on. An object whose class has `__slots__` cannot have one."""
+    if MEMORY_STORE in getattr(server, "__dict__", ()):  # what it wrote there would be lost without notice
+        raise BadRequest(
+            f"{type(server).__name__} used its store before it was served: move that from __init__ to on_term"
+        )
     try:
         object.__setattr__(server, _NAME, inside)
     except AttributeError:
         pass  # the class uses __slots__
+
+
+def is_served(server: object) -> bool:
+    return getattr(server, _NAME, None) is not None
 
 
 def inside_of(server: object) -> ProcessContext:

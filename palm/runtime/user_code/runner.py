@@ -1,11 +1,13 @@
 """The only place where a server's functions are called for messages, in an instance and in its Python children.
 
-Whatever a function returns or raises becomes an outcome. Queues and timers are not known here.
+Whatever a function returns or raises becomes an outcome. Queues and timers are not known here. Each
+call of a plain function gets a copy of its thread's context, as a task does, so context variables end with the message.
 """
 
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Sequence
+from contextvars import copy_context
 from typing import Any
 
 from palm.core.message import Failure, Header, Status
@@ -79,6 +81,9 @@ class Runner:
             [item] = items
             invocation = item.invocation
             return [self.run_one(invocation, self._work(invocation, item.index, item.tries), item.index)]
+        return copy_context().run(self._run_batch, items)
+
+    def _run_batch(self, items: list[RunningMessage]) -> list[Any]:
         running, payloads, outcomes = self._begin_batch(items)
         try:
             results = self._of_batch(running, self._function(payloads)) if running else []
@@ -106,13 +111,14 @@ class Runner:
         is_checked = invocation.abandoned or work.expires is not None or self._begins is not None
         if is_checked and (status := self._admit(invocation, index)) is not None:
             return status
+        context = copy_context()
         try:
-            result = self._function(work.batch.payloads[index])
+            result = context.run(self._function, work.batch.payloads[index])
             if type(result) is bytes and len(result) <= invocation.max_plain_bytes:
                 return result
-            return self._of_result(invocation, result)
+            return context.run(self._of_result, invocation, result)
         except BaseException as error:  # see `_of_error`
-            return self._of_error(invocation, index, work.tries, error)
+            return context.run(self._of_error, invocation, index, work.tries, error)
 
     def run_each(self, invocation: Invocation, work: Work, indices: Sequence[int]) -> list[Any]:
         """Like `run_one` for several messages, but twice as fast for a function that takes under a microsecond."""
@@ -124,12 +130,13 @@ class Runner:
         outcomes: list[Any] = []
         for index in indices:
             work.index = index
+            context = copy_context()
             try:
-                outcome = function(payloads[index])
+                outcome = context.run(function, payloads[index])
                 if type(outcome) is not bytes or len(outcome) > max_plain_bytes:
-                    outcome = self._of_result(invocation, outcome)
+                    outcome = context.run(self._of_result, invocation, outcome)
             except BaseException as error:  # see `_of_error`
-                outcome = self._of_error(invocation, index, work.tries, error)
+                outcome = context.run(self._of_error, invocation, index, work.tries, error)
             outcomes.append(outcome)
         return outcomes
 

@@ -1,0 +1,50 @@
+"""Recognizes an `async def` under a plain decorator, such as one for timing or logging, so that it is awaited."""
+
+from __future__ import annotations
+
+import inspect
+import re
+from collections.abc import AsyncIterator, Callable
+from contextlib import aclosing
+from functools import wraps
+from typing import Any
+
+_RUNS_A_LOOP = re.compile(r"(?:^|_)(?:run|sync|syncify)(?:_|$)")
+"""Matches names such as `asyncio.run`, `run_until_complete` and `async_to_sync`."""
+
+
+def keep_async(function: Callable[..., Any]) -> Callable[..., Any]:
+    """Return an async version of a plain wrapper around an `async def`, and any other function unchanged.
+
+    A wrapper that runs the coroutine to its end is meant to be a plain function, and would fail on an event loop.
+    """
+    if _is_async(function):
+        return function
+    inner = inspect.unwrap(function, stop=lambda one: _is_async(one) or _runs_a_loop(one))
+    if inspect.isasyncgenfunction(inner):
+
+        @wraps(function)
+        async def results(*arguments: Any, **named: Any) -> AsyncIterator[Any]:
+            async with aclosing(function(*arguments, **named)) as values:
+                async for value in values:
+                    yield value
+
+        return results
+    if inspect.iscoroutinefunction(inner):
+
+        @wraps(function)
+        async def result(*arguments: Any, **named: Any) -> Any:
+            value = function(*arguments, **named)
+            return await value if inspect.isawaitable(value) else value  # the wrapper may answer by itself
+
+        return result
+    return function
+
+
+def _is_async(function: object) -> bool:
+    return inspect.iscoroutinefunction(function) or inspect.isasyncgenfunction(function)
+
+
+def _runs_a_loop(wrapper: object) -> bool:
+    code = getattr(wrapper, "__code__", None)
+    return code is not None and any(map(_RUNS_A_LOOP.search, code.co_names + code.co_freevars))

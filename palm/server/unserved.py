@@ -1,0 +1,96 @@
+"""The in-memory store and the default message of a server object that a unit test has created by itself.
+
+The store is the state machine that replicas run, behind the usual handles, so its limits and errors are the real ones.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+import time
+from collections.abc import Callable
+from types import SimpleNamespace
+from typing import Any, cast
+
+from palm.client.client_core import ClientCore, Steps, Wake
+from palm.client.store import RETRY_INTERVAL_S, AsyncStore, Operations, Store
+from palm.core.message import Batch, Header, JobId, Peer
+from palm.core.route import Stage
+from palm.core.store.key_value import StoreCopy
+from palm.core.store_data.protocol import WRITES, Code, Op, Reply, Request
+from palm.core.store_data.rows import LogEntry, Position
+from palm.runtime.user_code.envelope import CURRENT, Envelope, Work
+from palm.runtime.user_code.process_context import MEMORY_STORE, is_served
+from palm.wire.store import read_request, write_reply
+
+_JOB = JobId(Peer("test"), 0, 0)
+
+
+def is_under_test(server: object) -> bool:
+    """Whether the object is not served, and is not being used by a function of another server."""
+    return CURRENT.get() is None and not is_served(server)
+
+
+def message() -> Envelope:
+    header = Header(_JOB, (Stage("test", "test"),), 0, session="test")
+    return Envelope(Work(Batch(header, 0, [0], [b""]), None, time.monotonic_ns), 0)
+
+
+def store(server: object) -> Store:
+    return Store(_operations(server), _perform)
+
+
+def astore(server: object) -> AsyncStore:
+    return AsyncStore(_operations(server), _perform_async)
+
+
+def _operations(server: object) -> Operations:
+    if MEMORY_STORE not in vars(server):
+        vars(server).setdefault(MEMORY_STORE, _MemoryCore())
+    return Operations(cast(ClientCore, vars(server)[MEMORY_STORE]), "test", "", None)  # has all that the store uses
+
+
+class _MemoryCore:
+    """Stands in for the `ClientCore` of a store handle, and answers its requests by itself."""
+
+    timeout = None
+
+    def __init__(self) -> None:
+        self._replica = StoreCopy.empty(epoch=1)
+        self._lock = threading.Lock()
+
+    def connect(self, wake: Wake) -> Steps[SimpleNamespace]:
+        yield from ()
+        return SimpleNamespace(host=SimpleNamespace(now=time.monotonic_ns))
+
+    def call(self, wake: Wake, route: str, payload: bytes, timeout: float) -> Steps[bytes]:
+        request = read_request(payload)
+        with self._lock:
+            reply = self._write(request) if request.op in WRITES else self._replica.read(request)
+        if request.op == Op.WATCH and request.epoch and not reply.changes:
+            yield RETRY_INTERVAL_S
+        return write_reply(reply)
+
+    def _write(self, request: Request) -> Reply:
+        if reason := self._replica.refusal(request):
+            return Reply(Code.REFUSED, reason)
+        version = self._replica.version + 1
+        return self._replica.apply(LogEntry(Position(1, version), request, _JOB, version, floor=version))[0]
+
+
+def _perform(make: Callable[[Wake], Steps[Any]]) -> Any:
+    steps = make(lambda: None)
+    try:
+        while True:
+            time.sleep(next(steps) or 0)
+    except StopIteration as end:
+        return end.value
+
+
+async def _perform_async(make: Callable[[Wake], Steps[Any]]) -> Any:
+    steps = make(lambda: None)
+    try:
+        while True:
+            await asyncio.sleep(next(steps) or 0)
+    except StopIteration as end:
+        return end.value
