@@ -52,7 +52,7 @@ def run(args: argparse.Namespace) -> int:
         payload = sys.stdin.buffer.read() if args.text == "-" else os.fsencode(args.text)
         with open_client(args, timeout=args.timeout, wait=min(args.wait, args.timeout)) as client:
             begin = time.monotonic()
-            result = client.call(stages(args.route), payload)
+            result = client.call(stages(args.route), payload) or b""
             elapsed_s = time.monotonic() - begin
     except PalmError as error:
         say_error("call", error, debug=args.debug)

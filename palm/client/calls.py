@@ -20,6 +20,7 @@ from palm.core.route import Route, RouteText
 from palm.errors import MessageFailed, PalmError
 from palm.runtime.client.engine import ClientEngine
 from palm.wire.client_record import RouteCounts
+from palm.wire.declared import Form, convert
 
 WINDOW = 1 << 24
 """Effectively unlimited, since each caller waits for its own result."""
@@ -30,7 +31,8 @@ MAX_CANCEL_BATCH = 4_096
 DEADLINE_TOLERANCE_NS = 20_000_000
 """Calls whose deadlines are at most this far apart are sent in one batch, with the latest of their deadlines."""
 
-Answer = Callable[["bytes | PalmError"], None]
+Answer = Callable[["bytes | PalmError | None"], None]
+"""Receives the result of a call, its error, or None if it has no result."""
 
 
 class CallJob:
@@ -51,7 +53,7 @@ class CallJob:
         self._engine = engine
         self._route = route
         self._waiting: dict[int, Answer] = {}
-        self._unsent: dict[Answer, tuple[bytes, int]] = {}
+        self._unsent: dict[Answer, tuple[bytes, int, Form]] = {}
         self._sequences: dict[Answer, int] = {}
         self._abandoned: set[Answer] = set()
         self._is_send_scheduled = False
@@ -79,15 +81,15 @@ class CallJob:
         """End the job, because no more calls will use it."""
         self._engine.source_ended(self.number)
 
-    def call(self, payload: bytes, answer: Answer, expires: int) -> None:
-        """Send a payload, and pass its result or error to `answer`.
+    def call(self, payload: bytes, answer: Answer, expires: int, form: Form = Form.OTHER) -> None:
+        """Send a payload of this form, and pass its result or error to `answer`.
 
         Once the route's servers are available, `answer` is called by host time `expires` at the latest.
         """
         if self.error is not None:
             answer(self.error)
             return
-        self._unsent[answer] = payload, expires
+        self._unsent[answer] = payload, expires, form
         if self.is_ready and not self._waiting:
             self._send()
         else:
@@ -105,7 +107,11 @@ class CallJob:
         room = min(len(unsent), self._room())
         if room <= 0 or self.error is not None:
             return
-        going = [(expires, payload, answer) for answer, (payload, expires) in islice(unsent.items(), room)]
+        takes = self._engine.directory.declared(self._route[0]).takes
+        going = [
+            (expires, convert(payload, form, takes), answer)
+            for answer, (payload, expires, form) in islice(unsent.items(), room)
+        ]
         now = self._engine.host.now()
         # The sort is stable, so calls with the same timeout keep their order.
         going.sort(key=itemgetter(0))
@@ -159,18 +165,13 @@ class CallJob:
         for index, sequence in enumerate(sequences):
             status = Status.OK if statuses is None else statuses[index]
             payload = payloads[index]
-            value: bytes | PalmError
+            value: bytes | PalmError | None
             if status == Status.OK and isinstance(payload, bytes):
                 value = payload
                 ok += 1
                 size += len(payload)
             elif status == Status.MANY and isinstance(payload, tuple):
-                where = " -> ".join(map(str, self._route))
-                came = f"{len(payload)} results" if payload else "0 results (did the function return None?)"
-                value = MessageFailed(
-                    f"call to {where}: {came}, but a call needs exactly one: use stream, or `palm job` in a shell"
-                )
-                value.sequence = sequence
+                value = not_one_result(self._route, len(payload), sequence) if payload else None
                 ok += 1
                 size += results_bytes(payload, status)
             else:
@@ -189,6 +190,16 @@ class CallJob:
         self._engine.close(self.number)
         for answer in waiting:
             answer(self.error)
+
+
+def not_one_result(route: Route, count: int, sequence: int = 0) -> MessageFailed:
+    where = " -> ".join(map(str, route))
+    came = f"{count} results" if count else "0 results (did the function return None without a hint that allows it?)"
+    error = MessageFailed(
+        f"call to {where}: {came}, but a call needs exactly one: use stream, or `palm job` in a shell"
+    )
+    error.sequence = sequence
+    return error
 
 
 def _group_by_deadline(going: list[tuple[int, bytes, Answer]]) -> Iterator[list[tuple[int, bytes, Answer]]]:

@@ -397,7 +397,8 @@ class Client(ClientConnection):
             priority: From -100 to 100. Servers run messages with a higher priority first, without starving the rest.
 
         Returns:
-            The function's result.
+            The function's result. It is None if the function returned None, and either its return hint or `returns`
+            allows that.
 
         Raises:
             HandlerFailed: The function raised an exception.

@@ -14,13 +14,13 @@ from math import inf
 from typing import Any, AsyncIterable, Awaitable, Callable, Generator, Iterable, TypeVar
 from weakref import WeakKeyDictionary
 
-from palm.client.calls import CallJob
+from palm.client.calls import Answer, CallJob, not_one_result
 from palm.client.dead_letters import DeadLetterStore
 from palm.client.job_runner import FeedMaker, JobRunner, closed
 from palm.client.jobs import Job, runner_of
 from palm.client.notebook import Cluster
 from palm.client.options import Errors
-from palm.client.payloads import Values, encoded_payload
+from palm.client.payloads import Values, encoded_payload, form_of_results
 from palm.client.stopwatch import POLL_INTERVAL_S, Stopwatch
 from palm.core.limits import MAX_PRIORITY, PAYLOAD_CEILING_BYTES
 from palm.core.message import Instance
@@ -42,6 +42,7 @@ from palm.runtime.client.observer import running_jobs
 from palm.runtime.client.running_jobs import RunningJob
 from palm.runtime.client.survey import survey
 from palm.runtime.client.world import ClientWorld
+from palm.wire.payloads import form_of_value
 
 CALL_TIMEOUT_S = 60.0
 
@@ -328,6 +329,7 @@ class ClientCore:
         stages = parse_route(route)
         values = None if returns is None else Values(returns)
         message = encoded_payload(payload, self._max_payload_bytes, f"the payload of a call to {stages[0]}")
+        form = form_of_value(payload, message)
         check_trace(trace)
         check_priority(priority)
         limit_s = check_seconds("timeout", timeout) or self.timeout or CALL_TIMEOUT_S
@@ -340,16 +342,16 @@ class ClientCore:
         ready_s = min(limit_s, self.ready_timeout or limit_s)
         engine = yield from self.connect(wake, timeout)
         now = engine.host.now
-        answers: list[bytes | PalmError] = []
+        answers: list[bytes | PalmError | None] = []
         calls: list[CallJob] = []
 
-        def answer(value: bytes | PalmError) -> None:
+        def answer(value: bytes | PalmError | None) -> None:
             answers.append(value)
             wake()
 
         def start() -> None:
             calls.append(self._call_job(engine, stages, trace, priority, route))
-            calls[0].call(message, answer, expires)
+            calls[0].call(message, answer, expires, form)
 
         stopwatch, hint_s, timed_out = Stopwatch(now), HINT_S, False
         expires = now() + int(deadline_s * 1e9)
@@ -373,7 +375,16 @@ class ClientCore:
                 self._forget_call(calls, answer, timed_out)
         value = answers[0]
         if isinstance(value, bytes):
-            return value if values is None else values.result(0, value, stages[-1])
+            if values is None:
+                return value
+            values.given = form_of_results(engine.directory, stages)
+            return values.result(0, value, stages[-1])
+        if value is None:
+            if values is not None and values.allows_none:
+                return None
+            if any(engine.directory.declared(stage).is_optional for stage in stages):
+                return None
+            raise not_one_result(stages, 0)
         if isinstance(value, Overloaded) and not waits_to_the_end:
             rejected = OverloadedTimeout(*value.args)
             rejected.retry_after = value.retry_after
@@ -399,7 +410,7 @@ class ClientCore:
         for key in idle[: 1 + len(self._calls) - MAX_IDLE_CALL_JOBS]:
             self._calls.pop(key).end()
 
-    def _forget_call(self, calls: list[CallJob], answer: Callable[[bytes | PalmError], None], timed_out: bool) -> None:
+    def _forget_call(self, calls: list[CallJob], answer: Answer, timed_out: bool) -> None:
         try:
             self.world.submit(lambda: calls[0].forget(answer, timed_out) if calls else None)
         except PalmError:

@@ -11,7 +11,7 @@ from palm.client.given_results import GivenResults
 from palm.client.list_feed import ListFeed
 from palm.client.options import Errors
 from palm.client.outcomes import dead_letters_of, named
-from palm.client.payloads import Values, encoded_payload
+from palm.client.payloads import Values, encoded_payload, form_of_results
 from palm.client.result_buffer import Chunk, Outcome, ResultBuffer
 from palm.client.unattended_log import UnattendedLog, log_reason
 from palm.core.client.window import WINDOW
@@ -24,6 +24,7 @@ from palm.observe.ledger import Ledger
 from palm.runtime.client.engine import ClientEngine
 from palm.runtime.client.tally import length_of
 from palm.runtime.client.world import ClientWorld, Feed, Offer
+from palm.wire.declared import Form
 
 CALLER, NOBODY = "caller", "nobody"
 """Who consumes a job's results: the caller's iterator, or nobody, in which case they are discarded."""
@@ -83,6 +84,7 @@ class JobRunner:
         self.priority = priority
         self.session = session
         self.values = values
+        self._form = Form.OTHER
         self._route_text = route_text or [str(stage) for stage in route]
         self._letters = letters
         self._dead: deque[DeadLetter] = deque(maxlen=MAX_DEAD_LETTERS)
@@ -211,6 +213,7 @@ class JobRunner:
             return
         if self._feed is None:
             assert self._world is not None
+            self._read_declarations()
             if self._make_feed is not None:
                 self._feed = self._make_feed(self._offer, self._source_ended)
             elif self._is_source_in_memory and self.engine is not None:
@@ -219,6 +222,12 @@ class JobRunner:
             else:
                 self._feed = self._world.feed(self._encoded_payloads(), self._offer, self._source_ended)
         self._feed.demand(count, until_bytes)
+
+    def _read_declarations(self) -> None:
+        if self.engine is not None:
+            self._form = self.engine.directory.declared(self.route[0]).takes
+            if self.values is not None:
+                self.values.given = form_of_results(self.engine.directory, self.route)
 
     def deliver(self, outcomes: Deliver) -> None:
         sequences, payloads, statuses = outcomes.sequences, outcomes.payloads, outcomes.statuses
@@ -455,7 +464,7 @@ class JobRunner:
     def encode(self, place: int, payload: object) -> bytes:
         """Encode the payload with index `place`. Raises TypeError or PayloadTooLarge if it cannot be sent."""
         what = f"message {place} of the job to {self.route[0]}"
-        return encoded_payload(payload, self.max_payload_bytes, what)
+        return encoded_payload(payload, self.max_payload_bytes, what, self._form)
 
 
 def closed() -> ClientClosed:

@@ -8,21 +8,42 @@ from __future__ import annotations
 from functools import lru_cache
 from typing import Any
 
+from palm.core.route import Route, branches_after, stage_after
 from palm.errors import BadRequest, MessageFailed, PayloadTooLarge
-from palm.wire.payloads import BadPayload, codec_of, encode_value, in_words
+from palm.runtime.registry.directory import Directory
+from palm.runtime.user_code.signatures import Hint
+from palm.wire.declared import Form, convert
+from palm.wire.payloads import (
+    BadPayload,
+    ValueCodec,
+    Way,
+    allows_none,
+    codec_of,
+    encode_value,
+    form_of,
+    form_of_value,
+    in_words,
+)
 
-_codec = lru_cache(maxsize=256)(codec_of)
-"""Cached, because building a decoder takes longer than decoding a value."""
+
+@lru_cache(maxsize=256)
+def _decoding(returns: Any, way: Way | None) -> tuple[ValueCodec | None, Form, bool]:
+    """Cached, because building a decoder takes longer than decoding a value."""
+    return codec_of(returns, way), form_of(returns, way), allows_none(returns)
 
 
 class Values:
     """Decodes the results of one job or call into the `returns` type."""
 
-    __slots__ = ("_codec",)
+    __slots__ = ("_codec", "_form", "allows_none", "given")
 
     def __init__(self, returns: Any) -> None:
+        """`returns` is a type, or the `Hint` of a method's result."""
+        self.given = Form.OTHER
+        """The form in which the last stage gives its results, once the registry has told."""
+        hint = returns if type(returns) is Hint else (returns, None)
         try:
-            self._codec = _codec(returns)
+            self._codec, self._form, self.allows_none = _decoding(*hint)
         except TypeError as error:
             raise BadRequest(f"returns is {in_words(returns)}: {error}; use bytes or a JSON-compatible type") from error
 
@@ -31,7 +52,7 @@ class Values:
         if self._codec is None:
             return result
         try:
-            return self._codec.decode(result)
+            return self._codec.decode(convert(result, self.given, self._form))
         except BadPayload as error:
             failed = MessageFailed(
                 f"the result of message {sequence} from {where} is not the {self._codec.kind} that `returns` asks for: "
@@ -48,15 +69,30 @@ class Values:
             return error, False
 
 
-def encoded_payload(value: object, limit_bytes: int, what: str) -> bytes:
-    """Encode a payload. Raises TypeError or PayloadTooLarge, with `what` as the subject, if it cannot be sent."""
+def encoded_payload(value: object, limit_bytes: int, what: str, form: Form = Form.OTHER) -> bytes:
+    """Encode a payload for a function that takes this form.
+
+    Raises TypeError or PayloadTooLarge, with `what` as the subject, if it cannot be sent.
+    """
     try:
         payload = encode_value(value)
     except (TypeError, ValueError) as error:
         raise TypeError(f"{what} cannot be sent: {error}") from error
+    if form is not Form.OTHER:
+        payload = convert(payload, form_of_value(value, payload), form)
     if len(payload) > limit_bytes:
         raise PayloadTooLarge(
             f"{what} cannot be sent: payload of {len(payload)} bytes exceeds {limit_bytes} "
             "(raise max_payload_bytes, or split it)"
         )
     return payload
+
+
+def form_of_results(directory: Directory, route: Route) -> Form:
+    """Return the form of the route's results, or `OTHER` if they come from branches with different forms."""
+    forms = {
+        directory.declared(stage).gives
+        for index, stage in enumerate(route)
+        if stage_after(route, index) == len(route) and not branches_after(route, index)
+    }
+    return forms.pop() if len(forms) == 1 else Form.OTHER

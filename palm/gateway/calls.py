@@ -44,8 +44,12 @@ class CallRoutes:
         with self._memory.reservation() as reservation:
             with self._drain.interruptible():
                 payload = await read_payload(request, reservation)
-                result = await self._client.call(route, payload, timeout=timeout, trace=trace, priority=priority)
+                result: bytes | None = await self._client.call(
+                    route, payload, timeout=timeout, trace=trace, priority=priority
+                )
             del payload
+            if result is None:
+                return web.Response(status=204)
             reservation.hold_result(len(result))
             return await send_result(request, result)
 

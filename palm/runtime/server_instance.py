@@ -56,6 +56,7 @@ from palm.runtime.user_code.invoke import Invoker
 from palm.runtime.user_code.options import options_of
 from palm.runtime.user_code.process_context import ProcessContext, at_hand
 from palm.runtime.user_code.results import MAX_RESULTS_BYTES
+from palm.runtime.user_code.signatures import signature_of
 from palm.wire import store as words
 from palm.wire.control import encode_control
 from palm.wire.fold import encode_parts
@@ -188,6 +189,10 @@ class ServerInstance:
         self.registration: Registration | None = None
         """None until the instance starts."""
         self._functions = functions
+        self.signatures = {
+            name: signature_of(function, hooks or {}, names_branches=traits.kind.names_branches)
+            for name, function in functions.items()
+        }
         self.settings = settings
         self.ring = LogRing()
         self._say = log
@@ -301,7 +306,7 @@ class ServerInstance:
         self.registration = Registration(
             host,
             instance_key(settings.cluster, self.name, host.transport.peer),
-            encode_instance(self._record),
+            self._encode(self._record),
             ttl_s=settings.lease_ttl_s,
             renew=settings.renew,
             log=self._log,
@@ -330,6 +335,9 @@ class ServerInstance:
         await self._health_checks.start()
         return address
 
+    def _encode(self, record: Instance) -> bytes:
+        return encode_instance(record, {name: one.declared for name, one in self.signatures.items()})
+
     def _unable(self, why: str) -> None:
         """Report why no child process can start, or "" once one has started."""
         reason = why and f"starting a child process (the last one {why})"
@@ -349,7 +357,7 @@ class ServerInstance:
         record = replace(self._record, address=address, moving=moving)
         if record != self._record:
             self._record = record
-            claim = self.registration.update_claim(self.settings.cluster, self._record, encode_instance(self._record))
+            claim = self.registration.update_claim(self.settings.cluster, self._record, self._encode(self._record))
             self.host.spawn(claim, "publish a new address")
 
     def _latest_term(self) -> int:
@@ -457,7 +465,7 @@ class ServerInstance:
 
     async def _show(self) -> None:
         if self.registration is not None and self._record is not None:
-            await self.registration.update(encode_instance(self._record))
+            await self.registration.update(self._encode(self._record))
 
     async def aclose(self, linger_s: float = 1.0) -> None:
         """Deregister, flush pending messages, and release all resources."""

@@ -28,7 +28,7 @@ async def answered(inside: ProcessContext, ask: FunctionRequest) -> bytes:
             result = await own.aclient.call(
                 ask.key, ask.value, timeout=ask.timeout_s, deadline=ask.left_s, trace=ask.trace
             )
-            return answer(ask.number, Found([result]))
+            return answer(ask.number, Found([result or b""]))
         limits = [one for one in (ask.timeout_s, ask.left_s) if one is not None]
         store = AsyncStore(Operations(own.core, inside.server, "", min(limits, default=None)), own.aclient.perform)
         return answer(ask.number, await _execute(store, ask))

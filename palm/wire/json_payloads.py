@@ -13,6 +13,7 @@ import msgspec
 import msgspec.inspect
 
 from palm.wire.numpy_payloads import holds_array
+from palm.wire.pydantic_payloads import encode_model, is_model
 from palm.wire.values import BadPayload, ValueCodec, check_finite
 
 _SCALARS = (bool, int, float, str)
@@ -60,19 +61,27 @@ def encode_json(value: Any) -> bytes:
     except (TypeError, ValueError, OverflowError, RecursionError) as error:
         raise TypeError(f"{type(value).__name__} cannot be encoded as JSON: {error}") from error
     if b"null" in raw:
-        check_finite(value, _plain)
+        check_finite(value, _plain_for_check)
     return raw
 
 
 def _plain(value: Any) -> Any:
-    """Convert subclasses of int, float and str, numpy scalars, arrays and tensors to built-in types."""
+    """Convert subclasses of int, float and str, numpy scalars, arrays, tensors and pydantic models."""
+    if is_model(value):
+        return msgspec.Raw(encode_model(value))
     if isinstance(value, float | int):
         return float(value) if isinstance(value, float) else int(value)
     if isinstance(value, str):
         return str(value)
     if (holds_array(value) or type(value).__module__.partition(".")[0] == "numpy") and hasattr(value, "tolist"):
+        if getattr(getattr(value, "dtype", None), "str", "").endswith(("[ns]", "[ps]", "[fs]", "[as]")):
+            raise TypeError(f"{value.dtype} would become a plain integer: convert it to microseconds")
         return value.tolist()
     raise TypeError(f"Encoding objects of type {type(value).__name__} is unsupported")
+
+
+def _plain_for_check(value: Any) -> Any:
+    return None if is_model(value) else _plain(value)  # a model was checked when it was encoded
 
 
 _ENCODER = msgspec.json.Encoder(enc_hook=_plain)

@@ -26,6 +26,17 @@ def holds_array(value: Any) -> bool:
     return hasattr(type(value), "__dlpack__")
 
 
+def check_plain(array: Any) -> None:
+    """Raise TypeError if the array has a mask or a unit, without which its numbers would mean something else."""
+    masked = sys.modules.get("numpy.ma")
+    if masked is not None and isinstance(array, masked.MaskedArray) and b"\x01" in array.mask.tobytes():
+        raise TypeError("a masked array would lose its mask: send array.filled(numpy.nan) or array.compressed()")
+    if getattr(array, "null_count", 0):
+        raise TypeError("an Arrow array would lose its nulls: send it in a pyarrow.Table")
+    if hasattr(array, "unit") or hasattr(array, "units"):
+        raise TypeError(f"a {type(array).__name__} would lose its unit: send numpy.asarray(array)")
+
+
 def array_codec(hint: Any = None) -> ValueCodec:
     """Return a codec for arrays of the hint's dtype, or of any dtype if the hint has none."""
     import numpy
@@ -35,6 +46,7 @@ def array_codec(hint: Any = None) -> ValueCodec:
 
     def check(array: Any) -> Any:
         if holds_array(array):
+            check_plain(array)
             array = numpy.asarray(array)
         if not isinstance(array, numpy.ndarray):
             raise TypeError(f"expected an ndarray, got {type(array).__name__}")

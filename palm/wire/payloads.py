@@ -9,32 +9,42 @@ from __future__ import annotations
 
 import collections.abc
 import pickle
+import sys
 import types
 import typing
+import uuid
 from collections.abc import Callable
+from dataclasses import is_dataclass
 from enum import Enum
-from functools import partial, reduce
+from functools import lru_cache, partial, reduce
+from itertools import islice
 from operator import or_
 from typing import Annotated, Any, Literal, Union, get_args, get_origin
 
 import msgspec
 from google.protobuf.message import DecodeError, Message
 
+from palm.wire.declared import Form
 from palm.wire.json_payloads import encode_json, json_codec
 from palm.wire.numpy_payloads import array_codec, holds_array, is_array
-from palm.wire.pydantic_payloads import is_model, pydantic_check, pydantic_codec, wants_pydantic
+from palm.wire.pydantic_payloads import encode_model, is_model, pydantic_check, pydantic_codec, wants_pydantic
+from palm.wire.table_payloads import is_table, table_codec
 from palm.wire.values import BadPayload, ValueCodec, mentioned
 
 __all__ = [
     "BadPayload",
     "ValueCodec",
     "Way",
+    "allows_none",
     "bare",
     "codec_of",
     "encode_value",
+    "form_of",
+    "form_of_value",
     "gives_many",
     "in_words",
     "items_hint",
+    "json_codec_of",
     "named_hints",
     "result_hint",
     "unaliased",
@@ -45,6 +55,7 @@ Way = Literal["bytes", "text", "json", "pickle"]
 
 _AS_THEY_ARE = (Any, object, bytes, types.NoneType, type(None))
 _ALIAS: Any = getattr(typing, "TypeAliasType", ())
+_DICT_SAMPLE = 32
 _MANY = (
     collections.abc.Iterator,
     collections.abc.Generator,
@@ -65,7 +76,7 @@ def codec_of(hint: Any, way: Way | None = None) -> ValueCodec | None:
     if way == "pickle":
         return PICKLE
     if way == "json":
-        return _json(Any if hint is bytes or hint is None else hint)
+        return json_codec_of(Any if hint is bytes or hint is None else hint)
     value = bare(without(hint, types.NoneType))
     if value is None or value in _AS_THEY_ARE or _mentions_bytes(value):
         return _within_bounds(BYTES, hint) if value is bytes and value is not hint else None
@@ -77,7 +88,9 @@ def codec_of(hint: Any, way: Way | None = None) -> ValueCodec | None:
         raise TypeError(f"a payload cannot be a {value.__name__}")
     if is_array(value):
         return array_codec(value)
-    return _json(hint)  # the full hint, since JSON can represent None
+    if is_table(value):
+        return table_codec(value)
+    return json_codec_of(hint)  # the full hint, since JSON can represent None
 
 
 def encode_value(value: Any) -> bytes:
@@ -95,8 +108,82 @@ def encode_value(value: Any) -> bytes:
     if holds_array(value):
         return array_codec().encode(value)
     if is_model(value):
-        return pydantic_codec(type(value), type(value).__name__).encode(value)
-    return encode_json(value)
+        return encode_model(value)
+    if is_table(type(value)):
+        return table_codec(type(value)).encode(value)
+    return encode_json(_with_pydantic_dataclasses(value) if "pydantic" in sys.modules else value)
+
+
+def _with_pydantic_dataclasses(value: Any) -> Any:
+    """Encode the dataclasses that pydantic will decode, because msgspec writes their bytes and aliases differently.
+
+    A list is judged by its first item and a dict by its first values, so that plain data is not walked in Python.
+    """
+    kind: Any = type(value)
+    if kind in (list, tuple):
+        is_plain = not value or _with_pydantic_dataclasses(value[0]) is value[0]
+        return value if is_plain else list(map(_with_pydantic_dataclasses, value))
+    if kind is dict:
+        sample = islice(value.values(), _DICT_SAMPLE)
+        is_plain = not any(_is_for_pydantic(one[0] if type(one) in (list, tuple) and one else one) for one in sample)
+        return value if is_plain else {key: _with_pydantic_dataclasses(one) for key, one in value.items()}
+    return msgspec.Raw(encode_model(value)) if _is_for_pydantic(value) else value
+
+
+def _is_for_pydantic(value: object) -> bool:
+    kind: Any = type(value)
+    return _is_pydantic_dataclass(kind)
+
+
+@lru_cache(maxsize=256)
+def _is_pydantic_dataclass(kind: type) -> bool:
+    try:
+        return is_dataclass(kind) and wants_pydantic(kind)
+    except NameError:  # no receiver can have this class as its hint
+        return False
+
+
+def allows_none(hint: Any) -> bool:
+    """Whether the hint is `NoneType` or a union with None."""
+    return types.NoneType in _members(hint)
+
+
+def form_of(hint: Any, way: Way | None = None) -> Form:
+    """Return how the codec for this hint encodes strings."""
+    if way is not None:
+        return Form.TEXT if way == "text" else Form.QUOTED if way == "json" and hint is str else Form.OTHER
+    members = [one for one in _members(hint) if one is not types.NoneType]
+    if not members or bytes in members:
+        return Form.OTHER
+    if str in members:
+        return Form.TEXT if len(members) == 1 else Form.UNION
+    return Form.QUOTED if all(map(_is_quoted, members)) else Form.OTHER
+
+
+def form_of_value(value: object, payload: bytes) -> Form:
+    """Return the form of the payload that `encode_value` has made of the value."""
+    if isinstance(value, str) and not isinstance(value, Enum):
+        return Form.TEXT
+    return Form.QUOTED if payload.startswith(b'"') and not isinstance(value, bytes | Message) else Form.OTHER
+
+
+def _members(hint: Any) -> list[Any]:
+    hint = bare(hint)
+    is_union = get_origin(hint) in (Union, types.UnionType)
+    return [member for one in get_args(hint) for member in _members(one)] if is_union else [hint]
+
+
+def _is_quoted(hint: Any) -> bool:
+    if get_origin(hint) is Literal:
+        return all(isinstance(one, str) for one in get_args(hint))
+    if isinstance(hint, typing.NewType):
+        return _is_quoted(hint.__supertype__)
+    if not isinstance(hint, type):
+        return False
+    if issubclass(hint, Enum):
+        return all(isinstance(one.value, str) for one in hint)
+    # By module and not by class, because the simulator substitutes its own date types.
+    return issubclass(hint, str | uuid.UUID) or hint.__module__ == "datetime"
 
 
 def gives_many(hint: Any) -> bool:
@@ -197,7 +284,8 @@ TEXT = ValueCodec("str", _decode_text, _encode_text)
 PICKLE = ValueCodec("pickle", _decode_pickle, pickle.dumps)
 
 
-def _json(hint: Any) -> ValueCodec:
+def json_codec_of(hint: Any) -> ValueCodec:
+    """Return the JSON codec for a hint, including `str` and `bytes`. Raises TypeError if JSON cannot represent it."""
     try:
         make = pydantic_codec if wants_pydantic(hint) else json_codec
         return make(hint, in_words(hint))

@@ -1,12 +1,17 @@
 """JSON payloads for pydantic models and for values with pydantic constraints.
 
-pydantic is imported only if a type hint uses it.
+pydantic does not always read back what it writes: it masks secrets, aliases can be one-way, and a union takes the first
+member that fits. So each value is decoded again before it is sent. pydantic is imported only if a type hint uses it.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any
+from dataclasses import fields, is_dataclass
+from functools import lru_cache
+from typing import Any, get_args
+
+import msgspec
 
 from palm.wire.values import BadPayload, ValueCodec, check_finite, mentioned
 
@@ -42,9 +47,104 @@ def pydantic_codec(hint: Any, name: str) -> ValueCodec:
         raw: bytes = adapter.dump_json(checked, by_alias=True)
         if b"null" in raw:
             check_finite(adapter.dump_python(checked, mode="json", by_alias=True))
-        return raw
+        try:
+            if adapter.validate_json(raw) == checked:
+                return raw
+        except ValueError:
+            pass  # perhaps a required field has a one-way alias
+        data = msgspec.json.Decoder(float_hook=lambda text: msgspec.Raw(text)).decode(raw)
+        aliased = msgspec.json.encode(data) if _add_aliases(checked, data) else raw
+        try:
+            decoded = adapter.validate_json(aliased)
+        except ValueError:
+            return raw  # a reader with this hint refuses it with the reason, and one in another language may not
+        if not _is_untyped(hint) or is_model(checked):
+            _check_same(checked, decoded, "$")
+        return aliased
 
     return ValueCodec(name, decode, encode)
+
+
+def encode_model(value: object) -> bytes:
+    """Encode a model, or a dataclass that pydantic will decode."""
+    kind: Any = type(value)
+    return _codec_of_class(kind).encode(value)
+
+
+@lru_cache(maxsize=256)
+def _codec_of_class(kind: type) -> ValueCodec:
+    return pydantic_codec(kind, kind.__name__)
+
+
+def _fields_of(value: object) -> dict[str, Any]:
+    """Return pydantic's `FieldInfo` by name for a model, None by name for a plain dataclass, and else nothing."""
+    found = getattr(type(value), "__pydantic_fields__", None) or getattr(type(value), "model_fields", None)
+    return found or (dict.fromkeys(one.name for one in fields(value)) if is_dataclass(value) else {})
+
+
+def _add_aliases(value: Any, data: Any) -> bool:
+    """Add each field of `value` to its JSON `data` under the key that validation reads. True if any was missing."""
+    if getattr(value, "__pydantic_root_model__", False):
+        return _add_aliases(value.root, data)
+    if isinstance(value, dict) and isinstance(data, dict):
+        value, data = list(value.values()), list(data.values())
+    if isinstance(value, list | tuple) and isinstance(data, list):
+        return any(list(map(_add_aliases, value, data)))
+    is_changed = False
+    for name, field in _fields_of(value).items() if isinstance(data, dict) else ():
+        written = getattr(field, "serialization_alias", None) or name
+        if written not in data:
+            continue
+        is_changed |= _add_aliases(getattr(value, name), data[written])
+        read = getattr(field, "validation_alias", None) or name
+        choices = [one for one in getattr(read, "choices", [read]) if isinstance(one, str)]
+        if choices and written not in choices and choices[0] not in data:
+            ignores_extra = getattr(value, "model_config", {}).get("extra") in (None, "ignore")
+            data[choices[0]] = data[written] if ignores_extra else data.pop(written)
+            is_changed = True
+    return is_changed
+
+
+def _check_same(sent: Any, got: Any, path: str) -> None:
+    """Raise ValueError at the first difference, except in fields for which the model itself asks for one."""
+    if _fields_of(got) and isinstance(sent, type(got)):
+        for name, field in _fields_of(got).items():
+            # A default is not validated, so it can have another type, as in `price: Decimal = "0"`.
+            value = getattr(sent, name)
+            is_default = field is not None and value is field.default and not hasattr(value, "get_secret_value")
+            if not is_default and not _may_change(got, name, field):
+                _check_same(value, getattr(got, name), f"{path}.{name}")
+    elif isinstance(sent, list | tuple) and isinstance(got, list | tuple) and len(sent) == len(got):
+        for index, (one, other) in enumerate(zip(sent, got, strict=True)):
+            _check_same(one, other, f"{path}[{index}]")
+    elif isinstance(sent, dict) and isinstance(got, dict) and sent.keys() == got.keys():
+        for key in sent:
+            _check_same(sent[key], got[key], f"{path}.{key}")
+    elif sent != got:
+        if hasattr(sent, "get_secret_value"):
+            raise ValueError(
+                f"the secret at {path} would arrive as asterisks: to send it, add a field_serializer that returns "
+                "get_secret_value(); to leave it out, use Field(exclude=True)"
+            )
+        raise ValueError(f"the {type(sent).__name__} at {path} would arrive as a different {type(got).__name__}")
+
+
+def _may_change(model: object, name: str, field: Any) -> bool:
+    if field is None:
+        return False
+    decorators = getattr(model, "__pydantic_decorators__")  # noqa: B009  # models and dataclasses share no base class
+    has_serializer = (
+        decorators.model_serializers
+        or any({name, "*"} & set(one.info.fields) for one in decorators.field_serializers.values())
+        or any(type(one).__name__.endswith("Serializer") for one in (*field.metadata, *mentioned(field.annotation)))
+        or getattr(model, "model_config", {}).get("json_encoders")
+    )
+    return bool(field.exclude or has_serializer or _is_untyped(field.annotation))
+
+
+def _is_untyped(hint: Any) -> bool:
+    """Whether part of the hint stands for any JSON value, so that a tuple becomes a list and a date a string."""
+    return any(hint is one for one in (Any, object, dict, list, tuple, set)) or any(map(_is_untyped, get_args(hint)))
 
 
 def _adapter(hint: Any) -> Any:

@@ -8,12 +8,14 @@ from __future__ import annotations
 
 import json
 import re
+from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any, get_args
 
 from palm.core.message import Instance, Peer, RestartStatus, Role
 from palm.core.peers.address import is_key, with_key, without_key
 from palm.core.text.names import is_name
+from palm.wire.declared import UNDECLARED, Declared, parse_declared
 from palm.wire.header import is_peer
 
 MAX_RECORD_BYTES = 4 * 1024
@@ -73,7 +75,25 @@ def shown_kind(instance: Instance) -> str:
     return _SECURE + instance.kind if without_key(instance.address)[1] else instance.kind
 
 
-def encode_instance(instance: Instance) -> bytes:
+def encode_instance(instance: Instance, declared: Mapping[str, Declared] | None = None) -> bytes:
+    """Encode the record. The declarations of its functions are left out if they would make it too large."""
+    if declared and any(one != UNDECLARED for one in declared.values()):
+        types = ",".join(str(declared.get(function, UNDECLARED)) for function in instance.functions)
+        encoded = _encode_instance(instance, {"types": types})
+        if len(encoded) <= MAX_RECORD_BYTES:
+            return encoded
+    return _encode_instance(instance, {})
+
+
+def decode_declared(instance: Instance, value: bytes) -> dict[str, Declared]:
+    """Return the declarations in the record that `instance` was decoded from. Older releases have none."""
+    types = json.loads(value).get("types")
+    if not isinstance(types, str):
+        return {}
+    return dict(zip(instance.functions, map(parse_declared, types.split(",")), strict=False))
+
+
+def _encode_instance(instance: Instance, extra: Mapping[str, object]) -> bytes:
     address, key = without_key(instance.address)
     record: dict[str, object] = {
         "server": instance.server,
@@ -86,6 +106,7 @@ def encode_instance(instance: Instance) -> bytes:
         "started_ms": instance.started_ms,
         "draining": instance.draining,
         "protocol": instance.protocol,
+        **extra,
     }
     if key:
         record["key"] = key

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import enum
 from collections.abc import AsyncIterator, Iterator
 from typing import Any
 
@@ -142,3 +143,41 @@ def test_async_client_without_an_asyncio_loop_gets_a_helpful_error() -> None:
     connecting = AsyncClient("127.0.0.1:1", dead_letters="").connect()
     with pytest.raises(RuntimeError, match="running asyncio event loop, and there is none: .*trio.to_thread"):
         connecting.send(None)
+
+
+class Colour(enum.StrEnum):
+    RED = "red"
+
+
+class Echo(RegisteredServer):
+    def text(self, value: str) -> str:
+        return value
+
+    def either(self, value: int | str) -> int | str:
+        return value
+
+    def colour(self, value: Colour) -> Colour:
+        return value
+
+    def save(self, value: bytes) -> None:
+        pass
+
+    def find(self, value: int) -> int | None:
+        return value or None
+
+
+def test_strings_keep_their_meaning_in_calls_and_jobs(sim: Simulation) -> None:
+    """This holds from the first message on, before which the client knew nothing about the server."""
+    sim.serve(Echo, name="echo")
+    assert sim.client().call("echo.text", Colour.RED) == b"red"
+    assert sim.client().call("echo.colour", "red", returns=str) == "red"
+    assert sim.client().call("echo.text", "123", returns=int | str) == "123"
+    values = ["123", 123, "null", '"a"']
+    assert list(sim.client().map(values, "echo.either", returns=int | str, ordered=True)) == values
+    assert list(sim.client().map([Colour.RED], "echo.colour", returns=str)) == ["red"]
+
+
+def test_call_returns_none_if_the_function_declares_it(sim: Simulation, client: Client) -> None:
+    sim.serve(Echo, name="echo")
+    assert client.call("echo.save", b"x") is None
+    assert [client.call("echo.find", number, returns=int) for number in (0, 1)] == [None, 1]

@@ -7,10 +7,12 @@ from functools import partial
 
 from palm.core.event import Event, InstanceDown, InstanceUp, Listed
 from palm.core.message import Instance, Peer
+from palm.core.route import Stage
 from palm.ports.host import Host
 from palm.ports.registry import Revision
 from palm.runtime.registry.mirror import RESYNC_INTERVAL_NS, Mirror
-from palm.wire.record import decode_instance, instances_prefix
+from palm.wire.declared import UNDECLARED, Declared
+from palm.wire.record import decode_declared, decode_instance, instances_prefix
 
 
 class Directory:
@@ -37,6 +39,8 @@ class Directory:
         """By server and registry key."""
         self._listed: set[str] = set()
         """The servers whose first listing is complete."""
+        self._declared: dict[str, dict[str, Declared]] = {}
+        """By server and function."""
 
     def follow(self, server: str) -> None:
         """Post `InstanceUp` and `InstanceDown` for a server from now on, and `Listed` after the first listing.
@@ -53,6 +57,10 @@ class Directory:
         prefix, on_change = instances_prefix(self._cluster, server), partial(self._on_change, server)
         mirror = self._mirrors[server] = Mirror(self._host, prefix, on_change, self._log, resync_ns=self._resync_ns)
         mirror.start_soon(partial(self._on_listed, server))
+
+    def declared(self, stage: Stage) -> Declared:
+        """Return what the latest instance to register has declared about a function."""
+        return self._declared.get(stage.server, {}).get(stage.function, UNDECLARED)
 
     def reload(self) -> None:
         """List all followed servers again."""
@@ -90,5 +98,13 @@ class Directory:
                 del instances[key]
                 self._post(InstanceDown(server, known.peer))
         elif instance != known:
+            if known is None and value is not None:
+                self._declare(instance, value)
             instances[key] = instance
             self._post(InstanceUp(instance))
+
+    def _declare(self, instance: Instance, record: bytes) -> None:
+        """During a rolling upgrade, instances can disagree. The one that started last has the code that will stay."""
+        others = self._instances[instance.server].values()
+        if all(other.started_ms <= instance.started_ms for other in others):
+            self._declared[instance.server] = decode_declared(instance, record)

@@ -185,7 +185,7 @@ def _check_folds(kind: str, name: str, function: Callable[..., object]) -> None:
     options = options_of(function)
     if options.at_most_once or options.batch or not (options.are_plain or options.process):
         raise BadRequest(
-            f"function {name!r} of {kind} has options that a reduction does not support:"
+            f"function {name!r} of {kind} has options that a reduction does not support: "
             "use only codec, or process with retries, timeout and concurrency"
         )
     if inspect.iscoroutinefunction(function) or inspect.isasyncgenfunction(function):

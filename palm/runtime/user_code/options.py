@@ -43,6 +43,8 @@ class Options:
     """The names that may call the function in a secure cluster, or None for every member."""
     rate: float = 0.0
     """The most calls per second on all instances together; 0 for no limit."""
+    rpc: bool = False
+    """Whether the payload is a JSON object of named arguments."""
 
     @property
     def retries_timeouts(self) -> bool:

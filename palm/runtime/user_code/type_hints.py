@@ -49,7 +49,7 @@ def coded(function: Function, name: str, *, names: bool = False, zips: bool = Fa
     options = options_of(function)
     batched = options.batch is not None
     way: Way | None = options.codec or None  # type: ignore[assignment]  # checked by the decorator
-    hints, result = _hints(function, name, way)
+    hints, result = hints_of(function, name, way)
     payload = hints[0] if hints else None
     if batched or zips:
         takes = [_taker(_codec(without(one, PartFailed), name, way)) for one in _items(payload, name, way)]
@@ -82,7 +82,7 @@ def coded_pair(function: Function, name: str) -> Function:
     Each result becomes a payload of the next call, so this raises BadRequest unless all hints have the same type.
     """
     way: Way | None = options_of(function).codec or None  # type: ignore[assignment]  # checked by the decorator
-    hints, result = _hints(function, name, way)
+    hints, result = hints_of(function, name, way)
     one, other = [*hints, None, None][:2]
     take, give = _taker(_codec(one, name, way)), _encoder(_codec(result, name, way))
     is_typed = take is not _same or _codec(other, name, way) is not None
@@ -106,7 +106,7 @@ def coded_pair(function: Function, name: str) -> Function:
 # -- type hints --------------------------------------------------------------------------------------------------------
 
 
-def _hints(function: Function, name: str, way: Way | None) -> tuple[list[Any], Any]:
+def hints_of(function: Function, name: str, way: Way | None) -> tuple[list[Any], Any]:
     """Return the type hints of the payloads and of the result. A missing hint is None."""
     try:
         parameters = inspect.signature(function).parameters

@@ -1,0 +1,65 @@
+"""Reads from a function's type hints what its callers send and receive. Servers and typed clients both use this."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Mapping
+from typing import Any, NamedTuple
+
+from palm.runtime.user_code.options import options_of
+from palm.runtime.user_code.type_hints import hints_of
+from palm.wire.declared import Declared
+from palm.wire.numpy_payloads import is_array
+from palm.wire.payloads import Way, allows_none, bare, form_of, gives_many, items_hint, named_hints, result_hint
+
+
+class Hint(NamedTuple):
+    """The type of one payload, or None if it has no hint, and the function's `codec` option."""
+
+    type: Any = None
+    way: Way | None = None
+
+
+class Signature(NamedTuple):
+    """A function as its callers see it. `receiver` is the method that gets the payload."""
+
+    receiver: Callable[..., Any]
+    payload: Hint
+    result: Hint
+    streams: bool
+
+    @property
+    def declared(self) -> Declared:
+        is_optional = not self.streams and allows_none(self.result.type)
+        return Declared(form_of(*self.payload), form_of(*self.result), is_optional)
+
+
+def signature_of(
+    function: Callable[..., Any], hooks: Mapping[str, Callable[..., Any]], *, names_branches: bool = False
+) -> Signature:
+    """Describe a bound method. If `hooks` has `scatter` and `gather`, those take the payload and give the result."""
+    first, last = hooks.get("scatter", function), hooks.get("gather", function)
+    payload, result = _hints(first)[0], _hints(last)[1]
+    streams = gives_many(result.type) or inspect.isgeneratorfunction(inspect.unwrap(last))
+    streams = streams or inspect.isasyncgenfunction(inspect.unwrap(last))
+    hint = result_hint(result.type)
+    if names_branches and (pairs := named_hints(hint)[0]):
+        hint = pairs[0][1] if all(one == pairs[0][1] for _, one in pairs) else None
+    return Signature(first, payload, result._replace(type=hint), streams)
+
+
+def _hints(function: Callable[..., Any]) -> tuple[Hint, Hint]:
+    options = options_of(function)
+    way: Way | None = options.codec or None  # type: ignore[assignment]  # checked by the decorator
+    function = inspect.unwrap(function, stop=inspect.ismethod)  # a wrapper does not have the hints of a `partial`
+    payloads, result = hints_of(function, getattr(function, "__name__", "function"), way)
+    payload = payloads[0] if payloads and not options.rpc else None
+    if options.batch:
+        payload = (items_hint(payload) or [None])[0]
+        result = result if is_array(bare(result)) else (items_hint(result) or [None])[0]
+    return Hint(payload, None if options.rpc else way), Hint(result, way)
+
+
+def default_name(class_name: str) -> str:
+    """Return the name of a server that was not given one: `some_server` for `SomeServer`."""
+    return "".join("_" + c.lower() if c.isupper() and i else c.lower() for i, c in enumerate(class_name))

@@ -1,0 +1,218 @@
+"""A value arrives as it was sent or is refused, for all supported types and their nestings, in both directions."""
+
+from __future__ import annotations
+
+import dataclasses
+import datetime
+import decimal
+import enum
+import uuid
+from typing import Any, Literal, NamedTuple, NewType, TypedDict
+
+import msgspec
+import numpy
+import pandas
+import pyarrow
+import pydantic
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+from hypothesis.extra import numpy as arrays
+
+from palm.client.payloads import Values, encoded_payload
+from palm.wire.payloads import BadPayload, codec_of, encode_value, form_of
+
+
+class Colour(enum.StrEnum):
+    RED = "red"
+    ONE = "1"
+
+
+class Level(enum.IntEnum):
+    LOW = 1
+
+
+class Order(pydantic.BaseModel):
+    count: int = pydantic.Field(1, validation_alias="quantity")
+    note: str = pydantic.Field("", serialization_alias="remark")
+
+
+class Strict(pydantic.BaseModel, extra="forbid"):
+    count: int = pydantic.Field(validation_alias="quantity")
+
+
+@dataclasses.dataclass
+class Parcel:
+    order: Order
+    label: bytes
+
+
+TEXT = st.text() | st.sampled_from(["123", "null", "true", "[1]", '"a"', ""])
+ORDERS = st.builds(Order, quantity=st.integers(), note=TEXT)
+ZONES = st.sampled_from([None, datetime.UTC, datetime.timezone(datetime.timedelta(hours=5, minutes=30))])
+Typed = tuple[Any, st.SearchStrategy[Any]]
+
+LEAVES: list[Typed] = [
+    (str, TEXT),
+    (int, st.integers()),
+    (bool, st.booleans()),
+    (float, st.floats(allow_nan=False, allow_infinity=False)),
+    (int | str, st.integers() | TEXT),
+    (NewType("UserId", str), st.sampled_from(["123", "ann", "null"])),
+    (Literal["a", "1"], st.sampled_from(["a", "1"])),
+    (Colour, st.sampled_from(Colour)),
+    (Level, st.sampled_from(Level)),
+    (uuid.UUID, st.uuids()),
+    (decimal.Decimal, st.decimals(allow_nan=False, allow_infinity=False)),
+    (datetime.date, st.dates()),
+    (datetime.time, st.times()),
+    (datetime.datetime, st.datetimes(timezones=ZONES)),
+    (datetime.timedelta, st.timedeltas(datetime.timedelta(-9999), datetime.timedelta(9999))),
+    (dict[str, bytes], st.dictionaries(TEXT, st.binary(), max_size=2)),
+    (frozenset[int], st.frozensets(st.integers(), max_size=3)),
+]
+MODELS: list[Typed] = [
+    (Order, ORDERS),
+    (Strict, st.builds(Strict, quantity=st.integers())),
+    (Parcel, st.builds(Parcel, ORDERS, st.text().map(str.encode))),
+]
+
+
+def nestings(inner: Typed) -> st.SearchStrategy[Typed]:
+    hint, values = inner
+    record = dataclasses.make_dataclass("Record", [("field", hint)])
+    return st.sampled_from(
+        [
+            (list[hint], st.lists(values, max_size=3)),
+            (tuple[hint, ...], st.lists(values, max_size=3).map(tuple)),
+            (dict[str, hint], st.dictionaries(TEXT, values, max_size=3)),
+            (dict[int, hint], st.dictionaries(st.integers(-9, 9), values, max_size=3)),
+            (record, st.builds(record, values)),
+        ]
+    )
+
+
+def more_nestings(inner: Typed) -> st.SearchStrategy[Typed]:
+    hint, values = inner
+    struct, row = msgspec.defstruct("Struct", [("field", hint)]), NamedTuple("Row", [("field", hint)])
+    return nestings(inner) | st.sampled_from(
+        [
+            (list[hint | None], st.lists(values | st.none(), max_size=3)),
+            (struct, st.builds(struct, values)),
+            (row, st.builds(row, values)),
+            (TypedDict("Entry", {"field": hint}), st.fixed_dictionaries({"field": values})),
+        ]
+    )
+
+
+TYPES = st.recursive(st.sampled_from(LEAVES), lambda inner: inner.flatmap(more_nestings), max_leaves=3) | st.recursive(
+    st.sampled_from(MODELS), lambda inner: inner.flatmap(nestings), max_leaves=3
+)
+
+
+def as_argument(value: Any, hint: Any) -> Any:
+    codec = codec_of(hint)
+    assert codec is not None
+    return codec.decode(encoded_payload(value, 1 << 20, "it", form_of(hint)))
+
+
+def as_result(value: Any, hint: Any, returns: Any) -> Any:
+    codec, values = codec_of(hint), Values(returns)
+    assert codec is not None
+    values.given = form_of(hint)
+    return values.result(0, codec.encode(value), "stage")
+
+
+@settings(max_examples=120, deadline=None)
+@given(st.data())
+def test_value_arrives_equal_in_both_directions(data: st.DataObject) -> None:
+    hint, values = data.draw(TYPES)
+    value = data.draw(values)
+    for got in as_argument(value, hint), as_result(value, hint, hint):
+        assert got == value and type(got) is type(value)
+
+
+@given(TEXT)
+def test_text_result_stays_text_under_a_wider_hint(text: str) -> None:
+    assert as_result(text, str, int | str) == as_result(text, int | str, str) == text
+
+
+@pytest.mark.parametrize("value", [Colour.RED, uuid.UUID(int=1), datetime.date(2026, 1, 2)])
+def test_string_like_value_gains_no_quotes(value: Any) -> None:
+    assert as_argument(value, str) == as_result(value, type(value), str) == str(value)
+
+
+def test_json_written_by_the_caller_decodes_as_before() -> None:
+    assert as_argument("[1]", list[int]) == [1] and as_argument('"red"', Colour) is Colour.RED
+    assert as_argument(b"123", int | str) == 123 and as_argument(b'"a"', str) == '"a"'
+
+
+@settings(max_examples=30, deadline=None)
+@given(arrays.arrays(arrays.scalar_dtypes(), arrays.array_shapes(min_dims=0, min_side=0, max_side=3)))
+def test_array_keeps_its_dtype_shape_and_bits(array: Any) -> None:
+    for got in as_argument(array, numpy.ndarray), as_result(array, numpy.ndarray, numpy.ndarray):
+        assert (got.dtype, got.shape, got.tobytes()) == (array.dtype, array.shape, array.tobytes())
+
+
+class Login(pydantic.BaseModel):
+    password: pydantic.SecretStr
+
+
+class Event(pydantic.BaseModel):
+    when: str | datetime.date
+
+
+@pytest.mark.parametrize(
+    ("hint", "value", "reason"),
+    [
+        (Login, Login(password="harbour"), r"secret at \$.password would arrive as asterisks"),
+        (list[Login], [Login(password="harbour")], "would arrive as asterisks"),
+        (Event, Event(when=datetime.date(2026, 1, 2)), r"date at \$.when would arrive as a different str"),
+        (numpy.ndarray, numpy.ma.masked_equal([1.0, -9.0], -9.0), "would lose its mask"),
+        (numpy.ndarray, pyarrow.array([1, None]), "would lose its nulls"),
+        (list[int], [numpy.datetime64(1, "ns")], "would become a plain integer"),
+        (pandas.DataFrame, pandas.DataFrame({"a": [1, "x"]}), "Arrow cannot represent"),
+        (pandas.DataFrame, pandas.DataFrame({"a": [{"x": 1}, {"y": 2}]}), "would change column 'a'"),
+    ],
+)
+def test_value_that_would_change_is_refused_in_both_directions(hint: Any, value: Any, reason: str) -> None:
+    with pytest.raises(TypeError, match=reason):
+        as_argument(value, hint)
+    with pytest.raises((TypeError, ValueError), match=reason) as caught:
+        as_result(value, hint, hint)
+    assert "harbour" not in str(caught.value)
+
+
+def test_model_may_ask_for_a_change() -> None:
+    class Account(pydantic.BaseModel):
+        password: pydantic.SecretStr
+        hidden: int = pydantic.Field(0, exclude=True)
+        extra: dict[str, Any]
+
+        @pydantic.field_serializer("password")
+        def reveal(self, secret: pydantic.SecretStr) -> str:
+            return secret.get_secret_value()
+
+    got = as_argument(Account(password="harbour", hidden=1, extra={"a": (1,)}), Account)
+    assert (got.password.get_secret_value(), got.hidden, got.extra) == ("harbour", 0, {"a": [1]})
+
+
+def test_tables_keep_their_index_dtypes_and_missing_values() -> None:
+    frame = pandas.DataFrame(
+        {
+            "count": pandas.array([1, None], "Int64"),
+            "price": [0.5, numpy.nan],
+            "name": ["a", None],
+            "kind": pandas.Categorical(["x", "y"], ordered=True),
+            "at": pandas.to_datetime(["2026-01-02", None], utc=True),
+            "tags": [["a"], []],
+        },
+        pandas.Index([7, 3], name="id"),
+    )
+    for one in frame, frame.iloc[:0], pandas.DataFrame([[1, 2]]):
+        pandas.testing.assert_frame_equal(as_argument(one, pandas.DataFrame), one)
+        pandas.testing.assert_frame_equal(as_result(one, pandas.DataFrame, pandas.DataFrame), one)
+    table = pyarrow.table({"a": [1, None], "b": [[1.5], None]})
+    assert as_argument(table, pyarrow.Table).equals(table)
+    with pytest.raises(BadPayload, match="not an Arrow IPC stream"):
+        as_argument(encode_value(table)[:-20], pyarrow.Table)
