@@ -6,6 +6,7 @@ Each operation is an ordinary message to the server's leader, so it is retried a
 
 from __future__ import annotations
 
+from math import ceil
 from typing import (
     Any,
     AsyncIterator,
@@ -29,6 +30,7 @@ from palm.core.store_data.protocol import (
     Op,
     Reply,
     Request,
+    Ttl,
     WriteResult,
     denial_reason,
     old_release_reason,
@@ -80,13 +82,15 @@ class Operations:
         self.server = check_name("server", server)
         self.prefix = prefix
         self.timeout = check_seconds("timeout", timeout)
+        self.session_ttl = Ttl()
+        """The session, if any, whose expiry each write postpones."""
         self._route: str = f"{server}.{FUNCTION}"
 
     def get(self, wake: Wake, key: str) -> Steps[bytes | None]:
         reply = yield from self._request(wake, Request(Op.GET, self._key(key)))
         return None if reply.code == Code.MISSING else reply.value
 
-    def set(self, wake: Wake, value: bytes, key: str | None) -> Steps[str]:
+    def set(self, wake: Wake, value: bytes, key: str | None, ttl: float | None) -> Steps[str]:
         if isinstance(value, str) and isinstance(key, bytes):
             raise TypeError(
                 f"the store of {self.server!r} got the key {value!r:.200} as its value: set takes the value first; "
@@ -94,29 +98,37 @@ class Operations:
             )
         made = key is None
         full = self.prefix if key is None else self._key(key)
-        reply = yield from self._request(wake, Request(Op.SET, full, self._bytes(value, key), made))
+        reply = yield from self._request(wake, Request(Op.SET, full, self._bytes(value, key), made, ttl=self._ttl(ttl)))
         return reply.key[len(self.prefix) :]
 
     def append(self, wake: Wake, value: bytes, key: str) -> Steps[int]:
-        reply = yield from self._request(wake, Request(Op.APPEND, self._key(key), self._bytes(value, key)))
+        reply = yield from self._request(
+            wake, Request(Op.APPEND, self._key(key), self._bytes(value, key), ttl=self._ttl())
+        )
         return reply.size
 
-    def compare_and_set(self, wake: Wake, key: str, expected: bytes | None, value: bytes) -> Steps[bool]:
+    def compare_and_set(
+        self, wake: Wake, key: str, expected: bytes | None, value: bytes, ttl: float | None
+    ) -> Steps[bool]:
         expected = None if expected is None else self._bytes(expected, key)
-        request = Request(Op.COMPARE_AND_SET, self._key(key), self._bytes(value, key), expected=expected)
+        request = Request(
+            Op.COMPARE_AND_SET, self._key(key), self._bytes(value, key), expected=expected, ttl=self._ttl(ttl)
+        )
         reply = yield from self._request(wake, request)
         return bool(reply.size)
 
-    def increment(self, wake: Wake, key: str, amount: int) -> Steps[int]:
+    def increment(self, wake: Wake, key: str, amount: int, ttl: float | None) -> Steps[int]:
         if not isinstance(amount, SupportsIndex):
             raise TypeError(f"the amount to add to {key!r:.200} is {type(amount).__name__}, but an int is needed")
         if int(amount) not in COUNTER_RANGE:
             raise StoreRefused(f"the amount to add to {key!r:.200} is not a signed 64-bit integer")
-        reply = yield from self._request(wake, Request(Op.INCREMENT, self._key(key), b"%d" % amount))
+        reply = yield from self._request(
+            wake, Request(Op.INCREMENT, self._key(key), b"%d" % amount, ttl=self._ttl(ttl))
+        )
         return int(reply.value)
 
     def delete(self, wake: Wake, key: str) -> Steps[bool]:
-        reply = yield from self._request(wake, Request(Op.DELETE, self._key(key)))
+        reply = yield from self._request(wake, Request(Op.DELETE, self._key(key), ttl=self._ttl()))
         return reply.code == Code.OK
 
     def drop(self, wake: Wake) -> Steps[int]:
@@ -146,6 +158,10 @@ class Operations:
     def _change(self, change: WriteResult, epoch: int) -> Change:
         key = change.key[len(self.prefix) :] if change.key.startswith(self.prefix) else ""
         return Change(change.kind, key, bytes(change.value), Version(epoch, change.version))
+
+    def _ttl(self, key_s: float | None = None) -> Ttl | None:
+        ttl = self.session_ttl._replace(key_ms=_ttl_ms(key_s))
+        return ttl if ttl.key_ms or ttl.session_ms else None
 
     def _key(self, key: str) -> str:
         if not self._text(key, "key"):
@@ -218,6 +234,10 @@ class Operations:
         return f"{reply.text}; the write may still take effect" if reply.code == Code.WAITING else ""
 
 
+def _ttl_ms(ttl: float | None) -> int:
+    return ceil((check_seconds("ttl", ttl) or 0) * 1000)
+
+
 def changes_in(store: _StoreBase, prefix: str, after: Version) -> Any:
     """Call `Operations.changes` on a store. For an `AsyncStore`, the result must be awaited."""
     return store._perform(lambda wake: store._operations.changes(wake, prefix, after))
@@ -234,10 +254,12 @@ class _StoreBase:
         self._operations = operations
         self._perform = perform
 
-    def _session_operations(self, name: str) -> Operations:
+    def _session_operations(self, name: str, ttl: float | None) -> Operations:
         mine = self._operations
         prefix = f"{mine.prefix}{check_name('session', name)}/"
-        return Operations(mine.core, mine.server, prefix, mine.timeout, mine.attach)
+        operations = Operations(mine.core, mine.server, prefix, mine.timeout, mine.attach)
+        operations.session_ttl = mine.session_ttl if ttl is None else Ttl(session=prefix, session_ms=_ttl_ms(ttl))
+        return operations
 
 
 class Store(_StoreBase):
@@ -270,12 +292,13 @@ class Store(_StoreBase):
         value: bytes | None = self._perform(lambda wake: self._operations.get(wake, key))
         return value
 
-    def set(self, value: bytes, key: str | None = None) -> str:
+    def set(self, value: bytes, key: str | None = None, *, ttl: float | None = None) -> str:
         """Write a value, optionally under a generated key. Prefer `put` if you have a key.
 
         Args:
             value: The value to write.
             key: The key. If it is None, the store generates an unused one.
+            ttl: Seconds after which the key is deleted. None keeps it forever, even if it had a ttl before.
 
         Returns:
             The key.
@@ -283,27 +306,29 @@ class Store(_StoreBase):
         Raises:
             StoreRefused: The key or value is too large, or a disk is full.
         """
-        made: str = self._perform(lambda wake: self._operations.set(wake, value, key))
+        made: str = self._perform(lambda wake: self._operations.set(wake, value, key, ttl))
         return made
 
-    def put(self, key: str, value: bytes) -> None:
+    def put(self, key: str, value: bytes, *, ttl: float | None = None) -> None:
         """Write a value, replacing any previous one.
 
         Args:
             key: The key to write.
             value: The new value.
+            ttl: Seconds after which the key is deleted. None keeps it forever, even if it had a ttl before.
 
         Raises:
             StoreRefused: The key or value is too large, or a disk is full.
         """
-        self.set(value, key)
+        self.set(value, key, ttl=ttl)
 
-    def put_if_absent(self, key: str, value: bytes) -> bool:
+    def put_if_absent(self, key: str, value: bytes, *, ttl: float | None = None) -> bool:
         """Write a value only if the key does not exist.
 
         Args:
             key: The key to create.
             value: Its value.
+            ttl: Seconds after which the new key is deleted. None keeps it forever.
 
         Returns:
             True if the value was written.
@@ -311,15 +336,16 @@ class Store(_StoreBase):
         Raises:
             StoreRefused: The key or value is too large, a disk is full, or a replica runs release 0.2.0 or older.
         """
-        return self.compare_and_set(key, None, value)
+        return self.compare_and_set(key, None, value, ttl=ttl)
 
-    def compare_and_set(self, key: str, expected: bytes | None, value: bytes) -> bool:
+    def compare_and_set(self, key: str, expected: bytes | None, value: bytes, *, ttl: float | None = None) -> bool:
         """Write a value only if the key still has the expected one.
 
         Args:
             key: The key to write.
             expected: The value that the key must have, or None if it must not exist.
             value: The new value.
+            ttl: Seconds after which the key is deleted. None keeps it forever, even if it had a ttl before.
 
         Returns:
             True if the value was written.
@@ -328,10 +354,10 @@ class Store(_StoreBase):
             StoreRefused: The two values exceed 16 MiB together, a disk is full, or a replica runs release 0.2.0 or
                 older.
         """
-        written: bool = self._perform(lambda wake: self._operations.compare_and_set(wake, key, expected, value))
+        written: bool = self._perform(lambda wake: self._operations.compare_and_set(wake, key, expected, value, ttl))
         return written
 
-    def increment(self, key: str, amount: int = 1) -> int:
+    def increment(self, key: str, amount: int = 1, *, ttl: float | None = None) -> int:
         """Add to a counter atomically. A missing key counts as 0, and the value is stored in decimal, as in `b"42"`.
 
         In a server function, the increment is applied once even if the message runs twice, and both runs get the same
@@ -340,6 +366,7 @@ class Store(_StoreBase):
         Args:
             key: The counter's key.
             amount: The number to add, which may be negative.
+            ttl: Seconds after which the key is deleted, if this increment creates it.
 
         Returns:
             The new value.
@@ -348,7 +375,7 @@ class Store(_StoreBase):
             StoreRefused: The value or the result is not a signed 64-bit integer, a disk is full, or a replica runs
                 release 0.2.0 or older.
         """
-        total: int = self._perform(lambda wake: self._operations.increment(wake, key, amount))
+        total: int = self._perform(lambda wake: self._operations.increment(wake, key, amount, ttl))
         return total
 
     def append(self, value: bytes, key: str) -> int:
@@ -425,19 +452,20 @@ class Store(_StoreBase):
         """
         return Watch(self._operations, self._perform, prefix, after or self.now(), timeout)
 
-    def session(self, name: str) -> StoreSession:
+    def session(self, name: str, *, ttl: float | None = None) -> StoreSession:
         """Get a view of the keys that start with `name/`, with that prefix hidden.
 
         Args:
             name: The session's name: up to 128 letters, digits, `_` or `-`.
+            ttl: Seconds after the last write through this view at which the whole session is dropped.
 
         Returns:
             A store with one extra method, `drop()`, which deletes all of the session's keys and returns their number.
 
         Raises:
-            palm.errors.BadRequest: The name is invalid.
+            palm.errors.BadRequest: The name or the ttl is invalid.
         """
-        return StoreSession(self._session_operations(name), self._perform)
+        return StoreSession(self._session_operations(name, ttl), self._perform)
 
 
 class StoreSession(Store):
@@ -507,25 +535,27 @@ class AsyncStore(_StoreBase):
         """Read a value. See `Store.get`."""
         return await self._await(lambda wake: self._operations.get(wake, key))
 
-    async def set(self, value: bytes, key: str | None = None) -> str:
+    async def set(self, value: bytes, key: str | None = None, *, ttl: float | None = None) -> str:
         """Write a value, optionally under a generated key. See `Store.set`."""
-        return await self._await(lambda wake: self._operations.set(wake, value, key))
+        return await self._await(lambda wake: self._operations.set(wake, value, key, ttl))
 
-    async def put(self, key: str, value: bytes) -> None:
+    async def put(self, key: str, value: bytes, *, ttl: float | None = None) -> None:
         """Write a value, replacing any previous one. See `Store.put`."""
-        await self.set(value, key)
+        await self.set(value, key, ttl=ttl)
 
-    async def put_if_absent(self, key: str, value: bytes) -> bool:
+    async def put_if_absent(self, key: str, value: bytes, *, ttl: float | None = None) -> bool:
         """Write a value only if the key does not exist. See `Store.put_if_absent`."""
-        return await self.compare_and_set(key, None, value)
+        return await self.compare_and_set(key, None, value, ttl=ttl)
 
-    async def compare_and_set(self, key: str, expected: bytes | None, value: bytes) -> bool:
+    async def compare_and_set(
+        self, key: str, expected: bytes | None, value: bytes, *, ttl: float | None = None
+    ) -> bool:
         """Write a value only if the key still has the expected one. See `Store.compare_and_set`."""
-        return await self._await(lambda wake: self._operations.compare_and_set(wake, key, expected, value))
+        return await self._await(lambda wake: self._operations.compare_and_set(wake, key, expected, value, ttl))
 
-    async def increment(self, key: str, amount: int = 1) -> int:
+    async def increment(self, key: str, amount: int = 1, *, ttl: float | None = None) -> int:
         """Add to a counter atomically. See `Store.increment`."""
-        return await self._await(lambda wake: self._operations.increment(wake, key, amount))
+        return await self._await(lambda wake: self._operations.increment(wake, key, amount, ttl))
 
     async def append(self, value: bytes, key: str) -> int:
         """Append to a value atomically. See `Store.append`."""
@@ -550,9 +580,9 @@ class AsyncStore(_StoreBase):
         """
         return AsyncWatch(self._operations, self._perform, prefix, after, timeout)
 
-    def session(self, name: str) -> AsyncStoreSession:
+    def session(self, name: str, *, ttl: float | None = None) -> AsyncStoreSession:
         """Get a view of the keys of one session. See `Store.session`."""
-        return AsyncStoreSession(self._session_operations(name), self._perform)
+        return AsyncStoreSession(self._session_operations(name, ttl), self._perform)
 
     async def _await(self, steps: Callable[[Wake], Steps[Value]]) -> Value:
         awaitable: Awaitable[Value] = self._perform(steps)

@@ -142,7 +142,7 @@ class StoreFound(Struct):
     """The reply to `LookUp`. `record` is None if the server has no store record.
 
     `is_old` means that the registry has lost data since the record was written. `is_young` means that the registry has
-    only just started.
+    only just started. Adding `wall_offset_ns` to the node's time gives the Unix time, by which keys expire.
     """
 
     term: int
@@ -150,6 +150,7 @@ class StoreFound(Struct):
     revision: int
     is_old: bool = False
     is_young: bool = False
+    wall_offset_ns: int = 0
 
 
 class Enlisted(Struct):

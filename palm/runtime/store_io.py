@@ -132,7 +132,7 @@ class StoreIO:
         assert election is not None, "only a leader looks up the record"
         is_old = revision < election.count.since
         is_young = age_ms(election.seat.lease, self._host.wall() // 1_000_000) < YOUNG_REGISTRY_MS
-        self._post(StoreFound(term, record, revision, is_old, is_young))
+        self._post(StoreFound(term, record, revision, is_old, is_young, self._host.wall() - self._host.now()))
 
     async def _enlist(self, effect: WriteReplicaSet) -> None:
         try:

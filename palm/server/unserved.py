@@ -65,7 +65,12 @@ class _MemoryCore:
 
     def call(self, wake: Wake, route: str, payload: bytes, timeout: float) -> Steps[bytes]:
         request = read_request(payload)
+        now_ms = time.time_ns() // 1_000_000
+        if request.ttl is not None:
+            request = request._replace(ttl=request.ttl._replace(start_ms=now_ms))
         with self._lock:
+            while removal := self._replica.next_removal(now_ms):
+                self._write(removal)
             reply = self._write(request) if request.op in WRITES else self._replica.read(request)
         if request.op == Op.WATCH and request.epoch and not reply.changes:
             yield RETRY_INTERVAL_S

@@ -14,10 +14,11 @@ from palm.core.message import JobId, Peer
 from palm.core.store.replica import Answer, Append, Command, Fetch, SnapshotChunk, State, TermRequest
 from palm.core.store_data.append_buffer import AppendBuffer, blocks_of, grown_bytes
 from palm.core.store_data.items import StoreItem
-from palm.core.store_data.protocol import Code, Op, Origin, Reply, Request, WriteResult
+from palm.core.store_data.protocol import Code, Op, Origin, Reply, Request, Ttl, WriteResult
 from palm.core.store_data.rows import (
     CallerRow,
     DroppedRange,
+    ExpiryRow,
     Fence,
     KeyRow,
     LogEntry,
@@ -39,6 +40,9 @@ MAX_RECORD_BYTES = 64 * 1024
 
 MESSAGE_BYTES = 1024 * 1024
 """A reused protobuf message is replaced after this many bytes, because it never frees the memory of earlier content."""
+
+_NO_CALLER = pb.StoreRow.Caller(job=pb.StoreJob(client="this-row-is-an-expiry"), gone=True)
+"""Makes releases up to 0.2.0 skip a row instead of rejecting the snapshot or disk."""
 
 _Message = TypeVar("_Message", bound=Message)
 
@@ -67,6 +71,7 @@ def _request(request: Request) -> pb.StoreRequest:
         op="WATCH" if request.is_extended else request.op.name,
         extended_op=request.op.name if request.is_extended else None,
         expected=request.expected,
+        ttl=None if request.ttl is None else pb.StoreTtl(**request.ttl._asdict()),
         key=request.key,
         value=request.value,
         made=request.made,
@@ -92,7 +97,12 @@ def _read_request(message: pb.StoreRequest) -> Request:
         _number(message.epoch),
         _read_origin(message.origin) if message.HasField("origin") else None,
         message.expected if message.HasField("expected") else None,
+        _read_ttl(message.ttl) if message.HasField("ttl") else None,
     )
+
+
+def _read_ttl(message: pb.StoreTtl) -> Ttl:
+    return Ttl(_number(message.key_ms), message.session, _number(message.session_ms), _number(message.start_ms))
 
 
 def _read_origin(message: pb.StoreOrigin) -> Origin:
@@ -287,6 +297,8 @@ def _row(row: Row) -> pb.StoreRow:
             if fence is not None:
                 caller.fence.CopyFrom(pb.StoreFence(**fence._asdict()))
             return pb.StoreRow(caller=caller)
+        case ExpiryRow():
+            return pb.StoreRow(caller=_NO_CALLER, expiry=pb.StoreRow.Expiry(**row._asdict()))
         case PositionRow(epoch, position):
             return pb.StoreRow(mark=pb.StoreRow.Mark(epoch=epoch, position=_position(position)))
     raise AssertionError(f"{row!r} is not a row")
@@ -301,6 +313,8 @@ def _read_row(message: pb.StoreRow) -> Row:
             said = message.said
             reply = _read_reply(said.reply) if said.HasField("reply") else None
             return ReplyRow(_read_job(said.job), said.sequence, reply)
+        case "caller" if message.HasField("expiry"):
+            return ExpiryRow(_number(message.expiry.at_ms), message.expiry.key, message.expiry.is_prefix)
         case "caller":
             caller = message.caller
             fence = _read_fence(caller.fence) if caller.HasField("fence") else None
@@ -379,7 +393,7 @@ class DiskReader:
 
 def _is_gone(row: Row) -> bool:
     match row:
-        case KeyRow(_, None) | ReplyRow(_, _, None) | CallerRow(_, None, _):
+        case KeyRow(_, None) | ReplyRow(_, _, None) | CallerRow(_, None, _) | ExpiryRow(0, _, _):
             return True
     return False
 
@@ -393,6 +407,8 @@ def _disk_key(row: Row) -> bytes:
             return b"s" + _job_key(job) + sequence.to_bytes(8, "big")
         case CallerRow(job, _, _):
             return b"c" + _job_key(job)
+        case ExpiryRow(_, key, is_prefix):
+            return (b"p" if is_prefix else b"e") + _short(key)
         case PositionRow():
             return b"m"
         case DroppedRange():

@@ -7,7 +7,7 @@ from typing import ClassVar as _ClassVar, Iterable as _Iterable, Mapping as _Map
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class StoreRequest(_message.Message):
-    __slots__ = ("op", "key", "value", "made", "start", "after", "epoch", "origin", "extended_op", "expected")
+    __slots__ = ("op", "key", "value", "made", "start", "after", "epoch", "origin", "extended_op", "expected", "ttl")
     class Op(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
         __slots__ = ()
         NONE: _ClassVar[StoreRequest.Op]
@@ -40,6 +40,7 @@ class StoreRequest(_message.Message):
     ORIGIN_FIELD_NUMBER: _ClassVar[int]
     EXTENDED_OP_FIELD_NUMBER: _ClassVar[int]
     EXPECTED_FIELD_NUMBER: _ClassVar[int]
+    TTL_FIELD_NUMBER: _ClassVar[int]
     op: StoreRequest.Op
     key: str
     value: bytes
@@ -50,7 +51,20 @@ class StoreRequest(_message.Message):
     origin: StoreOrigin
     extended_op: StoreRequest.Op
     expected: bytes
-    def __init__(self, op: _Optional[_Union[StoreRequest.Op, str]] = ..., key: _Optional[str] = ..., value: _Optional[bytes] = ..., made: bool = ..., start: _Optional[str] = ..., after: _Optional[int] = ..., epoch: _Optional[int] = ..., origin: _Optional[_Union[StoreOrigin, _Mapping]] = ..., extended_op: _Optional[_Union[StoreRequest.Op, str]] = ..., expected: _Optional[bytes] = ...) -> None: ...
+    ttl: StoreTtl
+    def __init__(self, op: _Optional[_Union[StoreRequest.Op, str]] = ..., key: _Optional[str] = ..., value: _Optional[bytes] = ..., made: bool = ..., start: _Optional[str] = ..., after: _Optional[int] = ..., epoch: _Optional[int] = ..., origin: _Optional[_Union[StoreOrigin, _Mapping]] = ..., extended_op: _Optional[_Union[StoreRequest.Op, str]] = ..., expected: _Optional[bytes] = ..., ttl: _Optional[_Union[StoreTtl, _Mapping]] = ...) -> None: ...
+
+class StoreTtl(_message.Message):
+    __slots__ = ("key_ms", "session", "session_ms", "start_ms")
+    KEY_MS_FIELD_NUMBER: _ClassVar[int]
+    SESSION_FIELD_NUMBER: _ClassVar[int]
+    SESSION_MS_FIELD_NUMBER: _ClassVar[int]
+    START_MS_FIELD_NUMBER: _ClassVar[int]
+    key_ms: int
+    session: str
+    session_ms: int
+    start_ms: int
+    def __init__(self, key_ms: _Optional[int] = ..., session: _Optional[str] = ..., session_ms: _Optional[int] = ..., start_ms: _Optional[int] = ...) -> None: ...
 
 class StoreOrigin(_message.Message):
     __slots__ = ("scope", "sequence", "watermark", "token", "increment")
@@ -169,7 +183,7 @@ class StoreEntry(_message.Message):
     def __init__(self, position: _Optional[_Union[StorePosition, _Mapping]] = ..., request: _Optional[_Union[StoreRequest, _Mapping]] = ..., job: _Optional[_Union[StoreJob, _Mapping]] = ..., sequence: _Optional[int] = ..., floor: _Optional[int] = ...) -> None: ...
 
 class StoreRow(_message.Message):
-    __slots__ = ("held", "said", "caller", "mark", "block")
+    __slots__ = ("held", "said", "caller", "mark", "block", "expiry")
     class Held(_message.Message):
         __slots__ = ("key", "gone", "value", "version", "grown")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -219,17 +233,28 @@ class StoreRow(_message.Message):
         epoch: int
         position: StorePosition
         def __init__(self, epoch: _Optional[int] = ..., position: _Optional[_Union[StorePosition, _Mapping]] = ...) -> None: ...
+    class Expiry(_message.Message):
+        __slots__ = ("at_ms", "key", "is_prefix")
+        AT_MS_FIELD_NUMBER: _ClassVar[int]
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        IS_PREFIX_FIELD_NUMBER: _ClassVar[int]
+        at_ms: int
+        key: str
+        is_prefix: bool
+        def __init__(self, at_ms: _Optional[int] = ..., key: _Optional[str] = ..., is_prefix: bool = ...) -> None: ...
     HELD_FIELD_NUMBER: _ClassVar[int]
     SAID_FIELD_NUMBER: _ClassVar[int]
     CALLER_FIELD_NUMBER: _ClassVar[int]
     MARK_FIELD_NUMBER: _ClassVar[int]
     BLOCK_FIELD_NUMBER: _ClassVar[int]
+    EXPIRY_FIELD_NUMBER: _ClassVar[int]
     held: StoreRow.Held
     said: StoreRow.Said
     caller: StoreRow.Caller
     mark: StoreRow.Mark
     block: StoreRow.Block
-    def __init__(self, held: _Optional[_Union[StoreRow.Held, _Mapping]] = ..., said: _Optional[_Union[StoreRow.Said, _Mapping]] = ..., caller: _Optional[_Union[StoreRow.Caller, _Mapping]] = ..., mark: _Optional[_Union[StoreRow.Mark, _Mapping]] = ..., block: _Optional[_Union[StoreRow.Block, _Mapping]] = ...) -> None: ...
+    expiry: StoreRow.Expiry
+    def __init__(self, held: _Optional[_Union[StoreRow.Held, _Mapping]] = ..., said: _Optional[_Union[StoreRow.Said, _Mapping]] = ..., caller: _Optional[_Union[StoreRow.Caller, _Mapping]] = ..., mark: _Optional[_Union[StoreRow.Mark, _Mapping]] = ..., block: _Optional[_Union[StoreRow.Block, _Mapping]] = ..., expiry: _Optional[_Union[StoreRow.Expiry, _Mapping]] = ...) -> None: ...
 
 class StoreWord(_message.Message):
     __slots__ = ("term", "ask", "append", "image", "fetch")

@@ -62,6 +62,17 @@ def counters_are_decimal_64_bit_integers(client: Client) -> None:
     assert store.increment("n", 0) == -2
 
 
+def expiry_is_reported_to_watches(client: Client) -> None:
+    """A key and a session expire although nobody reads them."""
+    store = client.store("plain").session("expiring")
+    watch = store.watch(timeout=20)
+    store.put("kept", b"", ttl=3600)
+    store.put("key", b"", ttl=0.05)
+    store.session("inner", ttl=0.05).put("a", b"")
+    removed = [(change.kind, change.key) for change in islice(watch, 5) if change.kind != "set"]
+    assert sorted(removed) == [("delete", "key"), ("drop", "inner/")] and store.list() == ["kept"]
+
+
 def store_generates_unique_keys(client: Client) -> None:
     """The generated keys belong to the session."""
     store = client.store("plain").session("made")
@@ -151,6 +162,7 @@ CHECKS: list[Check] = [
     appends_are_applied_once_and_in_order,
     conditional_writes_need_the_expected_value,
     counters_are_decimal_64_bit_integers,
+    expiry_is_reported_to_watches,
     store_generates_unique_keys,
     sessions_are_isolated_and_dropped_whole,
     long_listings_are_complete,

@@ -82,7 +82,7 @@ def test_releases_share_slow_jobs_at_every_stage(released: str, kind: str) -> No
 @pytest.mark.long
 @pytest.mark.parametrize("release", RELEASES)
 def test_atomic_store_operations_wait_for_the_end_of_an_upgrade(released: str) -> None:
-    """The older instance is first the leader, and later a backup that joins a store with increments in its log."""
+    """The older instance is first the leader, and later a backup that joins a store with counters and expiry times."""
     with cluster() as made, Client(made.endpoint, timeout=40) as client:
         store = client.store("kv")
 
@@ -97,14 +97,17 @@ def test_atomic_store_operations_wait_for_the_end_of_an_upgrade(released: str) -
         older = made.start("run", LETTERS, "--name", "kv", script=released)
         store.put("n", b"5")
         assert is_refused()
+        with pytest.raises(StoreRefused, match="runs an older one"):
+            store.put("n", b"0", ttl=3600)
         newer = made.serve("--name", "kv")
         older.interrupt()
         assert older.wait() == 0
         wait_until(lambda: not is_refused(), 20, lambda: "still refused")
         assert store.increment("n") == 6
+        store.put("code", b"1", ttl=3600)
         made.start("run", LETTERS, "--name", "kv", script=released)
         wait_until(is_refused, 30, lambda: "not refused")
         store.append(b"0", "n")
         newer.interrupt()
         assert newer.wait() == 0
-        assert store.get("n") == b"60"
+        assert store.get("n") == b"60" and store.list() == ["code", "n"]

@@ -34,6 +34,7 @@ class Keeper:
             warn=self.warned.append,
         )
         self.scene = scene
+        self.offset_ns = one.host.wall() - one.host.now()
 
     def does(self, effect: LookUp | WriteReplicaSet | Persist) -> Event:
         assert self.store_io.perform(effect)
@@ -47,10 +48,10 @@ def test_only_the_leader_can_update_the_replica_set_and_only_from_the_revision_i
     [leader] = [one for one in scene.all if one.term]
     [other] = [one for one in scene.all if not one.term]
     term, keeper = leader.term, Keeper(scene, leader)
-    assert keeper.does(LookUp(term)) == StoreFound(term, None, 0)
+    assert keeper.does(LookUp(term)) == StoreFound(term, None, 0, wall_offset_ns=keeper.offset_ns)
     written = keeper.does(WriteReplicaSet(term, RECORD, 0))
     assert isinstance(written, Enlisted) and written.revision
-    assert keeper.does(LookUp(term)) == StoreFound(term, RECORD, written.revision)
+    assert keeper.does(LookUp(term)) == StoreFound(term, RECORD, written.revision, wall_offset_ns=keeper.offset_ns)
     assert keeper.does(WriteReplicaSet(term, RECORD, 0)) == Enlisted(term, RECORD, None)
     assert keeper.does(WriteReplicaSet(term - 1, RECORD, written.revision)) == Enlisted(term - 1, RECORD, None)
 
@@ -87,14 +88,17 @@ def test_failed_registry_request_is_logged_and_retried() -> None:
     [one], registry, complete = scene.all, scene.world.registry, scene.world.kernel.complete
     keeper = Keeper(scene, one)
     assert keeper.store_io.perform(LogWarning("look here")) and keeper.warned == ["look here"]
-    assert keeper.does(LookUp(one.term)) == StoreFound(one.term, None, 0) and keeper.logged == []
+    assert (
+        keeper.does(LookUp(one.term)) == StoreFound(one.term, None, 0, wall_offset_ns=keeper.offset_ns)
+        and keeper.logged == []
+    )
     assert keeper.store_io.perform(WriteReplicaSet(one.term, RECORD, 7))
     scene.run((RETRY_DELAY_NS - 1) / NANOSECONDS)
     assert keeper.said == []
     scene.run(0.1)
     assert keeper.said.pop() == Enlisted(one.term, RECORD, None) and keeper.logged == []
     written = complete(one.host.registry.put(keeper.store_io.key, b"no record"))
-    assert keeper.does(LookUp(one.term)) == StoreFound(one.term, None, written)
+    assert keeper.does(LookUp(one.term)) == StoreFound(one.term, None, written, wall_offset_ns=keeper.offset_ns)
     assert "is not a valid store record" in keeper.logged.pop()
     registry.down()
     for effect in (WriteReplicaSet(one.term, RECORD, written), LookUp(one.term)):
@@ -105,7 +109,7 @@ def test_failed_registry_request_is_logged_and_retried() -> None:
     assert any("was not updated" in line for line in keeper.logged)
     registry.up()
     scene.run(10)
-    assert StoreFound(one.term, None, written) in keeper.said
+    assert StoreFound(one.term, None, written, wall_offset_ns=keeper.offset_ns) in keeper.said
 
 
 def test_ending_a_store_closes_the_existing_record() -> None:
@@ -124,7 +128,7 @@ def test_ending_a_store_closes_the_existing_record() -> None:
     )
     scene.lose_data()
     scene.run(10)
-    assert keeper.does(LookUp(one.term)) == StoreFound(one.term, None, 0, is_old=True)
+    assert keeper.does(LookUp(one.term)) == StoreFound(one.term, None, 0, is_old=True, wall_offset_ns=keeper.offset_ns)
     assert not keeper.store_io.perform(Drained()) and len(keeper.store_io._tasks) == 1
     scene.world.registry.down()
     assert keeper.store_io.perform(LookUp(one.term))

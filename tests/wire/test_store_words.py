@@ -12,9 +12,10 @@ from hypothesis import strategies as st
 from palm.core.message import JobId, Peer
 from palm.core.store.replica import Append, Fetch, SnapshotChunk, State, TermRequest
 from palm.core.store_data.items import StoreItem
-from palm.core.store_data.protocol import Code, Op, Origin, Reply, Request, WriteResult
+from palm.core.store_data.protocol import Code, Op, Origin, Reply, Request, Ttl, WriteResult
 from palm.core.store_data.rows import (
     CallerRow,
+    ExpiryRow,
     Fence,
     KeyRow,
     LogEntry,
@@ -35,8 +36,11 @@ names = st.text("abcdefghijklmnopqrstuvwxyz-_0", min_size=16, max_size=20).map(P
 positions = st.builds(Position, numbers, numbers)
 jobs = st.builds(JobId, names, numbers, numbers)
 origins = st.none() | st.builds(Origin, names, numbers, numbers, st.none() | numbers, st.none() | numbers)
+ttls = st.none() | st.builds(Ttl, numbers, texts, numbers, numbers)
 fences = st.none() | st.builds(Fence, names, numbers, numbers, names, numbers)
-requests = st.builds(Request, st.sampled_from(Op), texts, data, st.booleans(), texts, numbers, numbers, origins)
+requests = st.builds(
+    Request, st.sampled_from(Op), texts, data, st.booleans(), texts, numbers, numbers, origins, st.none() | data, ttls
+)
 changes = st.builds(WriteResult, numbers, st.sampled_from(["set", "delete", "drop"]), texts, data)
 replies = st.builds(
     Reply,
@@ -57,6 +61,7 @@ rows = (
     | st.builds(ReplyRow, jobs, numbers, st.none() | replies)
     | st.builds(CallerRow, jobs, st.none(), numbers, st.none())
     | st.builds(CallerRow, jobs, numbers, numbers, fences)
+    | st.builds(ExpiryRow, numbers, texts, st.booleans())
     | st.builds(PositionRow, numbers, positions)
 )
 images = st.builds(

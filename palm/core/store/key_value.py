@@ -15,6 +15,7 @@ from palm.core.message import JobId, Peer
 from palm.core.store import fencing
 from palm.core.store.change_log import ChangeLog
 from palm.core.store_data.append_buffer import Value, append, grown_bytes
+from palm.core.store_data.expiries import Expiries
 from palm.core.store_data.items import StoreItem, StoreItems
 from palm.core.store_data.protocol import (
     COUNTER_RANGE,
@@ -27,7 +28,17 @@ from palm.core.store_data.protocol import (
     WriteResult,
     counter_of,
 )
-from palm.core.store_data.rows import CallerRow, DroppedRange, KeyRow, LogEntry, Position, PositionRow, ReplyRow, Row
+from palm.core.store_data.rows import (
+    CallerRow,
+    DroppedRange,
+    ExpiryRow,
+    KeyRow,
+    LogEntry,
+    Position,
+    PositionRow,
+    ReplyRow,
+    Row,
+)
 
 MAX_STORE_BYTES = 1 << 30
 """Maximum total size of keys and values. Every replica holds them all in memory."""
@@ -39,6 +50,8 @@ MAX_CALLERS = 16_384
 
 MAX_INCREMENTS = 100_000
 """Maximum number of increments by functions that are remembered, at about 500 bytes each. The oldest is evicted."""
+
+_REPLACING = (Op.SET, Op.COMPARE_AND_SET)
 
 _ORIGIN = 1 << 62
 """The job number that marks the rows of an `Origin.scope`. No client counts this far."""
@@ -57,6 +70,7 @@ class StoreCopy:
         """The position of the last applied entry."""
         self.items = StoreItems()
         """The keys and their values. Only this class may modify them."""
+        self._expiries = Expiries()
         self._replies: dict[JobId, dict[int, Reply]] = {}
         """Saved replies to writes that their clients may still retry."""
         self._callers: dict[JobId, CallerRow] = {}
@@ -112,13 +126,14 @@ class StoreCopy:
         """Yield all rows."""
         yield PositionRow(self.epoch, self.position)
         yield from (KeyRow(key, item) for key, item in self.items)
+        yield from self._expiries.rows()
         yield from self._callers.values()
         for job, replies in self._replies.items():
             yield from (ReplyRow(job, sequence, reply) for sequence, reply in replies.items())
 
     def snapshot(self) -> tuple[StoreItems, list[Row]]:
         """Return an immutable copy of the keys, and all other rows with the position row last."""
-        rest: list[Row] = list(self._callers.values())
+        rest: list[Row] = [*self._expiries.rows(), *self._callers.values()]
         rest += [
             ReplyRow(job, sequence, reply) for job, said in self._replies.items() for sequence, reply in said.items()
         ]
@@ -140,6 +155,8 @@ class StoreCopy:
                 return self._put_reply(job, sequence, reply)
             case CallerRow():
                 return self._put_caller(row)
+            case ExpiryRow():
+                return self._expiries.put(row)
             case PositionRow(epoch, position):
                 before = PositionRow(self.epoch, self.position)
                 self.epoch, self.position = epoch, position
@@ -202,6 +219,11 @@ class StoreCopy:
     def concerned(self, prefix: str, after: int) -> bool:
         """Whether a key starting with `prefix` changed after version `after`."""
         return self._history.concerns(prefix, after)
+
+    def next_removal(self, now_ms: int) -> Request | None:
+        """Return the write that removes the next expired key or session, if there is one at this Unix time."""
+        row = self._expiries.due(now_ms)
+        return None if row is None else Request(Op.DROP if row.is_prefix else Op.DELETE, row.key)
 
     def answered(self, job: JobId, sequence: int) -> Reply | Literal["through"] | None:
         """Look up a possibly repeated write.
@@ -275,6 +297,8 @@ class StoreCopy:
         """Apply the next log entry. Return the reply, the new rows, and the replaced rows for `undo`."""
         assert entry.position.version == self.version + 1, f"{entry.position} does not follow {self.position}"
         reply, rows, changes = self._outcome(entry)
+        is_new_value = bool(changes) and (entry.request.op in _REPLACING or self.items.get(reply.key) is None)
+        rows += self._expiries.changes(entry.request, reply.key, is_new_value=is_new_value)
         rows += self._remember(entry, reply)
         if entry.request.origin is not None:
             rows += self._remember_origin(entry, entry.request.origin, reply)

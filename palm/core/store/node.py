@@ -176,6 +176,7 @@ class StoreNode:
                 return effects + self._publish_unreachable_primary(now) + self._step_aside(now)
             case StoreFound():
                 if self.primary is not None:
+                    self.primary.wall_offset_ns = event.wall_offset_ns
                     self.primary.on_record_read(
                         event.term, event.record, event.revision, is_old=event.is_old, is_young=event.is_young
                     )

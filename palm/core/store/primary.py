@@ -24,6 +24,9 @@ from palm.core.store_data.rows import StoreMember, StoreRecord
 REPLICA_COUNT = 3
 """The target number of replicas. There are fewer if the server has fewer instances."""
 
+REMOVAL_PAUSE_NS = 1_000_000
+"""The pause between two steps that remove expired keys, in which the node handles other events."""
+
 _NEVER = 1 << 62
 
 
@@ -59,6 +62,8 @@ class Primary:
         """The previous leader, if clients could not reach it. Recovery does not wait for its answer."""
         self.highest_client_term = 0
         """The highest term that any client has reported."""
+        self.wall_offset_ns = 0
+        """The Unix time minus the node's time. It arrives with the record, before any request is executed."""
         self.record: StoreRecord | None = None
         """The in-sync replica set from the registry, or None if the registry has no record of this store."""
         self._recovery = Recovery(copy, self.others, me=me, key=key, term=term)
@@ -126,7 +131,16 @@ class Primary:
     def ask(self, pending: PendingRequest) -> None:
         """Handle a client's request. The reply will appear in `requests.responses`."""
         self.is_used = True
-        self.requests.ask(pending, is_serving=self.is_serving and not self._is_too_early(pending.since))
+        self.requests.ask(pending, is_serving=not self.requests.has_queued and self._prepare_to_serve(pending.since))
+
+    def _prepare_to_serve(self, now: int) -> bool:
+        """Remove expired keys if the store is available, and return whether requests can be executed now."""
+        if not self.is_serving or self._is_too_early(now):
+            return False
+        if self.requests.remove_expired((now + self.wall_offset_ns) // 1_000_000):
+            return True
+        self._next_timeout_check = min(self._next_timeout_check, now + REMOVAL_PAUSE_NS)
+        return False
 
     def on_record_read(
         self, term: int, record: StoreRecord | None, revision: int, *, is_old: bool = False, is_young: bool = False
@@ -206,6 +220,7 @@ class Primary:
             self._next_timeout_check = now + HOLD_TIMEOUT_NS // 4
             lost = "the registry has lost data; waiting for instances with a replica to return"
             self.requests.expire(now, self._committed, lost if self._is_too_early(now) else self._recovery.why)
+            self._prepare_to_serve(now)  # keys also expire while nobody asks for them
         effects += self.others.links.tick(now)
         if not self._found:
             if not self._is_reading_record:
@@ -335,7 +350,7 @@ class Primary:
                 self._recovery.why = "its replicas are being synchronized"
                 return
             self.is_serving = True
-        if self.requests.has_queued and not self._is_too_early(now):
+        if self.requests.has_queued and self._prepare_to_serve(now):
             self.requests.begin()
             self._committed = self._committed_version()
         self.requests.answer(self._committed)

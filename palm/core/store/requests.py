@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import deque
 from typing import Callable, NamedTuple
 
-from palm.core.message import Header, JobId, Status
+from palm.core.message import Header, JobId, Peer, Status
 from palm.core.store.replica import Replica
 from palm.core.store_data.protocol import WRITES, Code, Op, Reply, Request, denial_reason, old_release_reason
 from palm.core.store_data.rows import LogEntry, Position
@@ -18,6 +18,11 @@ HOLD_TIMEOUT_NS = 2_000_000_000
 """A request that cannot be served, or a watch without changes, gets a reply after this long."""
 
 MAX_PENDING_REQUESTS = 4_096
+
+MAX_REMOVALS = 256
+"""Number of expired keys that are removed in one step. Removing millions at once would stall the node."""
+
+_EXPIRY_JOB = JobId(Peer("expired-keys-and-sessions"), 0, 0)
 
 
 class PendingRequest(NamedTuple):
@@ -50,6 +55,8 @@ class Requests:
         self._copy = copy
         self._server = server
         self._term = term
+        self._now_ms = 0
+        """The Unix time of the last `remove_expired`."""
         self._waiting: deque[PendingRequest] = deque()
         """Requests queued until the store is available, oldest first."""
         self._uncommitted: deque[tuple[int, PendingRequest, Reply]] = deque()
@@ -81,6 +88,19 @@ class Requests:
             self._serve(pending)
         else:
             self._waiting.append(pending)
+
+    def remove_expired(self, now_ms: int) -> bool:
+        """Remove expired keys and sessions with ordinary writes. Requests may be executed only if this returns True,
+        which means that none are left.
+        """
+        self._now_ms = now_ms
+        for _ in range(MAX_REMOVALS):
+            request = self._copy.store.next_removal(now_ms)
+            if request is None:
+                return True
+            version = self._copy.store.version + 1
+            self._copy.apply(LogEntry(Position(self._term, version), request, _EXPIRY_JOB, version, floor=version))
+        return False
 
     def begin(self) -> None:
         """Execute the queued requests, now that the store is available."""
@@ -151,6 +171,8 @@ class Requests:
         if wrong:
             self._uncommitted.append((store.version, pending, self._refuse(pending, wrong)))
             return
+        if request.ttl is not None:
+            request = request._replace(ttl=request.ttl._replace(start_ms=self._now_ms))
         position = Position(self._term, store.version + 1)
         reply = self._copy.apply(LogEntry(position, request, pending.header.job, pending.sequence, pending.floor))
         self._uncommitted.append((position.version, pending, reply))

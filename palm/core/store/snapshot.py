@@ -11,7 +11,7 @@ from typing import Iterator
 from palm.core.store.key_value import StoreCopy
 from palm.core.store_data.append_buffer import grown_bytes
 from palm.core.store_data.items import BLOCK_KEYS, Block
-from palm.core.store_data.rows import CallerRow, KeyRow, PositionRow, ReplyRow, Row
+from palm.core.store_data.rows import CallerRow, ExpiryRow, KeyRow, PositionRow, ReplyRow, Row
 
 CHUNK_ROWS = BLOCK_KEYS
 
@@ -72,6 +72,8 @@ def _key_of(row: Row) -> tuple[object, ...]:
             return ("said", job, sequence)
         case CallerRow(job, _, _):
             return ("caller", job)
+        case ExpiryRow(_, key, is_prefix):
+            return ("expiry", key, is_prefix)
         case PositionRow():
             return ("mark",)
     raise AssertionError("key rows are compared separately")
@@ -83,4 +85,6 @@ def _without(row: Row) -> Row:
             return ReplyRow(job, sequence, None)
         case CallerRow(job, _, _):
             return CallerRow(job, None)
+        case ExpiryRow():
+            return row._replace(at_ms=0)
     raise AssertionError("every replica has a position row")

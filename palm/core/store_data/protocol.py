@@ -13,6 +13,7 @@ FUNCTION = "_store"
 
 MAX_KEY_BYTES = 512
 MAX_VALUE_BYTES = 16 * 1024 * 1024
+MAX_TTL_S = 10**9
 
 
 class Op(IntEnum):
@@ -58,6 +59,16 @@ class Origin(NamedTuple):
     """Identifies an increment within `scope`. It is the same in every execution of the message."""
 
 
+class Ttl(NamedTuple):
+    """How long the key of a write and its session, a key prefix, live. A duration of 0 means that none was given."""
+
+    key_ms: int = 0
+    session: str = ""
+    session_ms: int = 0
+    start_ms: int = 0
+    """The Unix time from which both count. The primary sets it, so that all replicas use the same one."""
+
+
 class Request(NamedTuple):
     """A request to the store.
 
@@ -76,11 +87,12 @@ class Request(NamedTuple):
     epoch: int = 0
     origin: Origin | None = None
     expected: bytes | None = None
+    ttl: Ttl | None = None
 
     @property
     def is_extended(self) -> bool:
         """Whether releases up to 0.2.0 cannot execute this request."""
-        return self.op in (Op.COMPARE_AND_SET, Op.INCREMENT)
+        return self.op in (Op.COMPARE_AND_SET, Op.INCREMENT) or self.ttl is not None
 
     @property
     def size(self) -> int:
@@ -136,6 +148,11 @@ def denial_reason(request: Request) -> str:
             f"the expected and the new value for {key!r:.200} have {request.size} bytes together, which exceeds "
             f"{MAX_VALUE_BYTES} (compare a short key that names the value instead)"
         )
+    if (ttl := request.ttl) is not None:
+        if max(ttl.key_ms, ttl.session_ms) > MAX_TTL_S * 1000:
+            return f"the ttl for {key!r:.200} exceeds {MAX_TTL_S} s (omit it to keep the key forever)"
+        if ttl.session_ms and not (ttl.session and key.startswith(ttl.session)):
+            return f"{key!r:.200} is not in the session {ttl.session!r:.200}"
     if request.op == Op.INCREMENT and counter_of(request.value) is None:
         return f"the amount to add to {key!r:.200} is not a signed 64-bit integer"
     return ""
@@ -152,6 +169,6 @@ def counter_of(value: Value) -> int | None:
 def old_release_reason(request: Request, instance: str) -> str:
     """Return the error message for an extended request that `instance` prevents."""
     return (
-        f"the write to {request.key!r:.200} was refused: compare_and_set, put_if_absent and increment need a "
+        f"the write to {request.key!r:.200} was refused: compare_and_set, put_if_absent, increment and ttl need a "
         f"release newer than 0.2.0 on every replica of the store, and {instance} runs an older one (finish the upgrade)"
     )

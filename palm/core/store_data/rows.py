@@ -82,6 +82,14 @@ class CallerRow(NamedTuple):
     fence: Fence | None = None
 
 
+class ExpiryRow(NamedTuple):
+    """A row with the Unix time at which a key expires, or all keys with a prefix. An `at_ms` of 0 deletes the row."""
+
+    at_ms: int
+    key: str
+    is_prefix: bool
+
+
 class PositionRow(NamedTuple):
     """A row with the replica's position. `epoch` increases each time the store restarts empty."""
 
@@ -89,7 +97,7 @@ class PositionRow(NamedTuple):
     position: Position
 
 
-Row = KeyRow | DroppedRange | ReplyRow | CallerRow | PositionRow
+Row = KeyRow | DroppedRange | ReplyRow | CallerRow | ExpiryRow | PositionRow
 
 
 class StoreMember(NamedTuple):

@@ -1,0 +1,55 @@
+"""The times at which a store's keys and sessions expire."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from heapq import heapify, heappop, heappush
+
+from palm.core.store_data.protocol import Op, Request, Ttl
+from palm.core.store_data.rows import ExpiryRow
+
+
+class Expiries:
+    """A set of `ExpiryRow`s that finds the earliest one quickly."""
+
+    def __init__(self) -> None:
+        self._rows: dict[tuple[str, bool], ExpiryRow] = {}
+        self._heap: list[ExpiryRow] = []
+        """All rows, and replaced ones that have not reached the top yet."""
+
+    def rows(self) -> Iterable[ExpiryRow]:
+        return self._rows.values()
+
+    def changes(self, request: Request, key: str, *, is_new_value: bool) -> list[ExpiryRow]:
+        """Return the rows that a write to `key` changes. `is_new_value` is true if it creates or replaces the value.
+
+        A drop leaves the rows of its keys behind. They delete nothing, because creating a key replaces its row.
+        """
+        ttl, is_prefix = request.ttl or Ttl(), request.op == Op.DROP
+        rows = []
+        if is_new_value and ttl.key_ms:
+            rows.append(ExpiryRow(ttl.start_ms + ttl.key_ms, key, False))
+        elif (is_new_value or request.op in (Op.DELETE, Op.DROP)) and (key, is_prefix) in self._rows:
+            rows.append(ExpiryRow(0, key, is_prefix))
+        if ttl.session_ms:
+            rows.append(ExpiryRow(ttl.start_ms + ttl.session_ms, ttl.session, True))
+        return rows
+
+    def put(self, row: ExpiryRow) -> ExpiryRow:
+        """Store the row and return the one that it replaces."""
+        before = self._rows.pop((row.key, row.is_prefix), None)
+        if row.at_ms:
+            self._rows[row.key, row.is_prefix] = row
+            heappush(self._heap, row)
+        if len(self._heap) > 2 * len(self._rows):
+            self._heap = list(self._rows.values())
+            heapify(self._heap)
+        return before or row._replace(at_ms=0)
+
+    def due(self, now_ms: int) -> ExpiryRow | None:
+        """Return the earliest row if its time has come."""
+        while self._heap and (row := self._heap[0]).at_ms <= now_ms:
+            if self._rows.get((row.key, row.is_prefix)) == row:
+                return row
+            heappop(self._heap)
+        return None
