@@ -51,6 +51,11 @@ public class Typed {
             return text.toUpperCase(Locale.ROOT);
         }
 
+        @PalmFunction
+        public Optional<String> nonEmpty(Optional<String> text) {
+            return text.filter(one -> !one.isEmpty());
+        }
+
         @PalmFunction(retries = 2)
         public Order order(Order order) {
             return order;
@@ -107,6 +112,11 @@ public class Typed {
     @PalmServer(kind = PalmServer.Kind.REDUCE)
     public static class Concat {
         @PalmFunction
+        public String key(List<Integer> numbers) {
+            return "";
+        }
+
+        @PalmFunction
         public List<Integer> merge(List<Integer> one, List<Integer> other) {
             return Stream.concat(one.stream(), other.stream()).sorted().toList();
         }
@@ -127,6 +137,22 @@ public class Typed {
         @PalmFunction
         public List<Integer> gather(List<Integer> squares) {
             return squares;
+        }
+    }
+
+    @PalmServer(kind = PalmServer.Kind.SOURCE)
+    public static class Fork {
+        @PalmFunction
+        public List<Output> sides(int number) {
+            return List.of(Output.of("left", List.of(number)), Output.of("right", List.of(-number)));
+        }
+    }
+
+    @PalmServer(kind = PalmServer.Kind.SINK, join = PalmServer.Join.ZIP)
+    public static class Meet {
+        @PalmFunction
+        public List<List<Integer>> both(List<List<Integer>> parts) {
+            return parts;
         }
     }
 
@@ -180,6 +206,8 @@ public class Typed {
             case "shop" -> Palm.serve(Shop::new);
             case "concat" -> Palm.serve(Concat::new);
             case "squares" -> Palm.serve(Squares::new);
+            case "fork" -> Palm.serve(Fork::new);
+            case "meet" -> Palm.serve(Meet::new);
             case "unservable" -> Palm.serve(Unservable::new);
             default -> callShop(arguments[0]);
         }

@@ -82,10 +82,21 @@ def test_values_have_the_same_bytes_as_in_python(program: list[str]) -> None:
 
 
 def test_reducers_and_scatter_gather_take_typed_values(program: list[str]) -> None:
+    """The reducer's typed `key` function rejects the bad payload before it can fail a merge."""
     with simulated_client(program, "concat") as client:
-        assert list(client.map([[3], [1, 4], [2]], "concat.merge")) == [b"[1,2,3,4]"]
+        results = list(client.map([[3], [1, 4], b"x", [2]], "concat.merge", errors="yield"))
+        results.remove(b"[1,2,3,4]")
+        assert [(type(one), one.sequence) for one in results] == [(MessageFailed, 2)]
     with simulated_client(program, "squares") as client:
         assert client.call("squares.square", [1, 2, 3]) == b"[1,4,9]"
+
+
+def test_branches_carry_typed_values(program: list[str]) -> None:
+    with simulate(simulated([*program, "fork"]), name="fork", seed=7) as sim:
+        sim.serve(simulated([*program, "meet"]), name="meet")
+        sim.serve(simulated([*program, "shop"]), name="shop")
+        route = ["fork.sides", {"left": ["shop.upper"], "right": ["shop.upper"]}, "meet.both"]
+        assert list(sim.client(timeout=60).map([3], route)) == [b"[[3],[-3]]"]
 
 
 def test_typed_client_calls_a_typed_server_on_real_processes(program: list[str]) -> None:
@@ -110,7 +121,7 @@ def test_java_writes_floats_and_other_scalars_as_python_does(program: list[str])
         "size": "LARGE",
         "id": UUID(int=7),
         "day": date(2024, 2, 29),
-        "at": datetime(2024, 2, 29, 1, 2, 3, 456789, UTC),
+        "at": datetime(2024, 2, 29, 1, 2, 3, 456000, UTC),
         "amount": Decimal("1.10"),
         "raw": b"\xff\x00",
         "tags": [3, 1],
@@ -118,6 +129,7 @@ def test_java_writes_floats_and_other_scalars_as_python_does(program: list[str])
     }
     with simulated_client(program) as client:
         assert client.call("shop.anything", untyped).split(b",") == encode_value(untyped).split(b",")
+        assert list(client.map(["tar", ""], "shop.nonEmpty")) == [b"tar"]
         assert client.call("shop.scalars", scalars) == encode_value(scalars)
         assert_rejected(client, "shop.scalars", {**scalars, "size": "HUGE"}, "[SMALL, LARGE], got HUGE at $.size")
 

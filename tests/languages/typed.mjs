@@ -1,7 +1,7 @@
 /** The servers and the client of test_typed.py. The first argument selects one. */
 
 import { PalmClient } from "../../javascript/palm.js";
-import { serve } from "../../javascript/server.js";
+import { Output, serve } from "../../javascript/server.js";
 
 const json = (run, options) => ({ takes: "json", returns: "json", run, ...options });
 
@@ -38,10 +38,19 @@ const name = process.argv[2];
 if (name === "shop") {
   serve(name, shop);
 } else if (name === "concat") {
-  serve(name, { merge: json((one, other) => [...one, ...other].sort()) }, { kind: "ReduceServer" });
+  const functions = { key: { takes: "json", run: () => "" }, merge: json((one, other) => [...one, ...other].sort()) };
+  serve(name, functions, { kind: "ReduceServer" });
 } else if (name === "squares") {
   const functions = { scatter: json((all) => all), square: json((one) => one * one), gather: json((all) => all) };
   serve(name, functions, { kind: "ScatterGatherServer" });
+} else if (name === "fork") {
+  function* sides(number) {
+    yield new Output("left", [number]);
+    yield new Output("right", [-number]);
+  }
+  serve(name, { sides: json(sides) }, { kind: "SourceServer" });
+} else if (name === "meet") {
+  serve(name, { both: json((parts) => parts) }, { kind: "SinkServer", join: "zip" });
 } else if (name === "unservable") {
   serve(name, { echo: { takes: "xml", run: (text) => text } });
 } else {

@@ -7,6 +7,8 @@ import java.math.BigDecimal;
 import java.math.BigInteger;
 import java.time.Instant;
 import java.time.LocalDate;
+import java.time.format.DateTimeFormatter;
+import java.time.format.DateTimeFormatterBuilder;
 import java.util.Base64;
 import java.util.Collection;
 import java.util.LinkedHashMap;
@@ -30,6 +32,9 @@ final class JsonEncoder {
             return accessors;
         }
     };
+
+    /** Python writes fractions of a second with six digits, where Java would use three if it can. */
+    private static final DateTimeFormatter MICROSECONDS = new DateTimeFormatterBuilder().appendInstant(6).toFormatter();
 
     private final StringBuilder out = new StringBuilder();
 
@@ -112,6 +117,8 @@ final class JsonEncoder {
     private static String string(Object value) {
         if (value instanceof byte[] bytes) {
             return Base64.getEncoder().encodeToString(bytes);
+        } else if (value instanceof Instant time && time.getNano() > 0 && time.getNano() % 1000 == 0) {
+            return MICROSECONDS.format(time);
         } else if (value instanceof Enum<?> constant) {
             return constant.name();
         } else if (value instanceof String || value instanceof UUID || value instanceof BigDecimal

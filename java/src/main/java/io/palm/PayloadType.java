@@ -6,6 +6,7 @@ import java.nio.ByteBuffer;
 import java.nio.CharBuffer;
 import java.nio.charset.CharacterCodingException;
 import java.nio.charset.StandardCharsets;
+import java.util.Optional;
 
 /**
  * The type of a payload or result, which determines its encoding. A {@code byte[]} travels unchanged, a {@code String}
@@ -51,6 +52,8 @@ public class PayloadType<T> {
     public static byte[] encode(Object value) {
         if (value instanceof byte[] bytes) {
             return bytes;
+        } else if (value instanceof Optional<?> optional && optional.isPresent()) {
+            return encode(optional.get());
         }
         String text = value instanceof String plain ? plain : JsonEncoder.encode(value);
         try {
@@ -69,7 +72,8 @@ public class PayloadType<T> {
         if (json != null) {
             return (T) json.decode(Json.parse(text(payload)));
         }
-        return (T) (Types.raw(type) == String.class ? text(payload) : payload);
+        Object value = unwrapped(type) == String.class ? text(payload) : payload;
+        return (T) (Types.raw(type) == Optional.class ? Optional.of(value) : value);
     }
 
     @Override
@@ -94,8 +98,13 @@ public class PayloadType<T> {
         }
     }
 
+    /** {@code Optional<String>} is plain text, like Python's {@code str | None}. */
+    private static Class<?> unwrapped(Type type) {
+        return Types.raw(Types.raw(type) == Optional.class ? Types.argument(type, 0) : type);
+    }
+
     private static JsonDecoder jsonDecoder(Type type) {
-        Class<?> raw = Types.raw(type);
+        Class<?> raw = unwrapped(type);
         return raw == String.class || raw.isAssignableFrom(byte[].class) ? null : JsonDecoder.of(type);
     }
 }
