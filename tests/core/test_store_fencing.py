@@ -67,3 +67,11 @@ def test_write_for_an_ended_message_is_refused_whatever_its_token() -> None:
     sinks = Sinks()
     assert sinks.write("new", 4, watermark=4)
     assert not sinks.write("old", 3)
+
+
+def test_replacement_is_fenced_once_the_old_sink_has_overtaken_it() -> None:
+    """The replacement freezes in turn, and the old sink finishes the messages that it still holds."""
+    sinks = Sinks()
+    assert sinks.write("old", 0) and sinks.write("new", 1)
+    assert all(sinks.write("old", sequence) for sequence in range(2, 9))
+    assert not sinks.write("new", 2, watermark=1)

@@ -24,10 +24,17 @@ def is_stale(fence: Fence, writer: str, origin: Origin, *, has_later_writes: boo
 def advance(fence: Fence | None, writer: str, origin: Origin) -> Fence:
     """Return the fence after an accepted write."""
     assert origin.token is not None, "only the writes of ordered sinks are fenced"
-    if fence is None or (writer != fence.owner and not _is_replaced(fence, writer, origin)):
+    if fence is None or _takes_over(fence, writer, origin):
         token = origin.token if fence is None else max(origin.token, fence.token)
         return Fence(writer, token, origin.sequence, writer, origin.sequence)
     return fence._replace(writer=writer, sequence=max(fence.sequence, origin.sequence))
+
+
+def _takes_over(fence: Fence, writer: str, origin: Origin) -> bool:
+    if _is_replaced(fence, writer, origin):
+        # One write may have been in transit. A writer that goes on to a further message has overtaken the owner.
+        return writer == fence.writer and origin.sequence > fence.sequence
+    return writer != fence.owner
 
 
 def _is_replaced(fence: Fence, writer: str, origin: Origin) -> bool:
