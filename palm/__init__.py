@@ -61,5 +61,6 @@ __all__ = [
     "WatchGap",
     "function",
     "health_check",
+    "rpc",
     "run_server",
 ]

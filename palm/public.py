@@ -27,6 +27,7 @@ from palm.errors import WatchGap as WatchGap
 from palm.observe.ledger import Ledger as Ledger
 from palm.runtime.user_code.health_checks import health_check as health_check
 from palm.runtime.user_code.options import function as function
+from palm.runtime.user_code.rpc import rpc as rpc
 from palm.server.servers import ButterflyServer as ButterflyServer
 from palm.server.servers import ReduceServer as ReduceServer
 from palm.server.servers import RegisteredServer as RegisteredServer

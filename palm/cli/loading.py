@@ -9,7 +9,7 @@ import sys
 from types import ModuleType
 from typing import Any, Callable
 
-from palm.cli.run_server_arguments import Announced, announced, default_name
+from palm.cli.run_server_arguments import Announced, announced
 from palm.core.kinds import kind_of
 from palm.core.text.commands import command_in, starter_of
 from palm.errors import BadRequest, did_you_mean
@@ -20,6 +20,7 @@ from palm.process.parent import PARENT
 from palm.process.program import Program
 from palm.runtime.user_code.functions import HOOKS
 from palm.runtime.user_code.script import taken_by
+from palm.runtime.user_code.signatures import default_name
 from palm.server.other_languages import server_class
 from palm.server.servers import RegisteredServer
 

@@ -12,6 +12,7 @@ from typing import Any, Callable, Iterator, NamedTuple
 
 from palm.errors import BadRequest
 from palm.process.program import Program
+from palm.runtime.user_code.signatures import default_name
 from palm.server.servers import RegisteredServer
 
 _AS_IN = "run_server(SomeServer, 'some_server', ['some_function'])"
@@ -32,11 +33,6 @@ def announced(server: Any, name: Any, functions: Any) -> Announced:
         name = default_name(server.__name__)
     _check_arguments(server, name, functions)
     return Announced(server, name, (functions,) if isinstance(functions, str) else tuple(functions or ()))
-
-
-def default_name(class_name: str) -> str:
-    """Return a server's default name, such as `some_server` for `SomeServer`."""
-    return "".join("_" + c.lower() if c.isupper() and i else c.lower() for i, c in enumerate(class_name))
 
 
 def _check_place() -> None:

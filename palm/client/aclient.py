@@ -7,7 +7,22 @@ from __future__ import annotations
 
 import asyncio
 from types import TracebackType
-from typing import Any, AsyncIterable, Callable, Iterable, Literal, Self, TypeVar, Unpack, overload
+from typing import (
+    Any,
+    AsyncIterable,
+    AsyncIterator,
+    Callable,
+    Concatenate,
+    Coroutine,
+    Iterable,
+    Iterator,
+    Literal,
+    ParamSpec,
+    Self,
+    TypeVar,
+    Unpack,
+    overload,
+)
 
 from palm.client.aresults import AsyncJob, AsyncResults, AsyncSignal, feed_maker, perform, running_loop
 from palm.client.client_core import CLOSE_TIMEOUT_S, Steps, Wake
@@ -17,6 +32,7 @@ from palm.client.jobs import Result, check_source, runner_of
 from palm.client.notebook import Cluster
 from palm.client.options import CallOptions, Errors, JobOptions, MapOptions
 from palm.client.progress import Bar
+from palm.client.remote import AnyRoute, LazyRoute, PlainRoute, remote_function, resolve
 from palm.client.result_wait import ResultWait
 from palm.client.store import AsyncStore, Operations
 from palm.client.unattended import finish
@@ -29,6 +45,7 @@ from palm.runtime.client.engine import ClientEngine
 from palm.runtime.client.running_jobs import RunningJob
 
 Value = TypeVar("Value")
+Arguments = ParamSpec("Arguments")
 
 
 class AsyncClient(ClientConnection):
@@ -104,7 +121,29 @@ class AsyncClient(ClientConnection):
     def job(
         self,
         payloads: Iterable[Any] | AsyncIterable[Any],
-        route: RouteText,
+        route: LazyRoute[Value],
+        *,
+        returns: None = None,
+        errors: Literal["raise", "skip"] = "raise",
+        **options: Unpack[JobOptions],
+    ) -> AsyncJob[Value]: ...
+
+    @overload
+    def job(
+        self,
+        payloads: Iterable[Any] | AsyncIterable[Any],
+        route: PlainRoute[Value],
+        *,
+        returns: None = None,
+        errors: Literal["raise", "skip"] = "raise",
+        **options: Unpack[JobOptions],
+    ) -> AsyncJob[Value]: ...
+
+    @overload
+    def job(
+        self,
+        payloads: Iterable[Any] | AsyncIterable[Any],
+        route: AnyRoute,
         *,
         returns: type[Value],
         errors: Literal["raise", "skip"] = "raise",
@@ -115,7 +154,7 @@ class AsyncClient(ClientConnection):
     def job(
         self,
         payloads: Iterable[Any] | AsyncIterable[Any],
-        route: RouteText,
+        route: AnyRoute,
         *,
         returns: type[Value],
         errors: Errors,
@@ -126,9 +165,9 @@ class AsyncClient(ClientConnection):
     def job(
         self,
         payloads: Iterable[Any] | AsyncIterable[Any],
-        route: RouteText,
+        route: AnyRoute,
         *,
-        returns: object,
+        returns: object = None,
         errors: Errors = "raise",
         **options: Unpack[JobOptions],
     ) -> AsyncJob[Any]: ...
@@ -136,7 +175,7 @@ class AsyncClient(ClientConnection):
     def job(
         self,
         payloads: Iterable[Any] | AsyncIterable[Any],
-        route: RouteText,
+        route: AnyRoute,
         *,
         ordered: bool = False,
         errors: Errors = "raise",
@@ -153,6 +192,7 @@ class AsyncClient(ClientConnection):
         The job's `wait` method must be awaited.
         """
         check_source(payloads, is_async=True)  # before the route, so that swapped arguments get a clear error
+        route, returns = resolve(route, returns)
         runner = self._core.new_runner(
             payloads,
             route,
@@ -227,7 +267,29 @@ class AsyncClient(ClientConnection):
     def map(
         self,
         payloads: Iterable[Any] | AsyncIterable[Any],
-        route: RouteText,
+        route: LazyRoute[Value],
+        *,
+        returns: None = None,
+        errors: Literal["raise", "skip"] = "raise",
+        **options: Unpack[MapOptions],
+    ) -> AsyncResults[Value]: ...
+
+    @overload
+    def map(
+        self,
+        payloads: Iterable[Any] | AsyncIterable[Any],
+        route: PlainRoute[Value],
+        *,
+        returns: None = None,
+        errors: Literal["raise", "skip"] = "raise",
+        **options: Unpack[MapOptions],
+    ) -> AsyncResults[Value]: ...
+
+    @overload
+    def map(
+        self,
+        payloads: Iterable[Any] | AsyncIterable[Any],
+        route: AnyRoute,
         *,
         returns: type[Value],
         errors: Literal["raise", "skip"] = "raise",
@@ -238,7 +300,7 @@ class AsyncClient(ClientConnection):
     def map(
         self,
         payloads: Iterable[Any] | AsyncIterable[Any],
-        route: RouteText,
+        route: AnyRoute,
         *,
         returns: type[Value],
         errors: Errors,
@@ -249,9 +311,9 @@ class AsyncClient(ClientConnection):
     def map(
         self,
         payloads: Iterable[Any] | AsyncIterable[Any],
-        route: RouteText,
+        route: AnyRoute,
         *,
-        returns: object,
+        returns: object = None,
         errors: Errors = "raise",
         **options: Unpack[MapOptions],
     ) -> AsyncResults[Any]: ...
@@ -259,7 +321,7 @@ class AsyncClient(ClientConnection):
     def map(
         self,
         payloads: Iterable[Any] | AsyncIterable[Any],
-        route: RouteText,
+        route: AnyRoute,
         *,
         ordered: bool = False,
         errors: Errors = "raise",
@@ -279,17 +341,27 @@ class AsyncClient(ClientConnection):
 
     @overload
     async def call(
-        self, route: RouteText, payload: object, *, returns: type[Value], **options: Unpack[CallOptions]
+        self, route: LazyRoute[Value], payload: object, *, returns: None = None, **options: Unpack[CallOptions]
     ) -> Value: ...
 
     @overload
     async def call(
-        self, route: RouteText, payload: object, *, returns: object, **options: Unpack[CallOptions]
+        self, route: PlainRoute[Value], payload: object, *, returns: None = None, **options: Unpack[CallOptions]
+    ) -> Value: ...
+
+    @overload
+    async def call(
+        self, route: AnyRoute, payload: object, *, returns: type[Value], **options: Unpack[CallOptions]
+    ) -> Value: ...
+
+    @overload
+    async def call(
+        self, route: AnyRoute, payload: object, *, returns: object = None, **options: Unpack[CallOptions]
     ) -> Any: ...
 
     async def call(
         self,
-        route: RouteText,
+        route: AnyRoute,
         payload: Any,
         *,
         returns: Any = None,
@@ -299,6 +371,7 @@ class AsyncClient(ClientConnection):
         priority: int = 0,
     ) -> Any:
         """Send one message and return its result. See `Client.call`."""
+        route, returns = resolve(route, returns)
         return await perform(
             lambda wake: self._core.call(wake, route, payload, timeout, deadline, trace, returns, priority)
         )
@@ -310,17 +383,27 @@ class AsyncClient(ClientConnection):
 
     @overload
     def stream(
-        self, route: RouteText, payload: object, *, returns: type[Value], **options: Unpack[CallOptions]
+        self, route: LazyRoute[Value], payload: object, *, returns: None = None, **options: Unpack[CallOptions]
     ) -> AsyncResults[Value]: ...
 
     @overload
     def stream(
-        self, route: RouteText, payload: object, *, returns: object, **options: Unpack[CallOptions]
+        self, route: PlainRoute[Value], payload: object, *, returns: None = None, **options: Unpack[CallOptions]
+    ) -> AsyncResults[Value]: ...
+
+    @overload
+    def stream(
+        self, route: AnyRoute, payload: object, *, returns: type[Value], **options: Unpack[CallOptions]
+    ) -> AsyncResults[Value]: ...
+
+    @overload
+    def stream(
+        self, route: AnyRoute, payload: object, *, returns: object = None, **options: Unpack[CallOptions]
     ) -> AsyncResults[Any]: ...
 
     def stream(
         self,
-        route: RouteText,
+        route: AnyRoute,
         payload: Any,
         *,
         returns: Any = None,
@@ -333,6 +416,39 @@ class AsyncClient(ClientConnection):
         job = self.job([payload], route, returns=returns, deadline=deadline, trace=trace, priority=priority)
         runner_of(job).stream_results()
         return self.submit(job, timeout=timeout)
+
+    @overload
+    def remote(
+        self,
+        method: Callable[Concatenate[Any, Arguments], Coroutine[Any, Any, Value]],
+        *,
+        server: str | None = None,
+        **options: Unpack[CallOptions],
+    ) -> Callable[Arguments, Coroutine[Any, Any, Value]]: ...
+
+    @overload
+    def remote(  # type: ignore[overload-overlap]  # a generator matches here first
+        self,
+        method: Callable[Concatenate[Any, Arguments], Iterator[Value] | AsyncIterator[Value]],
+        *,
+        server: str | None = None,
+        **options: Unpack[CallOptions],
+    ) -> Callable[Arguments, AsyncIterator[Value]]: ...
+
+    @overload
+    def remote(
+        self,
+        method: Callable[Concatenate[Any, Arguments], Value],
+        *,
+        server: str | None = None,
+        **options: Unpack[CallOptions],
+    ) -> Callable[Arguments, Coroutine[Any, Any, Value]]: ...
+
+    def remote(
+        self, method: Callable[..., Any], *, server: str | None = None, **options: Unpack[CallOptions]
+    ) -> Callable[..., Any]:
+        """Get a function whose result is awaited, or an async iterator for a generator. See `Client.remote`."""
+        return remote_function(method, server, self.call, self.stream, options)
 
     # -- the store ----------------------------------------------------------------------------------------------------
 

@@ -6,7 +6,22 @@
 from __future__ import annotations
 
 from types import TracebackType
-from typing import Any, Awaitable, Callable, Iterable, Literal, Self, TypeVar, Unpack, overload
+from typing import (
+    Any,
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    Concatenate,
+    Coroutine,
+    Iterable,
+    Iterator,
+    Literal,
+    ParamSpec,
+    Self,
+    TypeVar,
+    Unpack,
+    overload,
+)
 
 from palm.client.client_core import Steps, Wake
 from palm.client.connection import ClientConnection
@@ -15,6 +30,7 @@ from palm.client.jobs import Job, Result, check_source, runner_of
 from palm.client.notebook import Cluster
 from palm.client.options import CallOptions, Errors, JobOptions, MapOptions
 from palm.client.progress import Bar
+from palm.client.remote import AnyRoute, LazyRoute, PlainRoute, remote_function, resolve
 from palm.client.result_wait import ResultWait
 from palm.client.results import Results, perform
 from palm.client.store import Operations, Store
@@ -28,6 +44,7 @@ from palm.runtime.client.engine import ClientEngine
 from palm.runtime.client.running_jobs import RunningJob
 
 Value = TypeVar("Value")
+Arguments = ParamSpec("Arguments")
 
 
 class Client(ClientConnection):
@@ -129,7 +146,29 @@ class Client(ClientConnection):
     def job(
         self,
         payloads: Iterable[Any],
-        route: RouteText,
+        route: LazyRoute[Value],
+        *,
+        returns: None = None,
+        errors: Literal["raise", "skip"] = "raise",
+        **options: Unpack[JobOptions],
+    ) -> Job[Value]: ...
+
+    @overload
+    def job(
+        self,
+        payloads: Iterable[Any],
+        route: PlainRoute[Value],
+        *,
+        returns: None = None,
+        errors: Literal["raise", "skip"] = "raise",
+        **options: Unpack[JobOptions],
+    ) -> Job[Value]: ...
+
+    @overload
+    def job(
+        self,
+        payloads: Iterable[Any],
+        route: AnyRoute,
         *,
         returns: type[Value],
         errors: Literal["raise", "skip"] = "raise",
@@ -140,7 +179,7 @@ class Client(ClientConnection):
     def job(
         self,
         payloads: Iterable[Any],
-        route: RouteText,
+        route: AnyRoute,
         *,
         returns: type[Value],
         errors: Errors,
@@ -151,9 +190,9 @@ class Client(ClientConnection):
     def job(
         self,
         payloads: Iterable[Any],
-        route: RouteText,
+        route: AnyRoute,
         *,
-        returns: object,
+        returns: object = None,
         errors: Errors = "raise",
         **options: Unpack[JobOptions],
     ) -> Job[Any]: ...
@@ -161,7 +200,7 @@ class Client(ClientConnection):
     def job(
         self,
         payloads: Iterable[Any],
-        route: RouteText,
+        route: AnyRoute,
         *,
         ordered: bool = False,
         errors: Errors = "raise",
@@ -178,12 +217,12 @@ class Client(ClientConnection):
         Args:
             payloads: Any iterable of payloads, including an endless generator. It is read in another thread, and
                 only as fast as you consume the results. Each payload is bytes or a value, as for `call`.
-            route: `"server.function"`, or a list of these for a pipeline.
+            route: `"server.function"` or a method such as `Text.upper`, or a list of these for a pipeline.
             ordered: Yield results in the order of the payloads, instead of as they finish.
             errors: How to report a failed message. `"raise"` raises its error from the iterator, which you can
                 continue to use. `"yield"` yields the error in place of the result. `"skip"` only counts it in the
                 ledger.
-            returns: The type to decode results as. By default they are bytes.
+            returns: The type to decode results as. By default they are bytes, or what a last method returns.
             deadline: Seconds that each message may take, counted from when it is first sent. Servers do not start
                 it after that, and it fails with `DeadlineExpired`.
             at_most_once: Never resend a message that may have run. It fails with `FateUnknown` instead.
@@ -204,6 +243,7 @@ class Client(ClientConnection):
             total = sum(client.submit(job))
         """
         check_source(payloads)  # before the route, so that swapped arguments get a clear error
+        route, returns = resolve(route, returns)
         runner = self._core.new_runner(
             payloads,
             route,
@@ -291,7 +331,29 @@ class Client(ClientConnection):
     def map(
         self,
         payloads: Iterable[Any],
-        route: RouteText,
+        route: LazyRoute[Value],
+        *,
+        returns: None = None,
+        errors: Literal["raise", "skip"] = "raise",
+        **options: Unpack[MapOptions],
+    ) -> Results[Value]: ...
+
+    @overload
+    def map(
+        self,
+        payloads: Iterable[Any],
+        route: PlainRoute[Value],
+        *,
+        returns: None = None,
+        errors: Literal["raise", "skip"] = "raise",
+        **options: Unpack[MapOptions],
+    ) -> Results[Value]: ...
+
+    @overload
+    def map(
+        self,
+        payloads: Iterable[Any],
+        route: AnyRoute,
         *,
         returns: type[Value],
         errors: Literal["raise", "skip"] = "raise",
@@ -302,7 +364,7 @@ class Client(ClientConnection):
     def map(
         self,
         payloads: Iterable[Any],
-        route: RouteText,
+        route: AnyRoute,
         *,
         returns: type[Value],
         errors: Errors,
@@ -313,9 +375,9 @@ class Client(ClientConnection):
     def map(
         self,
         payloads: Iterable[Any],
-        route: RouteText,
+        route: AnyRoute,
         *,
-        returns: object,
+        returns: object = None,
         errors: Errors = "raise",
         **options: Unpack[MapOptions],
     ) -> Results[Any]: ...
@@ -323,7 +385,7 @@ class Client(ClientConnection):
     def map(
         self,
         payloads: Iterable[Any],
-        route: RouteText,
+        route: AnyRoute,
         *,
         ordered: bool = False,
         errors: Errors = "raise",
@@ -338,10 +400,10 @@ class Client(ClientConnection):
 
         Args:
             payloads: Any iterable of payloads. It is read only as fast as you consume the results.
-            route: `"server.function"`, or a list of these for a pipeline.
+            route: `"server.function"` or a method such as `Text.upper`, or a list of these for a pipeline.
             ordered: Yield results in the order of the payloads.
             errors: `"raise"`, `"yield"` or `"skip"`: how to report a failed message, as for `job`.
-            returns: The type to decode results as. By default they are bytes.
+            returns: The type to decode results as. By default they are bytes, or what a last method returns.
             timeout: Seconds to wait for each result, as for `submit`.
             progress: Show a progress bar if stderr is a terminal.
             priority: From -100 to 100. Servers run messages with a higher priority first, without starving the rest.
@@ -367,15 +429,27 @@ class Client(ClientConnection):
 
     @overload
     def call(
-        self, route: RouteText, payload: object, *, returns: type[Value], **options: Unpack[CallOptions]
+        self, route: LazyRoute[Value], payload: object, *, returns: None = None, **options: Unpack[CallOptions]
     ) -> Value: ...
 
     @overload
-    def call(self, route: RouteText, payload: object, *, returns: object, **options: Unpack[CallOptions]) -> Any: ...
+    def call(
+        self, route: PlainRoute[Value], payload: object, *, returns: None = None, **options: Unpack[CallOptions]
+    ) -> Value: ...
+
+    @overload
+    def call(
+        self, route: AnyRoute, payload: object, *, returns: type[Value], **options: Unpack[CallOptions]
+    ) -> Value: ...
+
+    @overload
+    def call(
+        self, route: AnyRoute, payload: object, *, returns: object = None, **options: Unpack[CallOptions]
+    ) -> Any: ...
 
     def call(
         self,
-        route: RouteText,
+        route: AnyRoute,
         payload: Any,
         *,
         returns: Any = None,
@@ -387,10 +461,10 @@ class Client(ClientConnection):
         """Send one message and return its result.
 
         Args:
-            route: `"server.function"`, or a list of these for a pipeline.
+            route: `"server.function"` or a method such as `Text.upper`, or a list of these for a pipeline.
             payload: Bytes, or a value such as a string, number, list, dataclass or protobuf message. A value is
                 encoded according to its type.
-            returns: The type to decode the result as. By default it is bytes.
+            returns: The type to decode the result as. By default it is bytes, or what a last method returns.
             timeout: Seconds to wait for the result. Defaults to the client's `timeout`, then 60.
             deadline: Seconds after which the message expires. Servers do not start it after that.
             trace: A 16-byte trace id that functions and their logs see with the message.
@@ -414,6 +488,7 @@ class Client(ClientConnection):
         Example:
             total = client.call("shop.total", [1.5, 2.0], returns=float)
         """
+        route, returns = resolve(route, returns)
         core = self._core
         if not core.is_connected:
             self.perform(lambda wake: core.connect(wake, timeout))
@@ -430,17 +505,27 @@ class Client(ClientConnection):
 
     @overload
     def stream(
-        self, route: RouteText, payload: object, *, returns: type[Value], **options: Unpack[CallOptions]
+        self, route: LazyRoute[Value], payload: object, *, returns: None = None, **options: Unpack[CallOptions]
     ) -> Results[Value]: ...
 
     @overload
     def stream(
-        self, route: RouteText, payload: object, *, returns: object, **options: Unpack[CallOptions]
+        self, route: PlainRoute[Value], payload: object, *, returns: None = None, **options: Unpack[CallOptions]
+    ) -> Results[Value]: ...
+
+    @overload
+    def stream(
+        self, route: AnyRoute, payload: object, *, returns: type[Value], **options: Unpack[CallOptions]
+    ) -> Results[Value]: ...
+
+    @overload
+    def stream(
+        self, route: AnyRoute, payload: object, *, returns: object = None, **options: Unpack[CallOptions]
     ) -> Results[Any]: ...
 
     def stream(
         self,
-        route: RouteText,
+        route: AnyRoute,
         payload: Any,
         *,
         returns: Any = None,
@@ -458,9 +543,9 @@ class Client(ClientConnection):
         that run yields different results, the iterator raises `MessageFailed`.
 
         Args:
-            route: `"server.function"`, or a list of these for a pipeline.
+            route: `"server.function"` or a method such as `Text.upper`, or a list of these for a pipeline.
             payload: Bytes or a value, as for `call`.
-            returns: The type to decode results as. By default they are bytes.
+            returns: The type to decode results as. By default they are bytes, or what a last method returns.
             timeout: Seconds to wait for each result, as for `submit`.
             deadline: Seconds after which the message expires.
             trace: A 16-byte trace id that functions and their logs see with the message.
@@ -480,6 +565,57 @@ class Client(ClientConnection):
         job = self.job([payload], route, returns=returns, deadline=deadline, trace=trace, priority=priority)
         runner_of(job).stream_results()
         return self.submit(job, timeout=timeout)
+
+    @overload
+    def remote(
+        self,
+        method: Callable[Concatenate[Any, Arguments], Coroutine[Any, Any, Value]],
+        *,
+        server: str | None = None,
+        **options: Unpack[CallOptions],
+    ) -> Callable[Arguments, Value]: ...
+
+    @overload
+    def remote(
+        self,
+        method: Callable[Concatenate[Any, Arguments], Iterator[Value] | AsyncIterator[Value]],
+        *,
+        server: str | None = None,
+        **options: Unpack[CallOptions],
+    ) -> Callable[Arguments, Iterator[Value]]: ...
+
+    @overload
+    def remote(
+        self,
+        method: Callable[Concatenate[Any, Arguments], Value],
+        *,
+        server: str | None = None,
+        **options: Unpack[CallOptions],
+    ) -> Callable[Arguments, Value]: ...
+
+    def remote(
+        self, method: Callable[..., Any], *, server: str | None = None, **options: Unpack[CallOptions]
+    ) -> Callable[..., Any]:
+        """Get a function that calls a server's method, with the same parameters and result type.
+
+        It works for methods with and without `@palm.rpc`. A generator method gives an iterator, as with `stream`.
+
+        Args:
+            method: The method, such as `Calc.add`.
+            server: The server's name. Defaults to the name of the class that defines the method, in snake case.
+            options: `timeout`, `deadline`, `trace` and `priority`, as for `call`.
+
+        Returns:
+            The function. It raises the errors of `call`, and `TypeError` for arguments that do not fit the method.
+
+        Raises:
+            palm.errors.BadRequest: `method` is not a public method, or its type hints cannot be used.
+
+        Example:
+            add = client.remote(Calc.add, timeout=5)
+            assert add(2, b=3) == 5
+        """
+        return remote_function(method, server, self.call, self.stream, options)
 
     # -- the store ----------------------------------------------------------------------------------------------------
 

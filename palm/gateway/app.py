@@ -13,6 +13,7 @@ from palm.gateway.body import defer_continue
 from palm.gateway.calls import CallRoutes
 from palm.gateway.dead_letters import DeadLetterRoutes
 from palm.gateway.drain import Drain
+from palm.gateway.function_schemas import function_schemas
 from palm.gateway.guard import access_control
 from palm.gateway.memory import MemoryBudget
 from palm.gateway.monitoring import Monitoring
@@ -83,7 +84,8 @@ class Gateway:
 
     async def _openapi(self, request: web.Request) -> web.Response:
         instances = await self._client.instances()
-        document = openapi({f"{one.server}.{function}" for one in instances for function in one.functions})
+        functions = {f"{one.server}.{function}" for one in instances for function in one.functions}
+        document = openapi(functions, await function_schemas(self._client, instances))
         return web.Response(body=json.dumps(document).encode(), content_type="application/json")
 
     async def _health(self, request: web.Request) -> web.Response:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from importlib.metadata import version
 from typing import Any
 
@@ -52,18 +52,19 @@ _SCHEMAS = {
 }
 
 
-def openapi(functions: Iterable[str]) -> Json:
-    """Return the OpenAPI document, with `functions` as examples of a route."""
+def openapi(functions: Iterable[str], described: Mapping[str, Json]) -> Json:
+    """Return the OpenAPI document, with `functions` as examples of a route, and a path for each described function."""
+    schemas = _SCHEMAS | {name: schema for one in described.values() for name, schema in one["schemas"].items()}
     return {
         "openapi": "3.1.0",
         "info": {"title": "PALM gateway", "version": version("palm-cluster")},
-        "paths": _call_paths(sorted(functions)) | _operator_paths() | _monitoring_paths(),
-        "components": {"schemas": _SCHEMAS, "securitySchemes": {"token": {"type": "http", "scheme": "bearer"}}},
+        "paths": _call_paths(sorted(functions), described) | _operator_paths() | _monitoring_paths(),
+        "components": {"schemas": schemas, "securitySchemes": {"token": {"type": "http", "scheme": "bearer"}}},
         "security": [{}, {"token": []}],
     }
 
 
-def _call_paths(functions: list[str]) -> Json:
+def _call_paths(functions: list[str], described: Mapping[str, Json]) -> Json:
     call = [
         _parameter(
             "path",
@@ -80,7 +81,14 @@ def _call_paths(functions: list[str]) -> Json:
         _parameter("query", "ordered", "Return results in message order", {"type": "boolean", "default": False}),
         _parameter("query", "duplex", "Send results while the body is still being received", {"type": "boolean"}),
     ]
-    return {
+    paths: Json = {}
+    for route, function in described.items():
+        verb, result = ("stream", _RESULTS) if function["streams"] else ("call", function["result"])
+        operation = _operation(f"{verb}.{route}", f"Call {route}", result, call[1:], function["payload"])
+        if function["optional"]:
+            operation["responses"]["204"] = {"description": "The function returned None"}
+        paths[f"/{verb}/{route}"] = {"post": operation}
+    return paths | {
         "/call/{route}": {"post": _operation("call", "Call a function with one message", _BYTES, call, _BYTES)},
         "/job/{route}": {
             "post": _operation("job", "Send many messages and stream the results", _RESULTS, job, _MESSAGES)

@@ -45,7 +45,7 @@ from palm.process.usage import usage
 from palm.runtime.health import InstanceHealth
 from palm.runtime.security.secure_listener import SecureListener
 from palm.runtime.server_instance import ServerInstance, ServingSettings
-from palm.runtime.user_code.functions import functions_of, hooks_of, listed_by_default
+from palm.runtime.user_code.functions import functions_of, hooks_of, listed_by_default, skipped_by_default
 from palm.runtime.user_code.hooks import lifecycle_of
 from palm.runtime.user_code.process_context import bind
 
@@ -241,6 +241,8 @@ class _ServerProcess:
             f"{instance.host.transport.peer}, registry {','.join(options.etcd_settings().endpoints)}, "
             f"namespace {options.namespace}"
         )
+        for method, reason in () if options.functions else skipped_by_default(self._server).items():
+            say(f"palm: {options.name} does not serve the method {method!r}: {reason}")
         if not without_key(address)[1] and not is_loopback(ip):
             say(
                 f"palm: {options.name} is open: anyone who can reach that port can call it, use its store and drain it "

@@ -53,7 +53,10 @@ def nested(server: object) -> Nested:
 def call(server: object, route: RouteText, payload: Any, returns: Any, timeout: float | None) -> Any:
     work = CURRENT.get()
     if work is not None and work.awaits:
-        raise BadRequest("self.call would block the event loop in an async function: use `await self.acall(...)`")
+        raise BadRequest(
+            "self.call would block the event loop in an async function: use `await self.acall(...)`, "
+            "or `self.aremote` in place of `self.remote`"
+        )
     deadline, trace, priority = _inherited(work, route)
     client = nested(server).client
     return client.call(
@@ -65,6 +68,23 @@ async def acall(server: object, route: RouteText, payload: Any, returns: Any, ti
     deadline, trace, priority = _inherited(CURRENT.get(), route)
     client = nested(server).aclient
     return await client.call(
+        route, payload, returns=returns, timeout=timeout, deadline=deadline, trace=trace, priority=priority
+    )
+
+
+def stream(server: object, route: RouteText, payload: Any, returns: Any, timeout: float | None) -> Any:
+    work = CURRENT.get()
+    if work is not None and work.awaits:
+        raise BadRequest("self.remote would block the event loop in an async function: use `self.aremote`")
+    deadline, trace, priority = _inherited(work, route)
+    return nested(server).client.stream(
+        route, payload, returns=returns, timeout=timeout, deadline=deadline, trace=trace, priority=priority
+    )
+
+
+def astream(server: object, route: RouteText, payload: Any, returns: Any, timeout: float | None) -> Any:
+    deadline, trace, priority = _inherited(CURRENT.get(), route)
+    return nested(server).aclient.stream(
         route, payload, returns=returns, timeout=timeout, deadline=deadline, trace=trace, priority=priority
     )
 

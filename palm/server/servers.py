@@ -6,9 +6,26 @@ run` and the simulator provide those.
 
 from __future__ import annotations
 
+import functools
 import logging
-from typing import Any, Awaitable, Literal, Mapping, MutableMapping, Sequence, TypeVar, overload
+from typing import (
+    Any,
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    Concatenate,
+    Coroutine,
+    Iterator,
+    Literal,
+    Mapping,
+    MutableMapping,
+    ParamSpec,
+    Sequence,
+    TypeVar,
+    overload,
+)
 
+from palm.client.remote import remote_function
 from palm.client.store import AsyncStore, AsyncStoreSession, Store, StoreSession
 from palm.core.route import RouteText
 from palm.core.text.names import check_name
@@ -18,6 +35,7 @@ from palm.runtime.user_code.process_context import inside_of
 from palm.server import nested, unserved
 
 Value = TypeVar("Value")
+Arguments = ParamSpec("Arguments")
 
 
 class MessageLog(logging.LoggerAdapter[logging.Logger]):
@@ -160,6 +178,88 @@ class RegisteredServer:
     async def acall(self, route: RouteText, payload: Any, *, returns: Any = None, timeout: float | None = None) -> Any:
         """Call another server from an `async def` function. See `RegisteredServer.call`."""
         return await nested.acall(self, route, payload, returns, timeout)
+
+    @overload
+    def remote(
+        self,
+        method: Callable[Concatenate[Any, Arguments], Coroutine[Any, Any, Value]],
+        *,
+        server: str | None = None,
+        timeout: float | None = None,
+    ) -> Callable[Arguments, Value]: ...
+
+    @overload
+    def remote(
+        self,
+        method: Callable[Concatenate[Any, Arguments], Iterator[Value] | AsyncIterator[Value]],
+        *,
+        server: str | None = None,
+        timeout: float | None = None,
+    ) -> Callable[Arguments, Iterator[Value]]: ...
+
+    @overload
+    def remote(
+        self,
+        method: Callable[Concatenate[Any, Arguments], Value],
+        *,
+        server: str | None = None,
+        timeout: float | None = None,
+    ) -> Callable[Arguments, Value]: ...
+
+    def remote(
+        self, method: Callable[..., Any], *, server: str | None = None, timeout: float | None = None
+    ) -> Callable[..., Any]:
+        """Get a function that calls another server's method from a `def` function, like `Client.remote`.
+
+        Each call inherits the trace id and the remaining deadline of the current message.
+
+        Args:
+            method: The method, such as `Stock.count`.
+            server: The server's name. Defaults to the name of the class that defines the method, in snake case.
+            timeout: Seconds to wait for each result. Defaults to 60.
+
+        Returns:
+            The function.
+
+        Raises:
+            palm.errors.BadRequest: `method` is not a public method, or its type hints cannot be used.
+        """
+        call, stream = functools.partial(nested.call, self), functools.partial(nested.stream, self)
+        return remote_function(method, server, call, stream, {"timeout": timeout})
+
+    @overload
+    def aremote(
+        self,
+        method: Callable[Concatenate[Any, Arguments], Coroutine[Any, Any, Value]],
+        *,
+        server: str | None = None,
+        timeout: float | None = None,
+    ) -> Callable[Arguments, Coroutine[Any, Any, Value]]: ...
+
+    @overload
+    def aremote(  # type: ignore[overload-overlap]  # a generator matches here first
+        self,
+        method: Callable[Concatenate[Any, Arguments], Iterator[Value] | AsyncIterator[Value]],
+        *,
+        server: str | None = None,
+        timeout: float | None = None,
+    ) -> Callable[Arguments, AsyncIterator[Value]]: ...
+
+    @overload
+    def aremote(
+        self,
+        method: Callable[Concatenate[Any, Arguments], Value],
+        *,
+        server: str | None = None,
+        timeout: float | None = None,
+    ) -> Callable[Arguments, Coroutine[Any, Any, Value]]: ...
+
+    def aremote(
+        self, method: Callable[..., Any], *, server: str | None = None, timeout: float | None = None
+    ) -> Callable[..., Any]:
+        """The version of `remote` for `async def` functions. See `RegisteredServer.remote`."""
+        call, stream = functools.partial(nested.acall, self), functools.partial(nested.astream, self)
+        return remote_function(method, server, call, stream, {"timeout": timeout})
 
     @property
     def store(self) -> Store:

@@ -10,6 +10,7 @@ from palm.client.aclient import AsyncClient
 from palm.client.aresults import AsyncJob
 from palm.client.client import Client
 from palm.client.jobs import Job, runner_of
+from palm.client.remote import with_names
 from palm.core.message import JobId
 from palm.core.route import RouteText
 from palm.errors import PalmError
@@ -91,13 +92,13 @@ class _SettlingSignal:
 class RecordedClient(Client):
     process: ClientProcess
 
-    def job(self, payloads: Iterable[Any], route: RouteText, **options: Any) -> Job:
+    def job(self, payloads: Iterable[Any], route: Any, **options: Any) -> Job:
         job = super().job(payloads, route, **options)
-        self.process.record_source(job, route, options)
+        self.process.record_source(job, with_names(route), options)
         return job
 
-    def call(self, route: RouteText, payload: Any, **options: Any) -> Any:
-        self.process.sim.told.call(route, payload, options)
+    def call(self, route: Any, payload: Any, **options: Any) -> Any:
+        self.process.sim.told.call(with_names(route), payload, options)
         try:
             return super().call(route, payload, **options)
         except PalmError:
@@ -108,13 +109,13 @@ class RecordedClient(Client):
 class RecordedAsyncClient(AsyncClient):
     process: ClientProcess
 
-    def job(self, payloads: Iterable[Any] | AsyncIterable[Any], route: RouteText, **options: Any) -> AsyncJob[Any]:
+    def job(self, payloads: Iterable[Any] | AsyncIterable[Any], route: Any, **options: Any) -> AsyncJob[Any]:
         job = super().job(payloads, route, **options)
-        self.process.record_source(job, route, options)
+        self.process.record_source(job, with_names(route), options)
         return job
 
-    async def call(self, route: RouteText, payload: Any, **options: Any) -> Any:
-        self.process.sim.told.call(route, payload, options)
+    async def call(self, route: Any, payload: Any, **options: Any) -> Any:
+        self.process.sim.told.call(with_names(route), payload, options)
         result = await super().call(route, payload, **options)
         while not self.process.sim.is_settled():
             await asyncio.sleep(SETTLE_POLL_S)

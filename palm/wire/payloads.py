@@ -12,7 +12,6 @@ import pickle
 import sys
 import types
 import typing
-import uuid
 from collections.abc import Callable
 from dataclasses import is_dataclass
 from enum import Enum
@@ -43,6 +42,7 @@ __all__ = [
     "form_of_value",
     "gives_many",
     "in_words",
+    "is_json",
     "items_hint",
     "json_codec_of",
     "named_hints",
@@ -143,6 +143,16 @@ def _is_pydantic_dataclass(kind: type) -> bool:
         return False
 
 
+def is_json(hint: Any, way: Way | None = None) -> bool:
+    """Whether `codec_of` returns a JSON codec."""
+    if way is not None:
+        return way == "json"
+    value = bare(without(unaliased(hint), types.NoneType))
+    if value is None or value in _AS_THEY_ARE or _mentions_bytes(value) or value is str:
+        return False
+    return not (is_array(value) or is_table(value) or isinstance(value, type) and issubclass(value, Message))
+
+
 def allows_none(hint: Any) -> bool:
     """Whether the hint is `NoneType` or a union with None."""
     return types.NoneType in _members(hint)
@@ -183,7 +193,7 @@ def _is_quoted(hint: Any) -> bool:
     if issubclass(hint, Enum):
         return all(isinstance(one.value, str) for one in hint)
     # By module and not by class, because the simulator substitutes its own date types.
-    return issubclass(hint, str | uuid.UUID) or hint.__module__ == "datetime"
+    return issubclass(hint, str) or hint.__module__ in ("datetime", "uuid")
 
 
 def gives_many(hint: Any) -> bool:

@@ -35,3 +35,5 @@ def test_generated_client_calls_functions(served: Served, tmp_path: Path, monkey
         assert [json.loads(line)["text"].replace(" ", "") for line in lines] == ["A", '{"B":1}']
         assert json.loads(stream.sync("letters.shout", client=client, body=file(io.BytesIO(b"a")))) == {"text": "A"}
         assert [instance["server"] for instance in instances.sync(client=client)] == ["letters"]
+        shout = importlib.import_module("generated.api.default.call_letters_shout")
+        assert shout.sync(client=client, body=file(io.BytesIO(b"ab"))).payload.read() == b"AB"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import AsyncIterator, Iterator
-from typing import Literal
+from typing import Literal, assert_type
 
 import palm
 from palm import (
@@ -140,6 +140,52 @@ async def coroutines() -> None:
             (await client.call("my_server.total", b"[1]")).is_integer()  # wrong
         except MessageFailed as error:
             print(error.sequence)
+
+
+class Calc(RegisteredServer):
+    @palm.rpc
+    def add(self, a: int, b: int = 0) -> int:
+        return self.remote(Calc.show)(a)  # wrong
+
+    @palm.rpc(timeout=2)
+    async def half(self, *, of: int) -> float:
+        await self.aremote(Calc.add)("2")  # wrong
+        return await self.aremote(Calc.add)(of) / 2
+
+    def show(self, number: int) -> str:
+        return str(self.remote(Calc.half)(of=number).is_integer())
+
+    def clean(self, text: str) -> str:
+        return text.strip()
+
+    def letters(self, text: str) -> Iterator[str]:
+        yield from text
+
+
+def typed_calls(client: Client) -> None:
+    assert_type(client.remote(Calc.add, timeout=1, server="other")(2, b=3), int)
+    assert_type(client.remote(Calc.half)(of=3), float)
+    assert_type(client.remote(Calc.letters)("ab"), Iterator[str])
+    assert_type(next(client.map(["a"], [Calc.clean, Calc.clean])), str)
+    assert_type(next(client.map([{"a": 1}], (Calc.add, Calc.show))), str)
+    assert_type(next(client.map([{"of": 1}], [Calc.half])), float)
+    print(list(client.map([{"a": 1}], [Calc.add, Calc.show])))
+    print(list(client.map([{"a": 1}], [Calc.add, "calc.show"], errors="yield")))
+    assert_type(next(client.map([{"a": 1}], (Calc.add, "calc.show", Calc.letters))), str)
+    assert_type(client.call(Calc.half, {"of": 1}), float)
+    client.remote(Calc.subtract)  # wrong
+    client.remote(Calc.add)(2, c=3)  # wrong
+    client.remote(Calc.half)(of="3")  # wrong
+    client.remote(Calc.add)(2).upper()  # wrong
+
+
+async def typed_async_calls(client: AsyncClient) -> None:
+    assert_type(await client.remote(Calc.add)(2, b=3), int)
+    assert_type(await client.remote(Calc.half)(of=3), float)
+    assert_type(client.remote(Calc.letters)("ab"), AsyncIterator[str])
+    assert_type(await anext(client.map([1], Calc.show)), str)
+    await client.remote(Calc.add)("2")  # wrong
+    await client.remote(Calc.half)(3)  # wrong
 
 
 if __name__ == "__main__":

@@ -8,6 +8,7 @@ from __future__ import annotations
 import json
 import logging
 from dataclasses import asdict
+from functools import cached_property
 from typing import Any, Callable, Mapping, Protocol
 
 from palm.core.parallel.butterfly import ButterflyNode
@@ -15,9 +16,14 @@ from palm.core.server.node import ServerNode
 from palm.core.text.names import BUILT_IN
 from palm.observe.log_ring import KEPT, LogRing
 from palm.ports.host import Host
+from palm.runtime.user_code.json_schemas import describe_functions
 from palm.runtime.user_code.results import RefusedResult
+from palm.runtime.user_code.signatures import Signature
 
 BuiltIn = Callable[[bytes], bytes]
+
+SCHEMAS_REQUEST = b"schemas"
+"""A payload for `_stats`. Older releases ignore it, and answer without the key `schemas`."""
 
 _QUERY = {"last": int, "level": str, "text": str, "trace": str}
 
@@ -32,6 +38,7 @@ class Inspected(Protocol):
 
     name: str
     host: Host
+    signatures: dict[str, Signature]
 
     @property
     def node(self) -> ServerNode | ButterflyNode: ...
@@ -57,7 +64,9 @@ class BuiltIns:
         return payload or _json(self._identity())
 
     def stats(self, payload: bytes) -> bytes:
-        """The state of this instance, as JSON. The payload is ignored."""
+        """Return the state of this instance as JSON. For the payload `schemas`, describe its functions instead."""
+        if payload == SCHEMAS_REQUEST:
+            return self._schemas
         serving = self._serving
         node = serving.node
         now = serving.host.now()
@@ -92,6 +101,10 @@ class BuiltIns:
             raise _bad(f"last is {last}; 0 to {KEPT} are kept")
         lines = self._ring.query(last, level, query.get("text", ""), query.get("trace", ""))
         return _json([{**line._asdict(), "level": logging.getLevelName(line.level)} for line in lines])
+
+    @cached_property
+    def _schemas(self) -> bytes:
+        return _json({"schemas": describe_functions(self._serving.name, self._serving.signatures)})
 
     def _identity(self) -> dict[str, object]:
         serving = self._serving

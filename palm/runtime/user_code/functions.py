@@ -101,6 +101,8 @@ def functions_of(server: object, names: Iterable[str]) -> dict[str, Function]:
         function = keep_async(function)
         if options_of(function).process and inspect.iscoroutinefunction(function):
             raise BadRequest(f"function {name!r} has process=True and is async: write `def`, or leave process out")
+        if traits.kind.folds and options_of(function).rpc:
+            raise BadRequest(f"function {name!r} combines two payloads, so it cannot use @palm.rpc")
         if traits.kind.folds:
             _takes(function, name, server, 2)
             _check_folds(type(server).__name__, name, function)
@@ -127,7 +129,7 @@ def _takes(function: Callable[..., object], name: str, server: object, payloads:
         wanted = "one payload" if payloads == 1 else "two payloads"
         form = "self, payload" if payloads == 1 else "self, a, b"
         if payloads == 1 and problem.startswith("missing"):
-            problem += "; pass several values as one list, a dict or a dataclass"
+            problem += "; pass several values as one list, a dict or a dataclass, or add @palm.rpc"
         raise BadRequest(
             f"function {name!r} of class {type(server).__name__} does not take {wanted} ({problem}): def {name}({form})"
         )
@@ -135,6 +137,8 @@ def _takes(function: Callable[..., object], name: str, server: object, payloads:
 
 def _signature_error(function: Callable[..., object], payloads: int) -> str:
     """Return Python's error for calling the function with this number of payloads, or "" if the call is valid."""
+    if payloads == 1 and options_of(function).rpc:
+        return ""
     try:
         signature = inspect.signature(function)
     except (TypeError, ValueError):
@@ -167,6 +171,20 @@ def listed_by_default(server: object) -> list[str]:
     Methods of PALM's own base classes are left out. So are methods that cannot be called with a payload, as other
     methods use them. If there are only such methods, all are listed, so that the error message can name them.
     """
+    names, skipped = _public_methods(server), skipped_by_default(server)
+    return [name for name in names if name not in skipped] or names
+
+
+def skipped_by_default(server: object) -> dict[str, str]:
+    """Return the public methods that are not served by default, each with the reason."""
+    folds = kind_of(server).folds
+    wanted = "it does not take two payloads" if folds else "it does not take one payload, and has no @palm.rpc"
+    return {
+        name: wanted for name in _public_methods(server) if _signature_error(getattr(server, name), 2 if folds else 1)
+    }
+
+
+def _public_methods(server: object) -> list[str]:
     names: dict[str, None] = {}
     kind = kind_of(server)
     hooks = HOOKS.union(kind.hooks, (check.name for check in health_checks_of(server)))
@@ -176,8 +194,7 @@ def listed_by_default(server: object) -> list[str]:
         for name, value in vars(base).items():
             if callable(value) and not name.startswith("_") and not isinstance(value, type) and name not in hooks:
                 names[name] = None
-    payloads = 2 if kind.folds else 1
-    return [name for name in names if not _signature_error(getattr(server, name), payloads)] or list(names)
+    return list(names)
 
 
 def _check_folds(kind: str, name: str, function: Callable[..., object]) -> None:

@@ -176,11 +176,21 @@ def function(
             process=process,
             callers=None if callers is None else tuple(check_name("caller", one) for one in callers),
             rate=0.0 if rate is None else calls_per_second(name, rate),
+            rpc=options_of(wanted).rpc,
         )
-        setattr(wanted, _NAME, options)
+        set_options(wanted, options)
         return wanted
 
     return decorate if given is None else decorate(given)
+
+
+def set_options(method: Callable[..., Any], options: Options) -> None:
+    if options.rpc and options.batch:
+        raise BadRequest(
+            f"function {method.__name__!r} has @palm.rpc and batch={options.batch}: use @palm.function(batch=...) with "
+            "a list of dataclasses"
+        )
+    setattr(method, _NAME, options)
 
 
 def options_of(given: Callable[..., Any]) -> Options:

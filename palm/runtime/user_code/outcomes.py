@@ -24,6 +24,8 @@ _OWN_FRAMES = (
     "palm.runtime.user_code.results",
     "palm.runtime.user_code.type_hints",
     "palm.runtime.user_code.fold",
+    "palm.runtime.user_code.decorated",
+    "palm.runtime.user_code.rpc",
     "palm.core.reduction.folding",
     "palm.sim.timeline.functions",
 )

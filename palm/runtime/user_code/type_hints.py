@@ -16,6 +16,7 @@ from palm.core.message import PartFailed
 from palm.errors import BadRequest
 from palm.runtime.user_code.options import options_of
 from palm.runtime.user_code.results import RefusedResult
+from palm.runtime.user_code.rpc import Parameters, taking_dict
 from palm.wire.numpy_payloads import holds_array, is_array
 from palm.wire.payloads import (
     BadPayload,
@@ -51,7 +52,13 @@ def coded(function: Function, name: str, *, names: bool = False, zips: bool = Fa
     way: Way | None = options.codec or None  # type: ignore[assignment]  # checked by the decorator
     hints, result = hints_of(function, name, way)
     payload = hints[0] if hints else None
-    if batched or zips:
+    if options.rpc:
+        if zips:
+            raise BadRequest(f"function {name!r} receives a tuple of results, so it cannot use @palm.rpc")
+        parameters = parameters_of(function, name)
+        takes = [_taker(ValueCodec("arguments", parameters.decode, parameters.encode))]
+        function = taking_dict(function)
+    elif batched or zips:
         takes = [_taker(_codec(without(one, PartFailed), name, way)) for one in _items(payload, name, way)]
     elif items_hint(payload) == [bytes]:
         raise BadRequest(f"function {name!r} takes a list of payloads: say so, as in @palm.function(batch=32)")
@@ -74,6 +81,11 @@ def coded(function: Function, name: str, *, names: bool = False, zips: bool = Fa
         setattr(wrapped, TAKE, takes[0])
         return wrapped
     return _wrapped(function, _of_parts(takes, payload) if zips else takes[0], _for_each(give, many, whole))
+
+
+def parameters_of(method: Function, name: str) -> Parameters:
+    """Return the parameters of a bound `rpc` method."""
+    return Parameters(method, hints_of(method, name, None)[0], name)
 
 
 def coded_pair(function: Function, name: str) -> Function:

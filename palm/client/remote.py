@@ -1,0 +1,148 @@
+"""Typed calls: turns a method of a server class into a stage, and into a function that calls it remotely.
+
+Everything is read from the method's signature. Its body never runs here, and its class is not instantiated.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Mapping
+from functools import lru_cache, reduce
+from types import MethodType
+from typing import Any, Protocol, TypeVar
+
+from palm.core.route import RouteText
+from palm.core.text.names import check_name
+from palm.errors import BadRequest
+from palm.runtime.user_code.options import options_of
+from palm.runtime.user_code.signatures import default_name, signature_of
+from palm.runtime.user_code.type_hints import parameters_of
+from palm.wire.payloads import codec_of
+
+Value = TypeVar("Value")
+_Item = TypeVar("_Item", covariant=True)
+
+
+class _Function(Protocol):
+    """The type that mypy infers for a list's items if they are methods with different signatures."""
+
+    __name__: str
+
+
+class _ListOf(Protocol[_Item]):
+    """A list for type checkers: covariant like `Sequence`, but it does not match tuples."""
+
+    def pop(self) -> _Item: ...
+
+
+_Stage = str | Callable[..., object]
+_Lazy = Callable[..., Coroutine[Any, Any, Value] | Iterator[Value] | AsyncIterator[Value]]
+_Plain = Callable[..., Value]
+
+LazyRoute = _Lazy[Value] | tuple[*tuple[_Stage, ...], _Lazy[Value]] | _ListOf[_Lazy[Value]]
+"""A route that ends in a coroutine or generator method whose results are of type `Value`."""
+
+PlainRoute = _Plain[Value] | tuple[*tuple[_Stage, ...], _Plain[Value]] | _ListOf[_Plain[Value]]
+"""A route that ends in a plain method. Type checkers see the last item of a tuple, but not of a list."""
+
+AnyRoute = RouteText | Callable[..., object] | tuple[object, ...] | list[object] | _ListOf[_Stage | _Function]
+"""A route whose stages are names or methods. mypy infers `object` for a mixture of them."""
+
+
+class RemoteMethod:
+    """A method of a server class, as a caller needs it."""
+
+    def __init__(self, method: Callable[..., Any]) -> None:
+        """Raises BadRequest unless it is a public method with usable type hints."""
+        owner, class_name = _class_of(method)
+        self.server, self.name = default_name(class_name), method.__name__
+        hooks = {name: _bound(getattr(owner, name)) for name in ("scatter", "gather") if _scatters(owner)}
+        is_source = getattr(owner, "kind", "") == "SourceServer"
+        self.signature = signature_of(_bound(method), hooks, names_branches=is_source)
+        receiver = self.signature.receiver
+        self._python = inspect.signature(receiver)
+        self._parameters = parameters_of(receiver, self.name) if options_of(receiver).rpc else None
+
+    def route(self, server: str | None = None) -> str:
+        return f"{self.server if server is None else check_name('server', server)}.{self.name}"
+
+    def payload(self, arguments: tuple[Any, ...], named: Mapping[str, Any]) -> Any:
+        """Return the payload for a call. Raises TypeError if the arguments do not fit the method."""
+        try:
+            given = self._python.bind(*arguments, **named).arguments
+            if self._parameters is not None:
+                return self._parameters.encode(given)
+            if len(given) != 1 or list(given) != list(self._python.parameters)[:1]:
+                raise TypeError("only the first parameter can be sent, because the method has no @palm.rpc")
+            [value] = given.values()
+            codec = _codec(*self.signature.payload)
+            return value if codec is None else codec.encode(value)
+        except (TypeError, ValueError) as error:
+            raise TypeError(f"cannot call {self.route()}: {error}") from error
+
+
+_codec = lru_cache(maxsize=256)(codec_of)
+_remote_method = lru_cache(maxsize=256)(RemoteMethod)
+
+
+def remote_function(
+    method: Callable[..., Any],
+    server: str | None,
+    call: Callable[..., Any],
+    stream: Callable[..., Any],
+    options: Mapping[str, object],
+) -> Callable[..., Any]:
+    """Return a function that passes its arguments to `call`, or to `stream` if the method is a generator."""
+    remote = _describe(method)
+    route, returns = remote.route(server), remote.signature.result
+    send = stream if remote.signature.streams else call
+
+    def function(*arguments: Any, **named: Any) -> Any:
+        return send(route, remote.payload(arguments, named), returns=returns, **options)
+
+    function.__name__, function.__qualname__, function.__doc__ = remote.name, route, method.__doc__
+    return function
+
+
+def resolve(route: Any, returns: Any) -> tuple[RouteText, Any]:
+    """Replace the methods of a route by their names. If the last stage is a method, it is the default for `returns`."""
+    if type(route) is str:
+        return route, returns
+    last = route[-1] if isinstance(route, list | tuple) and route else route
+    if returns is None and callable(last):
+        returns = _describe(last).signature.result
+    return with_names(route), returns
+
+
+def with_names(route: Any) -> Any:
+    """Return the route with `"server.function"` in place of each method."""
+    if callable(route):
+        return _describe(route).route()
+    if isinstance(route, Mapping):
+        return {name: with_names(branch) for name, branch in route.items()}
+    return [with_names(one) for one in route] if isinstance(route, list | tuple) else route
+
+
+def _describe(method: Callable[..., Any]) -> RemoteMethod:
+    return RemoteMethod(method) if inspect.ismethod(method) else _remote_method(method)  # do not keep objects alive
+
+
+def _class_of(method: Callable[..., Any]) -> tuple[Any, str]:
+    """Return the method's class, or None if that was defined inside a function, and the name of the class."""
+    *path, name = getattr(method, "__qualname__", "").split(".")
+    if not path or path[-1] == "<locals>" or name.startswith("_") or isinstance(method, type):
+        raise BadRequest(f"{method!r:.200} is not a public method of a server class, such as Calc.add")
+    if inspect.ismethod(method):
+        owner = method.__self__ if isinstance(method.__self__, type) else type(method.__self__)
+        return owner, owner.__name__
+    outermost = getattr(inspect.unwrap(method), "__globals__", {}).get(path[0])
+    return reduce(lambda outer, inner: getattr(outer, inner, None), path[1:], outermost), path[-1]
+
+
+def _scatters(owner: Any) -> bool:
+    return getattr(owner, "kind", "") == "ScatterGatherServer"
+
+
+def _bound(method: Callable[..., Any]) -> Callable[..., Any]:
+    """Hide the parameter `self`, which bound and static methods do not have."""
+    return MethodType(method, object()) if next(iter(inspect.signature(method).parameters), "") == "self" else method

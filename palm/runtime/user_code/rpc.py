@@ -1,0 +1,134 @@
+"""`@palm.rpc`: functions with ordinary signatures, whose arguments travel as a JSON object keyed by parameter name."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Collection, Mapping
+from dataclasses import replace
+from functools import wraps
+from typing import Any, TypedDict, Unpack, overload
+
+import msgspec
+
+from palm.errors import BadRequest, did_you_mean
+from palm.runtime.user_code.decorated import keep_async
+from palm.runtime.user_code.options import F, function, options_of, set_options
+from palm.wire.payloads import BadPayload, ValueCodec, json_codec_of
+
+_OBJECT = msgspec.json.Decoder(dict[str, msgspec.Raw])
+
+
+class FunctionOptions(TypedDict, total=False):
+    """The options of `palm.function` that apply to `palm.rpc`."""
+
+    retries: int
+    backoff: float
+    retry_on: type[BaseException] | tuple[type[BaseException], ...]
+    timeout: float | None
+    at_most_once: bool
+    concurrency: int | None
+    codec: str
+    process: bool
+    callers: Collection[str] | None
+    rate: str | None
+
+
+@overload
+def rpc(given: F, /) -> F: ...
+
+
+@overload
+def rpc(**options: Unpack[FunctionOptions]) -> Callable[[F], F]: ...
+
+
+def rpc(given: F | None = None, /, **options: Unpack[FunctionOptions]) -> F | Callable[[F], F]:
+    """Serve a method with any number of named parameters. Callers send a JSON object keyed by parameter name.
+
+    Args:
+        given: The method, when the decorator is used without parentheses.
+        options: The options of `palm.function`, except `batch`. `codec` applies to the result only.
+
+    Returns:
+        The method itself, which can still be called directly.
+
+    Raises:
+        palm.errors.BadRequest: An option is invalid, or the method has `*args`, `**kwargs` or a positional-only
+            parameter.
+
+    Example:
+        @palm.rpc(timeout=2)
+        def add(self, a: int, b: int = 0) -> int:
+            return a + b
+    """
+
+    def decorate(method: F) -> F:
+        name = getattr(method, "__name__", repr(method))
+        for one in inspect.signature(method).parameters.values():
+            if one.kind not in (one.POSITIONAL_OR_KEYWORD, one.KEYWORD_ONLY) and one.name != "self":
+                raise BadRequest(
+                    f"function {name!r} has a {one.kind.description} parameter {one.name!r}, but @palm.rpc passes "
+                    "arguments by name: use named parameters, or one that is a list or a dict"
+                )
+        if options:
+            function(**options)(method)
+        set_options(method, replace(options_of(method), rpc=True))
+        return method
+
+    return decorate if given is None else decorate(given)
+
+
+class Parameters:
+    """Converts between the arguments of an `rpc` method and their payload."""
+
+    def __init__(self, method: Callable[..., Any], hints: list[Any], name: str) -> None:
+        """`hints` has one entry per parameter, or None for no hint. Raises BadRequest if JSON cannot represent one."""
+        parameters = inspect.signature(method).parameters
+        self.hints = {one: Any if hint is None else hint for one, hint in zip(parameters, hints, strict=True)}
+        self.required = [one.name for one in parameters.values() if one.default is one.empty]
+        self._codecs: dict[str, ValueCodec] = {}
+        for parameter, hint in self.hints.items():
+            try:
+                self._codecs[parameter] = json_codec_of(hint)
+            except TypeError as error:
+                raise BadRequest(
+                    f"parameter {parameter!r} of function {name!r}: {error}; @palm.rpc sends arguments as JSON, so "
+                    "pass arrays, tables and protobuf messages as the only payload of a function without it"
+                ) from error
+
+    def encode(self, arguments: Mapping[str, Any]) -> bytes:
+        """Raises TypeError for an argument that does not match its hint."""
+        encoded = {}
+        for name, value in arguments.items():
+            try:
+                encoded[name] = msgspec.Raw(self._codecs[name].encode(value))
+            except (TypeError, ValueError) as error:
+                raise TypeError(f"argument {name!r} is not {self._codecs[name].kind}: {error}") from error
+        return msgspec.json.encode(encoded)
+
+    def decode(self, payload: bytes) -> dict[str, Any]:
+        """Raises BadPayload for a wrong, missing or unknown argument. An empty payload means no arguments."""
+        try:
+            encoded = _OBJECT.decode(payload or b"{}")
+        except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
+            raise BadPayload(f"it must be a JSON object with the keys {list(self.hints)}: {error}") from error
+        arguments = {}
+        for name, raw in encoded.items():
+            if name not in self._codecs:
+                raise BadPayload(f"there is no parameter {name!r:.80}{did_you_mean(name[:80], self.hints)}")
+            try:
+                arguments[name] = self._codecs[name].decode(bytes(raw))
+            except BadPayload as error:
+                raise BadPayload(f"argument {name!r}: {error}") from error
+        if missing := [name for name in self.required if name not in arguments]:
+            raise BadPayload(f"missing argument {', '.join(map(repr, missing))}")
+        return arguments
+
+
+def taking_dict(method: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap a method as a function of one dict of keyword arguments."""
+
+    @wraps(method)
+    def call(arguments: dict[str, Any]) -> Any:
+        return method(**arguments)
+
+    return keep_async(call)
