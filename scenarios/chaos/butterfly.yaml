@@ -4,7 +4,7 @@
 palm: scenario/1
 name: chaos-butterfly
 about: A ButterflyServer under random faults.
-runs: {worlds: [sim], seeds: {pinned: [6, 3], sweep: 200}}
+runs: {worlds: [sim], seeds: {pinned: [6, 3, 10], sweep: 200}}
 clock: {limit: 90s, settle: 60s}
 world:
   registry: {lease: {ttl: 5s, renew: 1500ms}}

@@ -19,4 +19,4 @@ expect:
   finally:
     - {check: exactly-once, job: main}
     - {check: drained, job: main}
-  never: [{seen: busy, server: take}]
+  never: [{seen: busy, server: take}, {seen: redelivered, job: main}]

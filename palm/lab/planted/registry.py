@@ -72,7 +72,7 @@ BUGS = (
         "core.server.results:ResultSender._has_room",
         first("return True"),
         "all results of a message are forwarded at once, ignoring the next stage's capacity",
-        {"flow/many-results": "never busy"},
+        {"flow/many-results": "never redelivered"},
     ),
     # -- the registry's client -----------------------------------------------------------------------------------------
     Planted(
