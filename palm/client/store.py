@@ -1,12 +1,7 @@
-"""`Store` and `AsyncStore`, the handles on a server's key-value store.
-
-Each operation is an ordinary message to the server's leader, so it is retried and deduplicated like any other.
-`Operations` implements them as steps (see `palm.client.client_core`) that both classes share.
-"""
+"""`Store` and `AsyncStore`, the handles on a server's key-value store."""
 
 from __future__ import annotations
 
-from math import ceil
 from typing import (
     Any,
     AsyncIterator,
@@ -14,228 +9,23 @@ from typing import (
     Callable,
     Generic,
     Iterator,
-    Literal,
-    NamedTuple,
     Self,
-    SupportsIndex,
     TypeVar,
 )
 
-from palm.client.client_core import CALL_TIMEOUT_S, ClientCore, Steps, Wake, check_seconds
+from palm.client.client_core import Steps, Wake, check_seconds
+from palm.client.store_operations import RETRY_INTERVAL_S as RETRY_INTERVAL_S
+from palm.client.store_operations import Change as Change
+from palm.client.store_operations import Operations as Operations
+from palm.client.store_operations import Version as Version
+from palm.client.store_operations import ttl_ms
 from palm.core.store_data.protocol import (
-    COUNTER_RANGE,
-    FUNCTION,
-    WRITES,
-    Code,
-    Op,
-    Reply,
-    Request,
     Ttl,
-    WriteResult,
-    denial_reason,
-    old_release_reason,
 )
 from palm.core.text.names import check_name
-from palm.errors import PalmError, StoreRefused, StoreUnavailable, WaitTimeout, WatchGap
-from palm.wire.store import read_reply, write_request
-
-RETRY_INTERVAL_S = 0.05
-"""The pause before retrying an unavailable store. It is short because the store itself waits before it says so."""
-
-DIAGNOSIS_S = 2.5
-"""Time reserved for asking why a write timed out. An unavailable store holds a read for 2 s before it explains."""
+from palm.errors import WaitTimeout
 
 Value = TypeVar("Value")
-
-
-class Version(NamedTuple):
-    """A point in a store's history. `number` counts writes, and `epoch` increases when the store restarts empty."""
-
-    epoch: int
-    number: int
-
-
-class Change(NamedTuple):
-    """One change reported by a watch. To resume after it, pass its `version` to `watch(after=...)`.
-
-    A "set" carries the whole new value. A "drop" means that every key with the prefix `key` was deleted.
-    """
-
-    kind: Literal["set", "delete", "drop"]
-    key: str
-    value: bytes
-    version: Version
-
-
-AttachOrigin = Callable[["Operations", Wake, Request], Steps[Request]]
-"""Adds the current message to a request that a server function makes."""
-
-
-class Operations:
-    """The steps of every store operation, on the whole store or on the keys of one session."""
-
-    def __init__(
-        self, core: ClientCore, server: str, prefix: str, timeout: float | None, attach: AttachOrigin | None = None
-    ) -> None:
-        self.attach = attach
-        self.core = core
-        self.server = check_name("server", server)
-        self.prefix = prefix
-        self.timeout = check_seconds("timeout", timeout)
-        self.session_ttl = Ttl()
-        """The session, if any, whose expiry each write postpones."""
-        self._route: str = f"{server}.{FUNCTION}"
-
-    def get(self, wake: Wake, key: str) -> Steps[bytes | None]:
-        reply = yield from self._request(wake, Request(Op.GET, self._key(key)))
-        return None if reply.code == Code.MISSING else reply.value
-
-    def set(self, wake: Wake, value: bytes, key: str | None, ttl: float | None) -> Steps[str]:
-        if isinstance(value, str) and isinstance(key, bytes):
-            raise TypeError(
-                f"the store of {self.server!r} got the key {value!r:.200} as its value: set takes the value first; "
-                "use put(key, value)"
-            )
-        made = key is None
-        full = self.prefix if key is None else self._key(key)
-        reply = yield from self._request(wake, Request(Op.SET, full, self._bytes(value, key), made, ttl=self._ttl(ttl)))
-        return reply.key[len(self.prefix) :]
-
-    def append(self, wake: Wake, value: bytes, key: str) -> Steps[int]:
-        reply = yield from self._request(
-            wake, Request(Op.APPEND, self._key(key), self._bytes(value, key), ttl=self._ttl())
-        )
-        return reply.size
-
-    def compare_and_set(
-        self, wake: Wake, key: str, expected: bytes | None, value: bytes, ttl: float | None
-    ) -> Steps[bool]:
-        expected = None if expected is None else self._bytes(expected, key)
-        request = Request(
-            Op.COMPARE_AND_SET, self._key(key), self._bytes(value, key), expected=expected, ttl=self._ttl(ttl)
-        )
-        reply = yield from self._request(wake, request)
-        return bool(reply.size)
-
-    def increment(self, wake: Wake, key: str, amount: int, ttl: float | None) -> Steps[int]:
-        if not isinstance(amount, SupportsIndex):
-            raise TypeError(f"the amount to add to {key!r:.200} is {type(amount).__name__}, but an int is needed")
-        if int(amount) not in COUNTER_RANGE:
-            raise StoreRefused(f"the amount to add to {key!r:.200} is not a signed 64-bit integer")
-        reply = yield from self._request(
-            wake, Request(Op.INCREMENT, self._key(key), b"%d" % amount, ttl=self._ttl(ttl))
-        )
-        return int(reply.value)
-
-    def delete(self, wake: Wake, key: str) -> Steps[bool]:
-        reply = yield from self._request(wake, Request(Op.DELETE, self._key(key), ttl=self._ttl()))
-        return reply.code == Code.OK
-
-    def drop(self, wake: Wake) -> Steps[int]:
-        reply = yield from self._request(wake, Request(Op.DROP, self.prefix))
-        return reply.size
-
-    def keys(self, wake: Wake, prefix: str) -> Steps[list[str]]:
-        full = self.prefix + self._text(prefix, "prefix")
-        keys: list[str] = []
-        while True:
-            reply = yield from self._request(wake, Request(Op.LIST, full, start=keys[-1] if keys else ""))
-            keys += reply.keys
-            if not reply.more or not reply.keys:
-                return [key[len(self.prefix) :] for key in keys]
-
-    def now(self, wake: Wake) -> Steps[Version]:
-        reply = yield from self._request(wake, Request(Op.WATCH, self.prefix))
-        return Version(reply.epoch, reply.version)
-
-    def changes(self, wake: Wake, prefix: str, after: Version) -> Steps[tuple[list[Change], Version]]:
-        """Return the changes after a version, and the version to resume from. A quiet store returns no changes."""
-        full = self.prefix + self._text(prefix, "prefix")
-        reply = yield from self._request(wake, Request(Op.WATCH, full, after=after.number, epoch=after.epoch))
-        changes = [self._change(change, reply.epoch) for change in reply.changes]
-        return changes, Version(reply.epoch, reply.version)
-
-    def _change(self, change: WriteResult, epoch: int) -> Change:
-        key = change.key[len(self.prefix) :] if change.key.startswith(self.prefix) else ""
-        return Change(change.kind, key, bytes(change.value), Version(epoch, change.version))
-
-    def _ttl(self, key_s: float | None = None) -> Ttl | None:
-        ttl = self.session_ttl._replace(key_ms=_ttl_ms(key_s))
-        return ttl if ttl.key_ms or ttl.session_ms else None
-
-    def _key(self, key: str) -> str:
-        if not self._text(key, "key"):
-            raise StoreRefused(
-                f"a key of the store of {self.server!r} must be 1 to 512 bytes of text, but this one is empty"
-            )
-        return self.prefix + key
-
-    def _text(self, text: object, what: str) -> str:
-        if not isinstance(text, str):
-            hint = ": decode it, e.g. key.decode()" if isinstance(text, bytes) else ", e.g. str(key)"
-            kind = type(text).__name__
-            raise TypeError(f"a {what} of the store of {self.server!r} is {kind}, but text (str) is needed{hint}")
-        return text
-
-    def _bytes(self, value: object, key: str | None) -> bytes:
-        if not isinstance(value, bytes):
-            hint = ": encode it, e.g. text.encode()" if isinstance(value, str) else ""
-            raise TypeError(
-                f"the value for {key!r:.200} in the store of {self.server!r} is {type(value).__name__}, "
-                f"but bytes are needed{hint}"
-            )
-        return value
-
-    def _request(self, wake: Wake, request: Request) -> Steps[Reply]:
-        """Send a request, and retry until the timeout for as long as the store is unavailable."""
-        wrong = denial_reason(request)
-        if wrong:
-            raise StoreRefused(f"store of {self.server!r}: {wrong}")
-        if self.attach is not None and request.op != Op.WATCH:
-            request = yield from self.attach(self, wake, request)
-        limit_s = self.timeout or self.core.timeout or CALL_TIMEOUT_S
-        payload = write_request(request)
-        engine = yield from self.core.connect(wake)
-        begin = engine.host.now()
-        waits_for = ""
-        writes = request.op in WRITES
-        while True:
-            left_s = limit_s - (engine.host.now() - begin) / 1e9
-            if left_s <= 0:
-                raise StoreUnavailable(f"{waits_for} (waited {limit_s:g} s)")
-            try:
-                # Reserve part of a write's timeout for asking why it was not answered.
-                call_s = max(0.75 * left_s, left_s - DIAGNOSIS_S) if writes else left_s
-                raw = yield from self.core.call(wake, self._route, payload, call_s)
-            except WaitTimeout as error:
-                why = (yield from self._diagnose(wake, left_s - call_s)) if writes else waits_for
-                if why:
-                    raise StoreUnavailable(f"{why} (waited {limit_s:g} s)") from error
-                raise
-            reply = read_reply(raw)
-            if reply.code == Code.REFUSED:
-                raise StoreRefused(reply.text)
-            if reply.code == Code.GAP:
-                raise WatchGap(f"watch of {request.key!r:.200} in the store of {self.server!r}: {reply.text}")
-            if request.is_extended and reply.code == Code.OK and not reply.key:  # see `extended_op` in store.proto
-                raise StoreRefused(old_release_reason(request, f"the leader of {self.server!r}"))
-            if reply.code != Code.WAITING:
-                return reply
-            waits_for = reply.text
-            yield min(RETRY_INTERVAL_S, max(0.001, left_s))
-
-    def _diagnose(self, wake: Wake, left_s: float) -> Steps[str]:
-        """Ask the store why a write timed out. Returns "" if it gives no reason."""
-        ask = write_request(Request(Op.WATCH))
-        try:
-            reply = read_reply((yield from self.core.call(wake, self._route, ask, left_s)))
-        except PalmError:
-            return ""
-        return f"{reply.text}; the write may still take effect" if reply.code == Code.WAITING else ""
-
-
-def _ttl_ms(ttl: float | None) -> int:
-    return ceil((check_seconds("ttl", ttl) or 0) * 1000)
 
 
 def changes_in(store: _StoreBase, prefix: str, after: Version) -> Any:
@@ -258,7 +48,7 @@ class _StoreBase:
         mine = self._operations
         prefix = f"{mine.prefix}{check_name('session', name)}/"
         operations = Operations(mine.core, mine.server, prefix, mine.timeout, mine.attach)
-        operations.session_ttl = mine.session_ttl if ttl is None else Ttl(session=prefix, session_ms=_ttl_ms(ttl))
+        operations.session_ttl = mine.session_ttl if ttl is None else Ttl(session=prefix, session_ms=ttl_ms(ttl))
         return operations
 
 
