@@ -393,7 +393,7 @@ def test_a_job_that_still_waits_for_its_servers_can_be_cancelled() -> None:
 
 def test_a_cancelled_suspect_makes_room_for_the_next(monkeypatch: pytest.MonkeyPatch) -> None:
     """The quarantine of an instance ends with the message, whichever way that ends: also of another job."""
-    monkeypatch.setattr("palm.core.client.load_balancer.MAX_SUSPECTS", 1)
+    monkeypatch.setattr("palm.core.delivery.quarantine.MAX_SUSPECTS", 1)
     client = ready()
     client.open(number=2)
     client.offer(b"a")

@@ -277,7 +277,7 @@ def test_a_suspect_without_an_answer_lets_one_before_it_pass(
     is_there: bool, sent: list[int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It may wait for that one, in a sink that takes messages in order. Its instance may say that it has it."""
-    monkeypatch.setattr("palm.core.client.load_balancer.MAX_SUSPECTS", 1)
+    monkeypatch.setattr("palm.core.delivery.quarantine.MAX_SUSPECTS", 1)
     client = ready(instances=3)
     client.offer(b"a", b"b", b"c")
     here, second, third = (next(link for link, held in sent_by_peer(client).items() if n in held) for n in range(3))
@@ -293,7 +293,7 @@ def test_a_suspect_without_an_answer_lets_one_before_it_pass(
 
 def test_suspects_use_every_instance(monkeypatch: pytest.MonkeyPatch) -> None:
     """One at each, so that the rest does not wait for the slowest."""
-    monkeypatch.setattr("palm.core.client.load_balancer.MAX_SUSPECTS", 1)
+    monkeypatch.setattr("palm.core.delivery.quarantine.MAX_SUSPECTS", 1)
     client = ready()
     client.offer(b"a", b"b", b"c")
     client.down()
@@ -329,7 +329,7 @@ def test_a_message_that_kills_three_instances_is_dead_lettered_and_the_others_fl
 
 def test_a_suspect_goes_again_to_who_has_it_and_was_silent(monkeypatch: pytest.MonkeyPatch) -> None:
     """An instance has so many suspects at a time, and this is one of them: it does not wait for itself to end."""
-    monkeypatch.setattr("palm.core.client.load_balancer.MAX_SUSPECTS", 1)
+    monkeypatch.setattr("palm.core.delivery.quarantine.MAX_SUSPECTS", 1)
     client = ready()
     client.offer(b"a", b"b")
     client.down()
@@ -512,6 +512,8 @@ def test_suspects_of_a_later_stage_go_few_at_a_time_and_then_alone() -> None:
     assert [item.sequence for item in client.sent()] == [0]
     assert len(client.node.jobs[1].deaths.of(20)) == 1, "it waited here"
     client.offer(b"new")
+    assert [item.sequence for item in client.sent()] == [0], "a new message might crash the suspect's instance"
+    client.alive(1, ONE, peer_of("one", 1))
     assert [item.sequence for item in client.sent()] == [0, 40]
 
 

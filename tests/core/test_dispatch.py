@@ -11,9 +11,9 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, 
 
 from palm.core.delivery.lost_messages import MAX_DEATHS
 from palm.core.delivery.parts import Part
-from palm.core.delivery.quarantine import MAX_SUSPECTS
+from palm.core.delivery.quarantine import CRASH_WINDOW_NS, MAX_SUSPECTS
 from palm.core.message import Death, Header, JobId, Peer, TaskKind
-from palm.core.parallel.dispatch import CRASH_WINDOW_NS, MAX_ISOLATION_NS, MAX_UNIT_MESSAGES, Assigned, Dispatch
+from palm.core.parallel.dispatch import MAX_ISOLATION_NS, MAX_UNIT_MESSAGES, Assigned, Dispatch
 from palm.core.peers.terms import Leadership
 from palm.core.route import parse_route
 from tests.core.cast import FIRST as ROUTE

@@ -129,7 +129,7 @@ def test_a_job_is_over_once_the_last_of_its_results_has_ended() -> None:
 
 def test_what_a_reducer_died_with_is_folded_a_few_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
     """The next one goes when one before is in a table."""
-    monkeypatch.setattr("palm.core.client.load_balancer.MAX_SUSPECTS", 1)
+    monkeypatch.setattr("palm.core.delivery.quarantine.MAX_SUSPECTS", 1)
     client = Reducing()
     client.down("one")
     client.reducer(1)

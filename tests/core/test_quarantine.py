@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from palm.core.delivery.quarantine import MAX_SUSPECTS, Quarantine
+from palm.core.delivery.quarantine import CRASH_WINDOW_NS, MAX_CLEARING_NS, MAX_SUSPECTS, Quarantine
 
 
 def let_go(trials: Quarantine[int], living: set[int]) -> list[int]:
@@ -89,3 +89,16 @@ def test_only_killers_are_there_three_times(killers: set[int], data: st.DataObje
                 trials.add(one, one, deaths[one])
         under_way = []
     assert all(deaths[killer] == 3 for killer in killers)
+
+
+def test_isolated_suspect_waits_for_a_clear_route_but_not_forever() -> None:
+    """The job is paused while the suspect waits, and for a moment after it starts."""
+    trials, living = Quarantine[int](), {1}
+    trials.add(1, 1, 2)
+    assert trials.next(living, 0, is_clear=lambda: False) is None
+    assert trials.next(living, MAX_CLEARING_NS - 1, is_clear=lambda: False) is None
+    assert trials.pauses_job(living, MAX_CLEARING_NS - 1)
+    assert trials.next(living, MAX_CLEARING_NS, is_clear=lambda: False) == 1
+    assert trials.pauses_job(living, MAX_CLEARING_NS + CRASH_WINDOW_NS - 1)
+    assert not trials.pauses_job(living, MAX_CLEARING_NS + CRASH_WINDOW_NS)
+    assert not trials.pauses_job(set(), MAX_CLEARING_NS), "the suspect has ended"

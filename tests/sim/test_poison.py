@@ -80,6 +80,17 @@ def test_only_the_three_poison_messages_among_a_thousand_are_lost(seed: int) -> 
     assert "3 instances of frail died" in letters[310].evidence
 
 
+@pytest.mark.parametrize("route", [["frail.measure"], ["head.line", "frail.measure"]], ids=["first", "later"])
+def test_isolated_message_is_not_blamed_for_another_poison_message(route: list[str]) -> None:
+    """New poison messages keep arriving while harmless messages with two deaths are on their last attempt."""
+    poison = [30, 35, 90, 150, 210]
+    with simulate(Head, name="head", instances=2, seed=0) as sim:
+        sim.serve(Frail, name="frail", instances=3, service_s=0.01)
+        supervised(sim, "frail", 3)
+        ends = list(sim.client().map([b"kill" if n in poison else b"x" for n in range(260)], route, errors="yield"))
+    assert sorted(end.sequence or 0 for end in ends if isinstance(end, DeadLettered)) == poison
+
+
 class Crowd(ButterflyServer):
     measure = Frail.measure
 

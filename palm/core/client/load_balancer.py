@@ -8,12 +8,14 @@ another one (see `palm.core.delivery.quarantine`).
 from __future__ import annotations
 
 from collections import OrderedDict
+from functools import partial
 from typing import Callable, Sequence
 
 from palm.core.client.jobs import JobState
 from palm.core.client.send_queue import Waiting
+from palm.core.client.suspects import SuspectPlacement
 from palm.core.delivery.joins import sink_instance_for
-from palm.core.delivery.quarantine import MAX_SUSPECTS
+from palm.core.delivery.quarantine import ISOLATE_AT_DEATHS
 from palm.core.effect import Effect, Send, SendControl
 from palm.core.kinds import kind_named
 from palm.core.message import Batch, Header, Payload, Peer, Status
@@ -50,10 +52,7 @@ class LoadBalancer:
         self.policy = Balancer(lambda header: [link.window(header) for link in self._destinations_of(header)[0]])
         self._links = links
         self._outcomes = outcomes
-        self._quarantine: dict[Peer, dict[tuple[int, int], bool]] = {}
-        """The suspects at each instance, by job number and sequence. True marks one that must be the only suspect
-        there.
-        """
+        self._suspects = SuspectPlacement()
         self._held_back: dict[int, JobState] = {}
         """Jobs that are blocked until a peer acknowledges the data in transit, by job number."""
         self.lines: dict[tuple[int, Link | None], _Line] = {}
@@ -77,7 +76,11 @@ class LoadBalancer:
             return []
         number, key = job.id.number, (job.header.flow, sink)
         self._held_back.pop(number, None)
-        effects: list[Effect] = []
+        effects = self._dispatch_quarantined(job, links, now) if job.queue.quarantine else []
+        if job.queue.quarantine.pauses_job(job.open_messages, now):
+            return effects  # the next result or heartbeat resumes it
+        if job.queue.suspects and self._deaths_of_first_suspect(job) >= ISOLATE_AT_DEATHS:
+            effects += self._dispatch_suspects(job, links, now)  # before other messages fill the instance again
         must_wait = key in self.lines and not any(link.destination.is_congested(now) for link in links)
         self._send_waiting(job, links, 0 if must_wait else _ALL, now, effects)
         if job.queue.waiting and number not in self._held_back:
@@ -88,16 +91,8 @@ class LoadBalancer:
             line.finished = finished
             if job.header.is_call:
                 effects += self._shed(job, line, now)
-        if not job.queue.suspects and not job.queue.quarantine:
-            return effects
-        effects += self._dispatch_suspects(job, links, now)
-        in_order = self._links.has_ordered_sink(job.route)
-        while (
-            job.queue.quarantine
-            and (lost := job.queue.quarantine.next(job.open_messages, in_order=in_order)) is not None
-        ):
-            link = lost.before if lost.before in links else min(links, key=_outstanding)
-            effects.append(self._depart(job, lost, lost.sequences, link, now))
+        if job.queue.suspects:
+            effects += self._dispatch_suspects(job, links, now)
         return effects
 
     def serve_lines(self, now: int) -> list[Effect]:
@@ -114,7 +109,7 @@ class LoadBalancer:
         """Give the first job of the line its turn. Returns False if there is no room for it."""
         number, job = next(iter(line.jobs.items()))
         links, sink_now = self._destinations_of(job.header)
-        if not links or sink_now is not sink:
+        if not links or sink_now is not sink or job.queue.quarantine.pauses_job(job.open_messages, now):
             del line.jobs[number]
             effects += self.dispatch(job, now)
             return True
@@ -204,6 +199,8 @@ class LoadBalancer:
         effects: list[Effect],
     ) -> int:
         """Spread the messages over the instances that have room, and return how many were sent."""
+        if self._suspects.reservations and not (links := self._suspects.unreserved(links, now)):
+            return 0
         is_large = job.usage.held_bytes > AHEAD_BYTES
         share, start = _share(sequences, links), 0
         are_new, links = _are_all_new(links), _ready_links(links)
@@ -267,24 +264,34 @@ class LoadBalancer:
 
     def _dispatch_suspects(self, job: JobState, links: list[Link], now: int) -> list[Effect]:
         effects: list[Effect] = []
+        in_order = self._links.has_ordered_sink(job.route)
         while job.queue.suspects:
             sequence = job.queue.suspects[0].sequences[0]
             if not job.waits(sequence):
                 job.queue.suspects.popleft()
                 continue
-            alone = job.deaths.count(sequence, job.route[0].server) > 1
-            free = [link for link in links if self._may_try(link, alone)]
-            if not free:
+            deaths = self._deaths_of_first_suspect(job)
+            link = self._suspects.place((job.id.number, sequence), deaths, links, now, in_order=in_order)
+            if link is None:
                 break
-            link = min(free, key=lambda link: (len(self._quarantine.get(link.instance.peer, ())), link.is_blocked))
-            self._quarantine.setdefault(link.instance.peer, {})[job.id.number, sequence] = alone
             effects.append(self._depart(job, job.queue.suspects.popleft(), [sequence], link, now))
         return effects
 
-    def _may_try(self, link: Link, alone: bool) -> bool:
-        """Whether the instance may get one more suspect."""
-        has = self._quarantine.get(link.instance.peer)
-        return not has or not (alone or len(has) >= MAX_SUSPECTS or any(has.values()))
+    def _deaths_of_first_suspect(self, job: JobState) -> int:
+        return job.deaths.count(job.queue.suspects[0].sequences[0], job.route[0].server)
+
+    def _dispatch_quarantined(self, job: JobState, links: list[Link], now: int) -> list[Effect]:
+        """Resend the suspects of later stages that may go now."""
+        effects: list[Effect] = []
+        in_order, is_clear = self._links.has_ordered_sink(job.route), partial(self._is_route_clear, job)
+        while lost := job.queue.quarantine.next(job.open_messages, now, in_order=in_order, is_clear=is_clear):
+            link = lost.before if lost.before in links else min(links, key=_outstanding)
+            effects.append(self._depart(job, lost, lost.sequences, link, now))
+        return effects
+
+    def _is_route_clear(self, job: JobState) -> bool:
+        """Whether none of the job's messages are in flight, and a message sent now could start at every stage."""
+        return not job.timeouts.flights() and all(map(self._destinations, job.route))
 
     def _depart(self, job: JobState, group: Waiting, sequences: Sequence[int], link: Link, now: int) -> Send:
         job.depart(group, sequences, link, now)
@@ -316,8 +323,8 @@ class LoadBalancer:
 
     def free_instances(self, job: JobState) -> None:
         """Release the quarantine slots of the job's suspects that have ended."""
-        if self._quarantine:
-            self._clear(job, lambda sequence: not job.is_suspect(sequence))
+        if self._suspects:
+            self._suspects.release(job.id.number, lambda sequence: not job.is_suspect(sequence))
 
     def give_way(self, job: JobState, late: Sequence[int]) -> None:
         """Release the quarantine slots of the overdue suspects in `late` if an earlier suspect is waiting for one.
@@ -329,19 +336,11 @@ class LoadBalancer:
 
     def _release(self, job: JobState, sequences: Sequence[int]) -> None:
         """Release the quarantine slots of these messages."""
-        self._clear(job, set(sequences).__contains__)
-
-    def _clear(self, job: JobState, is_over: Callable[[int], bool]) -> None:
-        for peer, has in list(self._quarantine.items()):
-            left = {one: alone for one, alone in has.items() if one[0] != job.id.number or not is_over(one[1])}
-            if left:
-                self._quarantine[peer] = left
-            else:
-                del self._quarantine[peer]
+        self._suspects.release(job.id.number, set(sequences).__contains__)
 
     def forget(self, peer: Peer) -> None:
         """Drop the quarantine state of an instance that is gone."""
-        self._quarantine.pop(peer, None)
+        self._suspects.forget(peer)
 
 
 def _is_link_bound(window: SendWindow, is_large: bool, now: int) -> bool:

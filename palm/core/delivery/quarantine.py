@@ -1,67 +1,124 @@
-"""Messages that an instance of a later stage had when it died, and when they may go there again.
+"""The rule for retrying messages that may have crashed a process.
 
-A client cannot choose the instance of a later stage, so it limits how many such messages are under way. A few with one
-death go together; one with two deaths goes alone. So a message that kills instances is found at its third death, and no
-other then has more than two. This file knows no links and no clock.
+A *suspect* is a message that a process held when it died. Suspects with one death are retried in small groups, and a
+suspect with two deaths is retried alone. So a poison message is identified at its third death, before the messages that
+happened to be near it reach three. Clients, leaders and child-process queues all apply this rule through
+`suspect_room`.
 """
 
 from __future__ import annotations
 
 from heapq import heappop, heappush
-from typing import Container, Generic, TypeVar
+from typing import Callable, Collection, Container, Generic, TypeVar
+
+from palm.core.delivery.lost_messages import MAX_DEATHS
 
 MAX_SUSPECTS = 16
-"""How many messages with one death may be under way at one time. If one of them kills, each has one more death."""
+"""The most suspects that run together. If one of them crashes the process, each counts another death."""
+
+ISOLATE_AT_DEATHS = MAX_DEATHS - 1
+"""A suspect with this many deaths runs alone, because the next death makes it a dead letter."""
+
+CRASH_WINDOW_NS = 500_000_000
+"""A message that crashes its process usually does so within this time. Other messages are kept away for that long."""
+
+MAX_CLEARING_NS = 5_000_000_000
+"""The longest time that an isolated suspect waits for its job's other messages to finish. They may be slow."""
 
 Group = TypeVar("Group")
 
 
+def suspect_room(deaths: int, running: Collection[int]) -> int:
+    """Return how many suspects with this many deaths may start, given the death count of each one that is running.
+
+    >>> suspect_room(1, [1, 1]), suspect_room(2, []), suspect_room(2, [1]), suspect_room(1, [2])
+    (14, 1, 0, 0)
+    """
+    if max(running, default=0) >= ISOLATE_AT_DEATHS:
+        return 0
+    if deaths >= ISOLATE_AT_DEATHS:
+        return 0 if running else 1
+    return max(0, MAX_SUSPECTS - len(running))
+
+
 class Quarantine(Generic[Group]):
-    """The messages of one job. Each has a group: whatever its owner needs to send it."""
+    """Queues the suspects of one job whose instance at a later stage died, and decides when each may be resent.
+
+    A client cannot choose the instance of a later stage, so the limits apply to all instances together. An isolated
+    suspect could also meet a second poison message that has not crashed anything yet, and be blamed for its crash. To
+    prevent that, the job's other messages are paused around it.
+
+    Each message is stored with a group: whatever the owner needs to send it.
+    """
 
     def __init__(self) -> None:
-        self._waiting: list[int] = []  # a heap: a sink may run them in the order sent only
+        self._waiting: list[int] = []  # a heap, because an ordered sink runs messages only in sequence order
         self._groups: dict[int, tuple[Group, int]] = {}
-        """By message in `_waiting`: its group, and how many instances died with it."""
-        # What is under way, and whether it must be alone.
-        self._on: dict[int, bool] = {}
+        """The group and the number of deaths of each waiting message."""
+        self._running: dict[int, int] = {}
+        """The number of deaths of each suspect that has been resent."""
+        self._isolated: int | None = None
+        """The suspect for which the job's other messages were last paused."""
+        self._paused_until = 0
 
     def __bool__(self) -> bool:
-        """Whether any message waits."""
+        """Whether any message is waiting."""
         return bool(self._groups)
 
     def __contains__(self, sequence: int) -> bool:
-        """Whether the message waits here. It must not be sent in another way."""
+        """Whether the message is waiting here, in which case it must not be sent in any other way."""
         return sequence in self._groups
 
     def add(self, sequence: int, group: Group, deaths: int) -> None:
-        """`deaths` instances have died with this message."""
-        self._on.pop(sequence, None)
+        """Queue a message that `deaths` instances have died holding."""
+        self._running.pop(sequence, None)
         if sequence not in self._groups:
             heappush(self._waiting, sequence)
         self._groups[sequence] = (group, deaths)
 
     def release(self, but: Container[int]) -> list[Group]:
-        """Take out the messages that no instance died with after all: all `but` these."""
+        """Remove and return all waiting messages except those in `but`, which are still suspects."""
         cleared = [sequence for sequence in sorted(self._groups) if sequence not in but]
         if cleared:
-            self._waiting = sorted(self._groups.keys() - set(cleared))  # which is a heap
+            self._waiting = sorted(self._groups.keys() - set(cleared))  # a sorted list is a heap
+        if self._isolated in cleared:
+            self._isolated = None
         return [self._groups.pop(sequence)[0] for sequence in cleared]
 
-    def next(self, living: Container[int], *, in_order: bool = False) -> Group | None:
-        """Take the next message that may be sent now; None where there is none. `living` has the messages that have not
-        ended. `in_order`: a message may wait at its stage for all messages sent before it."""
-        for sequence in [sequence for sequence in self._on if sequence not in living]:
-            del self._on[sequence]
+    def pauses_job(self, living: Container[int], now: int) -> bool:
+        """Whether the job's other messages must wait for an isolated suspect. `living` has the open messages."""
+        return now < self._paused_until and self._isolated is not None and self._isolated in living
+
+    def next(
+        self,
+        living: Container[int],
+        now: int = 0,
+        *,
+        in_order: bool = False,
+        is_clear: Callable[[], bool] = lambda: True,
+    ) -> Group | None:
+        """Remove and return the next message that may be sent now, if there is one.
+
+        `living` has the job's open messages. `is_clear` says whether an isolated suspect would have the route to
+        itself. `in_order` means that the route has an ordered sink, where messages wait for all earlier ones. There the
+        earliest suspect always goes ahead, and the job is not paused.
+        """
+        for sequence in [sequence for sequence in self._running if sequence not in living]:
+            del self._running[sequence]
         while self._waiting and self._waiting[0] not in living:
             self._groups.pop(heappop(self._waiting))
         if not self._waiting:
             return None
         first = self._waiting[0]
-        alone = self._groups[first][1] > 1
-        fits = not alone and len(self._on) < MAX_SUSPECTS and not any(self._on.values())
-        if self._on and not fits and not (in_order and first < min(self._on)):
+        deaths = self._groups[first][1]
+        if not suspect_room(deaths, self._running.values()) and not (in_order and first < min(self._running)):
             return None
+        if deaths >= ISOLATE_AT_DEATHS and not in_order:
+            if self._isolated != first:
+                self._isolated, self._paused_until = first, now + MAX_CLEARING_NS
+            if now < self._paused_until and not is_clear():
+                return None
+            self._paused_until = now + CRASH_WINDOW_NS
         heappop(self._waiting)
-        self._on[first] = alone
+        self._running[first] = deaths
         return self._groups.pop(first)[0]

@@ -13,18 +13,13 @@ from __future__ import annotations
 from heapq import heapify, heappop, heappush
 from typing import Collection, Iterable, Mapping, NamedTuple, Sequence
 
-from palm.core.delivery.lost_messages import MAX_DEATHS, is_poison
-from palm.core.delivery.quarantine import MAX_SUSPECTS
+from palm.core.delivery.lost_messages import is_poison
+from palm.core.delivery.quarantine import CRASH_WINDOW_NS, ISOLATE_AT_DEATHS, suspect_room
 from palm.core.message import Batch, Death, Header, JobId, Peer, Recall, Retry, Status, TaskKind
 from palm.core.parallel.work_queue import CONTINUATIONS, Backlog, WorkUnit
 from palm.core.parallel.worker_state import Worker
 from palm.core.scheduling.balancer import Balancer
 from palm.core.scheduling.send_window import Destination, SendWindow
-
-CRASH_WINDOW_NS = 500_000_000
-"""A message that crashes its worker usually does so within this time. Until then, other messages go to other workers if
-possible.
-"""
 
 MAX_ISOLATION_NS = 20_000_000_000
 """The longest time for which an isolated suspect keeps other suspects off its worker. It may be waiting for one of
@@ -33,9 +28,6 @@ them.
 
 MAX_UNIT_MESSAGES = 512
 """The most messages in one `WorkUnit`."""
-
-LAST = MAX_DEATHS - 1
-"""A message with this many deaths is dead-lettered at the next one."""
 
 _HOOK_OF_TASK: dict[int, str] = {TaskKind.SCATTER: "scatter", TaskKind.GATHER: "gather"}
 
@@ -93,8 +85,8 @@ class Dispatch:
         self._queue = Backlog()
         """Waiting messages that are not suspects."""
         # Waiting suspects, one message per unit: those with one death, and those that must be isolated.
-        self._once = Backlog()
-        self._again = Backlog()
+        self._suspects_to_group = Backlog()
+        self._suspects_to_isolate = Backlog()
         # The worker that runs the suspects, so that the others can run everything else.
         self._quarantine_worker: Peer | None = None
         self._owes_a_turn = False
@@ -112,7 +104,9 @@ class Dispatch:
     @property
     def waiting(self) -> bool:
         """Whether any message waits for a worker."""
-        return bool(self._queue.count or self._once.count or self._again.count or self._delayed)
+        return bool(
+            self._queue.count or self._suspects_to_group.count or self._suspects_to_isolate.count or self._delayed
+        )
 
     @property
     def deadline(self) -> int | None:
@@ -176,7 +170,7 @@ class Dispatch:
             self._queue.appendleft(unit)
 
     def _suspects(self, unit: WorkUnit) -> Backlog:
-        return self._once if unit.deaths < LAST else self._again
+        return self._suspects_to_group if unit.deaths < ISOLATE_AT_DEATHS else self._suspects_to_isolate
 
     def _end(self, unit: WorkUnit, indices: Sequence[int]) -> AdmissionEnded:
         attempts = [unit.attempts[i] for i in indices] if unit.attempts and unit.header.at_most_once else None
@@ -345,13 +339,13 @@ class Dispatch:
         One worker is set aside for suspects. The others run them only when the queue is empty.
         """
         on = {peer: [unit for unit in worker.units if unit.deaths] for peer, worker in workers.items()}
-        closed = {peer for peer, tried in on.items() if _any(tried, LAST, now - CRASH_WINDOW_NS)}
+        closed = {peer for peer, tried in on.items() if _any(tried, ISOLATE_AT_DEATHS, now - CRASH_WINDOW_NS)}
         free = [
             one
             for one in workers.items()
-            if one[1].takes_suspects and not _any(on[one[0]], LAST, now - MAX_ISOLATION_NS)
+            if one[1].takes_suspects and not _any(on[one[0]], ISOLATE_AT_DEATHS, now - MAX_ISOLATION_NS)
         ]
-        waits = self._once.count or self._again.count
+        waits = self._suspects_to_group.count or self._suspects_to_isolate.count
         if self._quarantine_worker not in dict(free) or not (
             waits or _any(on[self._quarantine_worker], 1, now - CRASH_WINDOW_NS)
         ):
@@ -363,16 +357,16 @@ class Dispatch:
                 has_turn = others or not (self._owes_a_turn and self.queued)
                 if (
                     has_turn
-                    and not _any(on[peer], 1, now - MAX_ISOLATION_NS)
-                    and (head := self._again.head()) is not None
+                    and suspect_room(ISOLATE_AT_DEATHS, _deaths_since(on[peer], now - MAX_ISOLATION_NS))
+                    and (head := self._suspects_to_isolate.head()) is not None
                 ):
                     closed.add(peer)
                     if not runs_dry:
-                        self._give(peer, worker, self._again.popleft(head.flow), given, now)
+                        self._give(peer, worker, self._suspects_to_isolate.popleft(head.flow), given, now)
                         self._owes_a_turn = True
                 elif on[peer] or not (others and runs_dry):
-                    young = sum(unit.left for unit in on[peer] if unit.since > now - CRASH_WINDOW_NS)
-                    self._fill(peer, worker, self._once, MAX_SUSPECTS - young, given, expired, now)
+                    room = suspect_room(1, _deaths_since(on[peer], now - CRASH_WINDOW_NS))
+                    self._fill(peer, worker, self._suspects_to_group, room, given, expired, now)
         if self._quarantine_worker is not None and len(workers) > 1:
             closed.add(self._quarantine_worker)
         return closed
@@ -571,7 +565,13 @@ class Dispatch:
 
     def _units(self) -> list[WorkUnit]:
         given = [unit for worker in self.workers.values() for unit in worker.units]
-        return [*given, *self._queue, *self._once, *self._again, *(unit for _, _, unit in self._delayed)]
+        return [
+            *given,
+            *self._queue,
+            *self._suspects_to_group,
+            *self._suspects_to_isolate,
+            *(unit for _, _, unit in self._delayed),
+        ]
 
     def _drop(self, units: Iterable[WorkUnit]) -> list[AdmissionEnded]:
         gone = dict.fromkeys(units)
@@ -588,7 +588,7 @@ class Dispatch:
                 ended.append(over)
         if not gone:
             return []
-        for backlog in (self._queue, self._once, self._again):
+        for backlog in (self._queue, self._suspects_to_group, self._suspects_to_isolate):
             backlog.remove(gone)
         self._delayed = [entry for entry in self._delayed if entry[2] not in gone]
         heapify(self._delayed)
@@ -613,6 +613,11 @@ def _of_workers(header: Header, deaths: Sequence[Death]) -> list[Peer]:
 
 def _has(one: tuple[Peer, Worker]) -> int:
     return one[1].has
+
+
+def _deaths_since(tried: list[WorkUnit], since: int) -> list[int]:
+    """Return the number of deaths of each message that was assigned after `since`."""
+    return [unit.deaths for unit in tried if unit.since > since for _ in range(unit.left)]
 
 
 def _any(tried: list[WorkUnit], deaths: int, since: int) -> bool:

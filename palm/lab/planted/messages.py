@@ -75,7 +75,7 @@ BUGS = (
     ),
     Planted(
         "suspects-one-by-one",
-        "core.client.load_balancer:LoadBalancer._may_try",
+        "core.delivery.quarantine:suspect_room",
         instead("MAX_SUSPECTS", "1"),
         "the messages of a dead instance are redelivered only one at a time to each other instance",
         {"registered/crash-with-many": "latency"},

@@ -13,6 +13,7 @@ from itertools import compress
 from typing import Any
 
 from palm.core.delivery.lost_messages import is_poison
+from palm.core.delivery.quarantine import suspect_room
 from palm.core.effect import Invoke
 from palm.core.message import Retry, Status, column
 from palm.ports.child import ChildMessages
@@ -206,11 +207,15 @@ class ChildQueue:
         """Take up to `count` messages from the queue. Those that need not run any more end here."""
         groups: list[MessageGroup] = []
         while count and self._queue:
-            # A message that may have killed a process or failed a whole batch is retried alone.
-            if self._queue[0].deaths or (self.batch and self._queue[0].tries):
+            # Suspects are kept apart from other messages, and a message from a failed batch is retried alone.
+            first = self._queue[0]
+            is_from_failed_batch = self.batch and first.tries
+            if first.deaths or is_from_failed_batch:
                 if groups:
                     break
-                count = 1
+                count = min(
+                    count, len(first.places), 1 if is_from_failed_batch else suspect_room(len(first.deaths), ())
+                )
             group = self._queue.popleft()
             if len(group.places) > count:
                 self._queue.appendleft(group.part(group.places[count:]))
