@@ -67,7 +67,9 @@ class SuspectPlacement:
 
     def release(self, number: int, is_over: Callable[[int], bool]) -> None:
         """Free the instances that are used or reserved by the job's suspects for which `is_over` is true."""
-        for suspects in (self.reservations, *self._running.values()):
+        for suspect in [one for one in self.reservations if one[0] == number and is_over(one[1])]:
+            del self.reservations[suspect]
+        for suspects in self._running.values():
             for suspect in [one for one in suspects if one[0] == number and is_over(one[1])]:
                 del suspects[suspect]
         self._running = {peer: suspects for peer, suspects in self._running.items() if suspects}
