@@ -1,4 +1,4 @@
-"""An instance of a butterfly server by hand, for the tests of its node."""
+"""A hand-driven butterfly instance for testing its node."""
 
 from __future__ import annotations
 

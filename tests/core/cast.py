@@ -1,4 +1,4 @@
-"""The cast of the tests of nodes: peers, routes, batches, and nodes under harness with their links up."""
+"""Shared fixtures for node tests: peers, routes, batches, and connected nodes in a harness."""
 
 from __future__ import annotations
 

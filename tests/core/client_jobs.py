@@ -1,4 +1,4 @@
-"""Clients with a job on its way, for the tests of the client's node."""
+"""Clients with a job in flight, for testing the client's node."""
 
 from __future__ import annotations
 

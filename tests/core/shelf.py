@@ -1,4 +1,4 @@
-"""The primary of a store without a node around it, and what its world tells it."""
+"""A store primary without its node, with helpers that feed it events."""
 
 from __future__ import annotations
 

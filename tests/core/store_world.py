@@ -1,5 +1,6 @@
-"""The world of a store's nodes, by hand: processes with disks, frames on their way, and a registry. Nothing moves by
-itself; what it does to them is up to the test."""
+"""A hand-driven environment for store nodes: processes with disks, frames in transit, and a registry. Nothing happens
+unless the test makes it happen.
+"""
 
 from __future__ import annotations
 

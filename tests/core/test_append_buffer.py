@@ -1,4 +1,4 @@
-"""What an append costs, counted in bytes: on the disk, on the link to other copies, and in memory."""
+"""The cost of an append in bytes: on disk, on the link to replicas, and in memory."""
 
 from __future__ import annotations
 
@@ -28,8 +28,8 @@ def append(store: StoreCopy, value: bytes, key: str = "book") -> tuple[LogEntry,
 
 
 @pytest.mark.parametrize("size", [1_000_000, 16_000_000])
-def test_an_append_costs_what_is_appended_whatever_is_there(size: int) -> None:
-    """A block at most on the disk, and on the link the new bytes alone."""
+def test_append_cost_does_not_depend_on_the_size_of_the_value(size: int) -> None:
+    """It writes at most one block to disk, and sends only the new bytes."""
     store = StoreCopy.empty(9)
     append(store, bytes(size))
     append(store, b"x")
@@ -41,8 +41,8 @@ def test_an_append_costs_what_is_appended_whatever_is_there(size: int) -> None:
     assert item is not None and bytes(item.value) == bytes(size) + b"x" * 30_001
 
 
-def test_values_share_the_bytes_that_they_begin_with() -> None:
-    """Ten thousand states of a value are one buffer; one that was taken back leaves no trace in the next."""
+def test_versions_of_a_value_share_their_common_prefix() -> None:
+    """Ten thousand versions use one buffer, and a rolled-back version does not affect the next."""
     first = AppendBuffer(bytearray(b"a" * 1_000))
     states = [first]
     for _ in range(10_000):
@@ -52,8 +52,8 @@ def test_values_share_the_bytes_that_they_begin_with() -> None:
     assert bytes(states[5].plus(b"c")) == b"a" * 1_000 + b"b" * 5 + b"c" and bytes(states[6])[-1:] == b"b"
 
 
-def test_a_copy_in_place_of_another_writes_only_the_values_that_differ() -> None:
-    """Each of the three has grown to the same size."""
+def test_replacing_a_replica_writes_only_the_values_that_differ() -> None:
+    """All three values have grown to the same size."""
     one, same, other = stores = [StoreCopy.empty(9) for _ in range(3)]
     for store, end in zip(stores, (b"a", b"a", b"b"), strict=True):
         append(store, bytes(BLOCK_BYTES))
@@ -64,8 +64,8 @@ def test_a_copy_in_place_of_another_writes_only_the_values_that_differ() -> None
     assert written[-1] is other.get("book")
 
 
-def test_what_is_kept_for_watches_is_bounded_when_long_values_go() -> None:
-    """A value that grew weighs on the past once another stands in its place."""
+def test_watch_history_stays_bounded_when_long_values_are_replaced() -> None:
+    """A grown value counts against the history once it is overwritten."""
     store = StoreCopy.empty(9)
     for key in map(str, range(30)):
         append(store, bytes(BLOCK_BYTES), key)
@@ -77,8 +77,8 @@ def test_what_is_kept_for_watches_is_bounded_when_long_values_go() -> None:
 
 
 @pytest.mark.parametrize("last", [Op.SET, Op.DELETE, Op.DROP])
-def test_a_long_value_weighs_on_the_past_once_it_has_gone(last: Op) -> None:
-    """Until then it is the store's."""
+def test_long_value_counts_against_the_history_once_it_is_deleted(last: Op) -> None:
+    """Until then it counts against the store."""
     store, weights = StoreCopy.empty(9), list[int]()
     for op, value in ((Op.SET, b""), (Op.APPEND, bytes(BLOCK_BYTES + 1)), (Op.APPEND, bytes(5)), (last, b"")):
         version, before = store.version + 1, store._history._bytes
@@ -87,8 +87,8 @@ def test_a_long_value_weighs_on_the_past_once_it_has_gone(last: Op) -> None:
     assert weights == [0, BLOCK_BYTES + 1, 5, BLOCK_BYTES + 6]
 
 
-def test_a_short_value_is_written_whole() -> None:
-    """Up to the size of a block."""
+def test_short_value_is_written_whole() -> None:
+    """Short means up to one block."""
     store = StoreCopy.empty(9)
     for size, form in ((BLOCK_BYTES - 1, bytes), (1, bytes), (1, AppendBuffer)):
         append(store, bytes(size))
@@ -96,8 +96,8 @@ def test_a_short_value_is_written_whole() -> None:
         assert item is not None and type(item.value) is form
 
 
-def test_a_grown_value_in_place_of_another_leaves_no_block_of_it() -> None:
-    """Whatever stood there, in whichever form."""
+def test_overwriting_with_a_grown_value_leaves_no_old_blocks() -> None:
+    """This holds however the old value was stored."""
     short, long = AppendBuffer(bytearray(b"s" * (BLOCK_BYTES + 1))), AppendBuffer(bytearray(b"l" * (3 * BLOCK_BYTES)))
     disk = dict(disk_changes([KeyRow("k", StoreItem(long, 1))]))
     disk |= disk_changes([KeyRow("k", None, len(long)), KeyRow("k", StoreItem(short, 2))])
@@ -105,8 +105,8 @@ def test_a_grown_value_in_place_of_another_leaves_no_block_of_it() -> None:
     assert there == dict(disk_changes([KeyRow("k", StoreItem(short, 2))]))
 
 
-def test_a_copy_in_place_of_another_leaves_no_block_of_its_values() -> None:
-    """Neither of keys that are gone, nor of shorter values under the same key."""
+def test_replacing_a_replica_leaves_no_old_blocks() -> None:
+    """This covers deleted keys and keys whose value became shorter."""
     old, new = StoreCopy.empty(9), StoreCopy.empty(9)
     for store, key, size in ((old, "gone", 3), (old, "kept", 3), (new, "kept", 1)):
         for value in (b"x", bytes(size * BLOCK_BYTES)):

@@ -1,4 +1,4 @@
-"""When a store's primary speaks to another copy again, and when it waits for it no more. To the moment."""
+"""The exact times at which a store's primary resends to a replica or stops waiting for it."""
 
 from __future__ import annotations
 
@@ -24,8 +24,8 @@ def pending() -> Backups:
     return others
 
 
-def test_a_copy_is_asked_again_when_a_later_word_has_arrived_and_its_answer_has_not() -> None:
-    """The same under the same number: it may have had the first."""
+def test_command_is_resent_if_a_later_ping_is_answered_first() -> None:
+    """It keeps its number, because the replica may have received the original."""
     others = pending()
     for arrived_to, times in ((BEGIN + RESEND_AFTER_NS - 1, 1), (BEGIN + RESEND_AFTER_NS, 2)):
         others.by_peer[PEER].link.arrived_to = arrived_to
@@ -33,16 +33,16 @@ def test_a_copy_is_asked_again_when_a_later_word_has_arrived_and_its_answer_has_
         assert others.commands == [(PEER, 1, TermRequest(5))] * times
 
 
-def test_a_copy_that_says_nothing_is_not_waited_for() -> None:
-    """Nobody can know how far it is."""
+def test_silent_replica_is_not_waited_for() -> None:
+    """Its position is unknown."""
     others = pending()
     assert not others.has_reported(PEER, BEGIN + REPLICA_LOST_AFTER_NS - 1) and others.has_reported(
         PEER, BEGIN + REPLICA_LOST_AFTER_NS
     )
 
 
-def test_a_copy_whose_disk_is_full_gets_nothing_for_a_while() -> None:
-    """It would only refuse it once more."""
+def test_replica_with_a_full_disk_is_paused() -> None:
+    """It would only refuse the command again."""
     others = pending()
     others.on_answer(PEER, 1, State(5, "theirs", True, Position(4, 9), 0, "no space"), BEGIN)
     for now, count in ((BEGIN + REPLICA_LOST_AFTER_NS - 1, 1), (BEGIN + REPLICA_LOST_AFTER_NS, 2)):
@@ -51,8 +51,8 @@ def test_a_copy_whose_disk_is_full_gets_nothing_for_a_while() -> None:
     assert isinstance(others.commands[1].command, SnapshotChunk)
 
 
-def test_a_copy_is_known_at_its_new_address_when_the_former_one_goes() -> None:
-    """A disk keeps its name, whichever process has it."""
+def test_replica_is_found_at_its_new_address() -> None:
+    """A disk keeps its identity across processes."""
     others, empty = pending(), instance_of("shelf", 2)
     siblings = {PEER: SHELF, empty.peer: empty}
     others.link_to([*siblings], siblings, BEGIN)
@@ -65,8 +65,8 @@ def test_a_copy_is_known_at_its_new_address_when_the_former_one_goes() -> None:
     assert not others.by_name
 
 
-def test_only_the_answer_to_the_latest_command_says_how_far_a_copy_is() -> None:
-    """Once; and it is a sign of life."""
+def test_only_the_answer_to_the_latest_command_updates_a_replicas_position() -> None:
+    """It counts once, and also as a sign of life."""
     others = pending()
     link = others.by_peer[PEER].link
     link.suspected = True
@@ -76,8 +76,8 @@ def test_only_the_answer_to_the_latest_command_says_how_far_a_copy_is() -> None:
         assert link.suspected == (far == 7)
 
 
-def test_a_copy_that_lacks_too_much_gets_all_of_it_piece_by_piece(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Each once, and of one moment; then what was written meanwhile."""
+def test_replica_that_is_far_behind_gets_a_snapshot_in_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each chunk is sent once, followed by the writes made in the meantime."""
     monkeypatch.setattr("palm.core.store.snapshot.CHUNK_ROWS", 3)
     copy, other = (Replica(name, StoreCopy.empty(epoch), durable=False) for name, epoch in (("mine", 5), ("theirs", 4)))
     others = Backups(copy, 5, cluster="palm", server="shelf", last_number=0)
@@ -98,8 +98,8 @@ def test_a_copy_that_lacks_too_much_gets_all_of_it_piece_by_piece(monkeypatch: p
     assert sent[:3] == [0, 1, "entries"] and sent[-1] == "entries" and other.store.position == copy.store.position
 
 
-def test_entries_travel_together_up_to_a_mebibyte_or_256() -> None:
-    """A larger one alone."""
+def test_entries_are_batched_up_to_one_mebibyte_or_256_entries() -> None:
+    """A larger entry is sent alone."""
 
     def together(count: int, size: int) -> int:
         request = Request(Op.SET, "a", bytes(size))
@@ -116,8 +116,8 @@ def test_entries_travel_together_up_to_a_mebibyte_or_256() -> None:
     assert [together(*each) for each in sizes] == [256, 256, 2, 1, 1, 0]
 
 
-def test_a_copy_takes_each_entry_and_each_piece_once_and_in_order() -> None:
-    """Whatever comes again, or too early."""
+def test_replica_applies_each_entry_and_chunk_once_and_in_order() -> None:
+    """Duplicates and early arrivals are ignored."""
     entries = [LogEntry(Position(5, v), Request(Op.APPEND, "a", b"%d" % v), JobId(PEER, 1, 1), v) for v in range(1, 6)]
     copy, source = (Replica(name, StoreCopy.empty(5), durable=False) for name in ("theirs", "mine"))
     for first, last, there in ((0, 2, b"12"), (3, 5, b"12"), (0, 4, b"1234"), (1, 3, b"1234"), (4, 5, b"12345")):
@@ -132,8 +132,8 @@ def test_a_copy_takes_each_entry_and_each_piece_once_and_in_order() -> None:
         assert len(copy.store) == keys
 
 
-def test_a_copy_gets_only_what_is_on_the_primarys_own_disk() -> None:
-    """What that may still refuse is nobody else's business. A copy at the same position of other data has nothing."""
+def test_replica_gets_only_entries_that_the_primary_has_persisted() -> None:
+    """A replica at the same position of different data counts as empty."""
     copy = Replica("mine", StoreCopy.empty(5), durable=True)
     others = Backups(copy, 5, cluster="palm", server="shelf", last_number=0)
     others.link_to([PEER], {PEER: SHELF}, BEGIN)
@@ -155,8 +155,8 @@ def test_a_copy_gets_only_what_is_on_the_primarys_own_disk() -> None:
     assert isinstance(others.commands[1].command, SnapshotChunk)
 
 
-def test_who_fetches_a_copy_anew_gets_it_as_it_is_by_then(monkeypatch: pytest.MonkeyPatch) -> None:
-    """All pieces are of the moment of the first one."""
+def test_refetching_a_replica_takes_a_new_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
+    """All chunks reflect the time of the first one."""
     monkeypatch.setattr("palm.core.store.snapshot.CHUNK_ROWS", 2)
     source = Replica("mine", StoreCopy.empty(5), durable=False)
     for version in range(1, 4):

@@ -1,4 +1,4 @@
-"""Routes with branches: what is written, what follows what, and what is refused."""
+"""Parsing and validation of routes with branches."""
 
 from __future__ import annotations
 
@@ -25,8 +25,7 @@ def branching(*route: Any) -> Branching:
     return parsed
 
 
-def test_branches_follow_a_stage_and_meet_in_the_next() -> None:
-    """The example of the protocol."""
+def test_branches_start_after_a_stage_and_join_at_the_next() -> None:
     route = branching("a.split", [["b.left"], ["c.right", "d.more"]], "e.join")
     assert [str(stage) for stage in route] == ["a.split", "b.left", "c.right", "d.more", "e.join"]
     assert route.shape == ".[.|..]." and route.after == (4, 4, 3, 4, 5)
@@ -35,8 +34,8 @@ def test_branches_follow_a_stage_and_meet_in_the_next() -> None:
     assert [list(stages_before(route, stage)) for stage in range(1, 5)] == [[0], [0], [2], [0, 1, 3]]
 
 
-def test_branches_may_end_in_the_caller_have_names_and_stand_in_branches() -> None:
-    """A mapping names them; two that begin with one stage have no name."""
+def test_branches_can_end_at_the_caller_be_named_and_be_nested() -> None:
+    """A mapping names them. Two that start with the same stage have no name."""
     route = branching("a.s", {"x": ["b.f", [["c.g"], ["c.g"]], "d.j"], "y": ["e.h"]})
     assert route.shape == ".[x:.[.|.].|y:.]"
     assert route.after == (6, 4, 4, 4, 6, 6) and route.joins == {4: 1}
@@ -45,8 +44,8 @@ def test_branches_may_end_in_the_caller_have_names_and_stand_in_branches() -> No
     assert build_route(list(route), route.shape) == route
 
 
-def test_a_route_without_branches_is_a_plain_tuple() -> None:
-    """Nothing of this is paid for where it is not used."""
+def test_route_without_branches_is_a_plain_tuple() -> None:
+    """Such routes pay nothing for the feature."""
     route = parse_route(["a.f", "b.g"])
     assert type(route) is tuple and stage_after(route, 0) == 1 and branches_after(route, 0) == ()
     assert branching("a.f", [["b.g"], ["c.h"]]) != parse_route(["a.f", "b.g", "c.h"])
@@ -69,15 +68,15 @@ def test_a_route_without_branches_is_a_plain_tuple() -> None:
         ((payload for payload in (b"x", b"y")), "<generator .* is not a stage.*wrong order"),
     ],
 )
-def test_a_route_that_is_none_says_what_is_wrong(route: Any, said: str) -> None:
-    """Each names what it found and the way out."""
+def test_invalid_route_explains_the_problem(route: Any, said: str) -> None:
+    """Each error shows the input and how to fix it."""
     with pytest.raises(BadRequest, match=said):
         parse_route(route)
 
 
 @pytest.mark.parametrize("named", [False, True])
-def test_branches_stand_in_one_another_to_a_limit(named: bool) -> None:
-    """Deeper ones are refused, also where they come from the wire, and however deep they are."""
+def test_branch_nesting_is_limited(named: bool) -> None:
+    """Deeper routes are rejected at any depth, including those from the wire."""
 
     def nested(depth: int) -> Any:
         route: Any = ["a.f"]
@@ -101,14 +100,14 @@ def test_branches_stand_in_one_another_to_a_limit(named: bool) -> None:
     [".[.|.]..", ".[.|.]...", ".[.|.|.|.]", ".[.|.]", ".[.|.", ".[.|.].]", ".[.|.][.|.]", ".[.|"]
     + [".[x.|.].", ".[xy.|.].", ".[x y:.|.]."],
 )
-def test_a_shape_that_is_not_that_of_the_stages_is_refused(shape: str) -> None:
-    """It comes from the wire."""
+def test_shape_that_does_not_match_the_stages_is_rejected(shape: str) -> None:
+    """Shapes arrive over the wire."""
     with pytest.raises(BadRequest):
         build_route([Stage("a", "f")] * 4, shape)
 
 
-def test_a_route_is_cut_behind_a_stage_that_is_in_no_branch() -> None:
-    """Each half has its own branches."""
+def test_route_can_be_cut_after_a_stage_outside_branches() -> None:
+    """Each half keeps its own branches."""
     first, second = ["a.s", [["b.f"], ["c.g"]], "d.j"], ["e.s", [["f.l"], ["g.m"]]]
     assert cut_route(branching(*first, *second), 3) == (branching(*first), branching(*second))
     assert cut_route(branching(*first), 3) == (branching(*first), ())

@@ -1,4 +1,4 @@
-"""The node of a butterfly's instance, by hand: who may act, whose word is taken, and what becomes of the work."""
+"""The butterfly node's roles, terms and handling of work."""
 
 from __future__ import annotations
 
@@ -49,16 +49,16 @@ from tests.core.butterfly_instance import LEADER, ME, PLAIN, WORKER, Instanced
 from tests.core.cast import CLIENT, FIRST, JOB, OTHER_CLIENT, batch_of, instance_of, latest_ping, peer_of, upper
 
 
-def test_who_does_not_lead_takes_nothing_from_clients():
-    """It says BUSY: who leads will be known soon."""
+def test_worker_rejects_messages_from_clients():
+    """It answers BUSY, because the leader will soon be known."""
     node = Instanced()
     node.receive(0, 1)
     assert node.answers() == [(0, Status.BUSY), (1, Status.BUSY)]
     assert node.invoked() == [] and node.node.server.counters.turned_away == 2
 
 
-def test_a_leader_that_is_alone_works_itself():
-    """And says in the registry what it is. Messages that came together may end one after another."""
+def test_lone_leader_runs_messages_itself():
+    """It publishes its role. Messages of one batch may finish separately."""
     node = Instanced()
     node.elect(term=5)
     node.receive(0, 1)
@@ -69,8 +69,8 @@ def test_a_leader_that_is_alone_works_itself():
 
 
 @pytest.mark.parametrize("drains", [False, True])
-def test_what_a_lone_leader_did_not_begin_may_be_asked_for_again(drains: bool):
-    """Nobody waited for it, as its client was away. One that leaves is not the one to ask."""
+def test_lone_leader_rejects_abandoned_messages_so_that_they_can_be_resent(drains: bool):
+    """Their client was disconnected. A draining leader answers AWAY."""
     node = Instanced()
     node.elect(term=5)
     node.receive(0, 1)
@@ -82,8 +82,8 @@ def test_what_a_lone_leader_did_not_begin_may_be_asked_for_again(drains: bool):
     assert node.invoked() == ([] if drains else [0])
 
 
-def test_a_leader_with_a_worker_hands_out_what_it_asks_for_and_runs_nothing():
-    """Under its term; the worker's answer goes to the client."""
+def test_leader_with_a_worker_assigns_messages_and_runs_none():
+    """They carry its term, and the worker's answer goes to the client."""
     node = Instanced()
     node.elect(term=5)
     node.hire(credit=2)
@@ -95,8 +95,8 @@ def test_a_leader_with_a_worker_hands_out_what_it_asks_for_and_runs_nothing():
     assert node.legs()[1:] == [(WORKER, Leg.TO_WORKER, 5, [2])]
 
 
-def test_a_leader_says_of_nothing_that_a_worker_has_that_it_has_it():
-    """It may be lost on the way there; the client asks the worker, too."""
+def test_leader_does_not_claim_to_hold_messages_that_are_at_a_worker():
+    """They may have been lost in transit, and the client asks the worker too."""
     node = Instanced()
     node.elect(term=5)
     node.hire(credit=2)
@@ -105,8 +105,8 @@ def test_a_leader_says_of_nothing_that_a_worker_has_that_it_has_it():
     assert node.told(CLIENT)[-1] == Has(7, 1, (2,))
 
 
-def test_who_has_a_message_that_is_given_up_hears_of_it():
-    """Its leader gives it to nobody else; one that is queued goes nowhere."""
+def test_cancellation_reaches_the_worker_that_holds_the_message():
+    """The message is not reassigned, and a queued one is dropped."""
     node = Instanced()
     node.elect(term=5)
     node.hire(credit=1)
@@ -117,8 +117,8 @@ def test_who_has_a_message_that_is_given_up_hears_of_it():
     assert node.legs() == [(WORKER, Leg.TO_WORKER, 5, [0])] and node.answers() == []
 
 
-def test_what_waits_for_a_client_that_is_away_is_given_to_nobody():
-    """It sends that again, should it come back."""
+def test_queued_messages_of_a_disconnected_client_are_not_assigned():
+    """The client resends them if it returns."""
     node = Instanced()
     node.elect(term=5)
     node.hire(credit=1)
@@ -132,8 +132,8 @@ def test_what_waits_for_a_client_that_is_away_is_given_to_nobody():
     assert node.answers() == [(1, Status.BUSY), (0, Status.OK)], "what a worker had is answered all the same"
 
 
-def test_a_worker_that_says_anything_is_not_silent():
-    """What it wants may not have come."""
+def test_any_message_from_a_worker_counts_as_a_sign_of_life():
+    """Its `Pull` may have been lost."""
     for heartbeat in (False, True):
         node = Instanced()
         node.elect(term=5)
@@ -149,8 +149,8 @@ def test_a_worker_that_says_anything_is_not_silent():
 
 
 @pytest.mark.parametrize("scatter", [None, Policy()])
-def test_a_leader_hears_from_a_client_who_died_with_a_message_before(scatter: Policy | None):
-    """The third death is the last, also where the leader knows of one only."""
+def test_leader_counts_the_earlier_deaths_that_a_client_reports(scatter: Policy | None):
+    """The third death is final, even if this leader saw only one."""
     node = Instanced(scatter)
     node.elect(term=5)
     node.hire()
@@ -161,8 +161,8 @@ def test_a_leader_hears_from_a_client_who_died_with_a_message_before(scatter: Po
     assert node.answers() == [(0, Status.DEAD_LETTERED)]
 
 
-def test_a_message_takes_what_is_left_of_its_time_to_its_worker():
-    """It has waited for that one."""
+def test_worker_gets_the_remaining_time_to_the_deadline():
+    """The time spent waiting for a worker is subtracted."""
     node = Instanced()
     node.elect(term=5)
     node.hire(credit=1)
@@ -172,8 +172,8 @@ def test_a_message_takes_what_is_left_of_its_time_to_its_worker():
     assert [send.batch.remaining for send in node.of(Send) if send.peer == WORKER] == [5 * NS, 4 * NS]
 
 
-def test_a_leader_answers_itself_what_is_built_in():
-    """It is the leader that is asked, and its workers may be busy; nothing of its credit is used up."""
+def test_leader_runs_built_in_functions_itself():
+    """They concern the leader, and use none of its capacity."""
     node = Instanced()
     node.elect(term=5)
     node.hire(credit=1)
@@ -188,8 +188,8 @@ def test_a_leader_answers_itself_what_is_built_in():
     assert node.of(Drained), "nothing runs here any more"
 
 
-def test_an_answer_of_another_term_or_of_nobody_s_message_is_dropped():
-    """Counted as stale."""
+def test_answer_for_another_term_or_an_unknown_message_is_dropped():
+    """It is counted as stale."""
     node = Instanced()
     node.elect(term=5)
     node.hire()
@@ -201,8 +201,8 @@ def test_an_answer_of_another_term_or_of_nobody_s_message_is_dropped():
     assert node.node.server.counters.stale == 3
 
 
-def test_a_leader_whose_time_is_over_does_nothing_more():
-    """Whatever it hears first when it wakes: an answer is not passed on, and nothing is handed out."""
+def test_leader_does_nothing_after_its_term_expires():
+    """Whichever event comes first after a pause, nothing is forwarded or assigned."""
     node = Instanced()
     node.elect(term=5, seconds=3)
     node.hire(credit=1)
@@ -214,16 +214,16 @@ def test_a_leader_whose_time_is_over_does_nothing_more():
     assert node.answers() == [(1, Status.BUSY)], "what nobody had is given back, and no more"
 
 
-def test_a_leader_s_tick_comes_when_its_time_is_over():
-    """It need not be woken by anything else."""
+def test_leader_gets_a_tick_when_its_term_expires():
+    """It does not depend on another event to notice."""
     node = Instanced()
     node.elect(term=5, seconds=3)
     node.advance(3.5)
     assert node.of(PublishRole) == [PublishRole("alone", 5), PublishRole("worker", 0)]
 
 
-def test_what_a_lone_leader_runs_when_its_time_is_over_comes_to_nothing():
-    """Its client has asked the next leader for it."""
+def test_lone_leaders_results_are_dropped_after_its_term_expires():
+    """The client has resent the messages to the next leader."""
     node = Instanced()
     node.elect()
     node.receive(0)
@@ -232,8 +232,8 @@ def test_what_a_lone_leader_runs_when_its_time_is_over_comes_to_nothing():
     assert node.answers() == []
 
 
-def test_a_renewed_lease_lengthens_the_time():
-    """The term stays."""
+def test_lease_renewal_extends_the_term():
+    """The term number stays the same."""
     node = Instanced()
     node.elect(term=5, seconds=3)
     node.advance(2)
@@ -242,8 +242,8 @@ def test_a_renewed_lease_lengthens_the_time():
     assert node.of(PublishRole) == [PublishRole("alone", 5)]
 
 
-def test_a_leader_that_hears_of_a_later_one_steps_down_and_works_for_it():
-    """As it does when the registry says that its key is gone."""
+def test_leader_steps_down_and_works_for_a_later_leader():
+    """It also steps down when the registry reports that its key is gone."""
     node = Instanced()
     node.elect(term=5)
     sibling = node.sibling(LEADER, "leader", 9)
@@ -255,8 +255,8 @@ def test_a_leader_that_hears_of_a_later_one_steps_down_and_works_for_it():
     assert other.of(PublishRole)[-1] == PublishRole("worker", 0)
 
 
-def test_an_instance_that_leaves_does_not_begin_to_lead():
-    """It would leave with what it took."""
+def test_draining_instance_does_not_start_leading():
+    """It would exit with the messages that it accepted."""
     node = Instanced()
     node.post(DrainAsked())
     node.elect()
@@ -265,8 +265,8 @@ def test_an_instance_that_leaves_does_not_begin_to_lead():
 
 
 @pytest.mark.parametrize("once", [False, True])
-def test_a_leader_that_hands_over_says_so_of_what_its_workers_run(once: bool):
-    """The next leader asks them. What must not run twice is not asked for again."""
+def test_draining_leader_rejects_the_messages_that_its_workers_are_running(once: bool):
+    """The next leader asks the workers. At-most-once messages are not rejected."""
     node = Instanced()
     node.elect()
     node.hire()
@@ -275,8 +275,8 @@ def test_a_leader_that_hands_over_says_so_of_what_its_workers_run(once: bool):
     assert node.answers() == ([] if once else [(0, Status.AWAY)])
 
 
-def test_nobody_works_for_a_worker_or_for_an_earlier_leader():
-    """When the latest leader is gone, the next one is awaited."""
+def test_instance_does_not_work_for_a_worker_or_an_earlier_leader():
+    """When the latest leader is gone, it waits for the next one."""
     node = Instanced()
     node.sibling(WORKER)
     assert node.told(WORKER) == []
@@ -286,8 +286,8 @@ def test_nobody_works_for_a_worker_or_for_an_earlier_leader():
     assert node.told(LEADER) == []
 
 
-def test_a_worker_that_can_run_nothing_says_so():
-    """Its leader gives its messages to others."""
+def test_worker_reports_that_it_cannot_run_anything():
+    """Its leader reassigns its messages."""
     node = Instanced(concurrent=True)
     node.sibling(LEADER, "leader", 5)
     for why in ("ended with 1", ""):
@@ -299,8 +299,8 @@ def test_a_worker_that_can_run_nothing_says_so():
     ]
 
 
-def test_a_worker_says_that_it_does_not_hear_its_leader():
-    """In the registry, which the leader may reach when it reaches nobody else; and that it hears it again."""
+def test_worker_reports_a_silent_leader_in_the_registry():
+    """The leader may still reach the registry. The report is cleared when it responds."""
     node = Instanced()
     node.sibling(LEADER, "leader", 9)
     node.advance(2.5)
@@ -308,8 +308,8 @@ def test_a_worker_says_that_it_does_not_hear_its_leader():
     assert node.of(PublishRole) == [PublishRole("worker", 0, silent_leader=LEADER), PublishRole("worker", 0)]
 
 
-def test_who_follows_a_silent_leader_does_not_wait_for_it_to_work():
-    """Of two instances the one that is heard works alone at once."""
+def test_successor_does_not_wait_for_a_silent_leader_to_become_its_worker():
+    """Of two instances, the reachable one starts working alone at once."""
     node = Instanced()
     node.sibling(LEADER, "leader", 9)
     node.advance(2.5)
@@ -340,22 +340,22 @@ class Doubted(Instanced):
         return bool(self.of(StepAside))
 
 
-def test_a_leader_that_most_do_not_hear_steps_aside():
-    """One who does not may be to blame itself; two of three are not."""
+def test_leader_steps_down_if_most_workers_cannot_reach_it():
+    """One worker of three may itself be at fault; two are enough."""
     assert Doubted(LEADER, WORKER).live(1.5)
     assert not Doubted(WORKER).live(10)
 
 
-def test_a_leader_steps_aside_as_soon_as_the_others_have_complained_for_a_second():
-    """Not at the heartbeat after that: callers wait meanwhile."""
+def test_leader_steps_down_after_exactly_a_second_of_complaints():
+    """It does not wait for the next heartbeat, because callers are blocked."""
     policy = StepDownPolicy()
     assert not any(policy.should_step_down(unheard, at) for unheard, at in ((False, 1), (True, NS // 2), (True, NS)))
     assert policy.due == NS + 1
     assert policy.should_step_down(True, policy.due)
 
 
-def test_a_worker_says_that_a_caller_does_not_hear_its_leader():
-    """For as long as the caller says so."""
+def test_worker_reports_that_a_caller_cannot_reach_the_leader():
+    """The report lasts for as long as the caller repeats it."""
     node = Instanced()
     node.sibling(LEADER, "leader", 9)
     node.post(ControlReceived(CLIENT, Ping(1, unheard=LEADER)), ControlReceived(CLIENT, Ping(2)))
@@ -365,8 +365,8 @@ def test_a_worker_says_that_a_caller_does_not_hear_its_leader():
     ]
 
 
-def test_a_leader_that_a_caller_does_not_hear_steps_aside_where_most_others_hear_that_one():
-    """Also of two instances, though another client is heard."""
+def test_leader_steps_down_if_most_instances_report_a_caller_that_cannot_reach_it():
+    """This also applies with two instances, even if another client can reach it."""
     node = Doubted()
     for peer, missed in ((LEADER, ME), (WORKER, "")):
         node.post(
@@ -379,8 +379,7 @@ def test_a_leader_that_a_caller_does_not_hear_steps_aside_where_most_others_hear
     assert node.live(1.5)
 
 
-def test_of_two_instances_the_one_whom_clients_reach_leads():
-    """Its only worker does not hear it; but who is heard by a client leads on."""
+def test_of_two_partitioned_instances_the_one_that_clients_reach_leads():
     node = Doubted(WORKER)
     node.post(InstanceDown("one", LEADER))
     assert not node.live(10)
@@ -388,8 +387,8 @@ def test_of_two_instances_the_one_whom_clients_reach_leads():
     assert node.of(StepAside)
 
 
-def test_a_leader_that_slept_waits_for_what_came_meanwhile():
-    """They complain of its sleep, and take it back when it wakes."""
+def test_paused_leader_catches_up_before_it_considers_stepping_down():
+    """The workers complain about the pause, and withdraw that when it resumes."""
     node = Doubted()
     node.now += 4 * NS
     node.complain(LEADER)
@@ -399,8 +398,8 @@ def test_a_leader_that_slept_waits_for_what_came_meanwhile():
     assert not node.live(3)
 
 
-def test_a_leader_that_slept_without_a_registry_looks_around_first():
-    """Awake it goes on leading for as long as that is away; while it slept another may have been elected."""
+def test_paused_leader_checks_before_resuming_during_a_registry_outage():
+    """Another leader may have been elected during the pause."""
     node = Instanced()
     node.elect(term=5, seconds=5)
     node.post(InTouch(0))
@@ -413,8 +412,8 @@ def test_a_leader_that_slept_without_a_registry_looks_around_first():
     assert node.of(PublishRole)[-1] == PublishRole("alone", 5)
 
 
-def test_a_worker_runs_what_its_leader_hands_it_and_answers_to_it():
-    """Each message once, under the leader's term."""
+def test_worker_runs_its_leaders_messages_and_answers_the_leader():
+    """Each runs once, under the leader's term."""
     node = Instanced()
     node.sibling(LEADER, "leader", 5)
     leg = PLAIN.on(Leg.TO_WORKER, 5)
@@ -429,8 +428,8 @@ def test_a_worker_runs_what_its_leader_hands_it_and_answers_to_it():
     assert node.legs() == [(LEADER, Leg.FROM_WORKER, 5, [0])], "what did not reach the leader is there when it asks"
 
 
-def test_a_worker_does_not_run_what_is_over_or_another_servers():
-    """Its leader has not heard of that yet."""
+def test_worker_ignores_messages_of_an_ended_job_or_another_server():
+    """Its leader does not know yet."""
     node = Instanced()
     node.sibling(LEADER, "leader", 5)
     node.receive(0, header=Header(JOB, parse_route("two.f"), 0).on(Leg.TO_WORKER, 5), peer=LEADER)
@@ -439,8 +438,8 @@ def test_a_worker_does_not_run_what_is_over_or_another_servers():
     assert node.invoked() == [] and node.node.counters.stale == 2
 
 
-def test_a_worker_says_nothing_of_what_it_has_not_begun_of_a_job_that_is_over():
-    """Its leader hears of the end, too."""
+def test_worker_does_not_report_unstarted_messages_of_an_ended_job():
+    """The leader is told of the end too."""
     node = Instanced()
     node.sibling(LEADER, "leader", 5)
     node.receive(0, header=PLAIN.on(Leg.TO_WORKER, 5), peer=LEADER)
@@ -450,8 +449,8 @@ def test_a_worker_says_nothing_of_what_it_has_not_begun_of_a_job_that_is_over():
     assert node.legs() == []
 
 
-def test_a_worker_keeps_what_it_runs_for_a_client_that_only_its_leader_hears():
-    """And forgets the client some time after that."""
+def test_worker_keeps_running_messages_for_a_client_that_only_its_leader_reaches():
+    """It forgets the client some time afterwards."""
     node = Instanced()
     node.sibling(LEADER, "leader", 5)
     leg = Header(JobId(OTHER_CLIENT, 7, 1), FIRST, 0).on(Leg.TO_WORKER, 5)
@@ -467,8 +466,8 @@ def test_a_worker_keeps_what_it_runs_for_a_client_that_only_its_leader_hears():
     assert node.node.held() == []
 
 
-def test_what_two_leaders_asked_for_is_answered_to_the_later_one():
-    """It runs once, and the earlier one's word does not count any more."""
+def test_message_sent_by_two_leaders_is_answered_to_the_later_one():
+    """It runs once."""
     node = Instanced()
     for term in (5, 6):
         node.sibling(LEADER, "leader", term)
@@ -487,8 +486,8 @@ def test_worker_tells_its_leader_the_round_trip_time():
     assert [word for word in node.told(LEADER) if isinstance(word, Pull)][-1].trip_us == 200_000
 
 
-def test_answers_wait_for_others_while_there_is_other_work():
-    """A frame for each would cost more than a short function does; but no longer than a moment."""
+def test_worker_batches_its_answers_while_it_has_other_work():
+    """The delay is short."""
     node = Instanced()
     node.sibling(LEADER, "leader", 5)
     node.receive(0, 1, 2, header=PLAIN.on(Leg.TO_WORKER, 5), peer=LEADER)
@@ -500,8 +499,8 @@ def test_answers_wait_for_others_while_there_is_other_work():
     assert node.legs() == [(LEADER, Leg.FROM_WORKER, 5, [0])]
 
 
-def test_answers_outlast_news_of_their_leader_and_not_the_leader():
-    """It may listen elsewhere by now; once it is gone, the next one asks."""
+def test_pending_answers_survive_a_record_update_but_not_a_change_of_leader():
+    """The leader may only have moved. A new leader asks again."""
     node = Instanced()
     node.sibling(LEADER, "leader", 5)
     node.receive(0, 1, 2, 3, header=PLAIN.on(Leg.TO_WORKER, 5), peer=LEADER)
@@ -520,8 +519,8 @@ def test_answers_outlast_news_of_their_leader_and_not_the_leader():
     assert node.legs() == []
 
 
-def test_a_worker_hangs_up_on_the_leader_before():
-    """Not where the same one leads again."""
+def test_worker_disconnects_from_the_previous_leader():
+    """It stays connected if the same instance is elected again."""
     node = Instanced()
     node.sibling(LEADER, "leader", 5)
     node.sibling(LEADER, "leader", 6)
@@ -530,7 +529,7 @@ def test_a_worker_hangs_up_on_the_leader_before():
     assert node.of(HangUp) == [HangUp(LEADER)]
 
 
-def test_who_turned_away_a_message_that_must_not_run_twice_runs_no_late_copy_once_it_leads():
+def test_worker_that_rejected_an_at_most_once_message_ignores_a_duplicate_as_leader():
     """The client has sent it to another instance since."""
     node, once = Instanced(), Header(JOB, FIRST, 0, at_most_once=True)
     node.receive(0, header=once)
@@ -541,8 +540,8 @@ def test_who_turned_away_a_message_that_must_not_run_twice_runs_no_late_copy_onc
     assert node.invoked() == [0]
 
 
-def test_a_worker_that_leaves_asks_for_nothing_more():
-    """At once, and finishes what it has."""
+def test_draining_worker_asks_for_no_more_work():
+    """It says so at once, and finishes what it has."""
     node = Instanced()
     node.sibling(LEADER, "leader", 5)
     node.receive(0, header=PLAIN.on(Leg.TO_WORKER, 5), peer=LEADER)
@@ -552,8 +551,8 @@ def test_a_worker_that_leaves_asks_for_nothing_more():
     assert node.legs() == [(LEADER, Leg.FROM_WORKER, 5, [0])] and node.of(Drained) == [Drained()]
 
 
-def test_a_worker_says_what_it_wants_with_each_beat_and_no_more():
-    """However often something else looks at the clock."""
+def test_worker_sends_one_pull_per_heartbeat():
+    """Extra ticks do not add more."""
     node = Instanced()
     node.sibling(LEADER, "leader", 5)
     node.forget()
@@ -563,8 +562,8 @@ def test_a_worker_says_what_it_wants_with_each_beat_and_no_more():
     assert sum(isinstance(word, Pull) for word in node.told(LEADER)) == 4
 
 
-def test_a_worker_refuses_an_older_term_and_strangers():
-    """A leader that does not know that it is none is told nothing, and obeyed in nothing."""
+def test_worker_ignores_older_terms_and_unknown_leaders():
+    """A deposed leader is neither obeyed nor answered."""
     node = Instanced()
     node.sibling(LEADER, "leader", 5)
     node.receive(0, header=PLAIN.on(Leg.TO_WORKER, 4), peer=LEADER)
@@ -573,8 +572,8 @@ def test_a_worker_refuses_an_older_term_and_strangers():
     assert node.node.server.counters.stale == 2
 
 
-def test_a_worker_answers_the_next_leader_from_memory():
-    """What it has run under one leader it does not run for another one."""
+def test_worker_answers_the_next_leader_from_its_dedup_table():
+    """It does not rerun a message for a new leader."""
     node = Instanced()
     node.sibling(LEADER, "leader", 5)
     node.receive(0, header=PLAIN.on(Leg.TO_WORKER, 5), peer=LEADER)
@@ -587,8 +586,8 @@ def test_a_worker_answers_the_next_leader_from_memory():
     assert node.legs() == [(WORKER, Leg.FROM_WORKER, 9, [0])]
 
 
-def test_a_worker_that_is_elected_answers_clients_from_memory():
-    """One memory for both roles."""
+def test_elected_worker_answers_clients_from_its_dedup_table():
+    """Both roles share the table."""
     node = Instanced()
     node.sibling(LEADER, "leader", 5)
     node.receive(0, header=PLAIN.on(Leg.TO_WORKER, 5), peer=LEADER)
@@ -604,8 +603,8 @@ def test_a_worker_that_is_elected_answers_clients_from_memory():
     assert node.answers() == [(0, Status.OK)]
 
 
-def test_what_a_lost_worker_had_is_run_by_the_leader_when_there_is_nobody_else():
-    """After a while only: it may be what killed the worker."""
+def test_lone_leader_runs_a_lost_workers_messages_after_a_delay():
+    """They may have crashed the worker."""
     node = Instanced()
     node.elect(term=5)
     node.hire(credit=1)
@@ -620,8 +619,8 @@ def test_what_a_lost_worker_had_is_run_by_the_leader_when_there_is_nobody_else()
 
 
 @pytest.mark.parametrize("known", ["before", "after"])
-def test_a_leader_waits_for_a_worker_that_is_registered(known: str):
-    """Before the election or since: what kills who runs it should not kill one leader after another. Not for ever."""
+def test_leader_waits_for_a_registered_worker(known: str):
+    """Otherwise a poison message would crash one leader after another. The wait is limited."""
     node = Instanced()
     if known == "before":
         node.sibling(WORKER)
@@ -635,8 +634,8 @@ def test_a_leader_waits_for_a_worker_that_is_registered(known: str):
     assert node.invoked() == [0]
 
 
-def test_a_leader_waits_for_a_worker_once():
-    """News of one that asks for nothing is no other worker."""
+def test_leader_waits_for_each_worker_only_once():
+    """An update to the same worker's record does not restart the wait."""
     node = Instanced()
     node.elect()
     node.sibling(WORKER)
@@ -648,8 +647,7 @@ def test_a_leader_waits_for_a_worker_once():
     assert node.invoked() == [0]
 
 
-def test_a_worker_that_was_heard_a_moment_ago_has_lost_its_lease_and_not_its_life():
-    """Nothing speaks against what it had."""
+def test_recently_responsive_worker_that_loses_its_lease_leaves_no_suspects():
     node = Instanced()
     node.advance(10)
     node.elect(term=5)
@@ -659,8 +657,8 @@ def test_a_worker_that_was_heard_a_moment_ago_has_lost_its_lease_and_not_its_lif
     assert node.invoked() == [0]
 
 
-def test_a_message_asked_for_again_goes_to_its_worker_again():
-    """It, or the answer, may have been lost on the way; the worker's memory knows."""
+def test_resent_message_goes_to_the_same_worker_again():
+    """The message or its answer may have been lost, and the worker deduplicates."""
     node = Instanced()
     node.elect(term=5)
     node.hire()
@@ -675,8 +673,8 @@ def test_a_message_asked_for_again_goes_to_its_worker_again():
     assert node.legs() == [(WORKER, Leg.TO_WORKER, 5, [0])]
 
 
-def test_a_second_copy_that_cannot_leave_says_nothing_of_the_first():
-    """That may have ended its worker, and counts as a death once the worker is lost; nobody else has it before."""
+def test_bounced_repeat_does_not_free_the_message():
+    """The first copy may have crashed the worker, which counts once the worker is lost."""
     node = Instanced()
     node.elect(term=5)
     node.hire(credit=1)
@@ -692,8 +690,8 @@ def test_a_second_copy_that_cannot_leave_says_nothing_of_the_first():
     assert node.invoked() == [0]
 
 
-def test_what_must_not_run_twice_and_could_not_leave_goes_to_another_however_late_that_is_known():
-    """It is never sent a second time, so it was the first copy that came back."""
+def test_bounced_at_most_once_message_is_reassigned_however_late_the_bounce():
+    """It is never repeated, so it was the only copy that bounced."""
     node = Instanced()
     node.elect(term=5)
     node.hire(credit=1)
@@ -704,8 +702,8 @@ def test_what_must_not_run_twice_and_could_not_leave_goes_to_another_however_lat
     assert node.invoked() == [0]
 
 
-def test_work_of_an_earlier_term_comes_to_nothing():
-    """A leader that was alone, stepped down and leads again does not answer for what it ran before."""
+def test_results_from_an_earlier_term_are_dropped():
+    """A lone leader that is re-elected does not answer for what it ran before."""
     node = Instanced()
     node.elect(term=5)
     node.receive(0)
@@ -719,8 +717,8 @@ def test_work_of_an_earlier_term_comes_to_nothing():
     assert node.invoked() == [0]
 
 
-def test_what_ran_before_a_pause_is_no_answer_to_what_was_asked_after_it():
-    """A lone leader may lead again in the same term; what still runs then is another job's message."""
+def test_result_from_before_a_pause_does_not_answer_a_later_message():
+    """A lone leader may resume the same term while an old call is still running."""
     node = Instanced()
     node.elect(term=5, seconds=3)
     node.receive(0)
@@ -733,8 +731,8 @@ def test_what_ran_before_a_pause_is_no_answer_to_what_was_asked_after_it():
     assert node.answers() == []
 
 
-def test_a_worker_answers_its_leader_also_for_what_the_client_has_ended():
-    """Its memory has forgotten it, but the leader counts it as the worker's until it hears of it."""
+def test_worker_answers_its_leader_for_messages_that_ended_for_the_client():
+    """The leader counts them against the worker until it is told."""
     node = Instanced()
     node.sibling(LEADER, "leader", 5)
     leg = PLAIN.on(Leg.TO_WORKER, 5)
@@ -744,8 +742,8 @@ def test_a_worker_answers_its_leader_also_for_what_the_client_has_ended():
     assert [sequence for _, _, _, sequences in node.legs() for sequence in sequences] == [0, 1]
 
 
-def test_many_results_of_a_worker_go_on_as_parts_of_the_message():
-    """The leader makes the parts; the worker has said what execution they are of."""
+def test_leader_forwards_a_workers_many_results_as_parts():
+    """The worker supplies the id of the execution."""
     node = Instanced()
     node.elect(term=5)
     node.hire()
@@ -760,8 +758,8 @@ def test_many_results_of_a_worker_go_on_as_parts_of_the_message():
     ]
 
 
-def test_a_worker_hands_many_results_to_its_leader_as_they_are():
-    """Under the leader's term; once more from memory when it is asked again."""
+def test_worker_sends_many_results_to_its_leader_unsplit():
+    """A duplicate is answered from the dedup table."""
     node = Instanced()
     node.sibling(LEADER, "leader", 5)
     leg = PLAIN.on(Leg.TO_WORKER, 5)
@@ -772,8 +770,7 @@ def test_a_worker_hands_many_results_to_its_leader_as_they_are():
     assert [(item.payload, item.status) for item in node.sent_to(LEADER)] == [(split, Status.MANY)] * 2
 
 
-def test_a_leader_whose_messages_go_on_to_its_own_server_hears_who_comes_and_goes_there():
-    """As any stage does of the next one."""
+def test_leader_tracks_its_own_server_when_it_is_also_the_next_stage():
     node = Instanced()
     node.elect(term=5)
     node.receive(0, header=Header(JOB, parse_route(["one.f", "one.g"]), 0))
@@ -785,8 +782,8 @@ def test_a_leader_whose_messages_go_on_to_its_own_server_hears_who_comes_and_goe
     assert node.of(HangUp) == [HangUp(WORKER)]
 
 
-def test_what_a_lone_leader_runs_has_another_number_in_each_term():
-    """So that what two executions make of a message is never taken for one."""
+def test_lone_leader_never_reuses_a_ticket_across_terms():
+    """So the parts of two executions are never mixed."""
     node = Instanced()
     for term in (5, 9):
         node.elect(term=term)

@@ -1,4 +1,4 @@
-"""The node of an instance that leads a server of scatter and gather."""
+"""The node of a scatter-gather server's leader."""
 
 from __future__ import annotations
 
@@ -45,8 +45,8 @@ def scattering(policy: Policy = Policy()) -> Instanced:
     return node
 
 
-def test_a_leader_has_its_workers_scatter_run_parts_and_gather():
-    """It runs no user code itself; the client gets what gather made."""
+def test_leader_assigns_scatter_parts_and_gather_to_workers():
+    """It runs no user code, and the client gets the result of `gather`."""
     node = scattering()
     told(node, TaskKind.PART, SECOND_PART, payloads=[b"B"])
     told(node, TaskKind.PART, FIRST_PART, payloads=[b"A"])
@@ -57,8 +57,8 @@ def test_a_leader_has_its_workers_scatter_run_parts_and_gather():
     assert (node.invoked(), node.node.in_flight) == ([], 0)
 
 
-def test_a_lone_leader_scatters_and_gathers_by_itself():
-    """One task after another, where its functions run."""
+def test_lone_leader_scatters_and_gathers_by_itself():
+    """The tasks run one after another."""
     node = Instanced(Policy())
     node.elect(term=5)
     node.receive(0)
@@ -76,8 +76,8 @@ def test_a_lone_leader_scatters_and_gathers_by_itself():
     assert node.answers() == [(0, Status.OK)]
 
 
-def test_a_part_of_a_lost_worker_goes_to_another_one():
-    """The message does not notice."""
+def test_part_of_a_lost_worker_is_reassigned():
+    """The message is unaffected."""
     node = scattering()
     node.advance(2)
     node.post(InstanceDown("one", WORKER))
@@ -87,8 +87,8 @@ def test_a_part_of_a_lost_worker_goes_to_another_one():
     assert asked(node)[-1] == (TaskKind.GATHER, [0])
 
 
-def test_the_parts_of_a_message_asked_for_again_are_asked_for_again():
-    """Those that are missing, of the worker that has them."""
+def test_resent_message_repeats_its_missing_parts():
+    """Each goes to the worker that holds it."""
     node = scattering()
     told(node, TaskKind.PART, FIRST_PART, payloads=[b"A"])
     node.forget()
@@ -99,8 +99,8 @@ def test_the_parts_of_a_message_asked_for_again_are_asked_for_again():
     assert asked(node) == [(TaskKind.PART, [SECOND_PART])]
 
 
-def test_a_silent_part_costs_its_time_and_a_late_one_is_dropped():
-    """Gather gets the other; what comes later is stale."""
+def test_late_part_times_out_and_its_result_is_dropped():
+    """`gather` gets the other part."""
     node = scattering(Policy(partial="skip", part_deadline=NS))
     told(node, TaskKind.PART, FIRST_PART, payloads=[b"A"])
     node.advance(0.9)
@@ -114,8 +114,8 @@ def test_a_silent_part_costs_its_time_and_a_late_one_is_dropped():
     assert node.answers() == [(0, Status.OK)]
 
 
-def test_a_worker_that_has_lost_what_is_needless_is_free_again():
-    """Its own word says so: nobody asks for that part any more."""
+def test_idle_worker_is_freed_of_parts_that_are_no_longer_needed():
+    """Its own `Pull` shows that it does not have them."""
     node = scattering(Policy(partial="skip", part_deadline=NS))
     node.post(ControlReceived(WORKER, Pull(5, 1, 2)))
     told(node, TaskKind.PART, FIRST_PART, payloads=[b"A"])
@@ -127,8 +127,8 @@ def test_a_worker_that_has_lost_what_is_needless_is_free_again():
     assert asked(node)[-1] == (TaskKind.GATHER, [0])
 
 
-def test_a_leader_that_steps_down_forgets_what_is_half_done():
-    """It says nothing of it; what was not begun it gives back."""
+def test_leader_that_steps_down_forgets_half_finished_messages():
+    """It rejects only those that had not started."""
     node = scattering()
     node.post(ControlReceived(WORKER, Pull(5, 0, 0)))
     node.receive(1)
@@ -141,8 +141,8 @@ def test_a_leader_that_steps_down_forgets_what_is_half_done():
     assert node.node.in_flight == 1, "it is taken anew"
 
 
-def test_a_worker_remembers_each_task_by_itself():
-    """Of one message it may have scattered, run a part, and gathered; each is answered from memory when asked again."""
+def test_worker_deduplicates_each_task_separately():
+    """It may have run the scatter, a part and the gather of one message."""
     node = Instanced()
     node.sibling(LEADER, "leader", 5)
     for task, item in ((TaskKind.SCATTER, 0), (TaskKind.PART, FIRST_PART), (TaskKind.GATHER, 0), (TaskKind.RUN, 0)):
@@ -155,8 +155,8 @@ def test_a_worker_remembers_each_task_by_itself():
         assert [(send.batch.header.task, send.batch.sequences) for send in node.of(Send)] == [(task, [item])] * 2
 
 
-def test_a_job_that_is_over_leaves_nothing_open():
-    """Whatever its messages waited for."""
+def test_ended_job_leaves_no_open_messages():
+    """This holds at every step."""
     node = scattering()
     node.post(ControlReceived(CLIENT, Over(JOB.incarnation, JOB.number)))
     assert node.node.in_flight == 0 and node.node.held() == []

@@ -1,4 +1,4 @@
-"""Who may send to an instance, and when a caller counts as quiet, as gone, and as forgotten: to the moment."""
+"""The exact times at which a caller counts as quiet, gone and forgotten."""
 
 from __future__ import annotations
 
@@ -19,16 +19,16 @@ def called(*peers: str) -> Callers:
     return callers
 
 
-def test_who_greets_again_and_is_refused_is_no_caller_any_more() -> None:
-    """It has taken this address for another's since."""
+def test_caller_is_removed_if_a_repeated_hello_is_refused() -> None:
+    """It now expects another instance at this address."""
     callers, peer = called("client"), peer_of("client")
     assert peer in callers
     assert isinstance(callers.on_hello(peer, HELLO._replace(expects=peer_of("two")), BEGIN), Refused)
     assert peer not in callers and not callers.on_message(peer, BEGIN)
 
 
-def test_a_caller_is_quiet_once_a_heartbeat_is_due_after_its_link_could_be_back() -> None:
-    """And one that is known by its jobs alone is away after the same time."""
+def test_caller_is_quiet_after_the_reconnect_grace_period() -> None:
+    """A client known only by its jobs counts as away after the same time."""
     callers, peer = called("client"), peer_of("client")
     callers.known_by_jobs(CLIENT, BEGIN)
     for late, is_so in ((RECONNECT_GRACE_NS - 1, False), (RECONNECT_GRACE_NS, True)):
@@ -36,8 +36,8 @@ def test_a_caller_is_quiet_once_a_heartbeat_is_due_after_its_link_could_be_back(
         assert callers.is_away(CLIENT, BEGIN + late) == is_so
 
 
-def test_who_does_not_return_in_time_is_gone_until_it_greets_again() -> None:
-    """It is told of once, and counts among those that have no link."""
+def test_caller_that_does_not_reconnect_in_time_is_gone_until_its_next_hello() -> None:
+    """It is reported once."""
     callers, peer = called("client"), peer_of("client")
     callers.lost(peer, BEGIN + 1)
     assert callers.departed(BEGIN + RECONNECT_GRACE_NS - 1) == [] and not callers.is_gone(peer)
@@ -51,8 +51,8 @@ def test_who_does_not_return_in_time_is_gone_until_it_greets_again() -> None:
     assert not callers.is_away(peer, BEGIN + RECONNECT_GRACE_NS) and not callers.are_silent(BEGIN, but=())
 
 
-def test_a_silent_caller_is_forgotten_when_its_time_is_over() -> None:
-    """Not a moment earlier. Who is still heard, or still has messages on their way, stays and is looked at again."""
+def test_silent_caller_is_forgotten_exactly_on_time() -> None:
+    """Callers that are active, directly or through another instance, are kept."""
     callers, silent, other = called("silent", "other"), peer_of("silent"), peer_of("other")
     for client in (CLIENT, OTHER_CLIENT):
         callers.known_by_jobs(client, BEGIN)
@@ -65,22 +65,21 @@ def test_a_silent_caller_is_forgotten_when_its_time_is_over() -> None:
     assert callers.silent(third) == [CLIENT] and callers.deadline is None
 
 
-def test_a_client_that_is_known_by_its_jobs_alone_is_forgotten_too() -> None:
-    """A worker gets messages of clients from its leader, also of one that died before it linked to anybody."""
+def test_client_known_only_by_its_jobs_is_forgotten_too() -> None:
+    """A worker can get messages of a client that died before it connected."""
     callers = called()
     callers.known_by_jobs(CLIENT, BEGIN)
     assert callers.deadline is not None and callers.silent(callers.deadline) == [CLIENT]
 
 
-def test_who_is_only_linked_is_not_waited_for_as_an_absent_one() -> None:
-    """Another instance's word of it does not make it absent."""
+def test_relayed_message_does_not_make_a_connected_caller_absent() -> None:
     callers = called("client")
     callers.on_relayed_message(peer_of("client"), BEGIN)
     assert not callers.is_away(peer_of("client"), BEGIN + RECONNECT_GRACE_NS)
 
 
-def test_messages_of_a_client_that_is_gone_are_given_back_where_they_can_be() -> None:
-    """That is looked at twice a second while messages run."""
+def test_messages_of_a_departed_client_are_abandoned_if_they_can_be_resent() -> None:
+    """The check runs twice a second while messages are running."""
     for can_reject in (False, True):
         callers = called("client")
         presence = Presence(callers, {peer_of("client"): [JOB]})

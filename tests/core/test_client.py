@@ -1,4 +1,4 @@
-"""The node of a client, one behaviour at a time."""
+"""The basic behaviour of a client's node."""
 
 from __future__ import annotations
 
@@ -22,8 +22,8 @@ from tests.core.client_jobs import ONE, TWO, S, ready, sent_by_peer
 # -- opening ----------------------------------------------------------------------------------------------------------
 
 
-def test_a_job_follows_the_servers_of_its_route_and_waits_for_all() -> None:
-    """Follow each once; Ready and Demand come with the last missing server."""
+def test_job_watches_the_servers_of_its_route_and_waits_for_all() -> None:
+    """`Ready` and `Demand` follow the last missing server."""
     client = Client()
     client.open(["one.f", "two.g", "one.f"])
     assert client.of(Follow) == [Follow("one"), Follow("two")]
@@ -34,8 +34,8 @@ def test_a_job_follows_the_servers_of_its_route_and_waits_for_all() -> None:
     assert {dial.peer for dial in client.of(Dial)} == {ONE, TWO}
 
 
-def test_a_job_for_an_unknown_function_is_refused_with_the_nearest_name() -> None:
-    """Before its first message, saying what exists."""
+def test_job_for_an_unknown_function_is_rejected_with_a_suggestion() -> None:
+    """This happens before its first message."""
     client = Client()
     client.up("one", functions=("resize", "thumb"))
     client.open("one.resise")
@@ -45,8 +45,7 @@ def test_a_job_for_an_unknown_function_is_refused_with_the_nearest_name() -> Non
     assert client.of(Demand) == [] and client.node.jobs == {}
 
 
-def test_branches_behind_a_server_that_does_not_split_are_refused() -> None:
-    """Each message would go along all of them, or none."""
+def test_branches_after_a_server_that_cannot_split_are_rejected() -> None:
     client = Client()
     client.up("one")
     client.open(["one.f", [["one.f"], ["one.g"]]])  # type: ignore[list-item]
@@ -54,16 +53,15 @@ def test_branches_behind_a_server_that_does_not_split_are_refused() -> None:
     assert "branches start after one.f, which is a RegisteredServer" in str(ended.error)
 
 
-def test_a_job_waits_for_a_server_that_nobody_runs_yet() -> None:
-    """That there is none now is no reason to refuse it."""
+def test_job_waits_for_a_server_that_is_not_running_yet() -> None:
     client = Client()
     client.open()
     client.post(Listed("one"))
     assert client.of(Ended) == [] and client.of(Ready) == []
 
 
-def test_a_job_is_not_refused_before_the_registry_has_told_all_it_holds() -> None:
-    """The instance that has the function may be the second on the list."""
+def test_job_is_not_rejected_before_the_registry_listing_is_complete() -> None:
+    """The instance that has the function may be listed second."""
     client = Client()
     client.open("one.new")
     client.post(InstanceUp(instance_of("one", 0, functions=("old",))))
@@ -73,8 +71,8 @@ def test_a_job_is_not_refused_before_the_registry_has_told_all_it_holds() -> Non
 
 
 @pytest.mark.parametrize("function", ["_ping", "_store"])
-def test_a_function_that_no_record_lists_is_no_reason_to_refuse_a_job(function: str) -> None:
-    """Every server has some, and a store its own."""
+def test_built_in_functions_need_not_be_listed_in_the_registry(function: str) -> None:
+    """Every server has some, and a store has its own."""
     client = Client()
     client.up("one", functions=())
     client.open(f"one.{function}")
@@ -84,8 +82,8 @@ def test_a_function_that_no_record_lists_is_no_reason_to_refuse_a_job(function: 
     assert ended.number == 2 and "it lists none" in str(ended.error)
 
 
-def test_a_job_makes_progress_while_an_instance_says_that_it_works() -> None:
-    """A function may take long; only where nobody has work does a caller that waits for so long give up."""
+def test_job_counts_as_progressing_while_an_instance_reports_work() -> None:
+    """A function may be slow, so a caller times out only if no instance has work."""
     client = Client()
     one = client.up()
     client.open()
@@ -101,8 +99,8 @@ def test_a_job_makes_progress_while_an_instance_says_that_it_works() -> None:
     assert client.node.progress_at(1, client.now) == client.now, "only its source was slow"
 
 
-def test_only_instances_that_list_the_function_are_sent_to() -> None:
-    """While a new release rolls in, instances differ."""
+def test_messages_go_only_to_instances_that_list_the_function() -> None:
+    """Instances differ during a rolling deploy."""
     client = Client()
     client.up("one", 0, functions=("g",))
     other = client.up("one", 1, functions=("f", "g"))
@@ -114,9 +112,8 @@ def test_only_instances_that_list_the_function_are_sent_to() -> None:
 # -- sending ----------------------------------------------------------------------------------------------------------
 
 
-def test_large_payloads_leave_when_those_before_them_have_arrived() -> None:
-    """One is on its way to each instance, so what another job sends there has only that one before it. The answer to a
-    ping says that it has arrived."""
+def test_large_payload_waits_until_the_previous_one_has_arrived() -> None:
+    """So another job's message is behind at most one. A pong confirms the arrival."""
     client = ready(instances=2, window_bytes=64 << 20)
     two = peer_of("one", 1)
     client.offer(*[bytes(3 << 20)] * 5)
@@ -129,8 +126,8 @@ def test_large_payloads_leave_when_those_before_them_have_arrived() -> None:
     assert [len(send.batch.payloads[0]) for send in client.of(Send)] == [3 << 20, 5]
 
 
-def test_a_small_message_does_not_wait_for_the_large_ones_of_another_job() -> None:
-    """It adds nothing to what is on its way."""
+def test_small_message_does_not_wait_for_another_jobs_large_ones() -> None:
+    """It does not count towards the bytes in transit."""
     client = ready(window_bytes=64 << 20)
     client.offer(bytes(5 << 20), b"next")
     client.open(number=2)
@@ -138,8 +135,8 @@ def test_a_small_message_does_not_wait_for_the_large_ones_of_another_job() -> No
     assert [item.payload[-5:] for item in client.sent()] == [bytes(5), b"small"]
 
 
-def test_more_may_be_on_its_way_where_it_arrives_soon() -> None:
-    """Up to 16 MiB, and 4 MiB again once something needs longer than a quarter of a second."""
+def test_limit_on_bytes_in_transit_grows_on_a_fast_link() -> None:
+    """It reaches 16 MiB, and returns to 4 MiB once data takes over 250 ms."""
     client = ready(window_bytes=128 << 20)
     client.offer(*[bytes(1 << 20)] * 100)
     assert list(map(type, client.effects)) == [Send, SendControl, Send, SendControl], (
@@ -155,22 +152,21 @@ def test_more_may_be_on_its_way_where_it_arrives_soon() -> None:
     assert on_its_way == [8, 16, 16, 4, 4]
 
 
-def test_small_payloads_behind_a_large_one_fill_only_what_it_leaves() -> None:
-    """What another job sends there has no more than 4 MiB before it."""
+def test_small_payloads_after_a_large_one_fill_only_the_remaining_room() -> None:
+    """Another job's message is behind at most 4 MiB."""
     client = ready(window_bytes=64 << 20)
     client.offer(bytes(3 << 20), *[bytes(1 << 19)] * 10)
     assert sum(len(item.payload) for item in client.sent()) == 4 << 20
 
 
-def test_messages_are_shared_out_among_instances() -> None:
-    """Equal shares, the least loaded first."""
+def test_messages_are_divided_among_instances() -> None:
+    """The shares are equal, and the least loaded instance goes first."""
     client = ready(instances=2)
     client.offer(*[b"x"] * 10)
     assert sorted(map(len, sent_by_peer(client).values())) == [5, 5]
 
 
-def test_who_is_the_only_one_gets_all_before_it_has_spoken() -> None:
-    """There is nobody else to leave them to."""
+def test_only_instance_gets_messages_before_it_has_responded() -> None:
     client = Client()
     client.open()
     client.post(InstanceUp(instance_of("one")), Listed("one"))
@@ -178,8 +174,8 @@ def test_who_is_the_only_one_gets_all_before_it_has_spoken() -> None:
     assert sent_by_peer(client) == {ONE: [*range(9)]}
 
 
-def test_who_can_run_nothing_now_gets_messages_only_where_all_are_like_that() -> None:
-    """No child process starts there; it may be the last to recover."""
+def test_unable_instance_gets_messages_only_if_all_are_unable() -> None:
+    """It cannot start a child process, but may recover."""
     both = {ONE, peer_of("one", 1)}
     for unable, available_for in (({ONE}, both - {ONE}), (both, both)):
         client = ready(instances=2)
@@ -188,14 +184,14 @@ def test_who_can_run_nothing_now_gets_messages_only_where_all_are_like_that() ->
         assert set(sent_by_peer(client)) == available_for
 
 
-def test_nothing_is_known_of_a_job_that_was_never_opened() -> None:
-    """Or that its caller has closed."""
+def test_unknown_job_has_no_state() -> None:
+    """The same applies to a closed job."""
     client = Client()
     assert client.node.progress_at(1, client.now) is None and client.node.missing(1) == []
 
 
-def test_a_job_that_has_nothing_under_way_stands_still_for_no_time() -> None:
-    """It waits for its own source. Else it does since something last ended."""
+def test_job_with_nothing_in_flight_is_never_stalled() -> None:
+    """It is waiting for its own source."""
     client = ready()
     client.advance(100)
     assert client.node.progress_at(1, client.now) == client.now
@@ -205,8 +201,8 @@ def test_a_job_that_has_nothing_under_way_stands_still_for_no_time() -> None:
     assert client.node.progress_at(1, client.now) == begun
 
 
-def test_a_new_client_asks_who_has_spoken() -> None:
-    """A record may lead to nobody: of several instances the first to say a word gets the message."""
+def test_new_client_sends_to_the_first_instance_that_responds() -> None:
+    """A registry record may belong to a dead instance."""
     client = Client()
     client.open()
     client.post(*(InstanceUp(instance_of("one", index)) for index in range(3)), Listed("one"))
@@ -216,8 +212,8 @@ def test_a_new_client_asks_who_has_spoken() -> None:
     assert [send.peer for send in client.of(Send)] == [peer_of("one", 1)]
 
 
-def test_a_new_client_leaves_others_their_share_until_the_next_beat() -> None:
-    """The first to speak does not get all; who has said nothing by then gets nothing."""
+def test_new_client_reserves_each_instances_share_until_the_next_heartbeat() -> None:
+    """An instance that is still silent by then gets nothing."""
     client = Client()
     client.open()
     client.post(*(InstanceUp(instance_of("one", index)) for index in range(3)), Listed("one"))
@@ -233,8 +229,8 @@ def test_a_new_client_leaves_others_their_share_until_the_next_beat() -> None:
     assert peer_of("one", 1) not in sent and sum(map(len, sent.values())) == 9
 
 
-def test_who_waits_for_room_waits_for_those_that_have_spoken() -> None:
-    """One that is silent has room, and gets nothing: what waits goes on once another has some."""
+def test_waiting_messages_do_not_go_to_an_instance_that_never_responded() -> None:
+    """They are sent once a responsive instance has room."""
     client = Client()
     client.open(window=2 * MAX_IN_FLIGHT)
     client.post(*(InstanceUp(instance_of("one", index)) for index in range(2)), Listed("one"))
@@ -247,8 +243,8 @@ def test_who_waits_for_room_waits_for_those_that_have_spoken() -> None:
     assert [len(sent) for sent in sent_by_peer(client).values()] == [full, full]
 
 
-def test_the_deadline_is_sent_as_remaining_time() -> None:
-    """A message that waits for an instance has less of it left when it goes."""
+def test_deadline_is_sent_as_remaining_time() -> None:
+    """The time spent waiting for an instance is subtracted."""
     client = Client()
     client.up()
     client.open(deadline_s=10)
@@ -263,7 +259,7 @@ def test_the_deadline_is_sent_as_remaining_time() -> None:
 
 
 def test_every_batch_carries_the_watermark() -> None:
-    """Below it everything has ended."""
+    """All messages below it have ended."""
     client = ready()
     client.offer(b"a", b"b", b"c")
     client.answer(0, 2)
@@ -279,7 +275,7 @@ def test_every_batch_carries_the_watermark() -> None:
 
 
 def test_results_are_delivered_once() -> None:
-    """A late answer of another attempt is dropped and counted, also within one batch."""
+    """A late answer to another attempt is dropped and counted, even within one batch."""
     client = ready()
     client.offer(b"a", b"b")
     client.answer(0, 0)
@@ -289,8 +285,8 @@ def test_results_are_delivered_once() -> None:
     assert client.node.jobs[1].counts.duplicates == 3
 
 
-def test_an_answer_nobody_asked_for_is_dropped() -> None:
-    """Of a job that is not there, of another life, or of a sequence that was never sent."""
+def test_unexpected_answer_is_dropped() -> None:
+    """It names an unknown job, another incarnation or an unsent sequence number."""
     client = ready()
     client.offer(b"a")
     job = client.node.jobs[1]
@@ -300,8 +296,8 @@ def test_an_answer_nobody_asked_for_is_dropped() -> None:
     assert client.delivered() == [] and client.node.stale == 1 and job.counts.duplicates == 1
 
 
-def test_failures_and_expiries_are_delivered_as_such() -> None:
-    """Each ends its message, in its own column of the ledger."""
+def test_failures_and_expiries_are_delivered_with_their_status() -> None:
+    """Each is counted in its own column of the ledger."""
     client = ready()
     client.offer(b"a", b"b", b"c")
     client.answer(0, 1, 2, statuses=[Status.OK, Status.FAILED, Status.EXPIRED], payloads=[b"r", b"why", b""])
@@ -311,8 +307,8 @@ def test_failures_and_expiries_are_delivered_as_such() -> None:
     assert client.ledger() == Ledger(sent=3, delivered=1, failed=1, expired=1) and client.ledger().adds_up
 
 
-def test_a_job_ends_once_its_source_has_and_every_message() -> None:
-    """Ended comes after the last outcome, once, and every instance of the route is told."""
+def test_job_ends_after_its_source_and_all_its_messages() -> None:
+    """`Ended` comes once, after the last outcome, and every instance on the route is told."""
     client = Client()
     client.up("one"), client.up("two")
     client.open(["one.f", "two.g"])
@@ -327,8 +323,8 @@ def test_a_job_ends_once_its_source_has_and_every_message() -> None:
     assert len(client.of(Ended)) == 1
 
 
-def test_an_empty_job_ends_at_once() -> None:
-    """A source without payloads is no error."""
+def test_empty_job_ends_at_once() -> None:
+    """An empty source is not an error."""
     client = ready()
     client.post(SourceEnded(1))
     assert client.of(Ended) == [Ended(1)]
@@ -337,8 +333,8 @@ def test_an_empty_job_ends_at_once() -> None:
 # -- deadlines and cancelling -----------------------------------------------------------------------------------------
 
 
-def test_a_deadline_ends_what_is_in_flight() -> None:
-    """At its time, as expired; the answer that comes later is dropped."""
+def test_deadline_expires_a_message_in_flight() -> None:
+    """A later answer is dropped."""
     client = ready(deadline_s=3)
     client.offer(b"a", b"b")
     client.answer(0)
@@ -350,8 +346,8 @@ def test_a_deadline_ends_what_is_in_flight() -> None:
     assert len(client.delivered()) == 2 and client.ledger() == Ledger(sent=2, expired=1, in_flight=1)
 
 
-def test_a_deadline_ends_what_waits_for_an_instance() -> None:
-    """And it is not sent when one appears at last."""
+def test_deadline_expires_a_message_that_is_waiting_for_an_instance() -> None:
+    """It is not sent when an instance appears."""
     client = ready(deadline_s=3)
     client.down()
     client.offer(b"a")
@@ -362,8 +358,8 @@ def test_a_deadline_ends_what_waits_for_an_instance() -> None:
     assert client.sent() == []
 
 
-def test_cancelling_ends_everything_that_has_not() -> None:
-    """What is in flight has failed, Ended follows, the servers are told, late answers are dropped."""
+def test_cancelling_a_job_ends_all_open_messages() -> None:
+    """They fail, `Ended` follows, the servers are told, and late answers are dropped."""
     client = ready()
     client.offer(b"a", b"b", b"c")
     client.answer(1)
@@ -381,8 +377,7 @@ def test_cancelling_ends_everything_that_has_not() -> None:
     assert client.ledger() == Ledger(sent=3, failed=2, in_flight=1)
 
 
-def test_a_job_that_still_waits_for_its_servers_can_be_cancelled() -> None:
-    """Nothing was sent: it just ends."""
+def test_job_can_be_cancelled_while_it_waits_for_its_servers() -> None:
     client = Client()
     client.open()
     client.post(Cancelled(1))
@@ -391,8 +386,8 @@ def test_a_job_that_still_waits_for_its_servers_can_be_cancelled() -> None:
     assert client.of(Ready) == [] and client.of(Demand) == []
 
 
-def test_a_cancelled_suspect_makes_room_for_the_next(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The quarantine of an instance ends with the message, whichever way that ends: also of another job."""
+def test_cancelled_suspect_makes_room_for_the_next(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The slot is freed however the message ends, and any job may use it."""
     monkeypatch.setattr("palm.core.delivery.quarantine.MAX_SUSPECTS", 1)
     client = ready()
     client.open(number=2)
@@ -410,8 +405,8 @@ def test_a_cancelled_suspect_makes_room_for_the_next(monkeypatch: pytest.MonkeyP
 # -- hearts and words -------------------------------------------------------------------------------------------------
 
 
-def test_heartbeats_name_the_open_jobs() -> None:
-    """What is not among them is over, also where the word Over was lost."""
+def test_heartbeats_list_the_open_jobs() -> None:
+    """Servers can drop the others even if `Over` was lost."""
     client = ready()
     client.open(number=2)
     client.post(SourceEnded(1))
@@ -420,8 +415,8 @@ def test_heartbeats_name_the_open_jobs() -> None:
     assert client.told(ONE) == [Ping(1, open_jobs=(2,), next_job=3)]
 
 
-def test_heartbeats_say_up_to_where_all_has_ended_if_a_sink_waits_for_its_order() -> None:
-    """What has ended elsewhere holds up nothing there."""
+def test_heartbeats_carry_watermarks_if_the_route_has_an_ordered_sink() -> None:
+    """Messages that ended elsewhere then do not block the sink."""
     client = ready()
     client.offer(b"a", b"b")
     client.answer(0)
@@ -432,8 +427,8 @@ def test_heartbeats_say_up_to_where_all_has_ended_if_a_sink_waits_for_its_order(
         client.post(InstanceUp(replace(instance_of("one"), join="order")))
 
 
-def test_a_leader_that_a_job_waits_for_is_named_to_the_others_of_its_server() -> None:
-    """They may elect another one. Who only keeps the store of equal instances is waited for by who asks the store."""
+def test_unreachable_leader_is_reported_to_its_servers_other_instances() -> None:
+    """A store primary is reported only by clients that are using the store."""
     two = peer_of("one", 1)
     for role, function, named in (("leader", "f", ONE), ("keeper", "f", ""), ("keeper", "_store", ONE)):
         client = Client()
@@ -447,8 +442,8 @@ def test_a_leader_that_a_job_waits_for_is_named_to_the_others_of_its_server() ->
         assert [word.unheard for word in client.told(two) if isinstance(word, Ping)][-1] == named
 
 
-def test_hostile_records_do_not_stop_a_client() -> None:
-    """One peer under two names, leaving under each: the first stays, and its messages with it."""
+def test_hostile_records_do_not_break_a_client() -> None:
+    """One peer appears under two server names. The first record and its messages are kept."""
     client = ready()
     client.offer(b"a")
     client.post(InstanceUp(type(instance_of("x"))(server="two", peer=ONE, address="sim://x:1", functions=("f",))))
@@ -476,8 +471,8 @@ def test_hostile_records_do_not_stop_a_client() -> None:
         ),
     ],
 )
-def test_a_wait_can_be_described(arrange: object, said: str) -> None:
-    """Which stage, which instance, how long, and what to do."""
+def test_wait_is_described(arrange: object, said: str) -> None:
+    """The description names the stage, the instance, the duration and a remedy."""
     client = ready()
     client.offer(b"a", b"b")
     assert callable(arrange)
@@ -485,8 +480,8 @@ def test_a_wait_can_be_described(arrange: object, said: str) -> None:
     assert said in client.node.describe(1, client.now)
 
 
-def test_a_wait_is_counted() -> None:
-    """What has ended and was not taken is not in flight."""
+def test_description_counts_messages_in_flight() -> None:
+    """Finished but unconsumed messages are not included."""
     client = ready(instances=3)
     client.offer(b"a", b"b")
     client.answer(0)
@@ -497,8 +492,7 @@ def test_a_wait_is_counted() -> None:
     assert client.node.describe(1, client.now).startswith("1 of 2 messages in flight, 2 sent again; ")
 
 
-def test_instances_that_have_nothing_of_a_job_do_not_explain_it() -> None:
-    """Only the one that is at work on its message does."""
+def test_description_leaves_out_instances_without_messages_of_the_job() -> None:
     client = ready()
     client.offer(b"a")
     idle = client.up("one", 1)
@@ -509,8 +503,8 @@ def test_instances_that_have_nothing_of_a_job_do_not_explain_it() -> None:
     assert idle not in said
 
 
-def test_who_is_there_and_says_nothing_is_called_stuck() -> None:
-    """Where the link below the frames is up: with what to do about it."""
+def test_connected_but_silent_instance_is_described_as_stuck() -> None:
+    """The description suggests a remedy."""
     client = ready()
     client.offer(b"a")
     client.advance(4)
@@ -518,8 +512,8 @@ def test_who_is_there_and_says_nothing_is_called_stuck() -> None:
     assert "is stuck: its process is running, but has not responded for 4.0 s" in said and "process=True" in said
 
 
-def test_the_window_starts_small_until_a_result_was_seen() -> None:
-    """The first few tell how large the others may be; while a slow function is at them, others get work, too."""
+def test_window_starts_small_until_the_first_result() -> None:
+    """It grows over time, so that a slow function still gets enough work."""
     client = Client()
     client.up()
     client.open(window=1_000, window_bytes=100_000)
@@ -533,8 +527,7 @@ def test_the_window_starts_small_until_a_result_was_seen() -> None:
     assert 90 <= client.demanded() <= 100
 
 
-def test_a_job_that_is_opened_costs_the_same_beside_hundreds_that_wait(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Their server is not there yet: none of them is looked at again."""
+def test_opening_a_job_does_not_revisit_hundreds_of_waiting_jobs(monkeypatch: pytest.MonkeyPatch) -> None:
     client, looks, of = Client(), [0], Links.of
     monkeypatch.setattr(Links, "of", lambda links, server: looks.append(1) or of(links, server))  # type: ignore[func-returns-value]  # None
     for number in range(1, 301):
@@ -542,8 +535,8 @@ def test_a_job_that_is_opened_costs_the_same_beside_hundreds_that_wait(monkeypat
     assert len(looks) <= 2 * 300
 
 
-def test_a_message_of_one_job_costs_the_same_beside_a_thousand_others(monkeypatch: pytest.MonkeyPatch) -> None:
-    """None of them is looked at; yet each is sent again in its time."""
+def test_event_of_one_job_does_not_visit_a_thousand_other_jobs(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Their messages are still resent on time."""
     client = ready()
     for number in range(2, 1_000):
         client.open(number=number)
@@ -560,7 +553,7 @@ def test_a_message_of_one_job_costs_the_same_beside_a_thousand_others(monkeypatc
     assert [send.batch.header.job.number for send in client.of(Send)] == [2]
 
 
-def test_of_many_instances_a_few_are_described_those_in_trouble_first() -> None:
+def test_description_lists_a_few_instances_with_unhealthy_ones_first() -> None:
     client = ready(instances=5)
     client.offer(*[b"a"] * 5)
     client.post(ControlReceived(peer_of("one", 4), Refused("NOT_ME", "this is another")))
@@ -572,8 +565,8 @@ def test_of_many_instances_a_few_are_described_those_in_trouble_first() -> None:
     assert "more instances" not in client.node.describe(1, client.now)
 
 
-def test_a_job_that_is_given_up_before_it_began_leaves_nothing() -> None:
-    """A program may ask for a server that is not there as often as it likes."""
+def test_job_cancelled_before_it_starts_leaves_no_state() -> None:
+    """A program may ask for a missing server any number of times."""
     client = Client()
     client.open("nobody.there")
     client.open("one.f", number=2)

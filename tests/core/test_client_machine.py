@@ -1,4 +1,4 @@
-"""A client's node against a model of its messages, in any order of events."""
+"""Checks a client's node against a model of its messages, for any order of events."""
 
 from __future__ import annotations
 

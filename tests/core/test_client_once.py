@@ -1,4 +1,4 @@
-"""Messages that must not run twice, in the node of a client."""
+"""At-most-once messages in a client's node."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ from tests.core.cast import Client, batch_of, instance_of, peer_of
 from tests.core.client_jobs import ONE, TWO, ready, report_lost, two_stages
 
 
-def test_an_at_most_once_message_is_never_sent_again() -> None:
-    """Whose instance is lost has an unknown fate: said, not guessed."""
+def test_at_most_once_message_is_never_resent() -> None:
+    """If its instance is lost, its outcome is reported as unknown."""
     client = ready(at_most_once=True)
     client.offer(b"a", b"b")
     client.answer(0)
@@ -27,9 +27,8 @@ def test_an_at_most_once_message_is_never_sent_again() -> None:
     assert client.ledger().failed == 1
 
 
-def test_a_silent_end_of_an_at_most_once_message_has_a_bound() -> None:
-    """No answer from idle instances for as long as others would have been sent again in three times: its fate is
-    unknown. While they work, it waits."""
+def test_unanswered_at_most_once_message_fails_after_a_bounded_time() -> None:
+    """It waits as long as three resends would take, or longer while instances have work."""
     for seconds, in_flight in ((34.5, 0), (100, 1)):
         client = ready(at_most_once=True)
         client.offer(b"a")
@@ -41,10 +40,10 @@ def test_a_silent_end_of_an_at_most_once_message_has_a_bound() -> None:
 
 
 @pytest.mark.parametrize("at_most_once", [False, True])
-def test_what_a_replaced_leader_may_have_run_goes_to_the_next_one_unless_it_must_not_run_twice(
+def test_replaced_leaders_messages_are_resent_unless_at_most_once(
     at_most_once: bool,
 ) -> None:
-    """The silent one may answer yet."""
+    """The silent leader may still answer."""
     client = Client()
     for index in range(2):
         leader = replace(instance_of("one", index), kind="ButterflyServer", role="leader", term=5 + index)
@@ -56,8 +55,8 @@ def test_what_a_replaced_leader_may_have_run_goes_to_the_next_one_unless_it_must
     assert len(client.sent()) == (1 if at_most_once else 2)
 
 
-def test_an_at_most_once_message_that_was_not_taken_may_go_elsewhere() -> None:
-    """AWAY and a bounce are definite: it was not run."""
+def test_rejected_at_most_once_message_may_go_to_another_instance() -> None:
+    """AWAY and a bounce both prove that it did not run."""
     client = ready(instances=2, at_most_once=True)
     client.offer(b"a")
     [send] = client.of(Send)
@@ -65,8 +64,8 @@ def test_an_at_most_once_message_that_was_not_taken_may_go_elsewhere() -> None:
     assert [other.peer for other in client.of(Send)[1:]] == [peer_of("one", 1 if send.peer == ONE else 0)]
 
 
-def test_at_most_once_with_a_lost_later_stage_has_an_unknown_fate() -> None:
-    """Of what went there; the rest goes on."""
+def test_at_most_once_message_lost_at_a_later_stage_has_an_unknown_outcome() -> None:
+    """The other messages continue."""
     client = Client()
     client.up("one"), client.up("two")
     client.open(["one.f", "two.g"], at_most_once=True)
@@ -76,8 +75,8 @@ def test_at_most_once_with_a_lost_later_stage_has_an_unknown_fate() -> None:
     assert client.delivered() == [Item(0, b"", Status.UNKNOWN_FATE)]
 
 
-def test_a_function_of_the_route_makes_the_job_at_most_once() -> None:
-    """Of any stage, as the registry shows it: also of an instance that comes when the job runs."""
+def test_one_at_most_once_function_makes_the_whole_job_at_most_once() -> None:
+    """It can be at any stage, or on an instance that joins later."""
     client = Client()
     client.up("one"), client.up("two", once=("g",))
     client.open(["one.f", "two.g"])
@@ -95,8 +94,8 @@ def test_a_function_of_the_route_makes_the_job_at_most_once() -> None:
     assert client.delivered() == [Item(0, b"", Status.UNKNOWN_FATE)]
 
 
-def test_a_second_copy_of_an_answer_that_turned_it_away_is_not_heeded() -> None:
-    """An at-most-once message went to another instance since, which may run it: the attempt tells."""
+def test_duplicate_rejection_of_an_at_most_once_message_is_ignored() -> None:
+    """The attempt number shows that the message has been resent since."""
     client = ready(instances=3, at_most_once=True)
     client.offer(b"a")
     [first] = client.of(Send)
@@ -105,8 +104,8 @@ def test_a_second_copy_of_an_answer_that_turned_it_away_is_not_heeded() -> None:
     assert [item.attempt for item in client.sent()] == [1, 2]
 
 
-def test_an_at_most_once_message_turned_away_by_a_later_stage_goes_only_where_it_was() -> None:
-    """The first stage has run it, and answers from memory; another instance would run it again."""
+def test_at_most_once_message_rejected_by_a_later_stage_returns_to_the_same_instance() -> None:
+    """That instance has the result cached, and another would run it again."""
     client = two_stages(b"a", at_most_once=True)
     [first] = client.of(Send)
     client.answer(0, peer=TWO, statuses=[Status.BUSY], payloads=[b"two.g"])

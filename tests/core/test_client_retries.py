@@ -1,4 +1,4 @@
-"""What a client sends again: after a time without an answer, and when an instance is lost."""
+"""How a client resends messages after timeouts and lost instances."""
 
 from __future__ import annotations
 
@@ -31,8 +31,8 @@ from tests.core.client_jobs import ONE, TWO, S, ready, report_lost, sent_by_peer
 # -- retries ----------------------------------------------------------------------------------------------------------
 
 
-def test_without_an_answer_a_message_is_sent_again_after_5_10_and_20_seconds() -> None:
-    """Same id and payload, next attempt; not a moment early."""
+def test_unanswered_message_is_resent_after_5_10_and_20_seconds() -> None:
+    """It keeps its id and payload, and gets the next attempt number."""
     client = ready()
     client.offer(b"a")
     seen = []
@@ -45,9 +45,8 @@ def test_without_an_answer_a_message_is_sent_again_after_5_10_and_20_seconds() -
     assert client.node.jobs[1].counts.retries == 5
 
 
-def test_what_an_instance_says_it_has_is_not_sent_again() -> None:
-    """It only waits there. The other one is lost, and sent again as early as where nobody is asked; and so is the first
-    one where no instance has it any more."""
+def test_message_that_an_instance_holds_is_not_resent() -> None:
+    """The others are resent on time, and so is this one once no instance holds it."""
     client = ready()
     client.offer(b"waits", b"lost")
     for _ in range(160):
@@ -65,8 +64,8 @@ def test_what_an_instance_says_it_has_is_not_sent_again() -> None:
     assert client.node.instances()[0].outstanding == 1
 
 
-def test_word_of_the_same_message_in_the_clients_life_before_changes_nothing() -> None:
-    """Neither that an instance has it, nor that it could not leave."""
+def test_reports_about_a_previous_client_incarnation_are_ignored() -> None:
+    """This covers `Has` and bounces."""
     client = ready()
     client.offer(b"a")
     client.alive(4, ONE)
@@ -78,8 +77,8 @@ def test_word_of_the_same_message_in_the_clients_life_before_changes_nothing() -
     assert client.sent() == [Item(0, b"a"), Item(0, b"a", 0, 2)]
 
 
-def test_a_retry_goes_to_the_same_instance_while_that_is_usable() -> None:
-    """That is where the memory of it is; a suspected one is passed by."""
+def test_retry_goes_to_the_same_instance_while_it_is_usable() -> None:
+    """That instance has the dedup entry. A suspected one is skipped."""
     client = ready(instances=3)
     client.offer(b"a", b"b", b"c")
     at = {sequence: peer for peer, sequences in sent_by_peer(client).items() for sequence in sequences}
@@ -93,8 +92,7 @@ def test_a_retry_goes_to_the_same_instance_while_that_is_usable() -> None:
     assert again[1] == at[1] and again[2] == at[2] and again[0] != at[0]
 
 
-def test_an_instance_whose_second_copy_came_back_may_have_died_with_the_first() -> None:
-    """Another one runs it now."""
+def test_instance_that_bounces_a_repeat_may_have_died_of_the_first_copy() -> None:
     client = ready(instances=2)
     client.offer(b"a")
     client.alive(5, ONE, peer_of("one", 1))
@@ -105,8 +103,8 @@ def test_an_instance_whose_second_copy_came_back_may_have_died_with_the_first() 
     assert client.node.jobs[1].deaths.of(0) == (Death("one", first.peer),)
 
 
-def test_a_message_that_idle_instances_never_answer_is_dead_lettered() -> None:
-    """After so many attempts, and only while nobody on its route works."""
+def test_message_that_idle_instances_never_answer_is_dead_lettered() -> None:
+    """This happens only while no instance on the route has work."""
     client = ready()
     client.offer(b"a")
     client.alive(400, ONE, in_flight=1)
@@ -119,16 +117,15 @@ def test_a_message_that_idle_instances_never_answer_is_dead_lettered() -> None:
     assert client.ledger() == Ledger(sent=1, dead_lettered=1)
 
 
-def test_dead_letters_take_all_their_attempts() -> None:
-    """Not one fewer."""
+def test_message_gets_all_its_attempts_before_it_is_dead_lettered() -> None:
     client = ready()
     client.offer(b"a")
     client.alive(300, ONE)
     assert client.sent()[-1].attempt == MAX_ATTEMPTS and len(client.sent()) == MAX_ATTEMPTS
 
 
-def test_nothing_is_sent_to_a_suspect_until_it_is_heard() -> None:
-    """What is offered meanwhile waits, and goes with the first sign of life."""
+def test_suspected_instance_gets_nothing_until_it_responds() -> None:
+    """New messages wait, and are sent at its first sign of life."""
     client = ready()
     client.advance(3)
     client.offer(b"a")
@@ -137,8 +134,8 @@ def test_nothing_is_sent_to_a_suspect_until_it_is_heard() -> None:
     assert client.sent_to(ONE) == [Item(0, b"a")]
 
 
-def test_what_may_still_be_on_its_way_is_not_sent_again() -> None:
-    """Nobody else is there, and a copy would only make a slow link slower. It is looked after once a second."""
+def test_message_that_may_be_in_transit_is_not_resent() -> None:
+    """There is no other instance, and a duplicate would slow the link. It is rechecked every second."""
     client = ready()
     client.offer(b"a")
     client.advance(12)
@@ -149,8 +146,8 @@ def test_what_may_still_be_on_its_way_is_not_sent_again() -> None:
     assert client.sent() == [Item(0, b"a")]
 
 
-def test_what_was_lost_on_its_way_is_sent_again_once_that_is_known() -> None:
-    """The instance is heard again, and has nothing of it."""
+def test_message_lost_in_transit_is_resent_once_that_is_known() -> None:
+    """The instance responds again and does not hold it."""
     client = ready()
     client.offer(b"a")
     client.advance(12)
@@ -158,7 +155,7 @@ def test_what_was_lost_on_its_way_is_sent_again_once_that_is_known() -> None:
     assert client.sent() == [Item(0, b"a"), Item(0, b"a", 0, 2)]
 
 
-def test_an_answer_is_a_sign_of_life_too() -> None:
+def test_answer_counts_as_a_sign_of_life() -> None:
     client = ready()
     client.offer(b"a")
     client.advance(3)
@@ -168,8 +165,8 @@ def test_an_answer_is_a_sign_of_life_too() -> None:
     assert client.sent() == [Item(0, b"a"), Item(1, b"b")]
 
 
-def test_a_refusing_instance_is_not_used() -> None:
-    """Another life holds its address: its messages go elsewhere."""
+def test_instance_that_refuses_the_connection_is_not_used() -> None:
+    """Another process has its address, so its messages go elsewhere."""
     client = ready(instances=2)
     client.post(ControlReceived(ONE, Refused("NOT_ME", "this is another")))
     client.offer(b"a", b"b", b"c")
@@ -177,8 +174,8 @@ def test_a_refusing_instance_is_not_used() -> None:
     assert "refused the connection: this is another" in client.node.describe(1, client.now)
 
 
-def test_a_stranger_to_a_server_greets_it_again() -> None:
-    """The server forgot us: Hello, and the messages follow."""
+def test_client_repeats_its_hello_if_the_server_has_forgotten_it() -> None:
+    """The messages follow."""
     client = ready()
     client.post(ControlReceived(ONE, Refused("STRANGER", "")))
     assert [type(word).__name__ for word in client.told(ONE)] == ["Hello"]
@@ -187,8 +184,8 @@ def test_a_stranger_to_a_server_greets_it_again() -> None:
 # -- loss -------------------------------------------------------------------------------------------------------------
 
 
-def test_what_a_lost_instance_held_is_sent_to_another_at_once() -> None:
-    """Not after the retry time: the registry says that it is gone."""
+def test_messages_of_a_lost_instance_are_resent_at_once() -> None:
+    """The registry's report makes the timeout unnecessary."""
     client = ready(instances=2)
     client.offer(b"a", b"b")
     lost = sent_by_peer(client)[ONE]
@@ -197,8 +194,8 @@ def test_what_a_lost_instance_held_is_sent_to_another_at_once() -> None:
     assert sent_by_peer(client) == {peer_of("one", 1): lost} and client.sent()[0].attempt == 2
 
 
-def test_after_a_death_a_few_of_its_messages_go_together_and_after_two_each_alone() -> None:
-    """One of them has killed both: the others must not die with a third."""
+def test_suspects_go_in_groups_after_one_death_and_alone_after_two() -> None:
+    """Harmless messages must not reach a third death."""
     client = ready()
     client.offer(*[b""] * (MAX_SUSPECTS + 2))
     client.down()
@@ -213,8 +210,8 @@ def test_after_a_death_a_few_of_its_messages_go_together_and_after_two_each_alon
         client.answer(sequence, peer=third)
 
 
-def test_a_suspect_that_ends_while_it_waits_is_passed_over() -> None:
-    """Its caller gave it up. The next one takes its place."""
+def test_suspect_that_is_cancelled_while_waiting_is_skipped() -> None:
+    """The next one takes its slot."""
     client = ready()
     client.offer(*[b""] * (MAX_SUSPECTS + 2))
     client.down()
@@ -224,8 +221,8 @@ def test_a_suspect_that_ends_while_it_waits_is_passed_over() -> None:
     assert [item.sequence for item in client.sent_to(second)] == [*range(MAX_SUSPECTS), MAX_SUSPECTS + 1]
 
 
-def test_who_comes_back_gets_the_suspect_that_it_had() -> None:
-    """It had lost its lease, not its life, and there is nobody else."""
+def test_instance_that_returns_gets_its_suspect_again() -> None:
+    """It only lost its lease, and there is no other instance."""
     client = ready()
     client.offer(b"a")
     for _ in range(2):
@@ -234,8 +231,8 @@ def test_who_comes_back_gets_the_suspect_that_it_had() -> None:
     assert [item.attempt for item in client.sent_to(ONE)] == [1, 2, 3]
 
 
-def test_who_is_heard_again_did_not_die_with_anything() -> None:
-    """All that it had goes together. What another one died with stays under suspicion."""
+def test_death_is_undone_if_the_instance_responds_again() -> None:
+    """Its messages are sent together, unless another instance also died with them."""
     client = ready(instances=2)
     client.offer(*[b""] * (4 * MAX_SUSPECTS))
     had = sent_by_peer(client)
@@ -247,8 +244,8 @@ def test_who_is_heard_again_did_not_die_with_anything() -> None:
     assert {sequence for sequence in job.open_messages if job.deaths.of(sequence)} == set(had[peer_of("one", 1)])
 
 
-def test_an_instance_of_a_later_stage_that_is_heard_again_did_not_die_either() -> None:
-    """What waited for its turn in quarantine goes on."""
+def test_death_at_a_later_stage_is_undone_if_the_instance_responds_again() -> None:
+    """The quarantined messages are released."""
     client = two_stages(*(b"%d" % number for number in range(MAX_SUSPECTS + 3)))
     client.down("two")
     client.forget()
@@ -258,8 +255,8 @@ def test_an_instance_of_a_later_stage_that_is_heard_again_did_not_die_either() -
     assert sorted(item.sequence for item in client.sent()) == list(range(MAX_SUSPECTS + 3))
 
 
-def test_suspects_go_in_the_order_sent() -> None:
-    """Whoever was lost with them, and at whatever attempt: a sink may wait for the first."""
+def test_suspects_are_resent_in_sequence_order() -> None:
+    """An ordered sink may be waiting for the first."""
     client = ready()
     client.offer(b"a", b"b")
     client.down()
@@ -273,10 +270,10 @@ def test_suspects_go_in_the_order_sent() -> None:
 
 
 @pytest.mark.parametrize(("is_there", "sent"), [(False, [0, 2, 2, 1]), (True, [0, 2, 1, 2])])
-def test_a_suspect_without_an_answer_lets_one_before_it_pass(
+def test_unanswered_suspect_makes_way_for_an_earlier_one(
     is_there: bool, sent: list[int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It may wait for that one, in a sink that takes messages in order. Its instance may say that it has it."""
+    """An ordered sink may be holding it until the earlier one arrives."""
     monkeypatch.setattr("palm.core.delivery.quarantine.MAX_SUSPECTS", 1)
     client = ready(instances=3)
     client.offer(b"a", b"b", b"c")
@@ -292,7 +289,7 @@ def test_a_suspect_without_an_answer_lets_one_before_it_pass(
 
 
 def test_suspects_use_every_instance(monkeypatch: pytest.MonkeyPatch) -> None:
-    """One at each, so that the rest does not wait for the slowest."""
+    """So the others do not wait for the slowest one."""
     monkeypatch.setattr("palm.core.delivery.quarantine.MAX_SUSPECTS", 1)
     client = ready()
     client.offer(b"a", b"b", b"c")
@@ -302,8 +299,8 @@ def test_suspects_use_every_instance(monkeypatch: pytest.MonkeyPatch) -> None:
     assert sorted(map(len, sent_by_peer(client).values())) == [1, 1]
 
 
-def test_a_message_that_kills_three_instances_is_dead_lettered_and_the_others_flow() -> None:
-    """Poison: the deaths are counted by message, and only the killer has them all."""
+def test_message_that_kills_three_instances_is_dead_lettered_and_others_are_delivered() -> None:
+    """Deaths are counted per message."""
     client = ready()
     client.offer(b"b", b"poison", b"c")
     client.down()
@@ -327,8 +324,8 @@ def test_a_message_that_kills_three_instances_is_dead_lettered_and_the_others_fl
     assert client.ledger() == Ledger(sent=3, dead_lettered=1, in_flight=2)
 
 
-def test_a_suspect_goes_again_to_who_has_it_and_was_silent(monkeypatch: pytest.MonkeyPatch) -> None:
-    """An instance has so many suspects at a time, and this is one of them: it does not wait for itself to end."""
+def test_suspect_can_be_resent_to_the_silent_instance_that_holds_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    """It does not wait for the slot that it occupies itself."""
     monkeypatch.setattr("palm.core.delivery.quarantine.MAX_SUSPECTS", 1)
     client = ready()
     client.offer(b"a", b"b")
@@ -339,8 +336,8 @@ def test_a_suspect_goes_again_to_who_has_it_and_was_silent(monkeypatch: pytest.M
     assert [(item.sequence, item.attempt) for item in client.sent_to(here)] == [(0, 2), (0, 3)]
 
 
-def test_a_message_says_with_whom_it_was_that_died() -> None:
-    """Also with a worker, of which its leader has told; and with the one that it was with before it went elsewhere."""
+def test_resent_message_lists_the_instances_that_died_with_it() -> None:
+    """These include workers reported by a leader, and an instance that it was moved from."""
     client = ready()
     client.offer(b"a", b"b")
     worker = peer_of("one", 7)
@@ -356,8 +353,8 @@ def test_a_message_says_with_whom_it_was_that_died() -> None:
     ]
 
 
-def test_a_message_that_travels_with_others_names_nobody_who_died() -> None:
-    """That would count against the others, too."""
+def test_batch_of_several_messages_lists_no_deaths() -> None:
+    """They would count against all of the messages."""
     client = Client()
     client.up("one"), client.up("two")
     client.open(["one.f", "two.g"])
@@ -370,9 +367,8 @@ def test_a_message_that_travels_with_others_names_nobody_who_died() -> None:
     assert (list(send.batch.sequences), send.batch.deaths) == ([0, 1], ())
 
 
-def test_instances_that_lose_their_leases_together_are_no_deaths() -> None:
-    """The registry forgot them all, and they were heard of a moment ago: a message that is sent from one to the next
-    kills nobody, so it is no poison."""
+def test_instances_that_lose_their_leases_together_do_not_count_as_deaths() -> None:
+    """They were still responding, so their messages are not suspects."""
     client = ready()
     client.offer(b"a")
     for index in range(2 * MAX_DEATHS):
@@ -381,8 +377,8 @@ def test_instances_that_lose_their_leases_together_are_no_deaths() -> None:
     assert client.ledger() == Ledger(sent=1, in_flight=1) and not client.node.jobs[1].queue.suspects
 
 
-def test_who_leaves_cleanly_is_no_death() -> None:
-    """A drained instance that deregisters takes nothing with it; its messages go on together."""
+def test_drained_instance_does_not_count_as_a_death() -> None:
+    """Its messages are resent together."""
     client = ready()
     client.offer(b"a", b"b")
     client.up("one", 0, draining=True)
@@ -394,8 +390,8 @@ def test_who_leaves_cleanly_is_no_death() -> None:
     assert [item.sequence for item in client.sent_to(peer_of("one", 3))] == [0, 1]
 
 
-def test_what_was_with_a_lost_later_stage_is_asked_for_again_at_once() -> None:
-    """Of the same instance of the first stage, which answers from memory; what has ended is not."""
+def test_messages_lost_at_a_later_stage_are_resent_at_once() -> None:
+    """The open ones go to the same first-stage instance, which has their results cached."""
     client = two_stages(b"a", b"b", b"c")
     before = sent_by_peer(client)
     client.answer(1, peer=TWO)
@@ -407,8 +403,8 @@ def test_what_was_with_a_lost_later_stage_is_asked_for_again_at_once() -> None:
     assert sequences == [0] and 0 in before[peer]
 
 
-def test_what_a_drained_first_stage_has_handed_on_is_not_asked_for_again() -> None:
-    """It is with the next stage; where it is not after all, the retry time finds out. Nothing has an unknown fate."""
+def test_messages_forwarded_by_a_drained_first_stage_are_not_resent() -> None:
+    """They are at the next stage, and none gets an unknown outcome."""
     client = two_stages(b"a", b"b", at_most_once=True)
     for index in (0, 1):
         client.post(InstanceUp(instance_of("one", index, draining=True)))
@@ -419,8 +415,8 @@ def test_what_a_drained_first_stage_has_handed_on_is_not_asked_for_again() -> No
     assert client.ledger().failed == 0 and len(client.delivered()) == 2
 
 
-def test_the_retry_time_finds_what_a_drained_first_stage_did_not_hand_on() -> None:
-    """Nothing that is still on its way can come from an instance that is gone."""
+def test_timeout_resends_what_a_drained_first_stage_did_not_forward() -> None:
+    """Nothing can still be in transit from an instance that is gone."""
     client = two_stages(b"a")
     for index in (0, 1):
         client.post(InstanceUp(instance_of("one", index, draining=True)))
@@ -430,8 +426,8 @@ def test_the_retry_time_finds_what_a_drained_first_stage_did_not_hand_on() -> No
     assert [item.sequence for item in client.sent()] == [0]
 
 
-def test_what_a_former_leader_had_is_sent_again_when_it_is_gone() -> None:
-    """Its record says worker by then, and workers have nothing of a client's."""
+def test_messages_of_a_former_leader_are_resent_when_it_leaves() -> None:
+    """Its record says worker by then."""
     client = Client()
     client.post(InstanceUp(replace(instance_of("one"), role="alone")), ControlReceived(ONE, Welcome(1)), Listed("one"))
     client.open()
@@ -443,8 +439,8 @@ def test_what_a_former_leader_had_is_sent_again_when_it_is_gone() -> None:
     assert [item.sequence for item in client.sent()] == [0]
 
 
-def test_who_follows_a_silent_leader_is_given_what_may_be_with_that_one() -> None:
-    """It is a later stage's, and those before it may hear it still; other jobs go on as they are."""
+def test_messages_are_resent_when_a_later_stages_silent_leader_is_replaced() -> None:
+    """Earlier stages may still reach it. Other jobs are unaffected."""
     client = Client()
     client.up("one")
     client.post(InstanceUp(replace(instance_of("two"), role="leader", term=3)), Listed("two"))
@@ -459,8 +455,8 @@ def test_who_follows_a_silent_leader_is_given_what_may_be_with_that_one() -> Non
 
 
 @pytest.mark.parametrize("why", ["no answer", "another leads"])
-def test_what_went_elsewhere_from_a_silent_instance_may_have_killed_it(why: str) -> None:
-    """It counts once that is known to be dead."""
+def test_message_moved_from_a_silent_instance_counts_its_death(why: str) -> None:
+    """It counts once the instance is known to be dead."""
     client = Client()
     client.up("one")
     if why == "another leads":
@@ -478,8 +474,8 @@ def test_what_went_elsewhere_from_a_silent_instance_may_have_killed_it(why: str)
     assert client.node.jobs[1].deaths.of(0) == (Death("one", ONE),)
 
 
-def test_what_an_instance_has_refused_did_not_kill_it() -> None:
-    """Also where it had lost the message before, and got it again."""
+def test_message_that_an_instance_rejected_does_not_count_its_death() -> None:
+    """This holds even if the instance received it twice."""
     client = Client()
     client.up("one")
     client.open("one.f")
@@ -493,16 +489,16 @@ def test_what_an_instance_has_refused_did_not_kill_it() -> None:
     assert client.node.jobs[1].deaths.of(0) == ()
 
 
-def test_what_a_lost_leader_had_is_asked_for_again_and_not_suspected() -> None:
-    """It ran nothing itself: all together, and no death is counted."""
+def test_messages_of_a_lost_leader_are_resent_and_are_not_suspects() -> None:
+    """The leader ran none of them."""
     client = two_stages(*[b"x"] * 40)
     client.forget()
     report_lost(client, *range(40), suspect=False)
     assert len(client.sent()) == 40 and not client.node.jobs[1].deaths
 
 
-def test_suspects_of_a_later_stage_go_few_at_a_time_and_then_alone() -> None:
-    """Sixteen with one death, each with two for itself; others are sent meanwhile as ever."""
+def test_later_stage_suspects_go_in_groups_and_then_alone() -> None:
+    """New messages wait for a moment while an isolated suspect runs."""
     client = two_stages(*[b"x"] * 40)
     client.forget()
     report_lost(client, *range(40))
@@ -517,8 +513,8 @@ def test_suspects_of_a_later_stage_go_few_at_a_time_and_then_alone() -> None:
     assert [item.sequence for item in client.sent()] == [0, 40]
 
 
-def test_what_was_with_a_lost_later_stage_goes_to_who_has_its_answer() -> None:
-    """The others would run it again, idle as they are."""
+def test_message_lost_at_a_later_stage_goes_to_the_instance_that_cached_its_result() -> None:
+    """Other instances would run it again."""
     client = two_stages(*[b"x"] * 4)
     two = peer_of("one", 1)
     had = sent_by_peer(client)
@@ -530,8 +526,7 @@ def test_what_was_with_a_lost_later_stage_goes_to_who_has_its_answer() -> None:
     assert not any(link.outstanding for link in client.node.instances())
 
 
-def test_what_is_given_up_while_it_waits_is_not_sent() -> None:
-    """Nor is anything in its place."""
+def test_message_cancelled_while_waiting_is_not_sent() -> None:
     client = two_stages(b"a")
     client.answer(0, statuses=[Status.BUSY], payloads=[b"two.g"])
     client.forget()
@@ -540,8 +535,8 @@ def test_what_is_given_up_while_it_waits_is_not_sent() -> None:
     assert client.of(Send) == []
 
 
-def test_instances_are_asked_for_some_messages_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A frame has its limit, and a job may have any number of them."""
+def test_who_has_queries_are_split_into_several_messages(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A frame has a size limit, and a job does not."""
     monkeypatch.setattr("palm.core.client.resending.MAX_REPORTED", 2)
     client = ready()
     client.offer(*[b"x"] * 5)
@@ -549,8 +544,8 @@ def test_instances_are_asked_for_some_messages_at_a_time(monkeypatch: pytest.Mon
     assert [word.sequences for word in client.told(ONE) if isinstance(word, WhoHas)] == [(0, 1), (2, 3), (4,)]
 
 
-def test_what_waits_when_its_loss_is_heard_of_is_sent_once() -> None:
-    """A later stage had refused it, and another part of it was with the instance that died."""
+def test_waiting_message_that_is_reported_lost_is_sent_once() -> None:
+    """A later stage rejected one part, and the dead instance held another."""
     client = two_stages(b"a")
     client.answer(0, statuses=[Status.BUSY], payloads=[b"two.g"])
     client.forget()
@@ -559,8 +554,8 @@ def test_what_waits_when_its_loss_is_heard_of_is_sent_once() -> None:
     assert [item.sequence for item in client.sent()] == [0]
 
 
-def test_what_waits_for_room_when_its_loss_is_heard_of_is_sent_once() -> None:
-    """As a suspect of the first stage, or behind large payloads: quarantine lets it go at once."""
+def test_message_waiting_for_room_that_is_reported_lost_is_sent_once() -> None:
+    """It was waiting as a first-stage suspect or behind large payloads."""
     client = two_stages(*[b""] * (2 * MAX_SUSPECTS + 4))
     client.down("one", 0), client.down("one", 1)
     here = client.up("one", 2)
@@ -585,8 +580,7 @@ def test_what_waits_for_room_when_its_loss_is_heard_of_is_sent_once() -> None:
     assert not any(link.outstanding for link in client.node.instances())
 
 
-def test_a_loss_at_no_later_stage_of_the_job_changes_nothing() -> None:
-    """Whoever reports it."""
+def test_loss_report_for_a_server_that_is_not_a_later_stage_is_ignored() -> None:
     client = two_stages(b"a")
     client.forget()
     client.post(*(ControlReceived(ONE, LostMessages(7, 1, server, TWO, (0,), False)) for server in ("one", "three")))
@@ -594,8 +588,8 @@ def test_a_loss_at_no_later_stage_of_the_job_changes_nothing() -> None:
     assert client.sent() == [], "nor a loss of another job, or of the client's life before"
 
 
-def test_who_breaks_its_silence_with_a_loss_gets_what_waited_for_it() -> None:
-    """At once, as after any other word."""
+def test_loss_report_from_a_silent_instance_counts_as_a_sign_of_life() -> None:
+    """Messages that were waiting for it are sent at once."""
     client = ready()
     client.advance(4)
     client.offer(b"a")
@@ -604,8 +598,8 @@ def test_who_breaks_its_silence_with_a_loss_gets_what_waited_for_it() -> None:
     assert client.sent_to(ONE) == [Item(0, b"a")]
 
 
-def test_what_a_silent_primary_was_asked_is_asked_of_the_next_one() -> None:
-    """A store answers again what it has done."""
+def test_requests_to_a_silent_primary_are_resent_to_the_next_one() -> None:
+    """The store deduplicates writes."""
     client = Client()
     for index in range(2):
         client.forget()
@@ -624,16 +618,16 @@ def test_what_a_silent_primary_was_asked_is_asked_of_the_next_one() -> None:
         client.advance(2)
 
 
-def test_one_death_is_counted_once_however_many_say_so() -> None:
-    """Two instances of the first stage had the message, and one word came twice."""
+def test_death_reported_several_times_counts_once() -> None:
+    """Two first-stage instances had the message, and one report is duplicated."""
     client = two_stages(b"a")
     for _ in range(MAX_DEATHS):
         report_lost(client, 0)
     assert client.delivered() == [] and len(client.node.jobs[1].deaths.by_message[0]["two"]) == 1
 
 
-def test_a_message_that_kills_three_instances_of_a_later_stage_is_dead_lettered_with_their_names() -> None:
-    """And no other, though all were there the first time and some the second."""
+def test_message_that_kills_three_later_stage_instances_is_dead_lettered_with_their_names() -> None:
+    """No other message is, although some were present at two of the deaths."""
     client = two_stages(*[b"x"] * 40)
     client.forget()
     report_lost(client, *range(40))
@@ -655,8 +649,8 @@ def test_a_message_that_kills_three_instances_of_a_later_stage_is_dead_lettered_
     assert (buried.failure.server, buried.failure.function) == ("two", "g")
 
 
-def test_what_bounces_goes_elsewhere_at_once() -> None:
-    """It certainly did not arrive, and it is no death and no attempt."""
+def test_bounced_message_goes_to_another_instance_at_once() -> None:
+    """It counts neither as a death nor as an attempt."""
     client = ready(instances=2)
     client.offer(b"a")
     [send] = client.of(Send)
@@ -670,8 +664,8 @@ def test_what_bounces_goes_elsewhere_at_once() -> None:
     assert client.of(Send)[-1].batch.deaths == (Death("one", again.peer),)
 
 
-def test_what_bounces_off_the_only_instance_waits_for_it() -> None:
-    """No hot loop: it is suspected until it is heard."""
+def test_message_bounced_by_the_only_instance_waits_for_it() -> None:
+    """The instance is suspected until it responds, which prevents a busy loop."""
     client = ready()
     client.offer(b"a")
     [send] = client.of(Send)

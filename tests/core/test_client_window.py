@@ -1,4 +1,4 @@
-"""How much a client takes from its source, and what it does when servers turn messages away."""
+"""How much a client reads from its source, and how it handles rejections."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def send_window(client: Client) -> SendWindow:
 
 
 def test_demand_never_exceeds_the_window() -> None:
-    """Asked for, in flight and not taken together are the window; taking frees it."""
+    """Requested, in-flight and unconsumed messages all count, and consuming frees room."""
     client = ready(window=8)
     client.open(number=2, window=8)
     assert client.demanded(2) == 8
@@ -37,8 +37,8 @@ def test_demand_never_exceeds_the_window() -> None:
     assert client.demanded(2) == 13
 
 
-def test_the_default_window_grows_while_messages_are_quick() -> None:
-    """Not that which a caller has chosen."""
+def test_default_window_grows_while_messages_are_fast() -> None:
+    """A window chosen by the caller does not."""
     for window, grows in ((WINDOW, True), (int(WINDOW), False)):
         client = ready(window=window)
         job = client.node.jobs[1]
@@ -50,8 +50,7 @@ def test_the_default_window_grows_while_messages_are_quick() -> None:
         assert (job.usage.demanded > WINDOW) == grows
 
 
-def test_a_window_passes_with_what_its_caller_has_taken() -> None:
-    """Neither what is under way has passed, nor results that nobody takes."""
+def test_window_advances_only_with_consumed_results() -> None:
     client = ready(window=Unset(4))
     job = client.node.jobs[1]
     client.offer(*[b"x"] * 4)
@@ -64,8 +63,8 @@ def test_a_window_passes_with_what_its_caller_has_taken() -> None:
     assert job.window.size == 8
 
 
-def test_a_source_is_asked_only_while_its_messages_can_go_and_it_has_some() -> None:
-    """Calls come unasked."""
+def test_source_is_read_only_while_the_job_is_ready_and_the_source_is_open() -> None:
+    """Single calls are never requested."""
     client = Client()
     client.open()
     client.post(
@@ -89,8 +88,8 @@ def test_a_source_is_asked_only_while_its_messages_can_go_and_it_has_some() -> N
     assert client.of(Demand) == []
 
 
-def test_one_stuck_message_holds_the_others_back_in_time() -> None:
-    """What servers remember is what is above the watermark, which it pins: the job waits for it, and then goes on."""
+def test_one_stuck_message_eventually_pauses_the_job() -> None:
+    """It pins the watermark, which limits the servers' dedup tables. The job resumes when it ends."""
     client = ready(window=MIN_WINDOW)
     job = client.node.jobs[1]
     client.offer(*[b"x"] * MIN_WINDOW)
@@ -106,8 +105,8 @@ def test_one_stuck_message_holds_the_others_back_in_time() -> None:
     assert job.usage.demanded > 0
 
 
-def test_a_slow_caller_holds_back_bytes_too() -> None:
-    """Payloads and untaken results count against the window's bytes."""
+def test_slow_caller_applies_backpressure_in_bytes() -> None:
+    """Payloads and unconsumed results count against the byte limit."""
     client = ready(window=64, window_bytes=1_000)
     client.offer(b"x" * 100, b"x")
     client.forget()
@@ -117,8 +116,8 @@ def test_a_slow_caller_holds_back_bytes_too() -> None:
     assert client.node.jobs[1].usage.held_bytes == 0
 
 
-def test_a_slow_source_of_large_payloads_is_not_asked_for_more_than_fits() -> None:
-    """What was asked for and has not come is counted, however often the clock ticks meanwhile."""
+def test_slow_source_of_large_payloads_is_not_asked_for_more_than_fits() -> None:
+    """Requested payloads count, however many ticks pass."""
     client = Client()
     client.up()
     client.open(window=64, window_bytes=1_000)
@@ -132,8 +131,8 @@ def test_a_slow_source_of_large_payloads_is_not_asked_for_more_than_fits() -> No
     assert client.node.jobs[1].usage.demanded == 0
 
 
-def test_what_a_source_withholds_is_asked_for_again_once_there_is_room() -> None:
-    """It stops where its payloads fill the window's bytes, however many it was asked for slow_start_limit."""
+def test_withheld_payloads_are_requested_again_once_there_is_room() -> None:
+    """The source stops at the byte limit, whatever count was requested."""
     client = Client()
     client.up()
     client.open(window=64, window_bytes=1_000)
@@ -148,8 +147,8 @@ def test_what_a_source_withholds_is_asked_for_again_once_there_is_room() -> None
 # -- turned away ------------------------------------------------------------------------------------------------------
 
 
-def test_what_an_instance_turns_away_waits_until_it_has_room() -> None:
-    """Each result makes room for one more message, which is sent as the same attempt."""
+def test_rejected_message_waits_until_the_instance_has_room() -> None:
+    """Each result makes room for one message, which keeps its attempt number."""
     client = ready(window=64)
     client.offer(*[b"x"] * 16)
     client.forget()
@@ -159,8 +158,8 @@ def test_what_an_instance_turns_away_waits_until_it_has_room() -> None:
     assert [(item.sequence, item.attempt) for item in client.sent_to(ONE)] == [(4, 1)]
 
 
-def test_one_overload_is_answered_by_one_step_back() -> None:
-    """The limit falls to what the instance has kept."""
+def test_one_overload_shrinks_the_send_window_once() -> None:
+    """The limit falls to what the instance accepted."""
     client = ready(window=256)
     client.offer(*[b"x"] * 16)
     client.forget()
@@ -169,9 +168,8 @@ def test_one_overload_is_answered_by_one_step_back() -> None:
     assert send_window(client).limit == 12
 
 
-def test_all_jobs_on_a_route_share_what_an_instance_takes() -> None:
-    """Together they send it no more than that; then one after another has its turn, and a job elsewhere waits for
-    none."""
+def test_jobs_on_one_route_share_the_send_window() -> None:
+    """They take turns, and a job on another route does not wait."""
     client = Client()
     client.up("one"), client.up("two")
     for number in range(1, 31):
@@ -191,8 +189,8 @@ def test_all_jobs_on_a_route_share_what_an_instance_takes() -> None:
 
 
 @pytest.mark.parametrize("answers", [True, False])
-def test_an_instance_that_was_busy_is_given_more_again(answers: bool) -> None:
-    """By its answers, and in time without them."""
+def test_send_window_recovers_after_busy(answers: bool) -> None:
+    """It grows with answers, and over time without them."""
     client = ready(window=64)
     client.offer(b"a", b"b", b"c")
     client.answer(2, statuses=[Status.BUSY], payloads=[b""])
@@ -202,8 +200,8 @@ def test_an_instance_that_was_busy_is_given_more_again(answers: bool) -> None:
     assert [item.sequence for item in client.sent()] == [2]
 
 
-def test_pauses_double_while_it_stays_busy_and_begin_again_after_an_answer() -> None:
-    """50 ms, 100 ms, ... 3.2 s, where the instance has taken nothing; an answer puts them back."""
+def test_backoff_doubles_while_the_instance_is_busy_and_resets_after_an_answer() -> None:
+    """It runs from 50 ms to 3.2 s while the instance accepts nothing."""
     client = ready()
     client.offer(b"a")
     pauses = []
@@ -225,7 +223,7 @@ def test_pauses_double_while_it_stays_busy_and_begin_again_after_an_answer() -> 
     assert [item.sequence for item in client.sent()] == [1]
 
 
-def test_away_goes_to_another_at_once() -> None:
+def test_message_rejected_as_away_goes_to_another_instance_at_once() -> None:
     """The draining instance gets nothing new, whatever its record says."""
     client = ready(instances=2)
     client.offer(b"a")
@@ -240,8 +238,8 @@ def test_away_goes_to_another_at_once() -> None:
     assert client.node.jobs[1].window.size == 64
 
 
-def test_away_of_the_last_instance_waits_for_another() -> None:
-    """Nobody to go to: it goes with whoever appears, after a pause."""
+def test_message_rejected_as_away_by_the_last_instance_waits_for_another() -> None:
+    """It is sent when an instance appears."""
     client = ready()
     client.offer(b"a")
     client.forget()
@@ -252,8 +250,8 @@ def test_away_of_the_last_instance_waits_for_another() -> None:
     assert client.sent_to(other) == [Item(0, b"a")]
 
 
-def test_many_answers_of_one_overload_of_a_later_stage_are_one_pause() -> None:
-    """It does not double with each of them."""
+def test_many_rejections_from_one_later_stage_overload_cause_one_backoff() -> None:
+    """The delay does not double for each of them."""
     client = two_stages(*[b"x"] * 4)
     for sequence in range(4):
         client.answer(sequence, peer=TWO, statuses=[Status.BUSY], payloads=[b"two.g"])
@@ -262,8 +260,8 @@ def test_many_answers_of_one_overload_of_a_later_stage_are_one_pause() -> None:
     assert len(client.sent()) == 4
 
 
-def test_away_of_a_later_stage_is_no_hot_loop() -> None:
-    """The stage before it has to hear of the draining first: the client gives it a moment."""
+def test_away_from_a_later_stage_does_not_cause_a_busy_loop() -> None:
+    """The client pauses, so that the previous stage can learn of the drain."""
     client = Client()
     client.up("one"), client.up("two", 0), client.up("two", 1)
     client.open(["one.f", "two.g"])
@@ -276,8 +274,8 @@ def test_away_of_a_later_stage_is_no_hot_loop() -> None:
 
 
 @pytest.mark.parametrize("at_most_once", [False, True])
-def test_a_server_that_is_on_the_route_twice_is_a_later_stage_too(at_most_once: bool) -> None:
-    """Its word for the later stage: wait a moment, and run nothing of the first stage again that must not run twice."""
+def test_second_visit_to_a_server_counts_as_a_later_stage(at_most_once: bool) -> None:
+    """The client pauses, and does not rerun an at-most-once first stage."""
     client = Client()
     client.up("one", 0), client.up("one", 1), client.up("two")
     client.open(["one.f", "two.g", "one.f"], at_most_once=at_most_once)

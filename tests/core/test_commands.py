@@ -1,4 +1,4 @@
-"""How a server in another language is named on the command line."""
+"""How the command line names a server written in another language."""
 
 from __future__ import annotations
 
@@ -8,8 +8,8 @@ from palm.core.text.commands import command_in, starter_of
 from palm.errors import BadRequest
 
 
-def test_a_file_has_the_starter_of_its_ending_and_a_command_its_own_words() -> None:
-    """What is neither is Python's."""
+def test_file_is_started_by_its_extension_and_a_command_is_split_into_words() -> None:
+    """Anything else is a Python server."""
     names = ("shop.jar", "shop.mjs", "shop.py", "exec: ./shop.jar")
     assert [starter_of(name) for name in names] == [("java", "-jar"), ("node",), (), ()]
     assert command_in("exec: node 'my shop.js'") == ("node", "my shop.js") and command_in("shop.js") == ()

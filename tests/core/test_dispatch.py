@@ -1,4 +1,4 @@
-"""Who of a crew gets what, how much a worker asks for, and whose term counts."""
+"""How a leader assigns messages to workers, and which term is valid."""
 
 from __future__ import annotations
 
@@ -39,8 +39,8 @@ def crew(**credits: int) -> Dispatch:
     return dispatch
 
 
-def test_nobody_gets_more_than_it_asked_for():
-    """What is over waits."""
+def test_worker_gets_no_more_than_its_credit():
+    """The rest stays queued."""
     dispatch = crew(a=3, b=5)
     dispatch.add(1, batch_of(*range(20)), None)
     given, _ = dispatch.assign(0)
@@ -48,16 +48,16 @@ def test_nobody_gets_more_than_it_asked_for():
     assert dispatch.queued == 12
 
 
-def test_little_is_shared_rather_than_given_to_the_first():
-    """Two messages, two idle workers: one each."""
+def test_few_messages_are_spread_over_the_workers():
+    """Two idle workers get one message each."""
     dispatch = crew(a=10, b=10)
     dispatch.add(1, batch_of(0, 1), None)
     given, _ = dispatch.assign(0)
     assert sorted((given_to(given, A), given_to(given, B))) == [[0], [1]]
 
 
-def test_a_silent_worker_keeps_what_it_has_and_gets_nothing():
-    """A worker that joins late gets what is left, at once."""
+def test_silent_worker_keeps_its_messages_and_gets_no_more():
+    """A worker that joins later gets the rest at once."""
     dispatch = crew(a=2)
     dispatch.add(1, batch_of(0, 1, 2, 3), None)
     dispatch.assign(0)
@@ -69,8 +69,8 @@ def test_a_silent_worker_keeps_what_it_has_and_gets_nothing():
     assert dispatch.workers[A].has == 2
 
 
-def test_what_a_worker_had_that_left_goes_to_the_others_together():
-    """It wanted to leave: nothing is suspect."""
+def test_messages_of_a_drained_worker_are_reassigned_together():
+    """They are not suspects."""
     dispatch = crew(a=4)
     dispatch.add(1, batch_of(0, 1, 2), None)
     dispatch.assign(0)
@@ -90,8 +90,8 @@ def died_with(dispatch: Dispatch, *sequences: int, times: int) -> None:
         dispatch.lost(worker, died=True)
 
 
-def test_what_a_worker_died_with_once_goes_on_together():
-    """A few at a time: the others when these have ended, or have shown for a moment that they kill nobody."""
+def test_suspects_with_one_death_are_assigned_in_groups():
+    """The next group follows when these end or outlast the crash window."""
     dispatch = crew()
     died_with(dispatch, *range(3 * MAX_SUSPECTS), times=1)
     dispatch.set_credit(B, 100)
@@ -103,8 +103,8 @@ def test_what_a_worker_died_with_once_goes_on_together():
     assert given_to(dispatch.assign(3 + CRASH_WINDOW_NS)[0], B) == [*range(MAX_SUSPECTS + 2, 2 * MAX_SUSPECTS + 2)]
 
 
-def test_what_two_workers_died_with_goes_on_alone():
-    """One message, and for a moment nothing beside it; no other suspect for as long as it runs."""
+def test_suspect_with_two_deaths_runs_alone():
+    """Other messages wait for a moment, and other suspects until it ends."""
     dispatch = crew()
     died_with(dispatch, 0, 1, times=2)
     dispatch.add(2, batch_of(10), None)
@@ -117,8 +117,8 @@ def test_what_two_workers_died_with_goes_on_alone():
     assert given_to(dispatch.assign(2 + CRASH_WINDOW_NS)[0], B) == [1]
 
 
-def test_nothing_waits_for_ever_for_a_suspect():
-    """One with two deaths may itself wait for another one, and there may be one worker only."""
+def test_isolation_of_a_suspect_has_a_time_limit():
+    """It may be waiting for another suspect, and there may be only one worker."""
     dispatch = crew()
     died_with(dispatch, 0, 1, times=2)
     dispatch.set_credit(B, 8)
@@ -127,8 +127,8 @@ def test_nothing_waits_for_ever_for_a_suspect():
     assert given_to(dispatch.assign(1 + MAX_ISOLATION_NS)[0], B) == [1]
 
 
-def test_others_go_on_with_everything_else():
-    """What may kill its worker takes nothing with it that can be elsewhere."""
+def test_other_workers_keep_running_ordinary_messages():
+    """So a poison message takes as few messages with it as possible."""
     dispatch = crew()
     died_with(dispatch, 0, 1, times=1)
     dispatch.set_credit(A, 8)
@@ -142,8 +142,7 @@ def test_others_go_on_with_everything_else():
     assert given_to(dispatch.assign(1 + CRASH_WINDOW_NS)[0], A) == [30, 31]
 
 
-def test_who_has_nothing_else_to_do_tries_suspects_too():
-    """However many there are, no worker is idle for them."""
+def test_idle_workers_run_suspects_too():
     dispatch = crew()
     died_with(dispatch, *range(3 * MAX_SUSPECTS), times=1)
     dispatch.set_credit(A, 100)
@@ -162,8 +161,8 @@ def suspect(dispatch: Dispatch, sequence: int, *, deaths: int) -> None:
     dispatch.add(9, batch, None)
 
 
-def test_a_suspect_waits_for_what_its_worker_began_a_moment_ago():
-    """And two of them, if one died twice, for as long as any message may need."""
+def test_suspect_waits_for_recently_assigned_messages():
+    """An isolated suspect waits longer for other suspects."""
     dispatch = crew(b=8)
     dispatch.add(1, batch_of(10), None)
     assert given_to(dispatch.assign(9 * CRASH_WINDOW_NS)[0], B) == [10]
@@ -179,8 +178,8 @@ def test_a_suspect_waits_for_what_its_worker_began_a_moment_ago():
         assert given_to(dispatch.assign(1 + MAX_ISOLATION_NS)[0], B) == [1]
 
 
-def test_the_only_worker_tries_suspects_and_others_in_turn():
-    """Else many suspects would hold up everything else."""
+def test_only_worker_alternates_between_suspects_and_other_messages():
+    """Otherwise many suspects would block everything else."""
     dispatch = crew(b=8)
     suspect(dispatch, 0, deaths=2)
     suspect(dispatch, 1, deaths=2)
@@ -193,8 +192,8 @@ def test_the_only_worker_tries_suspects_and_others_in_turn():
     assert given_to(dispatch.assign(3)[0], B) == [1]
 
 
-def test_a_function_that_waits_for_another_one_leaves_it_room():
-    """Where functions run beside each other a worker that is full of the one may have the other."""
+def test_concurrent_function_leaves_room_for_another_that_it_waits_for():
+    """A worker that is full of one function still gets the other."""
     dispatch = Dispatch(beside=True)
     other = Header(JOB, parse_route("one.other"), 0)
     dispatch.set_credit(A, 4)
@@ -205,8 +204,8 @@ def test_a_function_that_waits_for_another_one_leaves_it_room():
     assert given_to(dispatch.assign(1)[0], A) == [20, 21]
 
 
-def test_a_message_is_given_up_after_three_deaths_with_their_names():
-    """And it alone: what was beside it at first lives."""
+def test_message_is_dead_lettered_after_three_deaths_with_their_names():
+    """The messages that were with it at first survive."""
     dispatch = crew(a=2)
     dispatch.add(1, batch_of(0, 1), None)
     dispatch.assign(0)
@@ -224,8 +223,8 @@ def test_a_message_is_given_up_after_three_deaths_with_their_names():
     assert (ended.sequences, names) == ([0], deaths)
 
 
-def test_an_at_most_once_message_of_a_lost_worker_is_never_given_again():
-    """Its fate is unknown, and said to be."""
+def test_at_most_once_message_of_a_lost_worker_is_not_reassigned():
+    """Its outcome is reported as unknown."""
     dispatch = crew(a=2)
     header = Header(JOB, ROUTE, 0, at_most_once=True)
     dispatch.add(1, batch_of(0, 1, header=header), None)
@@ -236,7 +235,7 @@ def test_an_at_most_once_message_of_a_lost_worker_is_never_given_again():
     assert dispatch.assign(1) == ([], [])
 
 
-def test_who_has_least_to_do_is_served_first():
+def test_least_loaded_worker_is_served_first():
     dispatch = crew(a=4, b=4)
     dispatch.workers[B].paused = True
     dispatch.add(1, batch_of(0), None)
@@ -246,15 +245,14 @@ def test_who_has_least_to_do_is_served_first():
     assert given_to(dispatch.assign(1)[0], B) == [1]
 
 
-def test_a_large_admission_travels_in_several_pieces():
-    """None is longer than a worker's answer may be."""
+def test_large_ticket_is_split_into_several_units():
     dispatch = crew(a=2000)
     dispatch.add(1, batch_of(*range(MAX_UNIT_MESSAGES + 9)), None)
     assert [len(unit.sequences) for _, unit in dispatch.assign(0)[0]] == [MAX_UNIT_MESSAGES, 9]
 
 
-def test_a_client_that_asks_again_has_its_message_sent_to_the_same_worker_again():
-    """Unless it was given it a moment ago, waits for a worker, or must not run twice."""
+def test_resent_message_is_repeated_to_the_same_worker():
+    """This does not apply if it is queued, at-most-once or only just assigned."""
     dispatch = crew(a=1)
     dispatch.add(1, batch_of(0, 1), None)
     dispatch.assign(5)
@@ -268,8 +266,8 @@ def test_a_client_that_asks_again_has_its_message_sent_to_the_same_worker_again(
     assert given_to(dispatch.assign(6)[0], A) == [1] and dispatch.repeat(once, [1], before=9) == []
 
 
-def test_a_job_that_is_over_takes_its_messages_with_it_and_no_others():
-    """With `drop_queued` only those that no worker has."""
+def test_dropping_a_job_removes_only_its_messages():
+    """`drop_queued` removes only the unassigned ones."""
     for dropped, left in (("drop", set()), ("drop_queued", {0})):
         dispatch = crew(a=1)
         dispatch.add(1, batch_of(0, 1), None)
@@ -286,8 +284,8 @@ def test_a_job_that_is_over_takes_its_messages_with_it_and_no_others():
         assert dispatch.queued == 0
 
 
-def test_an_answer_ends_what_its_worker_had_and_is_told_by_admission():
-    """Nothing is left of it, nor of the deaths that it survived."""
+def test_answers_free_the_worker_and_are_grouped_by_ticket():
+    """No state remains, including recorded deaths."""
     dispatch = crew(a=4)
     assert (
         not dispatch.waiting and dispatch.lost(B, died=True) == ([], [], []) and dispatch.answered(A, HEADER, [0]) == []
@@ -311,7 +309,7 @@ def test_an_answer_ends_what_its_worker_had_and_is_told_by_admission():
     assert dispatch.answered(A, HEADER, [3, 4]) == [(3, [0, 1])]
 
 
-def test_a_worker_has_no_more_of_all_functions_than_it_asked_for():
+def test_credit_limits_all_functions_together():
     dispatch = crew(a=2)
     dispatch.add(1, batch_of(0), None)
     dispatch.assign(0)
@@ -319,8 +317,8 @@ def test_a_worker_has_no_more_of_all_functions_than_it_asked_for():
     assert given_to(dispatch.assign(0)[0], A) == [10]
 
 
-def test_what_instances_died_with_elsewhere_is_suspect_from_the_start():
-    """Unless it died as a whole, and this is a part of it."""
+def test_message_with_reported_deaths_is_a_suspect_from_the_start():
+    """This does not apply to the parts of such a message."""
     for header, given in ((HEADER, [0]), (PARTS, [0, 1, 2])):
         dispatch = crew(a=4)
         batch = batch_of(0, header=header)
@@ -330,8 +328,8 @@ def test_what_instances_died_with_elsewhere_is_suspect_from_the_start():
         assert given_to(dispatch.assign(CRASH_WINDOW_NS)[0], A) == given
 
 
-def test_what_did_not_reach_its_worker_waits_for_another_one():
-    """In its order, and without a suspicion. The worker keeps what only a second copy was sent of."""
+def test_bounced_messages_are_requeued():
+    """They keep their order and are not suspects. A bounced repeat stays with the worker."""
     dispatch = crew(a=2)
     dispatch.add(1, batch_of(0, 1), None)
     dispatch.assign(5)
@@ -343,8 +341,8 @@ def test_what_did_not_reach_its_worker_waits_for_another_one():
     assert given_to(dispatch.assign(6)[0], B) == [0, 1]
 
 
-def test_an_answer_from_a_worker_that_lost_the_message_counts_for_nothing():
-    """Who has it says how it ended."""
+def test_answer_from_a_previous_worker_is_ignored():
+    """Only the current worker's answer counts."""
     dispatch = crew(a=1)
     dispatch.add(1, batch_of(0), None)
     dispatch.assign(0)
@@ -356,8 +354,8 @@ def test_an_answer_from_a_worker_that_lost_the_message_counts_for_nothing():
     assert dispatch.answered(B, HEADER, [0]) == [(1, [0])]
 
 
-def test_what_expired_in_the_queue_is_not_given():
-    """It comes back as expired."""
+def test_message_that_expired_in_the_queue_is_not_assigned():
+    """It is reported as expired."""
     dispatch = crew(a=1)
     dispatch.add(1, batch_of(0), 5)
     given, expired = dispatch.assign(5)
@@ -517,8 +515,8 @@ TestShifts.settings = settings(max_examples=60, stateful_step_count=40, deadline
 # -- parts ------------------------------------------------------------------------------------------------------------
 
 
-def test_what_was_begun_goes_before_what_was_not():
-    """What ends a message first, then parts, then new messages: so few are open at one time, and results come soon."""
+def test_started_messages_go_before_new_ones():
+    """Gathers come first, then parts, then new messages."""
     dispatch = crew(a=1)
     dispatch.add(1, batch_of(0, 1, header=HEADER.doing(TaskKind.SCATTER, 0)), None)
     dispatch.add(2, batch_of(10, 11, header=PARTS), None)
@@ -531,8 +529,8 @@ def test_what_was_begun_goes_before_what_was_not():
     assert order == [20, 10, 11, 0, 1]
 
 
-def test_only_what_nobody_has_begun_is_given_back():
-    """Parts wait like new messages, but theirs is half done."""
+def test_only_unstarted_messages_are_returned():
+    """Queued parts belong to a message that has started."""
     dispatch = Dispatch()
     dispatch.add(1, batch_of(0, header=HEADER.doing(TaskKind.SCATTER, 0)), None)
     dispatch.add(2, batch_of(10, header=PARTS), None)
@@ -540,16 +538,15 @@ def test_only_what_nobody_has_begun_is_given_back():
     assert dispatch.queued == 1
 
 
-def test_who_gives_up_a_message_gives_up_its_parts():
-    """And no others."""
+def test_cancelling_a_message_cancels_its_parts():
+    """Other messages are unaffected."""
     dispatch = Dispatch()
     dispatch.add(1, batch_of(*(Part(sequence, ((0, 2),)) for sequence in (0, 1)), header=PARTS_OF_ONE), None)
     [[_, _, gone, _]], workers = dispatch.cancel(JOB, {0})
     assert [int(one) for one in gone] == [0] and workers == [] and dispatch.queued == 1
 
 
-def test_what_is_needless_is_given_to_nobody():
-    """It was queued, and is gone."""
+def test_withdrawn_part_is_not_assigned():
     dispatch = Dispatch()
     dispatch.add(1, batch_of(0, 1, header=PARTS), None)
     dispatch.withdraw(PARTS, [0, 1])
@@ -557,8 +554,8 @@ def test_what_is_needless_is_given_to_nobody():
     assert dispatch.assign(0) == ([], []) and dispatch.queued == 0
 
 
-def test_a_worker_that_hangs_on_what_is_needless_is_given_no_more_for_it():
-    """It counts as the worker's until that answers; then the worker is as free as before."""
+def test_withdrawn_part_counts_against_its_worker_until_it_is_answered():
+    """So a hung worker does not get more and more."""
     dispatch = crew(a=1)
     dispatch.add(1, batch_of(0, header=PARTS), None)
     dispatch.assign(0)
@@ -570,8 +567,7 @@ def test_a_worker_that_hangs_on_what_is_needless_is_given_no_more_for_it():
 
 
 @pytest.mark.parametrize("died", [True, False])
-def test_what_is_needless_goes_with_its_worker(died: bool):
-    """Nobody else runs it."""
+def test_withdrawn_part_is_not_reassigned_when_its_worker_is_lost(died: bool):
     dispatch = crew(a=1)
     dispatch.add(1, batch_of(0, header=PARTS), None)
     dispatch.assign(0)
@@ -581,8 +577,8 @@ def test_what_is_needless_goes_with_its_worker(died: bool):
     assert dispatch.assign(1)[0] == [] and dispatch._rows == {}
 
 
-def test_what_is_needless_and_never_reached_its_worker_is_over():
-    """Where it bounced; or where the worker says later that it has nothing."""
+def test_withdrawn_part_that_never_reached_its_worker_is_dropped():
+    """Either it bounced, or the worker reports being idle."""
     dispatch = crew(a=2)
     dispatch.add(1, batch_of(0, 1, header=PARTS), None)
     dispatch.assign(100)
@@ -595,8 +591,8 @@ def test_what_is_needless_and_never_reached_its_worker_is_over():
     assert dispatch.workers[A].has == 0 and dispatch._rows == {}
 
 
-def test_a_second_copy_that_bounces_says_nothing_of_the_first():
-    """The worker may have had the first one, and died of it: it counts as that worker's death."""
+def test_bounced_repeat_stays_with_its_worker():
+    """The first copy may have crashed the worker, which then counts as a death."""
     dispatch = crew(a=1, b=1)
     dispatch.add(1, batch_of(0), None)
     dispatch.assign(0)
@@ -609,7 +605,7 @@ def test_a_second_copy_that_bounces_says_nothing_of_the_first():
 
 
 def test_deaths_under_an_earlier_leader_count():
-    """Two instances died with it before it came here; the worker that takes it now is the third."""
+    """After two earlier deaths, the next worker to die is the third."""
     dispatch = crew(a=1, b=1)
     batch = batch_of(0)
     earlier = [Peer("x" * 16), Peer("y" * 16)]
@@ -626,8 +622,8 @@ def test_deaths_under_an_earlier_leader_count():
 # -- terms ------------------------------------------------------------------------------------------------------------
 
 
-def test_leadership_ends_with_its_time_or_with_a_later_term():
-    """By its own clock, and by what it hears; an older word is not taken."""
+def test_leadership_ends_at_its_expiry_or_with_a_later_term():
+    """An older term is ignored."""
     leadership = Leadership()
     assert leadership.renew(5, 100, 0)
     assert leadership.holds(99) and not leadership.holds(100)
@@ -637,8 +633,8 @@ def test_leadership_ends_with_its_time_or_with_a_later_term():
     assert not leadership.renew(5, 200, 60)
 
 
-def test_an_election_that_is_heard_of_too_late_gives_no_leadership():
-    """A process that slept between asking and hearing does not lead."""
+def test_expired_election_result_does_not_grant_leadership():
+    """The process was paused between its request and the reply."""
     leadership = Leadership()
     assert not leadership.renew(5, 100, 100)
     assert not leadership.holds(101)

@@ -1,4 +1,4 @@
-"""Messages that have not ended: whether they are kept in runs or one by one must not show."""
+"""`OpenMessages` must behave the same whether it stores ranges or single entries."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ _steps = st.lists(
 
 @given(_steps)
 @settings(max_examples=drawn(300))
-def test_open_messages_are_those_that_a_plain_table_has(steps: list[tuple[str, int, int, bool]]) -> None:
+def test_open_messages_match_a_plain_dict(steps: list[tuple[str, int, int, bool]]) -> None:
     rows, sent = OpenMessages(), 0
     table: dict[int, tuple[Flight, bytes]] = {}
     for word, start, count, in_list in steps:
@@ -51,7 +51,7 @@ def test_open_messages_are_those_that_a_plain_table_has(steps: list[tuple[str, i
         assert {one: (flight, rows.payload(one)) for one, flight in rows.items()} == table
 
 
-def test_messages_that_come_and_go_together_have_no_entries_of_their_own() -> None:
+def test_messages_that_stay_together_get_no_individual_entries() -> None:
     rows = OpenMessages()
     for start in (0, 100):
         some = range(start, start + 100)

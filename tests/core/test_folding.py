@@ -1,4 +1,4 @@
-"""The reducer's side of a reduction: runs, keys, blame, and parts of one message."""
+"""The reducer's side of a reduction: runs, keys, failures and parts."""
 
 from __future__ import annotations
 
@@ -43,8 +43,8 @@ def spans(of: Folding) -> list[tuple[int, int]]:
     return [(run.first, run.count) for run in of.runs]
 
 
-def test_what_is_consecutive_is_one_run() -> None:
-    """A missing sequence ends it."""
+def test_consecutive_messages_form_one_run() -> None:
+    """A missing sequence number ends it."""
     made = folding()
     for sequence in (3, 4, 5, 7):
         made.add(sequence, [b"a%d" % sequence])
@@ -52,7 +52,7 @@ def test_what_is_consecutive_is_one_run() -> None:
     assert made.runs[0].table() == [FoldEntry(b"a", b"a3a4a5", 3)]
 
 
-def test_a_group_and_a_full_table_end_a_run() -> None:
+def test_group_boundary_or_a_full_table_ends_a_run() -> None:
     made = folding(every=4)
     for sequence in range(10):
         made.add(sequence, [b"a"])
@@ -63,8 +63,8 @@ def test_a_group_and_a_full_table_end_a_run() -> None:
     assert [run.count for run in made.runs] == [3, 3]
 
 
-def test_a_table_that_does_not_grow_takes_any_number_of_messages(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Up to what one span can name, and as many keys as a table may have."""
+def test_table_that_does_not_grow_accepts_any_number_of_messages(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The limits are the length of a span and the number of keys."""
     made = Folding(lambda _, latest: latest, None, every=0, limit_bytes=18)
     for sequence in range(9):
         made.add(sequence, [b"x"])
@@ -78,8 +78,8 @@ def test_a_table_that_does_not_grow_takes_any_number_of_messages(monkeypatch: py
         assert spans(made) == [(0, 4), (4, 4), (8, 1)]
 
 
-def test_a_message_that_cannot_be_folded_is_not_in_with_any_part() -> None:
-    """Blame names the key, and what was folded before stays as it was."""
+def test_message_that_fails_to_fold_contributes_nothing() -> None:
+    """The failure names the key, and earlier results are unchanged."""
     made = folding()
     made.add(0, [b"a0"])
     with pytest.raises(Blame) as caught:
@@ -90,8 +90,8 @@ def test_a_message_that_cannot_be_folded_is_not_in_with_any_part() -> None:
     assert made.runs[0].table() == [FoldEntry(b"a", b"a0", 0)] and made.runs[1].table() == [FoldEntry(b"b", b"b2", 2)]
 
 
-def test_what_the_function_does_not_see_yet_is_checked_all_the_same() -> None:
-    """It may stay alone: then nobody else would find out."""
+def test_value_is_validated_before_it_is_first_folded() -> None:
+    """It may stay the only value for its key."""
     made = Folding(joined, None, every=0, limit_bytes=17, check=int)
     made.add(0, [b"1"])
     made.add(1, [b"x"])
@@ -101,8 +101,10 @@ def test_what_the_function_does_not_see_yet_is_checked_all_the_same() -> None:
 
 
 @given(st.lists(st.lists(st.sampled_from([b"a", b"b", b"c"]), max_size=4), min_size=1, max_size=20), st.data())
-def test_any_cut_into_runs_and_rounds_is_the_serial_fold(messages: list[list[bytes]], data: st.DataObject) -> None:
-    """For each key, through tables in bytes."""
+def test_any_split_into_runs_and_rounds_equals_the_serial_fold(
+    messages: list[list[bytes]], data: st.DataObject
+) -> None:
+    """This holds for each key, with tables encoded as bytes."""
     numbered = [[part + b"%d" % sequence for part in parts] for sequence, parts in enumerate(messages)]
     cuts = data.draw(st.sets(st.integers(1, len(messages))))
     tables: list[bytes] = []
@@ -129,15 +131,15 @@ def failed(blame: Blame, key: bytes) -> bytes:
     return b"cannot fold " + key
 
 
-def test_in_a_round_a_key_fails_alone_and_stays_failed() -> None:
-    """The others are folded; what comes later for the failed one changes nothing."""
+def test_key_that_fails_in_a_round_stays_failed_without_affecting_others() -> None:
+    """Later values for that key are ignored."""
     one = [FoldEntry(b"a", b"1", 4), FoldEntry(b"b", b"2", 1), FoldEntry(b"a", b"!", 3)]
     table = [*one, FoldEntry(b"a", b"5", 9), FoldEntry(b"b", b"6", 5)]
     assert fold_tables(table, joined, failed) == [FoldEntry(b"a", b"cannot fold a", 3, True), FoldEntry(b"b", b"26", 1)]
 
 
-def test_a_run_travels_once_and_is_spelled_out_again() -> None:
-    """To a leader an item for each message, of which all but the first go nowhere."""
+def test_run_is_sent_once_and_expanded_by_the_leader() -> None:
+    """Only the first message of the run has an answer."""
     payloads: list[Payload] = [b"table", b"", b"", b"why"]
     sequences, statuses = [Span(5, 3), 6, 7, 8], [Status.FOLDED, Status.WITHIN, Status.WITHIN, Status.FAILED]
     travelled = outward(sequences, payloads, statuses)
@@ -146,8 +148,8 @@ def test_a_run_travels_once_and_is_spelled_out_again() -> None:
     assert (again.sequences, again.payloads, again.statuses) == (sequences, payloads, statuses)
 
 
-def test_all_parts_of_a_message_are_one_payload() -> None:
-    """Without those that have no result; and one that failed is the message's end."""
+def test_all_parts_of_a_message_are_packed_into_one_payload() -> None:
+    """Empty parts are left out, and a failed part fails the message."""
     whole, memory = Whole(encode_parts), DedupTable(HEADER)
     header = HEADER.of(divide(4, 0, 9, 2)[0])
     parts = divide(4, 0, 9, 3)
@@ -183,8 +185,8 @@ def called(rows: list[tuple[bytes, ...]]) -> list[object]:
 )
 @example([b"a"] * FAN_IN + [b"a!", *[b"a"] * FAN_IN], 0)
 @example([b"a"] * FAN_IN + [*[b"a"] * (FAN_IN - 1), b"a!", b"a"], 0)
-def test_rounds_fold_and_blame_as_one_message_after_another_does(messages: list[bytes | None], every: int) -> None:
-    """Whoever is to blame, and wherever sequences are missing."""
+def test_rounds_give_the_same_results_and_failures_as_a_serial_fold(messages: list[bytes | None], every: int) -> None:
+    """This holds wherever the failures and gaps are."""
     numbered = {sequence: one for sequence, one in enumerate(messages) if one is not None}
     serial, blamed = folding(every), []
     for sequence, payload in numbered.items():
@@ -204,16 +206,16 @@ def test_rounds_fold_and_blame_as_one_message_after_another_does(messages: list[
     ]
 
 
-def test_rounds_join_no_more_than_fits_into_a_table() -> None:
-    """Also where no two messages have a key in common, and nothing is to be folded."""
+def test_rounds_respect_the_size_limit_of_a_table() -> None:
+    """This holds even if no two messages share a key."""
     rounds = FoldRuns([(sequence, {b"%d" % sequence: bytes(100)}) for sequence in range(6)], every=0, limit_bytes=250)
     assert rounds.rows() == []
     assert [run.count for run in rounds.runs] == [2, 2, 2]
 
 
 @pytest.mark.parametrize("limit", ["bytes", "MAX_KEYS", "MAX_SPAN"])
-def test_rounds_join_as_much_as_a_limit_allows(limit: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Three messages of 117 bytes and one key, and not a fourth."""
+def test_rounds_merge_up_to_the_limit(limit: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Three messages of 117 bytes fit, and a fourth does not."""
     if limit != "bytes":
         monkeypatch.setattr(f"palm.core.reduction.fold_rounds.{limit}", 3)
     messages = [(sequence, {b"%d" % sequence: bytes(100)}) for sequence in range(7)]
@@ -222,7 +224,7 @@ def test_rounds_join_as_much_as_a_limit_allows(limit: str, monkeypatch: pytest.M
     assert [run.count for run in rounds.runs] == [3, 3, 1]
 
 
-def test_a_list_that_cannot_be_folded_costs_no_other() -> None:
+def test_list_that_fails_to_fold_does_not_affect_others() -> None:
     lists = Lists({"good": [b"%d" % number for number in range(2_000)], "bad": [b"x", b"!"], "one": [b"!"]})
     rounds = 0
     while rows := lists.rows():

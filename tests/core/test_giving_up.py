@@ -1,4 +1,4 @@
-"""What nobody waits for is not begun: a client that gives up a message, and one whose link is closed."""
+"""Skipping messages that were cancelled or whose client has disconnected."""
 
 from __future__ import annotations
 
@@ -21,8 +21,8 @@ def cancelled(server: Server, *sequences: int) -> None:
 # -- a message --------------------------------------------------------------------------------------------------------
 
 
-def test_a_client_tells_who_has_a_message_that_it_gives_up() -> None:
-    """It ends at once; the others of its job go on, and what never left needs no word."""
+def test_client_sends_cancel_to_the_instance_that_holds_the_message() -> None:
+    """The message ends at once, and the others continue. An unsent message needs no `Cancel`."""
     client = Client()
     client.open()
     one = client.up()
@@ -36,8 +36,8 @@ def test_a_client_tells_who_has_a_message_that_it_gives_up() -> None:
     assert client.delivered()[1:] == [Item(0, b"r0")]
 
 
-def test_whoever_may_have_a_message_that_was_sent_again_is_told() -> None:
-    """Its first copy may be with another instance than the second."""
+def test_cancel_of_a_resent_message_goes_to_every_instance() -> None:
+    """The copies may be at different instances."""
     client = Client()
     client.open()
     one, two = client.up(), client.up(index=1)
@@ -48,8 +48,8 @@ def test_whoever_may_have_a_message_that_was_sent_again_is_told() -> None:
     assert client.told(one) == client.told(two) == [Cancel(JOB, (0,))]
 
 
-def test_a_message_that_is_given_up_need_not_run() -> None:
-    """If it does, its result goes nowhere; a late copy of it is not run."""
+def test_cancelled_message_is_abandoned() -> None:
+    """If it runs anyway, its result is dropped. A late duplicate does not run."""
     server = Server()
     server.receive(0, 1)
     server.post(ControlReceived(CLIENT, Cancel(JOB, (1,))))
@@ -61,8 +61,7 @@ def test_a_message_that_is_given_up_need_not_run() -> None:
     assert server.invoked() == []
 
 
-def test_the_word_follows_a_message_to_the_next_stage() -> None:
-    """To the instance that has its result."""
+def test_cancel_follows_a_message_to_the_next_stage() -> None:
     server = Server()
     two = server.up("two")
     server.receive(0, 1, header=Header(JOB, BOTH, 0))
@@ -71,8 +70,8 @@ def test_the_word_follows_a_message_to_the_next_stage() -> None:
     assert server.told(two)[-1] == Cancel(JOB, (0,))
 
 
-def test_the_word_goes_along_a_route_once() -> None:
-    """Which may visit an instance twice: it would go round for ever."""
+def test_cancel_travels_along_a_route_only_once() -> None:
+    """Otherwise it would circle forever on a route that visits an instance twice."""
     server = Server()
     server.receive(0, header=Header(JOB, parse_route(["one.f", "two.f", "one.g"]), 0))
     server.finish()
@@ -84,8 +83,8 @@ def test_the_word_goes_along_a_route_once() -> None:
     assert server.told(two).count(Cancel(JOB, (0,))) == 1
 
 
-def test_a_stranger_gives_up_nothing() -> None:
-    """Who never said Hello has no word here."""
+def test_cancel_from_an_unknown_peer_is_ignored() -> None:
+    """The peer has not sent `Hello`."""
     server = Server()
     server.receive(0)
     server.post(ControlReceived(OTHER_CLIENT, Cancel(JOB, (0,))))
@@ -101,8 +100,8 @@ def left(server: Server, seconds: float = 1.5) -> None:
     server.advance(seconds)
 
 
-def test_nothing_is_begun_for_a_client_whose_link_is_closed_until_it_is_back() -> None:
-    """It hears then what it is to send again; what had begun has its result."""
+def test_nothing_starts_for_a_disconnected_client_until_it_returns() -> None:
+    """It is then told what to resend, and gets the results of started messages."""
     server = Server()
     server.receive(0, 1)
     left(server)
@@ -118,8 +117,8 @@ def test_nothing_is_begun_for_a_client_whose_link_is_closed_until_it_is_back() -
     assert server.invoked() == [1]
 
 
-def test_what_must_not_run_twice_is_taken_from_a_client_that_is_away() -> None:
-    """It goes out once: to turn it away would have it sent again."""
+def test_at_most_once_message_of_a_disconnected_client_is_accepted() -> None:
+    """Rejecting it would make the client send it again."""
     server = Server()
     server.receive(0, header=ONCE)
     left(server)
@@ -129,8 +128,8 @@ def test_what_must_not_run_twice_is_taken_from_a_client_that_is_away() -> None:
     assert server.invoked() == [0, 1] and server.of(Abandon) == []
 
 
-def test_a_link_that_is_dialed_again_at_once_costs_nothing() -> None:
-    """A connection that was reset is no dead client."""
+def test_quick_reconnect_abandons_nothing() -> None:
+    """A connection reset does not mean that the client is dead."""
     server = Server()
     server.receive(0, 1)
     left(server, 0.6)
@@ -139,8 +138,8 @@ def test_a_link_that_is_dialed_again_at_once_costs_nothing() -> None:
     assert server.of(Abandon) == []
 
 
-def test_silence_alone_is_no_closed_link() -> None:
-    """A client that keeps its GIL for long is silent; a word that comes back tells it from one that is dead."""
+def test_silence_alone_does_not_count_as_a_disconnect() -> None:
+    """A client holding the GIL is silent too. Only a bounced probe shows that it is gone."""
     server = Server()
     server.receive(0)
     server.advance(5)
@@ -150,8 +149,8 @@ def test_silence_alone_is_no_closed_link() -> None:
     assert server.of(Abandon) == [Abandon(JOB, is_over=False)]
 
 
-def test_clients_that_are_heard_are_not_asked() -> None:
-    """Nor is anybody while nothing is to be done."""
+def test_responsive_clients_are_not_probed() -> None:
+    """No client is probed while the instance is idle."""
     server = Server()
     server.receive(0)
     for _ in range(10):
@@ -163,8 +162,7 @@ def test_clients_that_are_heard_are_not_asked() -> None:
     assert Welcome(1) not in server.told(CLIENT)
 
 
-def test_a_client_that_leaves_without_a_job_takes_nothing_with_it() -> None:
-    """While the messages of others run."""
+def test_departure_of_a_client_without_jobs_affects_no_other_client() -> None:
     server = Server()
     server.greet(OTHER_CLIENT)
     server.receive(0)
@@ -173,8 +171,8 @@ def test_a_client_that_leaves_without_a_job_takes_nothing_with_it() -> None:
     assert server.of(Abandon) == []
 
 
-def test_a_drain_waits_for_a_client_that_is_gone_with_what_must_not_run_twice() -> None:
-    """Everything else is asked for anew, should the client live: no drain is longer for it."""
+def test_drain_waits_for_a_departed_client_with_at_most_once_results() -> None:
+    """Other results can be recomputed, so they do not delay the drain."""
     for header, has_drained in ((Header(JOB, FIRST, 0), True), (ONCE, False)):
         server = Server()
         server.receive(0, 1, header=header)
@@ -189,8 +187,8 @@ def test_a_drain_waits_for_a_client_that_is_gone_with_what_must_not_run_twice() 
         assert len(server.sent_to(CLIENT)) == 2 and server.of(Drained)
 
 
-def test_a_drain_waits_for_nobody_whose_lease_is_over() -> None:
-    """Unless it is back: then its answers go to it, whatever the registry says."""
+def test_drain_does_not_wait_for_a_client_whose_lease_has_expired() -> None:
+    """If the client is connected again, it gets its results regardless."""
     for is_back in (False, True):
         server = Server()
         server.receive(0, header=ONCE)
@@ -202,9 +200,8 @@ def test_a_drain_waits_for_nobody_whose_lease_is_over() -> None:
         assert server.of(Drained) and len(server.sent_to(CLIENT)) == is_back
 
 
-def test_a_drain_waits_a_second_for_a_client_that_has_never_dialed() -> None:
-    """A later stage may have its messages before its link, or without one, as the client has died. For what must not
-    run twice, the registry is asked."""
+def test_drain_waits_a_second_for_a_client_that_never_connected() -> None:
+    """A later stage can get messages first. For at-most-once results it asks the registry."""
     before = peer_of("one")
     for header, has_drained in ((Header(JOB, BOTH, 1), True), (Header(JOB, BOTH, 1, at_most_once=True), False)):
         server = Server(server="two", linked=False)
@@ -220,7 +217,7 @@ def test_a_drain_waits_a_second_for_a_client_that_has_never_dialed() -> None:
         assert server.of(Drained)
 
 
-def test_a_quiet_client_is_asked_twice_a_second_however_often_somebody_looks_at_the_clock() -> None:
+def test_quiet_client_is_probed_twice_a_second_regardless_of_extra_ticks() -> None:
     server = Server()
     server.receive(0)
     server.advance(1.5)

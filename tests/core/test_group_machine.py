@@ -1,9 +1,7 @@
-"""The same system with leaders and workers: two stages, each a group of instances that a model of the registry elects
-leaders for.
-
-The registry keeps its rules (one holder of a key, a lease that ends, terms that grow), and is otherwise as late with
-its news as it likes: a leader may hear of its own election, or of its end, long after the others. Who is cut off from
-it hears nothing, and may lead on beside a new leader: that costs no message, and none comes twice.
+"""The system state machine with leaders and workers: two stages whose leaders are elected by a model of the registry.
+The model keeps the registry's guarantees (one holder per key, expiring leases, increasing terms), but may deliver news
+arbitrarily late. A leader that is cut off from it may keep leading beside a new one. No message may be lost or
+delivered twice.
 """
 
 from __future__ import annotations

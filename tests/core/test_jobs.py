@@ -1,4 +1,4 @@
-"""A job's table of flights: where each message is, and when it is to be sent again."""
+"""A job's flights: where each message is, and when it is due to be resent."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def fly(job: JobState, link: Link, *sequences: int, attempt: int = 1, now: int =
 
 
 def test_retries_are_due_after_5_10_and_20_seconds() -> None:
-    """Waits double from attempt to attempt, and stay at the last. In the last second of each it is known who has it."""
+    """The timeout doubles up to its maximum. Its last second is used to query the instances."""
     for attempt, seconds in ((1, 5), (2, 10), (3, 20), (4, 20), (12, 20)):
         job, link = job_with(1)
         flight = fly(job, link, 0, attempt=attempt, now=S)
@@ -34,15 +34,13 @@ def test_retries_are_due_after_5_10_and_20_seconds() -> None:
         assert job.timeouts.mark_queried(flight, seconds * S) == [0] and job.due() == S + seconds * S
 
 
-def test_an_overdue_flight_is_named_once() -> None:
-    """Who asks again at the same moment hears of it no more."""
+def test_overdue_flight_is_returned_once() -> None:
     job, link = job_with(2)
     flight = fly(job, link, 0, 1)
     assert job.timeouts.overdue(RESEND_AFTER.first_ns) == [flight] and job.timeouts.overdue(RESEND_AFTER.first_ns) == []
 
 
-def test_a_flight_that_has_all_its_answers_is_never_due() -> None:
-    """Ended messages leave their flight; an empty one has no deadline."""
+def test_fully_answered_flight_is_never_due() -> None:
     job, link = job_with(3)
     fly(job, link, 0, 1, 2)
     job.end([0, 1])
@@ -51,8 +49,8 @@ def test_a_flight_that_has_all_its_answers_is_never_due() -> None:
     assert job.due() is None and job.timeouts.overdue(RESEND_AFTER.first_ns) == [] and link.outstanding == 0
 
 
-def test_flights_whose_messages_end_among_each_other_are_both_over() -> None:
-    """Each loses its own messages, and so does its link: what is left is sent again in time."""
+def test_interleaved_answers_are_charged_to_the_right_flights() -> None:
+    """Each flight and link loses only its own messages, and the rest are resent on time."""
     job, link = job_with(5)
     other = Link(instance_of("two"), 0)
     flight = fly(job, link, 0, 1, 3, 4)
@@ -64,8 +62,8 @@ def test_flights_whose_messages_end_among_each_other_are_both_over() -> None:
     assert job.due() is None
 
 
-def test_recall_takes_back_what_has_not_ended() -> None:
-    """Each unended message once; it waits nowhere until it departs again, and is not counted for the link."""
+def test_recall_returns_the_open_messages_of_a_flight() -> None:
+    """Each is returned once, and no longer counts against the link."""
     job, link = job_with(3)
     flight = fly(job, link, 0, 1, 2)
     job.end([1])
@@ -73,8 +71,8 @@ def test_recall_takes_back_what_has_not_ended() -> None:
     assert link.outstanding == 0 and job.timeouts.flights() == [] and len(job.open_messages) == 2
 
 
-def test_a_message_that_flew_again_is_not_recalled_with_its_first_flight() -> None:
-    """It belongs to its newest flight only."""
+def test_resent_message_is_not_recalled_with_its_first_flight() -> None:
+    """It belongs only to its latest flight."""
     job, link = job_with(2)
     first = fly(job, link, 0, 1)
     assert [group.sequences for group in job.take_back([1])] == [[1]]
@@ -82,8 +80,8 @@ def test_a_message_that_flew_again_is_not_recalled_with_its_first_flight() -> No
     assert job.recall(first) == [0] and job.recall(second) == [1]
 
 
-def test_take_back_groups_by_flight_and_passes_over_what_is_not_flying() -> None:
-    """Messages of two flights come in two groups that remember attempt and link; ended and waiting ones in none."""
+def test_take_back_groups_messages_by_flight_and_skips_unsent_ones() -> None:
+    """Each group remembers its attempt and link."""
     job, link = job_with(5)
     fly(job, link, 0, 1)
     fly(job, link, 2, 3, attempt=2)
@@ -93,8 +91,8 @@ def test_take_back_groups_by_flight_and_passes_over_what_is_not_flying() -> None
     assert link.outstanding == 1 and job.take_back([1, 2]) == []
 
 
-def test_the_watermark_stands_before_the_first_message_that_has_not_ended() -> None:
-    """It moves over gaps as they close, up to what was sent."""
+def test_watermark_is_the_first_open_message() -> None:
+    """It advances as gaps close, up to the number sent."""
     job, link = job_with(4)
     fly(job, link, 0, 1, 2, 3)
     job.end([1, 2])
@@ -107,8 +105,8 @@ def test_the_watermark_stands_before_the_first_message_that_has_not_ended() -> N
     assert job.watermark == 4
 
 
-def test_deadlines_are_due_and_name_what_has_not_ended() -> None:
-    """Each message has its time from its own sending; what ended in time is not named."""
+def test_deadlines_expire_only_open_messages() -> None:
+    """Each message's time starts when it is accepted."""
     job, link = job_with(2, deadline=3 * S)
     job.usage.demanded = 1
     job.accept([b"z"], S)
@@ -120,16 +118,15 @@ def test_deadlines_are_due_and_name_what_has_not_ended() -> None:
     assert job.due() == 4 * S and job.timeouts.expired(4 * S) == [2]
 
 
-def test_a_deadline_of_messages_that_all_ended_wakes_nobody() -> None:
-    """No deadline is left once its messages are gone."""
+def test_deadline_of_finished_messages_causes_no_wakeup() -> None:
     job, link = job_with(2, deadline=3 * S)
     fly(job, link, 0, 1)
     job.end([0, 1])
     assert job.due() is None
 
 
-def test_held_bytes_follow_the_payloads() -> None:
-    """Counted when accepted, given back at the end."""
+def test_held_bytes_track_the_payloads() -> None:
+    """They are added on acceptance and removed at the end."""
     job, link = job_with(3)
     assert job.usage.held_bytes == 3
     fly(job, link, 0, 1, 2)
@@ -137,8 +134,8 @@ def test_held_bytes_follow_the_payloads() -> None:
     assert job.usage.held_bytes == 1 and list(job.open_messages) == [1] and job.open_messages.payload(1) == b"x"
 
 
-def test_an_instance_that_has_a_message_gives_it_more_time_once_it_was_asked() -> None:
-    """A second copy of its word changes nothing."""
+def test_confirmation_extends_the_timeout_only_after_a_query() -> None:
+    """A duplicate confirmation changes nothing."""
     job, link = job_with(1)
     flight = fly(job, link, 0)
     due = job.due()
@@ -154,8 +151,7 @@ def test_an_instance_that_has_a_message_gives_it_more_time_once_it_was_asked() -
     assert job.due() == 7 * RESEND_AFTER.first_ns - S
 
 
-def test_waiting_on_gives_a_flight_its_time_once_more() -> None:
-    """The same flight, due again one interval later."""
+def test_extending_a_timeout_restarts_it() -> None:
     job, link = job_with(1)
     flight = fly(job, link, 0)
     assert job.timeouts.overdue(RESEND_AFTER.first_ns) == [flight]
@@ -163,8 +159,8 @@ def test_waiting_on_gives_a_flight_its_time_once_more() -> None:
     assert job.due() == 2 * RESEND_AFTER.first_ns and job.timeouts.overdue(2 * RESEND_AFTER.first_ns) == [flight]
 
 
-def test_what_a_silent_instance_may_have_is_known_until_it_ends() -> None:
-    """Its death then speaks against the others only."""
+def test_moved_messages_are_remembered_until_they_end() -> None:
+    """The instance's death then counts only against the open ones."""
     job, _ = job_with(3)
     job.deaths.moved_from(CLIENT, [0, 1])
     job.deaths.moved_from(CLIENT, [2])

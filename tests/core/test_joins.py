@@ -1,4 +1,4 @@
-"""Where a sink can join, which of its instances does, and what it lets through."""
+"""Where a sink may join, which instance does it, and what it releases."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ assert isinstance(FORK, Branching)
 HEADER = Header(JOB, BOTH, 1)
 
 
-def test_a_job_meets_at_an_instance_that_stays_and_has_the_function() -> None:
-    """Else another one is next."""
+def test_sink_instance_has_the_function_and_is_not_draining() -> None:
+    """Otherwise the next one is chosen."""
     links = [Link(instance_of("one", index), 0) for index in range(3)]
     first = sink_instance_for(JOB, links, "g")
     assert first is not None
@@ -34,8 +34,8 @@ def test_a_job_meets_at_an_instance_that_stays_and_has_the_function() -> None:
     assert sink_instance_for(JOB, links, "g") is None
 
 
-def test_order_is_that_of_all_messages_and_no_branch_has_them_all() -> None:
-    """Who joins by the parts of each message may stand there."""
+def test_ordered_sink_is_not_allowed_inside_a_branch() -> None:
+    """A zip is allowed there."""
     for join, stage, wrong in (("order", 1, True), ("order", 4, False), ("zip", 1, False)):
         declared = replace(instance_of("two"), join=join)
         for text in (denial_reason(join, Header(JOB, FORK, stage)), unfit(FORK, stage, declared)):  # type: ignore[arg-type]
@@ -52,16 +52,16 @@ def test_order_is_that_of_all_messages_and_no_branch_has_them_all() -> None:
         ({"sort": ("even", "odd", "rest")}, "the route has no branch 'rest'"),
     ],
 )
-def test_a_fork_has_the_branches_that_its_function_names(outputs: dict[str, tuple[str, ...]], said: str) -> None:
-    """A result for any other would be lost."""
+def test_branches_must_match_the_functions_declared_outputs(outputs: dict[str, tuple[str, ...]], said: str) -> None:
+    """A result for any other name would be lost."""
     declared = replace(instance_of("one"), outputs=tuple(outputs.items()))
     text = unfit(FORK, 0, declared)
     assert said in text and bool(text) == bool(said)
     assert unfit(FORK, 4, declared) == "", "nothing branches there"
 
 
-def test_a_zip_in_a_branch_joins_what_came_into_the_branch() -> None:
-    """Not the parts of the whole message, of which others are in other branches."""
+def test_zip_inside_a_branch_joins_the_parts_of_what_entered_the_branch() -> None:
+    """The message's other parts are in other branches."""
     into, within = FanOut(0, 1, 0, 2), FanOut(1, 2, 1, 3)
     header = Header(JOB, FORK, 2, parts=True)
     assert Zip().base(header, Part(7, (into, within))) == (Part(7, (into,)), (within,))
@@ -70,8 +70,7 @@ def test_a_zip_in_a_branch_joins_what_came_into_the_branch() -> None:
     assert ready.sequences == [Part(7, (into,))] and ready.header.parts
 
 
-def test_what_has_ended_is_joined_no_more() -> None:
-    """Its client has all of it."""
+def test_ended_message_is_not_joined() -> None:
     for join in (Zip(), JoinInOrder()):
         table = DedupTable(HEADER)
         table.advance(1)
@@ -79,8 +78,8 @@ def test_what_has_ended_is_joined_no_more() -> None:
         assert taken.stale == 1 and taken.ready == [] and not table.knows(0)
 
 
-def test_another_attempt_at_what_had_its_turn_goes_through_at_once() -> None:
-    """It was split anew on its way here."""
+def test_repeat_of_a_released_message_passes_at_once() -> None:
+    """It was split again on its way here."""
     join, table = JoinInOrder(), DedupTable(HEADER)
     assert [ready.sequences for ready in join.add_batch(HEADER, table, batch_of(0), 0).ready] == [[0]]
     part = divide(0, 0, 9, 2)[0]
@@ -88,8 +87,8 @@ def test_another_attempt_at_what_had_its_turn_goes_through_at_once() -> None:
     assert [ready.sequences for ready in taken.ready] == [[part]]
 
 
-def test_messages_and_parts_that_had_to_wait_go_through_as_what_they_are() -> None:
-    """Whichever of them came last."""
+def test_delayed_messages_and_parts_keep_their_own_headers() -> None:
+    """This holds whichever arrived last."""
     join, table, parts = JoinInOrder(), DedupTable(HEADER), divide(0, 0, 9, 2)
     assert join.add_batch(HEADER, table, batch_of(1), 0).ready == []
     taken = join.add_batch(HEADER.of(parts[0]), table, batch_of(*parts), 0)

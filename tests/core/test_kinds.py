@@ -1,4 +1,4 @@
-"""What a server class says of itself, and what it must not say."""
+"""Validation of the attributes of server classes."""
 
 from __future__ import annotations
 
@@ -23,8 +23,7 @@ class ByLength(ReduceServer):
     key = staticmethod(len)
 
 
-def test_a_class_says_how_it_joins_and_what_it_names() -> None:
-    """A sink its way of joining, a source its outputs, others their kind."""
+def test_traits_record_the_join_mode_and_outputs() -> None:
     assert traits_of(Sorts()) == Traits(KINDS["SourceServer"], outputs=(("sort", ("even", "odd")),))
     assert traits_of(InOrder()) == Traits(KINDS["SinkServer"], "order", True)
     assert traits_of(RegisteredServer()) == Traits(KINDS["RegisteredServer"])
@@ -33,8 +32,8 @@ def test_a_class_says_how_it_joins_and_what_it_names() -> None:
 
 
 @pytest.mark.parametrize("most", [0, -1, True, "5", 64 << 20])
-def test_a_size_that_no_result_can_have_is_refused(most: object) -> None:
-    """Nothing would pass, or it would fit no frame."""
+def test_impossible_payload_limit_is_rejected(most: object) -> None:
+    """Either nothing would pass, or a result would not fit a frame."""
 
     class Wrong(RegisteredServer):
         max_payload_bytes = most
@@ -43,14 +42,13 @@ def test_a_size_that_no_result_can_have_is_refused(most: object) -> None:
         traits_of(Wrong())
 
 
-def test_a_result_may_be_a_single_byte_and_so_may_a_group_be_a_single_message() -> None:
-    """Both are the least that there can be."""
+def test_payload_limit_and_group_size_may_be_one() -> None:
     assert traits_of(type("Small", (RegisteredServer,), {"max_payload_bytes": 1})()).max_payload_bytes == 1
     assert traits_of(type("Each", (ReduceServer,), {"every": 1})()).every == 1
 
 
-def test_a_scatter_gather_says_what_becomes_of_missing_parts_and_when() -> None:
-    """By default its message fails, whenever that is known."""
+def test_scatter_gather_declares_its_policy_for_missing_parts() -> None:
+    """By default the message fails, and parts have no time limit."""
     shows = type("Shows", (ScatterGatherServer,), {"partial": "show", "part_deadline": 0.5})
     assert traits_of(ScatterGatherServer()).scatter == Policy()
     assert traits_of(shows()).scatter == Policy(partial="show", part_deadline=500_000_000)
@@ -60,8 +58,8 @@ def test_a_scatter_gather_says_what_becomes_of_missing_parts_and_when() -> None:
     ("attribute", "value"),
     [("partial", "some"), *(("part_deadline", time) for time in (0, -1, True, "1", float("nan")))],
 )
-def test_a_scatter_gather_that_says_neither_is_refused(attribute: str, value: object) -> None:
-    """Before the server is served."""
+def test_invalid_scatter_gather_policy_is_rejected(attribute: str, value: object) -> None:
+    """This happens before the server starts."""
     wrong = type("Wrong", (ScatterGatherServer,), {attribute: value})
     with pytest.raises(BadRequest, match=f"class Wrong has {attribute} = {value!r}; expected "):
         traits_of(wrong())
@@ -75,16 +73,15 @@ async def key(payload: bytes) -> int:
     ("attribute", "value", "said"),
     [("every", 0, "every = 0"), ("every", True, "every = True"), ("key", staticmethod(key), "an async key method")],
 )
-def test_a_reduction_counts_whole_messages_and_waits_for_no_key(attribute: str, value: object, said: str) -> None:
-    """It folds one after another."""
+def test_reduction_needs_a_whole_group_size_and_a_plain_key_function(attribute: str, value: object, said: str) -> None:
     wrong = type("Wrong", (ReduceServer,), {attribute: value})
     with pytest.raises(BadRequest, match=said):
         traits_of(wrong())
 
 
 @pytest.mark.parametrize("outputs", [["even"], {"sort": "even"}, {"sort": ["no name"]}, {"a.b": ["even"]}])
-def test_outputs_that_are_no_names_are_refused(outputs: object) -> None:
-    """Before the server is served, saying how they are written."""
+def test_invalid_outputs_are_rejected(outputs: object) -> None:
+    """The error shows the correct form."""
 
     class Wrong(SourceServer):
         pass
@@ -94,7 +91,7 @@ def test_outputs_that_are_no_names_are_refused(outputs: object) -> None:
         traits_of(Wrong())
 
 
-def test_a_parallel_server_has_one_more_process_to_lead_the_others() -> None:
-    """One alone leads itself."""
+def test_parallel_server_gets_an_extra_process_for_its_leader() -> None:
+    """A single worker leads itself."""
     assert [processes(workers, parallel=True) for workers in (1, 2, 3)] == [1, 3, 4]
     assert processes(3, parallel=False) == 3

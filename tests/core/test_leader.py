@@ -1,4 +1,4 @@
-"""How long a leader waits: for workers before it works itself, and before it takes one for lost. To the moment."""
+"""The exact times that a leader waits for workers, and before it declares one lost."""
 
 from __future__ import annotations
 
@@ -37,15 +37,15 @@ def available_for(lead: Lead, now: int) -> list[Peer]:
 
 
 @pytest.mark.parametrize(("waits", "deaths"), [(WORKER_WAIT_NS, ()), (SUSPECT_WORKER_WAIT_NS, (Death("one", WORKER),))])
-def test_a_leader_waits_for_a_registered_worker_and_then_works_itself(waits: int, deaths: tuple[Death, ...]) -> None:
-    """Longer with what a worker died with."""
+def test_leader_waits_for_a_registered_worker_and_then_works_itself(waits: int, deaths: tuple[Death, ...]) -> None:
+    """It waits longer before running suspects."""
     assert available_for(leading(expects=True, deaths=deaths), BEGIN + waits - 1) == []
     assert available_for(leading(expects=True, deaths=deaths), BEGIN + waits) == [ME]
     assert available_for(leading(deaths=deaths), BEGIN) == [ME], "nobody else is there"
 
 
-def test_a_silent_worker_gets_nothing_and_is_lost_after_a_lease() -> None:
-    """A moment earlier it is neither, and as soon as it is heard again it gets something."""
+def test_silent_worker_is_paused_and_then_lost_after_a_lease() -> None:
+    """It gets work again as soon as it responds."""
     for late, expected in ((0, [WORKER]), (1, [])):
         lead = leading()
         lead.on_pull(WORKER, Pull(5, 4), BEGIN)
@@ -56,8 +56,8 @@ def test_a_silent_worker_gets_nothing_and_is_lost_after_a_lease() -> None:
     assert available_for(lead, BEGIN + SUSPECT_AFTER_NS + 1) == [WORKER]
 
 
-def test_what_a_leader_has_slept_through_is_no_silence_of_its_workers() -> None:
-    """More than a beat late, it counts one beat."""
+def test_leaders_own_pause_does_not_count_as_worker_silence() -> None:
+    """A late tick counts as one heartbeat."""
     for slept, heard_at in (
         (HEARTBEAT_INTERVAL_NS, BEGIN),
         (HEARTBEAT_INTERVAL_NS + 1, BEGIN + HEARTBEAT_INTERVAL_NS + 1),
@@ -70,8 +70,8 @@ def test_what_a_leader_has_slept_through_is_no_silence_of_its_workers() -> None:
         ) == [WORKER]
 
 
-def test_a_worker_that_was_heard_a_moment_ago_has_not_died_with_anything() -> None:
-    """It has lost its lease, unless its host says otherwise."""
+def test_recently_responsive_worker_leaves_no_suspects() -> None:
+    """It only lost its lease, unless its host reports that it exited."""
     for silent, proven, marked in (
         (2 * HEARTBEAT_INTERVAL_NS, False, []),
         (2 * HEARTBEAT_INTERVAL_NS, True, [(JOB, 0)]),
@@ -84,8 +84,8 @@ def test_a_worker_that_was_heard_a_moment_ago_has_not_died_with_anything() -> No
 
 
 @pytest.mark.parametrize("others", [[], [OTHER]])
-def test_what_a_worker_has_that_can_run_nothing_goes_to_others(others: list[Peer]) -> None:
-    """To the leader itself, if there are none; not what may run only once."""
+def test_messages_of_an_unable_worker_are_reassigned(others: list[Peer]) -> None:
+    """They go to the leader if there is no other worker. At-most-once messages stay."""
     lead = leading()
     lead.enqueue(Invoke(1, batch_of(1, header=Header(JOB, FIRST, 0, at_most_once=True)), None))
     lead.on_pull(WORKER, Pull(5, 4), BEGIN)
@@ -99,8 +99,7 @@ def test_what_a_worker_has_that_can_run_nothing_goes_to_others(others: list[Peer
     assert available_for(lead, BEGIN) == (others or [ME])
 
 
-def test_a_leader_that_gets_a_worker_ends_what_it_runs_and_begins_no_more() -> None:
-    """It is for the worker to run."""
+def test_leader_that_gets_a_worker_finishes_its_messages_and_starts_no_more() -> None:
     lead = leading()
     assert available_for(lead, BEGIN) == [ME]
     lead.on_pull(WORKER, Pull(5, 1), BEGIN)
@@ -110,8 +109,7 @@ def test_a_leader_that_gets_a_worker_ends_what_it_runs_and_begins_no_more() -> N
     assert available_for(lead, BEGIN) == [WORKER]
 
 
-def test_what_did_not_reach_a_worker_goes_to_another_one() -> None:
-    """At once: nobody has it."""
+def test_bounced_message_goes_to_another_worker_at_once() -> None:
     lead = leading()
     lead.on_pull(WORKER, Pull(5, 4), BEGIN)
     [[send], _] = lead.hand_out(BEGIN)
@@ -122,15 +120,15 @@ def test_what_did_not_reach_a_worker_goes_to_another_one() -> None:
     assert lead.lost(WORKER, BEGIN + 1, died=False) == ([], []), "it had nothing"
 
 
-def test_a_leader_that_is_alone_does_not_wait_for_who_was_no_worker() -> None:
-    """An instance that asked for nothing goes, and has died of nothing."""
+def test_lone_leader_is_unaffected_by_the_loss_of_a_non_worker() -> None:
+    """That instance never asked for work."""
     lead = leading(deaths=(Death("one", WORKER),))
     lead.lost(OTHER, BEGIN, died=True)
     assert available_for(lead, BEGIN) == [ME]
 
 
-def test_what_must_not_run_twice_ends_with_its_worker() -> None:
-    """Its client hears that it may have run."""
+def test_at_most_once_message_ends_when_its_worker_is_lost() -> None:
+    """The client is told that it may have run."""
     lead = leading()
     lead.enqueue(Invoke(1, batch_of(1, 2, header=Header(JOB, FIRST, 0, at_most_once=True)), None))
     lead.on_pull(WORKER, Pull(5, 4), BEGIN)
@@ -139,8 +137,8 @@ def test_what_must_not_run_twice_ends_with_its_worker() -> None:
     assert (ended.ticket, ended.sequences, ended.statuses) == (1, [1, 2], [Status.UNKNOWN_FATE] * 2)
 
 
-def test_an_idle_worker_has_nothing_of_what_was_cancelled() -> None:
-    """What it was given a moment ago may still be on its way."""
+def test_idle_worker_is_freed_of_cancelled_messages() -> None:
+    """Recently assigned ones may still be in transit."""
     lead = leading()
     lead.on_pull(WORKER, Pull(5, 4), BEGIN)
     assert available_for(lead, BEGIN) == [WORKER]
@@ -150,8 +148,8 @@ def test_an_idle_worker_has_nothing_of_what_was_cancelled() -> None:
         assert lead.dispatch.workers[WORKER].has == has
 
 
-def test_a_leader_that_is_not_heard_steps_aside_unless_it_has_slept() -> None:
-    """What others sent it meanwhile may still be on its way."""
+def test_unreachable_leader_steps_down_unless_it_was_paused() -> None:
+    """Messages sent during its pause may still be arriving."""
     for slept, steps_aside in ((0, True), (1, False)):
         policy = StepDownPolicy()
         assert not policy.should_step_down(False, BEGIN)

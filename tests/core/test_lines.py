@@ -1,4 +1,4 @@
-"""Lines as people save them."""
+"""Reading lines from text files in common encodings."""
 
 from __future__ import annotations
 
@@ -31,40 +31,40 @@ def pieces(data: bytes, size: int) -> list[bytes]:
 
 @pytest.mark.parametrize("size", [1, 3, 1000])
 @pytest.mark.parametrize("how", SAVED)
-def test_a_text_has_the_same_lines_however_it_was_saved(how: str, size: int) -> None:
-    """And in whatever pieces it comes."""
+def test_lines_are_the_same_in_every_encoding(how: str, size: int) -> None:
+    """The size of the chunks does not matter either."""
     assert list(lines(pieces(SAVED[how], size))) == ["Grüße".encode(), b"", b"2", "扼诚".encode()]
 
 
-def test_a_legacy_code_page_keeps_its_bytes_and_loses_its_returns() -> None:
-    """Which page it is nobody knows."""
+def test_legacy_code_page_keeps_its_bytes_and_loses_carriage_returns() -> None:
+    """The code page is unknown."""
     assert list(lines([b"Gr\xfc\xdfe\r\nzwei\r\n"])) == [b"Gr\xfc\xdfe", b"zwei"]
 
 
 @settings(max_examples=50)
 @given(st.lists(st.binary(min_size=1).map(lambda line: line.replace(b"\n", b"\r")), max_size=9), st.integers(1, 50))
-def test_bytes_that_are_no_text_pass_as_they_are(some: list[bytes], size: int) -> None:
-    """Returns and marks among them, too: only line feeds end their lines."""
+def test_binary_data_passes_unchanged(some: list[bytes], size: int) -> None:
+    """Only line feeds end its lines. Carriage returns and byte order marks are kept."""
     data = b"\n".join([b"\0", *some])
     assert list(lines(pieces(data, size))) == [b"\0", *some]
     assert list(lines([codecs.BOM_UTF8 + data])) == [codecs.BOM_UTF8 + b"\0", *some]
     assert list(lines([codecs.BOM_UTF16_LE + b"\1\0\r\n\0"])) == [codecs.BOM_UTF16_LE + b"\1\0\r", b"\0"]
 
 
-def test_what_turns_out_to_be_no_text_keeps_its_returns_from_there_on() -> None:
-    """Lines that were handed out before cannot be taken back."""
+def test_carriage_returns_are_kept_once_the_data_turns_out_to_be_binary() -> None:
+    """Earlier lines have already been returned."""
     assert list(lines([b"one\r\n", b"\0\r\n", b"two\r\n"])) == [b"one", b"\0\r", b"two\r"]
 
 
 @pytest.mark.parametrize("size", [1, 7, 1000])
-def test_a_line_that_is_too_long_is_cut_and_the_next_ones_come(size: int) -> None:
-    """One byte over the limit tells that it was."""
+def test_overlong_line_is_truncated_and_reading_continues(size: int) -> None:
+    """One extra byte shows that it was over the limit."""
     data = b"12345\r\n123456\r\n1234567890\r\n1\r\n"
     assert list(lines(pieces(data, size), longest=5)) == [b"12345", b"123456", b"123456", b"1"]
 
 
-def test_a_line_comes_as_soon_as_it_is_there() -> None:
-    """Nobody reads on for it."""
+def test_line_is_returned_as_soon_as_it_is_complete() -> None:
+    """The reader does not read ahead."""
 
     def typed():  # type: ignore[no-untyped-def]  # a generator of chunks
         yield b"one\n"
@@ -73,20 +73,20 @@ def test_a_line_comes_as_soon_as_it_is_there() -> None:
     assert next(lines(typed())) == b"one"
 
 
-def test_utf_16_that_is_cut_off_is_refused_with_its_line() -> None:
-    """A lost half of a character is said, and not left out."""
+def test_truncated_utf_16_is_rejected_with_its_line_number() -> None:
+    """Half a character is an error, and is not dropped silently."""
     cut = codecs.BOM_UTF16_LE + "one\ntwo".encode("utf-16-le")[:-1]
     with pytest.raises(BadRequest, match="from line 2 on: save it as UTF-8"):
         list(lines([cut]))
 
 
-def test_a_whole_file_is_decoded_by_its_mark() -> None:
-    """The mark itself is no text."""
+def test_file_is_decoded_according_to_its_byte_order_mark() -> None:
+    """The mark is not part of the text."""
     assert {decoded(codecs.BOM_UTF8 + b"a"), decoded("a".encode("utf-16")), decoded(b"a")} == {"a"}
 
 
-def test_a_line_without_an_end_takes_no_memory() -> None:
-    """What is over the limit is read and dropped."""
+def test_endless_line_uses_bounded_memory() -> None:
+    """The excess is read and discarded."""
     tracemalloc.start()
     [line] = lines((b"x" * 1_000 for _ in range(1_000)), longest=5)
     most = tracemalloc.get_traced_memory()[1]

@@ -1,4 +1,4 @@
-"""Links: greeting, beats, suspicion, and the sleep that is nobody's fault but our own."""
+"""Outgoing links: handshakes, heartbeats, suspicion, and pauses of the node itself."""
 
 from __future__ import annotations
 
@@ -40,15 +40,14 @@ def beats(links: Links, until: int, *, heard: tuple[str, ...] = ()) -> list[int]
     return at
 
 
-def test_a_route_keeps_the_order_of_messages_for_a_sink_that_wants_it() -> None:
-    """Others get them as they come."""
+def test_route_with_an_ordered_sink_is_recognized() -> None:
     links = links_to("one")
     links.add(replace(instance_of("two"), join="order"), 0)
     assert [links.has_ordered_sink(parse_route(route)) for route in (["one.f"], ["one.f", "two.g"])] == [False, True]
 
 
-def test_an_instance_is_dialed_and_greeted_by_the_name_of_its_life() -> None:
-    """Dial first, then Hello with whom we expect there."""
+def test_instance_is_dialed_and_greeted_by_its_peer_id() -> None:
+    """`Dial` comes first, then a `Hello` that names the expected peer."""
     links = Links(cluster="palm", name="me")
     assert links.add(instance_of("one"), 0) == [
         Dial(ONE, instance_of("one").address),
@@ -63,8 +62,8 @@ def test_an_instance_is_dialed_and_greeted_by_the_name_of_its_life() -> None:
     assert links.add(next_one, 7)[1] == SendControl(next_one.peer, hello), "it may not know of that term"
 
 
-def test_pings_say_where_results_go_from_there() -> None:
-    """To the servers after it on the routes of open jobs; branches are followed, and the last server hears of none."""
+def test_pings_name_the_next_servers_on_the_route() -> None:
+    """Branches are followed, and the last server is given none."""
     links = links_to("one", "two", "three", "four")
     routes = [parse_route(["one.f", "two.f"]), parse_route(["one.f", [["three.f"], ["four.f"]], "two.f"])]
     told = links.tick(HEARTBEAT_INTERVAL_NS, routes=routes)
@@ -72,8 +71,8 @@ def test_pings_say_where_results_go_from_there() -> None:
     assert [tell.control.onward for tell in told if isinstance(tell, SendControl)] == onward  # type: ignore[union-attr]
 
 
-def test_every_link_gets_a_ping_with_each_beat() -> None:
-    """One beat serves all; numbers go up."""
+def test_every_link_is_pinged_at_each_heartbeat() -> None:
+    """The ping numbers increase."""
     links = links_to("one", "two")
     assert links.deadline == HEARTBEAT_INTERVAL_NS
     assert links.tick(HEARTBEAT_INTERVAL_NS - 1) == []
@@ -81,8 +80,8 @@ def test_every_link_gets_a_ping_with_each_beat() -> None:
     assert links.tick(2 * HEARTBEAT_INTERVAL_NS) == [SendControl(ONE, Ping(2)), SendControl(TWO, Ping(2))]
 
 
-def test_without_links_there_is_no_beat() -> None:
-    """Nobody to ping: no deadline, before the first link and after the last. Later ones do not put it off."""
+def test_there_is_no_heartbeat_without_links() -> None:
+    """Adding further links does not postpone it."""
     links = links_to()
     assert links.deadline is None
     for start in (7, 100 * HEARTBEAT_INTERVAL_NS):
@@ -94,8 +93,8 @@ def test_without_links_there_is_no_beat() -> None:
         assert links.deadline is None and links.remove(ONE, "one") == []
 
 
-def test_a_silent_peer_is_suspected_after_its_time_and_not_before() -> None:
-    """Usable up to 1.5 s of silence, suspected with the next beat."""
+def test_silent_peer_is_suspected_exactly_on_time() -> None:
+    """It is usable for 1.5 s of silence, and suspected at the next heartbeat."""
     links = links_to("one")
     link = links.get(ONE)
     assert link is not None
@@ -105,8 +104,8 @@ def test_a_silent_peer_is_suspected_after_its_time_and_not_before() -> None:
     assert link.suspected and not link.usable
 
 
-def test_whoever_is_heard_is_not_suspected() -> None:
-    """Anything that arrives counts; hearing a suspect clears it, and says so once."""
+def test_any_message_clears_suspicion() -> None:
+    """The change is reported once."""
     links = links_to("one", "two")
     assert beats(links, 4 * SUSPECT_AFTER_NS, heard=("two",)) == [HEARTBEAT_INTERVAL_NS * n for n in range(1, 13)]
     one, two = links.get(ONE), links.get(TWO)
@@ -116,8 +115,8 @@ def test_whoever_is_heard_is_not_suspected() -> None:
     assert not links.on_message(peer_of("nobody"), 0)
 
 
-def test_silence_while_we_slept_is_our_own() -> None:
-    """A process that was stopped for 10 s suspects nobody at once, and still finds the dead within the usual time."""
+def test_own_pause_does_not_count_as_peer_silence() -> None:
+    """After a 10 s pause no peer is suspected at once, and dead peers are still detected on time."""
     links = links_to("one")
     link = links.get(ONE)
     assert link is not None
@@ -128,8 +127,8 @@ def test_silence_while_we_slept_is_our_own() -> None:
     assert link.suspected
 
 
-def test_a_stranger_greets_again_and_a_refusal_is_kept() -> None:
-    """STRANGER: the peer has forgotten us. Any other refusal makes the link useless, with its text kept."""
+def test_stranger_reply_repeats_the_hello_and_other_refusals_are_kept() -> None:
+    """Any other refusal makes the link unusable."""
     links = links_to("one")
     link = links.get(ONE)
     assert link is not None
@@ -142,8 +141,8 @@ def test_a_stranger_greets_again_and_a_refusal_is_kept() -> None:
     assert links.on_control(peer_of("nobody"), Welcome(1)) == []
 
 
-def test_a_draining_instance_is_not_used_whoever_says_so() -> None:
-    """Its record or its own Pong; once leaving, it does not come back."""
+def test_draining_instance_is_not_used() -> None:
+    """Either its record or its `Pong` may say so, and that is final."""
     links = links_to("one", "two")
     one, two = links.get(ONE), links.get(TWO)
     assert one is not None and two is not None
@@ -155,7 +154,7 @@ def test_a_draining_instance_is_not_used_whoever_says_so() -> None:
 
 
 def test_one_peer_belongs_to_one_server() -> None:
-    """A record that shows a known peer under another server's name changes nothing, nor does that record's end."""
+    """A record that lists a known peer under another server is ignored, and so is its deletion."""
     links = links_to("one")
     stolen = instance_of("one")
     assert links.add(type(stolen)(server="two", peer=ONE, address="sim://x:1", functions=("f",)), 1) == []
@@ -164,8 +163,8 @@ def test_one_peer_belongs_to_one_server() -> None:
     assert links.remove(ONE, "one") == [HangUp(ONE)] and not links.of("one")
 
 
-def test_a_silent_leader_that_the_owner_waits_for_is_named_to_those_of_its_server_that_are_heard() -> None:
-    """To nobody else, and no leader that nobody waits for."""
+def test_awaited_silent_leader_is_reported_to_its_responsive_siblings() -> None:
+    """No other peer is told, and no other leader is reported."""
     links = Links(cluster="palm", name="me")
     leader = replace(instance_of("one"), role="leader", term=9)
     others = instance_of("one", 1), instance_of("two")
@@ -179,8 +178,8 @@ def test_a_silent_leader_that_the_owner_waits_for_is_named_to_those_of_its_serve
     assert not any(tell.control.unheard for tell in links.tick(6 * HEARTBEAT_INTERVAL_NS))  # type: ignore[union-attr]
 
 
-def test_a_leader_is_silenced_by_the_next_one_and_an_equal_by_nobody() -> None:
-    """Each is named once. Who keeps the store of equal instances leads none of them."""
+def test_silent_leader_is_reported_as_replaced_once() -> None:
+    """A store primary does not count as a leader."""
     links = links_to("one")
     beats(links, 5 * HEARTBEAT_INTERVAL_NS)
     next = replace(instance_of("one", 1), role="leader", term=9)
@@ -190,8 +189,7 @@ def test_a_leader_is_silenced_by_the_next_one_and_an_equal_by_nobody() -> None:
     assert links.silenced_by(replace(next, functions=())) == []
 
 
-def test_a_leader_is_outranked_by_who_was_elected_later_and_not_by_who_keeps_the_store() -> None:
-    """Also where that one has been known for long."""
+def test_leader_is_outranked_by_a_later_leader_but_not_by_a_store_primary() -> None:
     links = links_to("one")
     later = instance_of("one", 1)
     for role, term, usable in (("worker", 0, True), ("keeper", 9, True), ("leader", 9, False)):
@@ -199,8 +197,8 @@ def test_a_leader_is_outranked_by_who_was_elected_later_and_not_by_who_keeps_the
         assert links.of("one")[ONE].usable == usable
 
 
-def test_more_bytes_may_be_on_their_way_where_they_arrive_quickly() -> None:
-    """Twice as many once half of them came soon; as many as at first once some came late."""
+def test_limit_on_bytes_in_transit_adapts_to_the_link() -> None:
+    """It doubles when half of it arrives quickly, and resets when data arrives late."""
     links = links_to("one")
     link = links.get(ONE)
     assert link is not None
@@ -227,8 +225,8 @@ def test_more_bytes_may_be_on_their_way_where_they_arrive_quickly() -> None:
     assert most == [1, 1, 2, 2, 4, 4, 4, 4, 1] and not link.ahead_bytes
 
 
-def test_a_link_forgets_what_routes_without_messages_had() -> None:
-    """A client may use any number of routes, one after another."""
+def test_link_drops_the_windows_of_unused_routes() -> None:
+    """A client may use any number of routes over time."""
     link = links_to("one").get(ONE)
     assert link is not None
     routes = [parse_route(f"one.f{number}") for number in range(MAX_IDLE_WINDOWS + 1)]

@@ -1,4 +1,4 @@
-"""One message with thousands of results: sent on, and handed out, in steps that leave time for others."""
+"""A message with thousands of results is forwarded in chunks, leaving time for others."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ from tests.core.cast import BOTH, CLIENT, FIRST, JOB, Server, batch_of, latest_p
 from tests.core.test_dispatch import A
 
 
-def test_others_are_answered_between_the_pieces_of_many_results() -> None:
-    """No step sends more than a piece, and in the end each result has gone once, in order."""
+def test_other_messages_are_answered_between_chunks() -> None:
+    """No step sends more than one chunk, and each result is sent once, in order."""
     server = Server()
     server.receive(0, 1)
     [invoke] = server.of(Invoke)
@@ -33,9 +33,8 @@ def test_others_are_answered_between_the_pieces_of_many_results() -> None:
     assert [item for items in [sent[0], *sent[2:]] for item in items] == divide(0, 0, 9, count)
 
 
-def test_who_asks_again_meanwhile_gets_each_result_once() -> None:
-    """A busy server would else send all of them for each copy of the message. Once they have gone, a copy is answered:
-    they may have been lost."""
+def test_duplicate_is_ignored_while_results_are_being_sent() -> None:
+    """Once all have been sent, a duplicate is answered, since they may have been lost."""
     server = Server()
     server.receive(0)
     [invoke] = server.of(Invoke)
@@ -53,8 +52,7 @@ def test_who_asks_again_meanwhile_gets_each_result_once() -> None:
 
 
 def test_results_wait_for_room_at_the_next_stage() -> None:
-    """What goes on is what an instance there takes at one time; the others do once it says that it has less to do, with
-    the time that is left."""
+    """The rest follow, with their remaining time, when the instance reports less load."""
     server = Server(max_in_flight=8 * CHUNK_RESULTS // 3)  # three quarters of it are for one client
     two = server.up("two")
     server.up("two", 1, functions=("f",))  # which cannot run them, and has room
@@ -73,8 +71,7 @@ def test_results_wait_for_room_at_the_next_stage() -> None:
     assert left == [NS, NS, NS * 9 // 10, NS * 9 // 10]
 
 
-def test_results_for_the_caller_wait_for_no_server() -> None:
-    """Whatever waits for the next stage of another job."""
+def test_results_for_the_caller_do_not_wait_for_another_jobs_next_stage() -> None:
     server = Server()
     server.receive(0, header=Header(JOB._replace(number=2), BOTH, 0))
     server.finish()
@@ -84,8 +81,8 @@ def test_results_for_the_caller_wait_for_no_server() -> None:
     assert len(server.sent_to(CLIENT)) == CHUNK_RESULTS
 
 
-def test_what_waits_for_room_may_have_something_for_the_caller_beside_it() -> None:
-    """Where branches end in the caller, a message without a result goes there at once."""
+def test_blocked_chunk_may_include_results_for_the_caller() -> None:
+    """If branches end at the caller, a message without a result goes there directly."""
     server = Server(max_in_flight=CHUNK_RESULTS)
     two = server.up("two")
     server.post(ControlReceived(two, Pong(1, in_flight=CHUNK_RESULTS)))
@@ -100,8 +97,8 @@ def test_what_waits_for_room_may_have_something_for_the_caller_beside_it() -> No
     assert len(server.sent_to(two)) == CHUNK_RESULTS and [item.sequence for item in server.sent_to(CLIENT)] == [0]
 
 
-def test_one_message_is_whole_before_the_next_one_begins_and_jobs_take_turns() -> None:
-    """A client can use no result of a message before it has all; and it does not hold up other jobs."""
+def test_messages_are_sent_one_at_a_time_per_job_and_jobs_take_turns() -> None:
+    """A client needs all results of a message before it can use any."""
     server = Server()
     other = JOB._replace(number=JOB.number + 1)
     split = Split(9, tuple((1, b"") for _ in range(3 * CHUNK_RESULTS)))
@@ -118,8 +115,8 @@ def test_one_message_is_whole_before_the_next_one_begins_and_jobs_take_turns() -
     assert sent == [0, 1, 2, 0, 2, 0, 2, 1, 1]
 
 
-def test_a_job_that_is_over_sends_no_more_of_them() -> None:
-    """Nor does it hold up a drain."""
+def test_ended_job_sends_no_more_chunks() -> None:
+    """It does not delay a drain either."""
     server = Server()
     server.receive(0)
     [invoke] = server.of(Invoke)
@@ -130,8 +127,8 @@ def test_a_job_that_is_over_sends_no_more_of_them() -> None:
     assert server.node.deadline != 0
 
 
-def test_to_hand_out_parts_costs_what_there_are(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Looks at parts, counted by their hashes: twice the parts, twice the looks, however few a worker takes."""
+def test_assigning_parts_takes_linear_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Lookups are counted through the parts' hashes."""
     looks = 0
     plain = Part.__hash__
 
@@ -160,7 +157,6 @@ def test_to_hand_out_parts_costs_what_there_are(monkeypatch: pytest.MonkeyPatch)
     assert handed_out(4_000) < 2.2 * handed_out(2_000)
 
 
-def test_a_result_goes_into_each_branch_or_to_the_next_stage() -> None:
-    """Where the function does not choose one."""
+def test_result_goes_to_every_branch_or_to_the_next_stage_by_default() -> None:
     route = parse_route(["one.f", [["two.f", "two.g"], ["three.f"]], "four.f"])
     assert [targets_of(Header(JOB, route, stage)) for stage in range(5)] == [[1, 3], [2], [4], [4], [5]]

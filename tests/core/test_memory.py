@@ -1,4 +1,4 @@
-"""What a server remembers of one job at one stage."""
+"""The dedup table of one job and stage."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ from palm.core.message import Failure, Status
 from tests.core.cast import HEADER, peer_of
 
 
-def test_a_sequence_is_taken_once() -> None:
-    """A second copy is not new: neither while it runs nor once it has its answer."""
+def test_message_is_new_only_once() -> None:
+    """A duplicate is recognized both while it runs and after it is answered."""
     table = DedupTable(HEADER)
     assert table.mark_running(3) and not table.mark_running(3)
     assert table.is_running(3) and table.cached_answer(3) is None
@@ -20,8 +20,8 @@ def test_a_sequence_is_taken_once() -> None:
     assert not table.mark_running(3) and table.cached_answer(3) == Answer(b"r", Status.OK)
 
 
-def test_an_answer_is_kept_once() -> None:
-    """Only what runs can be answered: a second end, and the end of what was forgotten, are not kept."""
+def test_outcome_is_cached_once() -> None:
+    """Only a running message can be answered."""
     table = DedupTable(HEADER)
     table.mark_running(1)
     assert table.answer(1, b"first", Status.OK)
@@ -30,8 +30,7 @@ def test_an_answer_is_kept_once() -> None:
     assert table.cached_answer(1) == Answer(b"first", Status.OK)
 
 
-def test_failures_are_remembered_as_such() -> None:
-    """How it ended stands beside what it carries."""
+def test_failures_are_cached_with_their_status() -> None:
     table, failure = DedupTable(HEADER), Failure("HANDLER_RAISED", "ValueError", "no")
     table.mark_running(1)
     table.answer(1, failure, Status.FAILED)
@@ -40,8 +39,7 @@ def test_failures_are_remembered_as_such() -> None:
     assert [table.cached_answer(one) for one in (1, 2)] == [Answer(failure, Status.FAILED), Answer(b"", Status.EMPTY)]
 
 
-def test_below_the_watermark_nothing_is_kept_and_nothing_is_new() -> None:
-    """The watermark frees memory, and what is below it has ended for good."""
+def test_nothing_below_the_watermark_is_stored_or_run() -> None:
     table = DedupTable(HEADER)
     for sequence in range(10):
         table.mark_running(sequence)
@@ -54,16 +52,16 @@ def test_below_the_watermark_nothing_is_kept_and_nothing_is_new() -> None:
     assert not table.answer(2, b"late", Status.OK)
 
 
-def test_the_watermark_never_goes_back() -> None:
-    """A late batch with an old watermark opens nothing again."""
+def test_watermark_never_decreases() -> None:
+    """A late batch with an old watermark reopens nothing."""
     table = DedupTable(HEADER)
     table.advance(100)
     table.advance(50)
     assert table.floor == 100 and not table.mark_running(60) and table.mark_running(100)
 
 
-def test_what_was_turned_away_is_new_when_it_comes_again() -> None:
-    """`unmark_running` undoes `take`, and nothing else: an answer stays."""
+def test_rejected_message_is_new_when_it_arrives_again() -> None:
+    """`unmark_running` undoes `mark_running`, but keeps a cached answer."""
     table = DedupTable(HEADER)
     table.mark_running(1)
     table.unmark_running(1)
@@ -82,8 +80,8 @@ def test_what_was_turned_away_is_new_when_it_comes_again() -> None:
         max_size=80,
     )
 )
-def test_memory_is_a_table_of_what_is_at_or_above_the_watermark(operations: list[tuple[str, int]]) -> None:
-    """It agrees with a model at each step, and holds no row below the watermark."""
+def test_table_matches_a_model_at_every_step(operations: list[tuple[str, int]]) -> None:
+    """It holds nothing below the watermark."""
     table, floor = DedupTable(HEADER), 0
     model: dict[int, bytes | None] = {}
     for operation, sequence in operations:
@@ -112,8 +110,8 @@ def test_memory_is_a_table_of_what_is_at_or_above_the_watermark(operations: list
             assert table.is_running(key) == (key in model and model[key] is None)
 
 
-def test_parts_are_known_for_as_long_as_their_message() -> None:
-    """Which the watermark names alone, and is the first that has not ended."""
+def test_parts_are_kept_as_long_as_their_message() -> None:
+    """The watermark refers only to whole messages."""
     table = DedupTable(HEADER)
     over, open_ = divide(0, 0, 9, 2), divide(1, 0, 9, 2)
     table.mark_all_running([*over, *open_])
@@ -124,8 +122,8 @@ def test_parts_are_known_for_as_long_as_their_message() -> None:
     assert table.messages_at(peer_of("two")) == [1]
 
 
-def test_parts_that_were_made_here_are_forgotten_with_their_message() -> None:
-    """They were never taken: the message came whole."""
+def test_parts_created_here_are_removed_with_their_message() -> None:
+    """They were never marked as running, since the message arrived whole."""
     table, parts = DedupTable(HEADER), divide(0, 0, 9, 2)
     table.mark_all_running([0])
     table.note_parts_sent(parts, peer_of("two"))
@@ -134,8 +132,7 @@ def test_parts_that_were_made_here_are_forgotten_with_their_message() -> None:
     assert table.messages_at(peer_of("two")) == []
 
 
-def test_attempts_are_known_until_their_message_ends() -> None:
-    """The first that is open is at the watermark."""
+def test_attempts_are_kept_until_their_message_ends() -> None:
     table = DedupTable(HEADER)
     table.note_attempts([4, 5], [3, 3])
     table.refuse([4, 5])
@@ -144,8 +141,8 @@ def test_attempts_are_known_until_their_message_ends() -> None:
     assert table.unrefused([5], [3]) == [] and table.unrefused([5], [4]) == [0]
 
 
-def test_who_had_a_message_is_known_until_it_ends() -> None:
-    """Of a long job no more is kept than of a short one."""
+def test_earlier_destinations_are_kept_until_the_message_ends() -> None:
+    """A long job uses no more memory than a short one."""
     table, before = DedupTable(HEADER), peer_of("two")
     table.mark_all_running([1, 2])
     table.note_sent_before([1, 2], before)

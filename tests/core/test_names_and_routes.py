@@ -1,4 +1,4 @@
-"""Names and routes: one rule, and a route that reads back as it was written."""
+"""The rule for names, and round trips of routes."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ HOSTILE = ["", "..", "a/b", "a.b", "a\0", "a\n", "a" * 129, "\u202eabc", "caf\u0
 
 
 @pytest.mark.parametrize("text", HOSTILE + [None, 7, b"bytes"])
-def test_what_is_outside_the_rule_is_no_name(text: object) -> None:
-    """Letters, digits, `_` and `-`, at most 128: nothing else, and the error shows the repr, cut."""
+def test_invalid_name_is_rejected(text: object) -> None:
+    """A name has at most 128 letters, digits, `_` and `-`. The error shows a shortened repr."""
     assert not is_name(text)
     with pytest.raises(BadName) as caught:
         check_name("server", text)
@@ -25,21 +25,19 @@ def test_what_is_outside_the_rule_is_no_name(text: object) -> None:
 
 
 @given(NAMES)
-def test_names_pass_as_they_are(name: str) -> None:
-    """A name is given back unchanged."""
+def test_valid_name_is_returned_unchanged(name: str) -> None:
     assert is_name(name) and check_name("server", name) == name
 
 
 @given(st.lists(st.builds(Stage, NAMES, NAMES), min_size=1, max_size=5))
-def test_a_route_reads_back_as_written(stages: list[Stage]) -> None:
-    """str and parse_route are each other's inverse; visiting a server twice is legal."""
+def test_route_round_trips_through_text(stages: list[Stage]) -> None:
+    """A route may visit a server twice."""
     assert parse_route([str(stage) for stage in stages]) == tuple(stages)
     assert parse_route([str(stage) for stage in stages] * 2) == tuple(stages) * 2
 
 
 @given(st.text(max_size=20))
-def test_a_stage_is_two_names_or_a_bad_request(text: str) -> None:
-    """Nothing but a BadRequest comes of a text that is not `server.function`."""
+def test_invalid_stage_raises_only_bad_request(text: str) -> None:
     parts = text.split(".")
     if len(parts) == 2 and all(map(is_name, parts)):
         assert parse_stage(text) == Stage(*parts)
@@ -49,27 +47,26 @@ def test_a_stage_is_two_names_or_a_bad_request(text: str) -> None:
 
 
 @pytest.mark.parametrize("length", [0, MAX_STAGES + 1])
-def test_a_route_has_1_to_256_stages(length: int) -> None:
-    """No stage, and one too many, are refused with both figures."""
+def test_route_has_1_to_256_stages(length: int) -> None:
+    """The error gives both limits."""
     with pytest.raises(BadRequest, match=f"256 stages, this one has {length}"):
         parse_route(["a.b"] * length)
     assert len(parse_route(["a.b"] * MAX_STAGES)) == MAX_STAGES
 
 
-def test_a_single_stage_may_be_written_as_a_text() -> None:
-    """`"a.b"` is the route of one stage."""
+def test_single_stage_may_be_a_string() -> None:
     assert parse_route("a.b") == (Stage("a", "b"),)
 
 
 @pytest.mark.parametrize("key", ["", "0f" * 32])
-def test_an_address_may_name_the_key_of_who_listens_there(key: str) -> None:
-    """What the host says of itself stays in its place."""
+def test_address_may_include_a_public_key(key: str) -> None:
+    """The host and port are unchanged."""
     address = with_key("tcp://[::1]:7", key)
     assert without_key(address) == ("tcp://[::1]:7", key) and address.endswith("[::1]:7")
     assert is_key(key) == bool(key) and not is_key(None) and not is_key("0F" * 32)
 
 
-def test_a_loopback_address_is_known_by_its_number_or_as_localhost() -> None:
-    """Another name may be anywhere."""
+def test_loopback_is_recognized_by_address_or_as_localhost() -> None:
+    """Any other name could resolve anywhere."""
     hosts = ("127.0.0.1", "::1", "localhost", "0.0.0.0", "192.0.2.1", "localhost.example")
     assert [host for host in hosts if is_loopback(host)] == ["127.0.0.1", "::1", "localhost"]

@@ -1,4 +1,4 @@
-"""A leader whose registry does not answer: when it goes on handing out work, and when it stops."""
+"""When a leader keeps distributing work during a registry outage, and when it stops."""
 
 from __future__ import annotations
 
@@ -39,15 +39,15 @@ class Cut(Instanced):
         return self.legs() == [(WORKER, Leg.TO_WORKER, 5, [sequence])]
 
 
-def test_a_leader_hands_out_for_as_long_as_nobody_has_a_registry():
-    """Its lease may have ended, but nobody can be elected."""
+def test_leader_continues_while_no_instance_reaches_the_registry():
+    """Its lease may have expired, but no other leader can be elected."""
     node = Cut()
     node.live(25)
     assert node.hands_out(0)
 
 
-def test_a_leader_that_alone_is_cut_off_stops_by_its_own_clock():
-    """Its worker takes the registry for there: another one may be elected any moment."""
+def test_leader_that_alone_is_cut_off_stops_by_its_own_clock():
+    """Its worker reaches the registry, so another leader may be elected."""
     node = Cut()
     node.live(4, in_touch=True)
     assert node.hands_out(0)
@@ -55,16 +55,16 @@ def test_a_leader_that_alone_is_cut_off_stops_by_its_own_clock():
     assert not node.hands_out(1) and node.answers() == [(1, Status.BUSY)]
 
 
-def test_a_leader_that_others_have_outlived_does_not_lead_again_when_they_lose_the_registry_too():
-    """They may have elected another one before that."""
+def test_expired_leader_does_not_resume_when_the_others_lose_the_registry_too():
+    """They may have elected another leader before that."""
     node = Cut()
     node.live(2.5, in_touch=True)
     node.live(10)
     assert not node.hands_out(0)
 
 
-def test_a_leader_goes_on_for_a_moment_when_a_worker_hears_the_registry_again():
-    """Its own renewal is on its way, and keeps it in office; without one it stops."""
+def test_leader_gets_a_grace_period_when_a_worker_reaches_the_registry_again():
+    """It stops unless its own renewal succeeds in that time."""
     node = Cut()
     node.live(20)
     node.live(1.5, in_touch=True)
@@ -73,8 +73,7 @@ def test_a_leader_goes_on_for_a_moment_when_a_worker_hears_the_registry_again():
     assert not node.hands_out(1)
 
 
-def test_a_leader_whose_lease_has_outlasted_the_outage_keeps_its_work():
-    """What its worker had then is answered as if nothing had been."""
+def test_leader_whose_lease_outlasts_the_outage_keeps_its_work():
     node = Cut()
     node.receive(0)
     node.live(20)
@@ -85,8 +84,8 @@ def test_a_leader_whose_lease_has_outlasted_the_outage_keeps_its_work():
 
 
 @pytest.mark.parametrize("end", ["another leads", "the registry says so"])
-def test_a_leader_stops_when_it_hears_of_its_end_whatever_workers_say(end: str):
-    """A later term, from whomever, or the registry's own word."""
+def test_leader_stops_when_it_is_deposed_whatever_its_workers_report(end: str):
+    """A later term or the registry itself can depose it."""
     node = Cut()
     node.live(20)
     if end == "another leads":
@@ -97,16 +96,16 @@ def test_a_leader_stops_when_it_hears_of_its_end_whatever_workers_say(end: str):
     assert not node.hands_out(0)
 
 
-def test_a_lone_leader_works_on_by_itself():
-    """There is nobody who could lead in its place."""
+def test_lone_leader_keeps_working():
+    """No other instance could replace it."""
     node = Cut(worker=False)
     node.live(25, silent=True)
     node.receive(0)
     assert node.invoked() == [0]
 
 
-def test_a_worker_that_falls_silent_in_an_outage_loses_its_messages_after_the_time_of_a_lease():
-    """No registry says that it is gone. Late, its answer is nobody's."""
+def test_silent_worker_is_lost_after_a_lease_during_an_outage():
+    """Its late answer is ignored."""
     node = Cut()
     node.receive(0)
     node.live(4.5, silent=True)
@@ -117,8 +116,8 @@ def test_a_worker_that_falls_silent_in_an_outage_loses_its_messages_after_the_ti
     assert node.answers() == []
 
 
-def test_who_slept_as_its_time_ended_stops_and_leads_again_once_it_knows_why():
-    """At first it cannot tell whether another one was elected meanwhile; a second later it would have heard of that."""
+def test_paused_leader_stops_and_resumes_once_it_has_caught_up():
+    """After a second it would know if another leader had been elected."""
     node = Cut()
     node.now += 10 * NS
     node.post(InTouch(0))
@@ -128,16 +127,16 @@ def test_who_slept_as_its_time_ended_stops_and_leads_again_once_it_knows_why():
 
 
 @pytest.mark.parametrize(("late", "leads"), [(-1, True), (0, False)])
-def test_a_leader_takes_a_second_without_a_look_for_sleep(late: int, leads: bool):
-    """Before that it has only been busy."""
+def test_gap_of_a_second_counts_as_a_pause(late: int, leads: bool):
+    """A shorter gap only means that the leader was busy."""
     node = Cut()
     node.live(20)
     node.now = node.node.leadership.until + WAKE_UP_GRACE_NS + late
     assert node.hands_out(0) == leads
 
 
-def test_who_slept_and_is_deposed_does_not_lead_again():
-    """The registry's word counts for more than a worker that has not heard of it."""
+def test_paused_leader_that_is_deposed_does_not_resume():
+    """The registry overrides a worker that has not heard yet."""
     node = Cut()
     node.now += 10 * NS
     node.post(InTouch(0), Deposed())
@@ -145,7 +144,7 @@ def test_who_slept_and_is_deposed_does_not_lead_again():
     assert not node.hands_out(0)
 
 
-def test_who_slept_and_does_not_hear_its_worker_leads_no_more():
+def test_paused_leader_does_not_resume_if_its_worker_is_silent():
     """It may be the one that is cut off."""
     node = Cut()
     node.now += 10 * NS
@@ -153,8 +152,7 @@ def test_who_slept_and_does_not_hear_its_worker_leads_no_more():
     assert not node.hands_out(0) and node.answers() == [(0, Status.BUSY)]
 
 
-def test_who_slept_and_finds_the_registry_there_leads_no_more():
-    """A worker has heard of it."""
+def test_paused_leader_does_not_resume_if_a_worker_reaches_the_registry():
     node = Cut()
     node.now += 10 * NS
     node.live(10, in_touch=True)
@@ -162,8 +160,8 @@ def test_who_slept_and_finds_the_registry_there_leads_no_more():
     assert not node.hands_out(0)
 
 
-def test_a_worker_tells_its_leader_for_how_long_it_takes_the_registry_for_there():
-    """With each word: a leader that cannot ask the registry asks the others."""
+def test_worker_reports_how_long_the_registry_counts_as_reachable():
+    """Every `Pull` carries this."""
     node = Instanced()
     node.sibling(LEADER, "leader", 5)
     node.post(InTouch(node.now + 2 * NS))
@@ -174,8 +172,8 @@ def test_a_worker_tells_its_leader_for_how_long_it_takes_the_registry_for_there(
     assert node.told(LEADER)[-1] == Pull(5, LEGACY_CREDIT, 0, 0)
 
 
-def test_who_slept_leads_again_for_a_mate_that_follows_and_not_for_silence():
-    """It wakes, and hears no registry: it may be the one that is cut off, and another one elected."""
+def test_paused_leader_resumes_only_if_a_worker_still_follows_it():
+    """Silence could mean that another leader has been elected."""
     outage = Outage()
     outage.retire(5, now=0)
     outage.registry_unreachable = True
@@ -187,8 +185,8 @@ def test_who_slept_leads_again_for_a_mate_that_follows_and_not_for_silence():
     assert outage.returns(60_000 * NS // 1_000, alone=False) == 0, "once"
 
 
-def test_who_slept_alone_leads_again():
-    """Unless it was deposed."""
+def test_paused_lone_leader_resumes():
+    """It does not if it was deposed."""
     outage = Outage()
     outage.registry_unreachable = True
     outage.retire(5, now=0)
@@ -198,8 +196,7 @@ def test_who_slept_alone_leads_again():
     assert outage.returns(60_000 * NS // 1_000, alone=True) == 0
 
 
-def test_a_leader_goes_on_where_nobody_takes_the_registry_for_there_or_only_since_a_moment():
-    """To the end of each of these times, and no longer."""
+def test_outage_holds_until_the_grace_period_ends():
     outage = Outage()
     outage.registry_unreachable = True
     outage.on_pull(5, 3 * NS, now=0)
