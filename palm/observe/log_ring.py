@@ -1,8 +1,8 @@
 """Keeps the latest log records of each server instance, for `_log_query` and the dashboard.
 
-A record belongs to the instance whose message is being processed. The context variable `RING` holds that instance's
-buffer, so several instances in one process, as in the simulator, keep separate logs. Records from other code are not
-kept.
+A log record is stored in the buffer of the instance whose code logged it. The context variable `RING` holds that
+buffer, so several instances in one process, as in the simulator, keep separate logs. Records that are logged outside
+any instance are not kept.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 
 KEPT = 1_000
 MAX_TEXT_LENGTH = 4_096
-"""Longer texts are cut to this many characters."""
+"""The maximum length of a stored log message, in characters. Longer messages are truncated."""
 
 
 class LogLine(NamedTuple):

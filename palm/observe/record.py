@@ -52,7 +52,7 @@ class Used(NamedTuple):
 
 
 class Sourced(NamedTuple):
-    """Messages that a client took from a job's source, from `first` on."""
+    """A range of messages, starting at `first`, that a client read from a job's payload iterable."""
 
     at: int
     job: str
@@ -74,7 +74,7 @@ class RecordLine(msgspec.Struct, omit_defaults=True):
     process: str
     palm: str = ""
     server: str = ""
-    """Empty for a client."""
+    """The server's name, or "" if the process is a client."""
     host: str = ""
     machine: str = ""
     """The id of the machine whose clock the times refer to."""
@@ -89,7 +89,7 @@ class RecordLine(msgspec.Struct, omit_defaults=True):
 
 @dataclass(slots=True, kw_only=True)
 class ProcessRecord:
-    """Everything that one process has written. The most numerous rows are packed as they are read."""
+    """All recorded events of one process. Frequent kinds of event are stored in compact tables to save memory."""
 
     name: str
     server: str

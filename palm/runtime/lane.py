@@ -1,7 +1,7 @@
 """A lane is the queue in front of one set of threads, coroutines or child processes of an instance.
 
-It passes on only `QUANTUM_NS` of work at a time, because what user code has been given runs in arrival order. That is
-one message of a slow function, or thousands of a fast one. `palm.runtime.scheduler` drives the lanes.
+A lane passes only `QUANTUM_NS` of work to user code at a time, because messages cannot be reordered after that. This
+amounts to one message of a slow function, or thousands of a fast one. `palm.runtime.scheduler` drives the lanes.
 """
 
 from __future__ import annotations
@@ -29,7 +29,9 @@ FOLLOW_UP_NS = 3_000_000
 
 MIN_SAMPLES = 3
 MAX_MARGIN_NS = 50_000_000
-"""A message is dropped under load unless its deadline leaves half its usual time again, or this much, to spare."""
+"""Under load, a message is dropped unless it would finish with a safety margin before its deadline. The margin is half
+its usual run time, up to this limit.
+"""
 
 _UNLIMITED = 1 << 30
 
@@ -69,25 +71,25 @@ class Admission:
     arrived_at: int
     left: int
     waiting: list[Slice] = field(default_factory=list)
-    """Its slices in the lane's queue. Some may be empty by now."""
+    """The groups of these messages that are in the lane's queue. Some may be empty by now."""
     started: int = 0
-    """Messages that user code has been given."""
+    """The number of these messages that have been passed to user code."""
     work: float = 0.0
     """Its share of `Lane.work`."""
     started_at: int = 0
-    """When user code was last given some."""
+    """When messages were last passed to user code."""
     charged_until: int = 0
     is_preempted: bool = False
-    """User code was asked to give back what it had not begun."""
+    """Whether user code was asked to return the messages that it had not started."""
     is_withdrawn: bool = False
-    """What user code gives back goes to the sender, and not into the queue again."""
+    """Whether messages that user code returns go back to the sender, rather than into the queue."""
     abandoned: set[int] = field(default_factory=set)
     """The messages that the node has abandoned."""
 
 
 @dataclass(slots=True, eq=False)
 class Slice:
-    """Some messages of an admission, as indices into its batch. The function has raised `tries` times for them."""
+    """Some messages of an `Admission`, as indices into its batch. The function has raised `tries` times for them."""
 
     admission: Admission
     indices: Sequence[int]
@@ -95,7 +97,9 @@ class Slice:
 
 
 class Lane:
-    """The queue for one function, or for all plain functions together. With `in_order`, nothing is taken back."""
+    """The queue for one function, or for all functions that share the main thread. With `in_order`, messages are never
+    taken back from user code.
+    """
 
     def __init__(self, capacity: Capacity, *, in_order: bool) -> None:
         self._in_order = in_order
@@ -104,9 +108,9 @@ class Lane:
         self.waiting = 0
         """Messages in `queue`."""
         self.running: dict[Admission, None] = {}
-        """The admissions that user code has messages of."""
+        """The `Admission` objects that have messages in user code."""
         self.work = 0.0
-        """The estimated time for those messages (ns), counting at most `QUANTUM_NS` for each call."""
+        """The estimated run time of the messages in user code (ns), counting at most `QUANTUM_NS` for each call."""
         self.progress_at = 0
         """When a message last finished, or the lane last stopped being idle."""
         self.interval = 1e9 / capacity.rate if capacity.rate else 0.0
@@ -119,7 +123,7 @@ class Lane:
         """By function and urgency: how long the last messages took once user code had them."""
 
     def room(self, admission: Admission, now: int) -> int:
-        """Return how many messages of the admission user code may be given now."""
+        """Return how many messages of `admission` may be passed to user code now."""
         if now < self.reserved_until(admission):
             return 0
         calls, batch = self.capacity.calls, self.capacity.batch
@@ -204,7 +208,7 @@ class Lane:
         return running if all(one.invoke.batch.header.urgency < urgency for one in running) else []
 
     def is_blocked(self, now: int) -> bool:
-        """Whether what waits here has been waiting behind long messages."""
+        """Whether the queued messages have been waiting behind long-running ones."""
         return bool(self.running) and now - self.progress_at >= TARGET_NS
 
     def time_needed(self, admission: Admission) -> int:

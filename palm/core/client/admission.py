@@ -1,6 +1,7 @@
 """Validates a route against the registry before the first message is sent.
 
-Each server must have the named function. Branches must start at a server that splits and end at one that joins.
+Each server must have the named function. If the route branches, the branches must start at a server that splits
+messages and end at one that joins them.
 """
 
 from __future__ import annotations

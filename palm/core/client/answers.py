@@ -10,11 +10,11 @@ from palm.core.delivery.parts import Part
 from palm.core.message import Batch, Payload, Status
 
 REJECTED = (Status.BUSY, Status.AWAY)
-"""The statuses of messages that an instance rejected. These messages are still open."""
+"""The statuses of messages that an instance rejected. The client still has to resend these messages."""
 
 
 def new_outcomes(job: JobState, batch: Batch) -> tuple[Sequence[int], list[Payload], list[int] | None]:
-    """Return the first outcome of each open message in the batch, and count the others as duplicates."""
+    """Return the first outcome of each unfinished message in the batch, and count the other outcomes as duplicates."""
     sequences, payloads, statuses = batch.sequences, batch.payloads, batch.statuses
     are_unique = isinstance(sequences, range) or len(set(sequences)) == len(sequences)
     if not are_unique or len(job.open_messages.present(sequences)) < len(sequences):

@@ -8,16 +8,18 @@ from palm.core.message import Death, Peer
 
 
 class Deaths:
-    """The evidence against possible poison messages of one job.
+    """Records which instances died while processing each message of a job, to detect messages that crash servers.
 
     Deaths are counted per server, because a failing host may take down an instance of every stage.
     """
 
     def __init__(self) -> None:
         self.by_message: dict[int, dict[str, list[Peer]]] = {}
-        """The dead instances of each server, for every open message that has any."""
+        """For each unfinished message, the instances that died while processing it, grouped by server."""
         self._moved: dict[Peer, set[int]] = {}
-        """For each silent instance, the messages that were resent elsewhere and that it may still hold."""
+        """For each unresponsive instance, the messages that were resent elsewhere and that it may still be
+        processing.
+        """
 
     def __bool__(self) -> bool:
         return bool(self.by_message)
@@ -43,14 +45,14 @@ class Deaths:
         return tuple(Death(server, instance) for server, dead in servers for instance in dead)
 
     def moved_from(self, instance: Peer, sequences: Sequence[int]) -> None:
-        """Record that these messages are being resent elsewhere while the silent `instance` may still hold them.
+        """Record that these messages are being resent to another instance because `instance` has stopped responding.
 
-        If the instance turns out to be dead, each of them counts one more death.
+        If `instance` turns out to have crashed, the crash is counted against each of these messages.
         """
         self._moved.setdefault(instance, set()).update(sequences)
 
     def moved_before(self, instance: Peer) -> list[int]:
-        """Remove and return the open messages that `moved_from` recorded for an instance that is now gone."""
+        """Remove and return the unfinished messages that `moved_from` recorded for an instance that is now gone."""
         return sorted(self._moved.pop(instance, ()))
 
     def clear(self, instance: Peer) -> None:

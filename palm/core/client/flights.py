@@ -1,7 +1,7 @@
-"""Tracks the location and payload of each open (unfinished) message of a job.
+"""Tracks the location and payload of each unfinished message of a job.
 
-A *flight* is a group of messages sent to one peer at the same time. Consecutive messages that stay together are stored
-as one `SequenceRange`. A message gets its own entry only when something happens to it alone.
+A `Flight` is a group of messages sent to one peer at the same time. Consecutive messages that stay together are stored
+as one `SequenceRange`. A message gets its own entry only when it is resent or finishes separately from its range.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from palm.core.peers.links import Link
 from palm.core.scheduling.send_window import SendWindow
 
 MIN_RANGE_MESSAGES = 4
-"""The fewest messages that are worth storing as a range."""
+"""The minimum number of consecutive messages that are stored as a range rather than individually."""
 
 
 class Flight:
@@ -39,23 +39,29 @@ class Flight:
     ) -> None:
         self.link = link
         self.window = window
-        """The send window that these messages occupy until they end. None if the instance reports on them itself."""
+        """The send window that these messages count against until they finish. None if the window is updated from the
+        instance's progress reports instead.
+        """
         self.sequences = sequences
         self.attempt = attempt
         self.sent_at = sent_at
         self.due = due
         self.expires = expires
         self.left = len(sequences)
-        """The number of its messages that have neither ended nor been resent."""
+        """The number of messages in this group that have neither finished nor been resent."""
         self.waits = 1
-        """One more than the number of times that the flight became overdue without being resent."""
+        """How many times the client has waited for an answer to these messages without resending them, starting at
+        1.
+        """
         self.asked_at: int | None = None
-        """When the client asked the instances whether they hold these messages. None until the flight is overdue."""
+        """When the client asked the instances whether they still have these messages. None until the answer is
+        overdue.
+        """
         if link is not None:
             link.outstanding += self.left
 
     def remove(self, count: int) -> None:
-        """Record that `count` messages have ended or left the flight."""
+        """Record that `count` messages have finished or were moved to another `Flight`."""
         self.left -= count
         if self.link is not None:
             self.link.outstanding -= count
@@ -64,14 +70,16 @@ class Flight:
 
 
 class OpenMessages(Mapping[int, Flight]):
-    """Maps the sequence number of each open message to its flight, and stores its payload."""
+    """Maps the sequence number of each unfinished message to the `Flight` in which it was sent, and stores its
+    payload.
+    """
 
     def __init__(self) -> None:
         self._runs: SequenceRanges[Flight] = SequenceRanges()
         self._flight_of: dict[int, Flight] = {}
-        """The flights of the messages that are not in a range."""
+        """The `Flight` of each message that is stored individually rather than in a range."""
         self._payload_of: dict[int, bytes] = {}
-        """The payloads of the same messages."""
+        """The payload of each message that is stored individually."""
         self._count = 0
 
     def __len__(self) -> int:
@@ -97,18 +105,18 @@ class OpenMessages(Mapping[int, Flight]):
         return list(map(self._payload_of.__getitem__, sequences))
 
     def present(self, sequences: Sequence[int]) -> Sequence[int]:
-        """Return those of the messages that are still open."""
+        """Return the given sequence numbers whose messages have not finished."""
         if self._runs.find(sequences):
             return sequences
         self._part(sequences)
         return list(filter(self._flight_of.__contains__, sequences))
 
     def of(self, flight: Flight) -> list[int]:
-        """Return the messages that are still in this flight."""
+        """Return the sequence numbers of the messages that still belong to `flight`."""
         return [sequence for sequence in flight.sequences if self.get(sequence) is flight]
 
     def first(self, floor: int, stop: int) -> int:
-        """Return the lowest open sequence number from `floor` up to `stop`, or `stop` if there is none."""
+        """Return the lowest unfinished sequence number in `range(floor, stop)`, or `stop` if there is none."""
         stop = next((run.start for run in self._runs), stop)
         return next(filter(self._flight_of.__contains__, range(floor, stop)), stop) if self._flight_of else stop
 
@@ -121,7 +129,7 @@ class OpenMessages(Mapping[int, Flight]):
             self._payload_of.update(zip(sequences, payloads, strict=True))
 
     def move(self, sequences: Sequence[int], flight: Flight) -> None:
-        """Move the messages to this flight."""
+        """Assign the messages to `flight`."""
         runs = self._runs.find(sequences)
         for run in runs:
             run.where = flight
@@ -130,7 +138,7 @@ class OpenMessages(Mapping[int, Flight]):
             self._flight_of.update(dict.fromkeys(sequences, flight))
 
     def end(self, sequences: Sequence[int]) -> int:
-        """Remove the messages from their flights and from the table. Returns the total size of their payloads."""
+        """Stop tracking these messages, which have finished. Returns the total size of their payloads."""
         runs = self._runs.find(sequences)
         if runs:
             for run in runs:

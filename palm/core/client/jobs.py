@@ -28,7 +28,7 @@ class JobCounts:
     expired: int = 0
     dead_lettered: int = 0
     overloaded: int = 0
-    """The expired messages that were rejected early, because they could not have met their deadline."""
+    """How many of the expired messages were rejected early, because they could not have met their deadline."""
     duplicates: int = 0
     """The number of answers that arrived for messages that had already ended."""
     retries: int = 0
@@ -66,20 +66,20 @@ class JobState:
         self.phase: Phase | None = None
         """Set if `route` ends in a reduction."""
         self.parent: JobState | None = None
-        """The job that opened this one for its next phase or its fold rounds. None if the caller opened it."""
+        """The job that started this internal job as a step of a reduction. None if the caller started this job."""
         self.endless = False
-        """True for a job that carries single calls, whose source never ends."""
+        """True for the internal job that carries `call()` requests, which never runs out of messages."""
         self.header = Header(job, route, 0, at_most_once, trace, session=session, early=early, urgency=urgency)
         """The header of messages sent to the first stage."""
         self.window = window
         self.deadline = deadline
         self.at_most_once = at_most_once
         self.ready = False
-        """True once every server on the route has an instance. The source is not read before that."""
+        """True once every server on the route has an instance. No payloads are read before that."""
         self.ended = False
-        """True once the caller has been told that the job has ended."""
+        """True once the caller has been notified that the job has ended."""
         self.source_ended = False
-        """True once the source is exhausted, so that `sent` is final."""
+        """True once the job's payload iterable is exhausted, so that `sent` is final."""
         self.sent = 0
         """The number of payloads read from the source, which is also the next sequence number."""
         self.floor = 0
@@ -117,7 +117,7 @@ class JobState:
 
     @property
     def in_flight(self) -> int:
-        """The number of open messages plus the results that the caller has not consumed."""
+        """The number of unfinished messages plus the results that the caller has not consumed."""
         absorbed = 0 if self.phase is None else self.phase.absorbed
         return len(self.open_messages) + self.usage.untaken_ok + absorbed
 
@@ -151,7 +151,7 @@ class JobState:
             self.timeouts.add_deadline(sequences, expires)
 
     def depart(self, group: Waiting, sequences: Sequence[int], link: Link, now: int) -> Flight:
-        """Record that these messages of the group are being sent over `link`."""
+        """Record that these waiting messages are being sent over `link`."""
         window = link.window(self.header)
         window.sent(len(sequences), now)
         flight = Flight(link, sequences, group.attempt, now, 0, group.expires, None if window.is_reported else window)
@@ -160,7 +160,7 @@ class JobState:
         return flight
 
     def end(self, sequences: Sequence[int]) -> None:
-        """Drop all state of these messages, which must be open."""
+        """Drop all state of these messages, which must not have ended before."""
         self.usage.held_bytes -= self.open_messages.end(sequences)
         self.deaths.forget(sequences)
         if self.tries:
@@ -178,7 +178,9 @@ class JobState:
         return self.parts.outcome(int(part))
 
     def recall(self, flight: Flight) -> list[int]:
-        """Remove the remaining messages from a flight and return them. They are unassigned until they are resent."""
+        """Remove the unfinished messages from `flight` and return them. They belong to no instance until they are
+        resent.
+        """
         left = self.open_messages.of(flight)
         if left:
             self.open_messages.move(left, Flight(None, left, flight.attempt, 0, 0, flight.expires))
@@ -186,7 +188,7 @@ class JobState:
         return left
 
     def take_back(self, sequences: Sequence[int]) -> list[Waiting]:
-        """Remove these messages from their flights, and return them grouped by flight."""
+        """Detach these messages from the instances that they were sent to, and return them grouped by `Flight`."""
         groups: dict[int, Waiting] = {}
         for sequence in sequences:
             flight = self.open_messages.get(sequence)
@@ -217,7 +219,7 @@ class JobState:
     def clear_deaths_of(self, instance: Peer) -> None:
         """Undo the deaths recorded for an instance that turned out to be alive.
 
-        Messages that were suspects only because of it return to the normal queue.
+        Messages that were suspected only of crashing this instance return to the normal queue.
         """
         self.deaths.clear(instance)
         self.queue.release_cleared(self.is_suspect, self.deaths.by_message)

@@ -51,10 +51,12 @@ from palm.core.peers.links import HEARTBEAT_INTERVAL_NS, Link, Links
 from palm.core.store_data.protocol import FUNCTION as STORE
 
 MAX_WINDOWS_AHEAD = 32
-"""A job may run at most this many windows ahead of its oldest open message. This limits the servers' dedup tables."""
+"""How far a job may run ahead of its oldest unfinished message, in multiples of its window size. This limits the size
+of the servers' deduplication tables.
+"""
 
 PAUSED_AFTER_NS = 5_000_000_000
-"""A heartbeat that is this late shows that the process was paused."""
+"""If the heartbeat timer fires this late, the client assumes that its own process was paused."""
 
 
 class ClientNode:
@@ -89,7 +91,9 @@ class ClientNode:
         self._due: int | None = None
         """When a job next needs a `Tick`. This may be too early, but never too late."""
         self._catching_up_until = 0
-        """After a pause, jobs are not checked until then, so that the answers that have arrived are read first."""
+        """After the process was paused, timeouts are not checked until this time, so that queued answers are read
+        first.
+        """
         self._worked_at: dict[str, int] = {}
         """When an instance of each server last reported that it had work."""
         self._pipeline = ReductionPipeline(
@@ -454,7 +458,7 @@ class ClientNode:
         return effects + self._opening.start_ready_jobs(now) + self._dispatch_all(now)
 
     def _ask_next_primary(self, primary: Instance) -> None:
-        """Resend to a new store primary the requests held by a silent earlier one."""
+        """Resend to a store's new primary the requests that an unresponsive former primary has not answered."""
         asks = [job for job in self.jobs.values() if job.route[0] == (primary.server, STORE)]
         for link in self._links.of(primary.server).values() if asks else ():
             if link.suspected and link.instance.term < primary.term:

@@ -22,7 +22,9 @@ DELIVERED = (Status.OK, Status.EMPTY, Status.MANY)
 
 @dataclass(slots=True)
 class Account:
-    """Tracks a group of messages until its `pending` results have ended. `ends` has the status of each failed one."""
+    """Tracks a group of reduced messages until their results have passed through the rest of the route. `pending`
+    counts the unfinished results, and `ends` has the status of each failed one.
+    """
 
     group: Group
     pending: int
@@ -43,11 +45,13 @@ class Phase:
     def __init__(self, every: int) -> None:
         self.reduction = Reduction(every)
         self.absorbed = 0
-        """The number of messages that are in partial results, or whose results are still in a later phase."""
+        """The number of messages that have been folded into a partial result, or whose results are still in a later
+        phase.
+        """
         self.emitted = 0
         """The number of results delivered to the caller, which is also the index of the next one."""
         self.has_ended = False
-        """True once the reduction has been told that there are no more messages."""
+        """True once the reduction has been notified that the job has no more messages."""
         self.rounds_job: int | None = None
         """The job that folds partial results. None before the first round."""
         self.next_job: int | None = None
@@ -55,7 +59,7 @@ class Phase:
         self.rounds: dict[int, Partial] = {}
         """The partial result that each message of `rounds_job` will produce."""
         self.backlog: deque[Emission] = deque()
-        """Results that the next phase has no room for yet."""
+        """Reduction results that are waiting for room in the window of the next phase."""
         self.origins: dict[int, tuple[Account, bytes]] = {}
         """The source group and key of each message of the next phase."""
 
@@ -82,7 +86,9 @@ class Phase:
         return {sequence: self.origins[sequence][1] for sequence in sequences if sequence in self.origins}
 
     def ended(self, sequence: int, status: int) -> Account | None:
-        """Record the outcome of a message of the next phase. Returns its group's account if the group is now done."""
+        """Record the outcome of a message of the next phase. Returns the `Account` of its group if the group is now
+        done.
+        """
         origin = self.origins.pop(sequence, None)
         if origin is None:
             return None

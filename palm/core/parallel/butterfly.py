@@ -88,7 +88,7 @@ class ButterflyNode:
         self.server.state.leads = False
         self._slots = slots
         self._own_credit = MAX_CREDIT
-        """How many messages it runs itself while it leads without workers."""
+        """How many messages the leader runs itself while it has no workers."""
         self.leadership = Leadership()
         self.outage = Outage()
         self._step_down_policy = StepDownPolicy()
@@ -102,14 +102,16 @@ class ButterflyNode:
         self._siblings: dict[Peer, Instance] = {}
         """The live instances of this server, including this one."""
         self._server_follows_own = False
-        """Whether the server node also watches this server, which it does if the server is a later stage of a route."""
+        """Whether the inner `ServerNode` also watches this server in the registry, as it does if the server is a later
+        stage of a route.
+        """
         # The leader's own invocations get negative tickets, which are never reused, even across terms. That keeps the
         # parts of two executions apart (see `fork_of`), and identifies calls left over from an earlier term.
         self._next_ticket = -1
         self._running = 0
         """The number of messages in user code here, whichever leader sent them."""
         self._built_in_tickets: set[int] = set()
-        """The tickets of built-in functions, which do not count as work."""
+        """The ids (tickets) of running calls to built-in functions, which are not counted as load."""
         self._published_role = PublishRole("worker", 0)
         self._server_has_drained = False
         """Whether the server node has drained. This node has drained once `_running` is also 0."""
@@ -184,7 +186,9 @@ class ButterflyNode:
         return self._serve(event, now)
 
     def _unable(self, event: Unable, now: int) -> list[Effect]:
-        """Stop or resume running messages here. A leader goes on accepting them, because they are for all workers."""
+        """Stop or resume running messages on this instance. A leader keeps accepting messages, because its workers can
+        run them.
+        """
         self._own_credit = 0 if event.why else MAX_CREDIT
         effects = self._serve(Unable(frozenset(), event.why), now)
         if self.lead is not None:
@@ -195,7 +199,7 @@ class ButterflyNode:
 
     @property
     def must_keep_leading(self) -> bool:
-        """Whether workers have messages that must not run twice. The next leader could not learn how they ended."""
+        """Whether workers are running at-most-once messages, whose outcomes a new leader could not find out."""
         return self.lead is not None and self.lead.dispatch.has_at_most_once
 
     def backlog(self) -> Mapping[str, int]:
@@ -401,7 +405,8 @@ class ButterflyNode:
         """Step down because the lease may have expired.
 
         If no instance can reach the registry, no other leader can be elected, so the term is extended by one heartbeat
-        instead. That does not apply after the process was paused, when its knowledge may be out of date.
+        instead. A process that was paused never extends its term, because another leader may have been elected during
+        the pause.
         """
         term, has_slept = self.leadership.term, now >= self.leadership.until + WAKE_UP_GRACE_NS
         if not has_slept and self.outage.holds(now) and self.leadership.renew(term, now + HEARTBEAT_INTERVAL_NS, now):
@@ -418,12 +423,12 @@ class ButterflyNode:
         return self._elected(Elected(term, now + HEARTBEAT_INTERVAL_NS), now) if term else []
 
     def _tick_leader(self, lead: Lead, now: int) -> list[Finished]:
-        """Run the leader's timers. While the registry is unavailable, drop workers that stay silent for a full
-        lease.
+        """Run the leader's timers. While the registry is unavailable, drop workers that have not responded for a full
+        lease period.
         """
         over = lead.tick(now)
         for worker in lead.silent(now) if self.outage.registry_unreachable else []:
-            # The worker may be alive, so clients are not told. They learn its fate when the registry is back.
+            # The worker may be alive, so clients are not notified. They find out when the registry is available again.
             over += lead.lost(worker, now, died=True)[0]
         return over
 
@@ -502,7 +507,7 @@ class ButterflyNode:
         return effects + (self._serve(event, now) if self._server_follows_own else [])
 
     def _find_leader(self, now: int) -> list[Effect]:
-        """Start working for the instance with the highest term."""
+        """Become a worker of the leader with the highest election term."""
         leaders = [sibling for sibling in self._siblings.values() if sibling.term and sibling.peer != self.peer]
         leader = max(leaders, key=_term_of, default=None)
         if leader is not None and leader.term < self.leadership.latest:

@@ -32,8 +32,9 @@ REPEAT_AFTER_NS = 2_000_000_000
 """When a client resends a message, the leader resends it to its worker if it was assigned at least this long ago."""
 
 LOST_IN_TRANSIT_AFTER_NS = 20_000_000_000
-"""An at-most-once message counts as lost if its worker is idle this long (ns) after it was sent there. A large payload
-may need many seconds to arrive."""
+"""An at-most-once message counts as lost if its worker is still idle this long (ns) after it was sent. A large payload
+may need many seconds to arrive.
+"""
 
 WORKER_WAIT_NS = 3_000_000_000
 """How long a new leader waits for a registered worker before running messages itself. Otherwise a message that crashes
@@ -41,16 +42,16 @@ workers would crash the leader too.
 """
 
 SUSPECT_WORKER_WAIT_NS = 10_000_000_000
-"""How long a leader without workers waits for one before running suspects itself. A suspect may have crashed the last
-worker.
-"""
+"""How long a leader without workers waits for one before it runs messages that are suspected of crashing a worker."""
 
 WORKER_LOST_AFTER_NS = 5_000_000_000
-"""While the registry is unavailable, a worker counts as lost after this much silence. It equals the lease time."""
+"""While the registry is unavailable, a worker counts as lost if it does not respond for this long. It equals the lease
+time.
+"""
 
 
 class UnitOutcome(NamedTuple):
-    """Messages of one ticket that ended without a result."""
+    """Messages of one `Invoke` effect that ended without a result."""
 
     ticket: int
     header: Header
@@ -131,7 +132,9 @@ class Lead:
             self.dispatch.workers[peer].paused = False
 
     def on_pull(self, peer: Peer, pull: Pull, now: int, *, is_paced: bool = False) -> list[Finished]:
-        """Handle a worker's `Pull`, and return the outcomes of any messages that it shows were lost in transit."""
+        """Handle a worker's request for work (`Pull`), and return the outcomes of any messages that it shows were lost
+        in transit.
+        """
         if pull.unable:
             self._is_unable(peer, now, is_paced=is_paced)
             return []
@@ -147,7 +150,9 @@ class Lead:
         return self._over([_unknown_fate(ended, "it or its answer was lost in transit") for ended in lost], now)
 
     def _is_unable(self, peer: Peer, now: int, *, is_paced: bool) -> None:
-        """Stop using a worker that cannot run anything. A paced worker returns its unstarted messages by itself."""
+        """Stop using a worker that cannot run anything. If `is_paced`, the worker returns its unstarted messages by
+        itself.
+        """
         self.dispatch.set_credit(peer, 0)
         if not is_paced:
             self.dispatch.take_back(peer)
@@ -157,7 +162,9 @@ class Lead:
     def lost(
         self, peer: Peer, now: int, *, died: bool, proven: bool = False
     ) -> tuple[list[Finished], list[tuple[JobId, int]]]:
-        """Remove a worker. Returns the messages that ended, and those that were requeued with one more death."""
+        """Remove a worker. Returns the messages that ended, and those that were requeued with the worker's crash
+        counted against them.
+        """
         heard_at = self._heard_at.pop(peer, 0)
         if peer not in self.dispatch.workers:
             return [], []
@@ -170,7 +177,7 @@ class Lead:
         return self._over(_outcomes_of(lost), now), lost.marked
 
     def silent(self, now: int) -> list[Peer]:
-        """Return the workers that have been silent for a full lease."""
+        """Return the workers that have not responded for a full lease period."""
         return [peer for peer, heard_at in self._heard_at.items() if now - heard_at > WORKER_LOST_AFTER_NS]
 
     def set_own_credit(self, credit: int) -> None:
@@ -193,7 +200,7 @@ class Lead:
         self._own.takes_suspects = now >= self._lonely_at
 
     def tick(self, now: int) -> list[Finished]:
-        """Pause silent workers, and end the parts that have timed out."""
+        """Stop assigning work to unresponsive workers, and fail the parts of scattered messages that have timed out."""
         if now >= self._beat_at:
             self._check_workers(now)
         return [] if self.scatter is None else self._follow(self.scatter.overdue(now))
@@ -231,7 +238,7 @@ class Lead:
         return self._effects(given, now), self._over([_outcome(ended, Status.EXPIRED) for ended in expired], now)
 
     def review(self, now: int) -> list[Effect]:
-        """Recall the messages that another worker could start sooner."""
+        """Ask workers to return queued messages that another worker could start sooner."""
         return [effect for worker, recall in self.dispatch.review(now) for effect in self._recall(worker, recall)]
 
     def recall_all(self) -> list[Effect]:
@@ -248,7 +255,7 @@ class Lead:
         return list(withdrawals(own, recall))
 
     def record_deaths(self, batch: Batch) -> None:
-        """Record the deaths listed in a batch that a client has resent."""
+        """Record the earlier worker crashes that a client lists in a resent batch."""
         if self.scatter is None:
             self.dispatch.record_deaths(batch.header, batch.sequences, batch.deaths)
             return

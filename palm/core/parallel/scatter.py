@@ -24,7 +24,7 @@ GATHER_BYTES = MAX_PAYLOAD_BYTES
 """Limit on the total size of one message's part results, which are sent to `gather` as one payload."""
 
 FAILED_BYTES = 1_024
-"""The most that a failed part counts towards `GATHER_BYTES`."""
+"""The maximum number of bytes that a failed part counts towards `GATHER_BYTES`."""
 
 MAX_STALE_DEADLINES = 256
 """How many finished messages may remain in the queue of part deadlines before it is compacted."""
@@ -130,12 +130,12 @@ class OpenMessage:
 
 
 class Scatter:
-    """The open messages of one leader, for one term."""
+    """Tracks the unfinished scatter-gather messages of one leader, during one election term."""
 
     def __init__(self, policy: Policy) -> None:
         self._policy = policy
         self._open: dict[tuple[JobId, int], dict[int, OpenMessage]] = {}
-        """The open messages, by job and stage and then by id."""
+        """The unfinished messages, by job and stage and then by id."""
         # Messages with a deadline for their parts. All have the same time limit, so the queue is in deadline order.
         self._due: deque[tuple[int, OpenMessage]] = deque()
         self._unfolding: deque[OpenMessage] = deque()
@@ -153,7 +153,7 @@ class Scatter:
         return sum(map(len, self._open.values()))
 
     def begin(self, invoke: Invoke) -> Todo:
-        """Open new messages, and return their `scatter` task."""
+        """Start tracking new messages, and return their `scatter` task."""
         batch = invoke.batch
         rows = self._open.setdefault((batch.header.job, batch.header.stage), {})
         for index, item in enumerate(batch.sequences):
@@ -315,7 +315,9 @@ class Scatter:
     def record_deaths(
         self, header: Header, sequences: Sequence[int], deaths: tuple[Death, ...]
     ) -> list[tuple[Header, list[int]]]:
-        """Record the deaths that a client reports for these messages, and return the tasks that they apply to."""
+        """Record the worker crashes that a client reports for these messages, and return the tasks that they apply
+        to.
+        """
         rows = self._open.get((header.job, header.stage), {})
         for sequence in filter(rows.__contains__, sequences):
             rows[sequence].deaths = deaths

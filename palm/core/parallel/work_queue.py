@@ -1,7 +1,7 @@
 """The units in which a leader hands out messages, and the queue in which they wait for a worker.
 
-Each flow has a queue of its own, so that a worker that has no room for one can take the next. This module knows
-nothing about workers.
+Each flow (messages with the same route, stage and priority) has its own queue, so that a worker with no room for one
+flow can take messages of another. This module does not track workers.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ CONTINUATIONS = (TaskKind.PART, TaskKind.GATHER)
 
 
 class WorkUnit:
-    """Messages of one ticket that are queued or assigned together. `worker` is None while they are queued."""
+    """Messages of one `Invoke` effect that are queued or assigned together. `worker` is None while they are queued."""
 
     __slots__ = (
         "ticket",
@@ -53,7 +53,7 @@ class WorkUnit:
         self.since = 0
         """When it was assigned to the worker."""
         self.wanted = True
-        """False once the messages are cancelled. They then only count against their worker's window."""
+        """False once the messages are cancelled. They still count against their worker's send window."""
         self.deaths = 0
         """The highest number of worker deaths recorded for any of its messages."""
         self.place = 0
@@ -61,7 +61,9 @@ class WorkUnit:
         self.tries = batch.tries
         """How often the function has raised for its messages."""
         self.avoid: Peer | None = None
-        """The worker on which it last raised. The retry goes to another one if there is any."""
+        """The worker on which the function last raised an exception. The retry goes to another worker if there is
+        one.
+        """
 
     def split(self, indices: Sequence[int]) -> WorkUnit:
         """Remove the messages at these indices, and return them as a new unit."""
@@ -99,10 +101,10 @@ class WorkUnit:
 
 
 class Backlog:
-    """The pieces that wait for a worker, in a fair queue for each flow.
+    """The work units that are waiting for a worker, in a fair queue for each route, stage and priority.
 
-    Urgent flows come first. Tasks that continue a message come before those that begin one, so that few messages are
-    open at a time.
+    Higher priorities come first. Tasks that continue a message come before those that begin one, so that few messages
+    are in progress at a time.
     """
 
     def __init__(self) -> None:
@@ -132,7 +134,7 @@ class Backlog:
         self._line(rest).appendleft(rest)
 
     def _line(self, unit: WorkUnit) -> deque[WorkUnit]:
-        """Count a piece that is being added, and return the line for it."""
+        """Count a work unit that is being added, and return the queue to add it to."""
         self.count += unit.left
         self.counts[unit.flow] = self.counts.get(unit.flow, 0) + unit.left
         if unit.flow not in self._queues:
@@ -140,16 +142,16 @@ class Backlog:
         return self._queues[unit.flow].line(unit.header)
 
     def heads(self) -> list[WorkUnit]:
-        """Return the next piece of each flow, in the order in which the flows are served."""
+        """Return the first work unit of each queue, in the order in which the queues are served."""
         lines = (queue.first() for queue in self._queues.values())
         return sorted((line[0] for line in lines if line is not None), key=_turn)
 
     def head(self, but: Collection[int] = ()) -> WorkUnit | None:
-        """Return the next piece of all flows except these."""
+        """Return the next work unit, skipping the queues listed in `but`."""
         return next((unit for unit in self.heads() if unit.flow not in but), None)
 
     def popleft(self, flow: int, taken: int = 1) -> WorkUnit:
-        """Remove the next piece of the flow. Its job has used a turn of `taken` messages."""
+        """Remove the first work unit of the queue `flow`, and charge its job for `taken` messages in the fair queue."""
         queue = self._queues[flow]
         line = queue.first()
         assert line is not None, "empty queues are deleted"

@@ -16,10 +16,12 @@ MAX_CREDIT = 4_096
 """The most messages that a worker accepts. Its leader's send windows normally keep it far below that."""
 
 LEGACY_CREDIT, LEGACY_CONCURRENT_CREDIT = 32, 256
-"""The credit for a leader of a release up to 0.2.0, which has no send windows and uses all of it."""
+"""The maximum number of messages to accept from a leader of release 0.2.0 or earlier, which always sends as many as it
+may.
+"""
 
 ANSWER_DELAY_NS = 15_000_000
-"""How long (ns) an answer may wait for others while there is other work."""
+"""How long (ns) a busy worker may hold an answer in order to batch it with others."""
 
 
 class LeaderLink:
@@ -39,7 +41,7 @@ class LeaderLink:
         """The number of unfinished messages at the worker."""
         self._links = Links(cluster=cluster, name=server)
         self._in_touch_until = 0
-        """Until then, this worker considers the registry reachable."""
+        """The time until which this worker considers the registry reachable."""
         self._answers: list[Batch] = []
         """Answers that wait to be sent together."""
         self._count = 0
@@ -130,7 +132,9 @@ class LeaderLink:
             self._send_at = now + ANSWER_DELAY_NS
 
     def send_answers(self, now: int) -> list[Effect]:
-        """Send the answers if they are old, or if the worker has finished half of what it was given."""
+        """Send the buffered answers if they have waited long enough, or if the worker has finished half of its
+        messages.
+        """
         if self.leader is None or self._send_at is None:
             return []
         if now < self._send_at and self._count < self.runs:

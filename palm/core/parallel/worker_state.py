@@ -1,4 +1,4 @@
-"""What a leader knows about a worker: the messages that it has, and its send windows."""
+"""A leader's state for one worker: the messages assigned to it, and its send windows."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from palm.core.scheduling.send_window import Destination, SendWindow
 
 @dataclass(slots=True)
 class Worker:
-    """One worker of a leader. While it is `paused`, because it may be gone, it keeps its messages and gets no more."""
+    """One worker of a leader. An unresponsive worker is `paused`: it keeps its messages, but gets no new ones."""
 
     destination: Destination
     credit: int = 0
@@ -20,7 +20,9 @@ class Worker:
     """Whether it returns messages when they are recalled. Workers of releases up to 0.2.0 do not."""
     paused: bool = False
     takes_suspects: bool = True
-    """False for the leader itself while it is still waiting for workers."""
+    """Whether it may run messages that are suspected of crashing workers. False for a leader that is still waiting for
+    workers.
+    """
     given_at: int = 0
     """When it last got messages."""
     units: dict[WorkUnit, None] = field(default_factory=dict)
@@ -31,7 +33,9 @@ class Worker:
         return self.destination.out
 
     def window(self, header: Header, slots: int, *, beside: bool) -> SendWindow:
-        """Return the window for the header's flow. With `beside`, each flow may use the whole credit."""
+        """Return the send window for messages with this header. If `beside` is true, the worker's functions run
+        concurrently, and each window may use all of `credit`.
+        """
         window = self.destination.windows.get(header.flow)
         if window is None:
             function = f"{header.target.function}/{header.task}"
@@ -49,5 +53,5 @@ class Worker:
         self.units[unit] = None
 
     def removed(self, flow: int, count: int) -> None:
-        """Record that `count` messages of the flow are no longer with it."""
+        """Record that `count` messages of the send window `flow` have left this worker."""
         self.destination.windows[flow].add(-count)

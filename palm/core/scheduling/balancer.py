@@ -1,7 +1,7 @@
-"""Chooses the instance for each message, and recalls messages that another instance could start sooner.
+"""Chooses the instance for each message, and takes back queued messages that another instance could start sooner.
 
-Clients, the stages of a route and the leaders of parallel servers all use this one policy. They differ only in which
-instances they offer, and in where their waiting messages are.
+Clients, the stages of a route and the leaders of parallel servers all use this policy. They differ only in which
+instances they choose from, and in where they queue waiting messages.
 """
 
 from __future__ import annotations
@@ -73,13 +73,15 @@ class Balancer:
         return best, best.room(now)
 
     def hurry(self, now: int) -> None:
-        """Review soon: something has changed, so an instance may be idle or a pause may end."""
+        """Schedule an early `review`, because an instance may have become idle or available again."""
         if self._quiet_reviews and self.deadline is not None:
             self._quiet_reviews = 0
             self.deadline = min(self.deadline, now + TARGET_NS)
 
     def review(self, now: int) -> list[tuple[Peer, Recall]]:
-        """Shrink the windows of instances that have slowed down, and return the recalls to send."""
+        """Shrink the send windows of instances that have slowed down, and return the `Recall` requests that take back
+        their queued messages.
+        """
         if self.deadline is None or now < self.deadline:
             return []
         recalls: list[tuple[Peer, Recall]] = []

@@ -1,7 +1,8 @@
-"""Outlier detection: an instance that fails messages which other instances can handle gets only occasional probes.
+"""Outlier detection: an instance that fails messages which other instances can handle is ejected from load balancing,
+and gets only occasional probe messages.
 
-The rule is relative, so input that fails everywhere ejects nobody, and the last instance is never ejected. Each sender
-decides for itself, from the results that it sees.
+Instances are compared with each other, so input that fails everywhere causes no ejection, and the last instance is
+never ejected. Each sender decides independently, from the results that it receives.
 """
 
 from __future__ import annotations
@@ -14,17 +15,21 @@ MIN_FAILURES = 5
 """Consecutive failures before an instance that has worked before can be ejected."""
 
 MAX_CHANCE = 1e-4
-"""An instance is ejected only if its run of failures would be less likely than this at another instance."""
+"""An instance is ejected only if the probability of as many consecutive failures at another instance is below this."""
 
 PROBE_INTERVAL = Backoff(first_ns=100_000_000, max_ns=10_000_000_000)
 PROBE_SPACING = 32
-"""Between two probes, other instances must finish up to this many messages, so that probes fail only a small share."""
+"""Between two probes, other instances must finish up to this many messages, so that only a small share of messages fail
+as probes.
+"""
 
 MAX_PROBE_INTERVAL_NS = 60_000_000_000
 """An ejected instance is probed at least this often, however slow the others are."""
 
 HISTORY = 64
-"""About this many recent results count. After as many successes in a row, earlier ejections are forgotten."""
+"""The approximate number of recent results that are considered. After this many successes in a row, earlier ejections
+are forgotten.
+"""
 
 
 class Health:
@@ -70,7 +75,9 @@ class Health:
         )
 
     def start_probe(self, now: int, finished: int) -> bool:
-        """Return whether an ejected instance may get one message now. The others have `finished` this many so far."""
+        """Return whether an ejected instance may get one probe message now. `finished` is the number of messages that
+        the other instances have finished so far.
+        """
         at, finished_then = self._last_probe = self._last_probe or (now, finished)
         is_due = now >= at + PROBE_INTERVAL.delay_ns(self._probes + 1)
         is_spaced = abs(finished - finished_then) >= min(PROBE_SPACING, 1 << min(self._probes, 30))

@@ -20,13 +20,15 @@ class Capacity(NamedTuple):
     rate: float
     """Calls per second for the whole server; 0 for no limit."""
     is_plain: bool
-    """It shares one thread with the other plain functions, and has no batches or rate limit."""
+    """Whether the function shares one thread with the other `def` functions, and has no batching or rate limit."""
     folds: bool = False
-    """It is a reduction, which gives one partial result for all the messages that it gets together."""
+    """Whether the function is a reduction, which returns one partial result for all the messages that it gets
+    together.
+    """
 
     @property
     def slots(self) -> int:
-        """How many messages the instance needs to stay busy. With batches, the next one must be full in time."""
+        """How many messages the instance needs to stay busy, including enough to fill the next batch."""
         return self.calls * (2 * self.batch or 1)
 
 
@@ -43,10 +45,10 @@ def capacity_of(function: Function, traits: Traits) -> Capacity:
 def published_slots(
     functions: Mapping[str, Function], hooks: Mapping[str, Function], traits: Traits
 ) -> tuple[int, ...]:
-    """Return `Instance.slots`. There is no limit if a message may wait at the instance for something other than its
-    turn.
+    """Return the per-function message limits that the instance publishes as `Instance.slots`.
 
-    A sink that joins waits for other messages, and the leader of a parallel server holds retries during their backoff.
+    There is no limit if messages may wait at the instance for reasons other than queueing. For example, a sink that
+    joins branches waits for other messages, and the leader of a parallel server holds retries during their backoff.
     """
 
     def slots(function: Function) -> int:

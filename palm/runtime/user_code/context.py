@@ -1,4 +1,4 @@
-"""What the queues of an instance's functions have in common: their interface, and the services that they share."""
+"""The interface that all function queues of an instance implement, and the services that they share."""
 
 from __future__ import annotations
 
@@ -17,22 +17,22 @@ from palm.runtime.user_code.reporter import Reporter
 from palm.runtime.user_code.runner import Begins
 
 CANCEL_DELAY_NS = 1_000_000
-"""A coroutine that works on a part is cancelled this long after the part's deadline."""
+"""A coroutine that handles one part of a scattered message is cancelled this long after the part's deadline."""
 
 
 class CallQueue(Protocol):
     """Holds the messages of one function until they run, and hands their outcomes to the `Reporter`."""
 
     def submit(self, effect: Invoke) -> None:
-        """Take messages. They may have ended by the time this returns."""
+        """Queue the messages of `effect`. They may already have finished when this returns."""
         ...
 
     def withdraw(self, invocations: Sequence[Invocation]) -> None:
-        """Report the abandoned messages of these invocations that have not begun as cancelled."""
+        """Report as cancelled the messages of these invocations that were abandoned and have not started."""
         ...
 
     def give_back(self, invocation: Invocation) -> None:
-        """Report all messages of the invocation that have not begun as cancelled, as far as that is possible."""
+        """Report as cancelled all messages of the invocation that have not started, as far as that is possible."""
         ...
 
 
@@ -45,13 +45,15 @@ class CallContext:
     health: InstanceHealth
     ring: LogRing | None
     begins: Begins | None
-    """Called for each message just before it runs. None if nobody is watching."""
+    """An optional callback that is called for each message just before it runs."""
     warn: Callable[[str], None]
     in_order: bool
     """Whether this is a sink that runs messages in the order in which they were sent."""
 
     def time_limit(self, effect: Invoke) -> int | None:
-        """Return how long a coroutine may run (ns). Only parts have a limit: their leader continues without them."""
+        """Return how long a coroutine may run (ns). Only the parts of a scattered message have a limit, because the
+        leader stops waiting for them.
+        """
         if effect.batch.header.task != TaskKind.PART or effect.expires is None:
             return None
         return max(0, effect.expires - self.host.now()) + CANCEL_DELAY_NS

@@ -1,6 +1,6 @@
 """The queue of a function without options: whole batches go straight to the executor.
 
-Functions that take a microsecond come this way, so nothing here creates an object per message for a plain function.
+This is the fast path for functions that take microseconds, so it creates no per-message objects for a `def` function.
 """
 
 from __future__ import annotations
@@ -56,7 +56,9 @@ class _DirectCall(Invocation):
         self._queue = queue
         self._runner = queue.runner
         self.work = Work(effect.batch, effect.expires, outcomes.now, -1, False, 1, (), self)
-        """Shared by all messages of a plain function. Its `index` is the last message that has begun."""
+        """The `Work` object that all messages of a `def` function share. Its `index` is the last message that has
+        started.
+        """
         self._reported = 0
         """The number of messages whose outcome the executor has returned."""
         self._withdrawn: Collection[int] = ()

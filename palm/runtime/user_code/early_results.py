@@ -1,6 +1,6 @@
 """Streams a generator's results to the client while the generator is still running.
 
-They are only a preview. The message's final reply contains all results, even if these are lost.
+Streaming is best effort: the message's final reply contains all results again, in case streamed ones were lost.
 """
 
 from __future__ import annotations

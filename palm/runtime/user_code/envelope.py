@@ -16,7 +16,7 @@ from palm.core.message import Batch, Status
 
 
 class Cancellable(Protocol):
-    """An invocation, as its function sees it."""
+    """The part of `Invocation` that a running function uses to check for cancellation."""
 
     def is_cancelled(self, index: int) -> bool: ...
 
@@ -33,7 +33,7 @@ class Work:
     now: Callable[[], int]
     index: int = 0
     awaits: bool = False
-    """Whether it runs in a coroutine, and so must not block."""
+    """Whether the function is a coroutine, and so must not block."""
     tries: int = 1
     together: Sequence[Work] = ()
     """The work of every message in a batch call. Empty if the function does not take batches."""
@@ -45,7 +45,7 @@ class Work:
     """The index of the last message that incremented keys in the store, and how often it did so for each key."""
 
     def status_if_unwanted(self) -> Status | None:
-        """Return the status with which to abandon the running message, or None if its result is still wanted."""
+        """Return the status with which to abandon the running message, or None if its result is still needed."""
         if self.invocation is not None and self.invocation.is_cancelled(self.index):
             # A client that was only cut off sends a cancelled message again, which at_most_once forbids.
             return Status.UNKNOWN_FATE if self.batch.header.at_most_once else Status.CANCELLED

@@ -1,7 +1,7 @@
 """Runs a reducer's functions, turning the messages of an `Invoke` into tables of partial results.
 
-Messages are folded in sequence order. A message that cannot be folded fails without affecting the others. Messages that
-were folded together form a run, whose first message carries the table.
+Messages are folded in sequence order. A message that cannot be folded fails without affecting the others. When several
+messages are folded together, the resulting table is returned as the result of the first one.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ class FoldQueue:
             fold.withdraw()
 
     def give_back(self, invocation: Invocation) -> None:
-        """Do nothing: the messages of a fold end together."""
+        """Do nothing: messages that are folded together cannot be returned individually."""
 
 
 class RunningFold(Invocation, ABC):
@@ -83,7 +83,7 @@ class RunningFold(Invocation, ABC):
 
     @abstractmethod
     def start(self) -> None:
-        """Begin to fold. The fold reports itself when it has ended."""
+        """Start folding. The outcomes are reported when all messages have been handled."""
 
     def withdraw(self) -> None:
         """React to newly abandoned items. By default they are skipped when their turn comes."""

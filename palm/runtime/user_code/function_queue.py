@@ -1,7 +1,7 @@
 """The queue of a function with `retries`, `timeout`, `concurrency` or `batch` that runs in the instance's process.
 
-Messages leave it in calls: one message each, or as many as a batch takes. Nothing here waits. A timeout is a timer of
-the host, and a retry is reported as an outcome.
+Each call of the function takes one message from the queue, or one batch. The queue never blocks: timeouts use the
+host's timers, and a message that needs a retry is reported with a retry status.
 """
 
 from __future__ import annotations
@@ -24,7 +24,9 @@ from palm.runtime.user_code.runner import Raised, Runner, RunningMessage
 UNLIMITED = 1 << 62
 
 MAX_STARTS_AT_ONCE = 256
-"""Coroutines that are started in one step. Each takes about 30 us, and a client may send thousands of messages."""
+"""The maximum number of coroutines started in one step. Starting one takes about 30 us, and a client may send thousands
+of messages.
+"""
 
 
 class _Call:
@@ -38,7 +40,7 @@ class _Call:
         self.has_begun = False
         """Set by the thread that runs it, before it checks whether the messages were abandoned."""
         self.is_reported = False
-        """Whether its messages have ended, so that the call's own outcome no longer matters."""
+        """Whether the call's messages have already been reported, so that its return value is ignored."""
         self.timeouts: Sequence[Failure] = ()
         """The failure of each message, once the call has exceeded its timeout."""
         self.ran = 0
@@ -79,7 +81,9 @@ class FunctionQueue:
         )
         self._waiting: deque[RunningMessage] = deque()
         self._given: deque[deque[_Call]] = deque()
-        """The calls that the executor runs one after another, until they have returned."""
+        """The calls that were submitted to the executor and have not returned. The executor runs them one after
+        another.
+        """
         self._running = 0
         self._is_pumping = False
         self._is_pump_scheduled = False
@@ -140,7 +144,7 @@ class FunctionQueue:
             self._host.call_soon(pump)
 
     def _next_items(self) -> list[RunningMessage]:
-        """Take the messages for one call. Those that need not run any more end here."""
+        """Dequeue the messages for one call. Messages that no longer need to run are reported and skipped."""
         invocation = self._waiting[0].invocation
         if self._max_messages == 1 and invocation.effect.expires is None and not invocation.abandoned:
             return [self._waiting.popleft()]

@@ -1,5 +1,6 @@
-"""Counts what each function of an instance has done, for `_stats` and the metrics. To keep the cost low, messages that
-end together are counted in one step."""
+"""Per-function statistics of an instance, for `_stats` and the metrics. To keep the cost low, messages that finish
+together are counted in one step.
+"""
 
 from __future__ import annotations
 
@@ -51,9 +52,9 @@ class FunctionStats:
         it before they call `record_ends` for the same messages."""
         self.retried = 0
         self.retry_due = 0
-        """When the last of the retries so far is due. A message usually waits for it at its sender."""
+        """When the latest scheduled retry is due. The sender usually holds the message until then."""
         self.repeated_retry_due = 0
-        """The same for messages that have failed more than once."""
+        """Like `retry_due`, but only for messages that have failed more than once."""
         self._queued_us = 0
         self._error: tuple[Failure, int] | None = None
         """The last error and its time."""
@@ -82,7 +83,9 @@ class FunctionStats:
             self.took += took * count
 
     def record_merge_failure(self, failure: Failure, now: int) -> None:
-        """Count a failure of a reduction's merge. It goes into the resulting table, so the message succeeds."""
+        """Count a failure to merge partial results. The failure is stored in the merged table, so the message itself
+        succeeds.
+        """
         self.failed += 1
         self._error = failure, now
 

@@ -126,7 +126,7 @@ class HealthChecks:
         self._first_timeout_ns = sum(check.timeout_ns for check in checks)
 
     def hold_work(self) -> None:
-        """Take no messages until the checks have passed. Call it before the instance registers."""
+        """Reject messages until the health checks have passed. Call this before the instance registers."""
         for name in self._is_passing:
             self._health.report(f"check {name}", self._functions, f"health check {name} has not run yet")
 
@@ -152,7 +152,8 @@ class HealthChecks:
 
 
 class _Runner:
-    """Runs one check again and again, where the server's functions run. Runs never overlap.
+    """Runs one health check periodically, on the same thread or event loop as the server's functions. Runs never
+    overlap.
 
     `on_result` gets the reason for each failure, and "" for each success.
     """
@@ -168,7 +169,7 @@ class _Runner:
         self._run = 0
         """The number of the run that is under way, or of the next one."""
         self._timer: Timer | None = None
-        """Ends the present run's time, or starts the next run."""
+        """The timer for the current run's timeout, or for the start of the next run."""
         self._is_overdue = False
         self._is_stopped = False
         executor.waits(_LABEL)

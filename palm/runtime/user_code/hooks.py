@@ -22,7 +22,7 @@ class Lifecycle(NamedTuple):
     on_start: Hook | None = None
     """Runs before the instance registers. An exception ends the process."""
     on_stop: Hook | None = None
-    """Runs after the drain."""
+    """The hook that runs at shutdown, after the instance has finished its messages."""
     on_term: Hook | None = None
     """Called with the term each time this instance has become leader."""
     health_checks: tuple[HealthCheck, ...] = ()
@@ -47,8 +47,9 @@ def run_hook(
     done: Callable[[str], None],
     ring: LogRing | None = None,
 ) -> None:
-    """Run a hook on the executor, after the calls that it was given before. `done` gets the traceback of an exception,
-    or ""."""
+    """Run a hook on the executor, after the calls that are already queued there. `done` gets the traceback of an
+    exception, or "".
+    """
 
     def run(one: object) -> str:
         RING.set(ring)
@@ -87,5 +88,5 @@ def _last_traceback() -> str:
 
 
 def _is_palms(hook: Hook) -> bool:
-    """Whether the hook is the empty one of PALM's base class."""
+    """Whether the hook is the empty default from PALM's base class."""
     return hook.__module__.partition(".")[0] == "palm"

@@ -1,4 +1,4 @@
-"""The state of one `Invoke` effect while its messages are with user code."""
+"""The state of one batch of messages (an `Invoke` effect) while user code is processing it."""
 
 from __future__ import annotations
 
@@ -31,19 +31,23 @@ class Invocation:
         self.left = len(effect.batch)
         """The number of messages that have not ended."""
         self.abandoned: Collection[int] = ()
-        """Messages that must not begin, because they were cancelled or given back."""
+        """Messages that must not start, because they were cancelled or returned to their sender."""
         self.unwanted: Collection[int] = ()
-        """Messages whose result nobody is waiting for, even if they have begun."""
+        """Messages whose result is no longer needed, even if they have started."""
         self.timed_out: Collection[int] = ()
         """Messages whose function has exceeded its timeout."""
         self.max_plain_bytes = outcomes.duty.max_payload_bytes if outcomes.are_plain(effect.batch.header) else -1
-        """A result of bytes up to this size is the outcome as it is. -1 if every result needs `router`."""
+        """A `bytes` result up to this size is used as the outcome without further checks. -1 if every result must go
+        through `router`.
+        """
         self._outcomes = outcomes
         self._router: ResultRouter | None = None
 
     @property
     def router(self) -> ResultRouter:
-        """Where the results may go. It is created on first use, because most invocations never need it."""
+        """The `ResultRouter`, which decides where results may be sent. It is created on first use, because most
+        invocations never need it.
+        """
         if self._router is None:
             self._router = self._outcomes.outlets(self.effect)
         return self._router
@@ -56,7 +60,7 @@ class Invocation:
         self.unwanted = {*indices, *self.unwanted} if self.unwanted else indices
 
     def is_cancelled(self, index: int) -> bool:
-        """Whether nobody is waiting for this message. It is called where user code runs."""
+        """Whether the result of this message is no longer needed. Called on the thread that runs user code."""
         return index in self.unwanted
 
 

@@ -1,8 +1,9 @@
-"""The entry to an instance's user code: it turns `Invoke` effects into `Finished` events, whatever the functions do.
+"""The entry point to an instance's user code. It turns `Invoke` effects into `Finished` events, even if a function
+fails.
 
 Every message takes the same path. `Invoker` passes it to the queue of its function, the queue has a `Runner` call the
 function in this process or in a child, and the `Reporter` posts the outcome. Only the queue depends on the function's
-options, and it is chosen once, at the start.
+options, and it is chosen once, at startup.
 """
 
 from __future__ import annotations
@@ -48,9 +49,9 @@ CHILD_EXIT_TIMEOUT_NS = 10_000_000_000
 class Invoker:
     """Runs the functions and hooks of one instance, without ever blocking its host.
 
-    `post` gets the outcomes, and `begins` is told of each message just before it runs. `consume`, `in_order` and
+    `post` gets the outcomes, and `begins` is called for each message just before it runs. `consume`, `in_order` and
     `reducing` describe the kind of server. `start_child` starts a child process; without it, a function with
-    `process=True` raises BadRequest. `health` learns of functions that do not return after their timeout.
+    `process=True` raises BadRequest. `health` is notified of functions that keep running after their timeout.
     """
 
     def __init__(
@@ -143,10 +144,10 @@ class Invoker:
             self._queues[name].submit(effect)
 
     def abandon(self, job: JobId, sequences: Collection[int] | None = None, *, is_over: bool = True) -> None:
-        """Report the job's messages in `sequences`, or all, as cancelled if they have not begun.
+        """Cancel the job's messages in `sequences`, or all of its messages, unless they have started.
 
-        With `is_over`, nobody is waiting for those that have begun either, which their functions can see. Later
-        invocations of the job are not affected.
+        With `is_over`, running messages are also marked as cancelled, which their functions can poll. Later invocations
+        of the job are not affected.
         """
         by_function: dict[str, list[Invocation]] = {}
         for invocation in self._reporter.open.get(job, ()):
@@ -162,17 +163,19 @@ class Invoker:
             self._queues[name].withdraw(invocations)
 
     def withdraw(self, job: JobId, ticket: int) -> None:
-        """Report the messages of this ticket that have not begun as cancelled. Those that have begun are unaffected."""
+        """Cancel the messages of the invocation identified by `ticket`, except those that have started."""
         for invocation in [one for one in self._reporter.open.get(job, ()) if one.effect.ticket == ticket]:
             self._queues[called(invocation.effect.batch.header)].give_back(invocation)
 
     def able(self) -> None:
-        """Resume work after child processes have begun to start again."""
+        """Resume work once child processes can be started again."""
         for queue in self._child_queues.values():
             queue.pump()
 
     def call(self, hook: Hook, arguments: tuple[Any, ...], done: Callable[[str], None]) -> None:
-        """Run a hook where functions run. `done` gets the traceback of an exception, or ""."""
+        """Run a hook on the same thread or event loop as the functions. `done` gets the traceback of an exception, or
+        "".
+        """
         run_hook(self.executor, hook, arguments, done, self._context.ring)
 
     def lead(self, on_term: Hook, term: int, done: Callable[[str], None]) -> None:
@@ -226,7 +229,9 @@ def _awaits(function: Function) -> bool:
 
 
 def _place_of(name: str, function: Function, options: Options) -> str:
-    """Name where a function runs. A call that does not return can block the functions that share its place."""
+    """Return the name of the thread, pool or event loop that runs a function. A call that hangs can block the other
+    functions that run there.
+    """
     if _awaits(function):
         return "event loop"
     return f"own: {name}" if options.process or (options.concurrency or 1) > 1 else "main thread"

@@ -186,7 +186,7 @@ class SimRegistryFaults:
 
 
 def bites(cluster: Cluster, trouble: str) -> Callable[[], int]:
-    """Return a function that counts the effects of a registry fault from now on."""
+    """Return a function that counts how often a registry fault has affected a process since this call."""
     before = cluster.registry.bitten.get(trouble, 0)
     return lambda: cluster.registry.bitten.get(trouble, 0) - before
 

@@ -29,7 +29,7 @@ class JobLoad:
     """
 
     def __init__(self, job: JobBlock, name: str, clock: Clock, recorder: Recorder) -> None:
-        """`name` is one of the job's `parts`."""
+        """Create the load. `name` is an entry of `job.parts`."""
         self.job = job
         self.name = name
         self.has_ended = False
@@ -163,7 +163,7 @@ class JobLoad:
             self._clock.call_soon(self._over)
 
     def _over(self) -> None:
-        """Called after the last `taken` was processed."""
+        """Finish the job, once the engine has processed the last report of consumed results."""
         self.note_ledger()
         self.has_ended = True
         self.ended_at = self._clock.now
@@ -182,7 +182,7 @@ class JobLoad:
     # -- the source ---------------------------------------------------------------------------------------------------
 
     def _allow_calls(self, count: int) -> None:
-        """Let this many more calls begin. The engine asks only for the messages of batch jobs."""
+        """Allow `count` more single calls to start. The client engine requests payloads only for streaming jobs."""
         if self.job.calls:
             self._clock.call_soon(lambda: self.demand(count, 0))
 

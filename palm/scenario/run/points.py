@@ -1,4 +1,4 @@
-"""Injects faults at marks in user code: an exception, a process crash or a delay."""
+"""Injects faults at named points ("marks") in user code: an exception, a process crash or a delay."""
 
 from __future__ import annotations
 
@@ -25,8 +25,8 @@ class SimUserCode:
 
 
 class Points:
-    """The armed `point` faults. `reached` runs on the stack of the user code that hit the mark, so its exceptions
-    propagate into that code.
+    """The `point` faults that are waiting to be triggered. `reached` is called from the user code that reached the
+    named point, so its exceptions propagate into that code.
     """
 
     def __init__(self) -> None:

@@ -22,7 +22,7 @@ from palm.sim.world import World
 
 
 class _Owner:
-    """Keeps a run folder in existence."""
+    """A token object: the run's temporary directory is kept for as long as this object is referenced."""
 
 
 @contextmanager
@@ -42,7 +42,9 @@ def environment(variables: Mapping[str, str]) -> Iterator[None]:
 
 
 def start_services(scenario: Scenario, world: World) -> None:
-    """Raises ScenarioError if an application does not load, or two services have the same address."""
+    """Start the scenario's simulated services. Raises ScenarioError if an application cannot be loaded, or two services
+    have the same address.
+    """
     if not scenario.world.services:
         return
     services = Services(world)
@@ -73,7 +75,9 @@ def fail_service(cluster: Cluster, fault: OnService) -> Done:
 
 
 class Interceptor:
-    """The observer of effects that carries out one `intercept` step."""
+    """Carries out one `intercept` step: watches the side effects of user code, and injects a fault at those that
+    match.
+    """
 
     def __init__(self, cluster: Cluster, action: Intercept) -> None:
         self._cluster = cluster

@@ -327,9 +327,9 @@ class _Run:
 
 
 def _leaves_timing_open(scenario: Scenario) -> bool:
-    """Whether the seed picks the latencies, and the service times that are not stated.
+    """Whether latencies and unspecified service times are randomized from the seed.
 
-    A scenario that describes its links, or checks how fast something is, keeps the times that it states.
+    They are not randomized if the scenario configures its network links or checks a speed.
     """
     checks = (*scenario.expect.always, *scenario.expect.finally_)
     is_timed = any(isinstance(check, Latency | Goodput) for check in checks)
@@ -337,7 +337,7 @@ def _leaves_timing_open(scenario: Scenario) -> bool:
 
 
 def cluster_with(registry: RegistryBlock, seed: int) -> Cluster:
-    """Return an empty cluster whose registry is set up as the block says."""
+    """Return an empty cluster whose registry is configured by the scenario's `registry` block."""
     shape = RegistryShape(
         members=registry.members,
         history=registry.history,
@@ -354,8 +354,9 @@ def calm_at(active: Mapping[str, tuple[Interval, ...]]) -> int:
 
 
 def client_of(job: JobBlock, part: str) -> tuple[str, str, int]:
-    """Name, host and start of the client that runs a part of a job. Jobs on one host share a client, unless they have
-    several clients or start later."""
+    """Return the name, host and start time of the client that runs a part of a job. Jobs on one host share a client,
+    unless they have several clients or start later.
+    """
     alone = job.clients > 1 or job.start_ns
     return f"client@{job.client}" + (f"/{part}" if alone else ""), job.client, job.start_ns
 

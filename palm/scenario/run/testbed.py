@@ -50,11 +50,11 @@ class Testbed(InstanceFaults[A], Protocol[A]):
         ...
 
     def at_effects(self, fault: OnEffects) -> Done:
-        """Begin a fault of a simulated service, or wait for an effect of user code."""
+        """Start a fault in a simulated service, or one that is triggered by a side effect of user code."""
         ...
 
     def arm(self, step: str, point: Point) -> Done:
-        """Arm a fault to be injected when user code reaches its mark."""
+        """Set up a fault that is injected when user code reaches the named point."""
         ...
 
     def on_entry(self, entry: Entry) -> None:
