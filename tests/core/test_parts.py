@@ -1,4 +1,4 @@
-"""Parts of messages in the nodes: how a client gathers them, and what a server sends, remembers and joins."""
+"""Message parts in the nodes: how a client collects them, and how a server sends, deduplicates and joins them."""
 
 from __future__ import annotations
 
@@ -40,8 +40,8 @@ def opened(**more: object) -> Client:
     return client
 
 
-def test_a_message_is_delivered_once_all_its_parts_are_there() -> None:
-    """In the order of paths, as one outcome; what waits counts as held."""
+def test_message_is_delivered_once_all_its_parts_arrive() -> None:
+    """They form one outcome, in path order. Buffered parts count as held bytes."""
     client = opened()
     first, second = divide(0, 0, 9, 2)
     parts_to(client, [second], [b"two"])
@@ -54,8 +54,8 @@ def test_a_message_is_delivered_once_all_its_parts_are_there() -> None:
     assert client.ledger() == (2, 1, 0, 0, 0, 1)
 
 
-def test_a_message_fails_as_its_first_part_that_failed() -> None:
-    """Once all parts have ended; what was filtered out is no failure."""
+def test_message_fails_with_its_first_failed_part() -> None:
+    """It waits for all parts. A part without a result is not a failure."""
     client = opened()
     parts = divide(0, 0, 9, 3)
     parts_to(client, parts, [b"", b"why", b"late"], [Status.EMPTY, Status.FAILED, Status.EXPIRED])
@@ -64,8 +64,8 @@ def test_a_message_fails_as_its_first_part_that_failed() -> None:
     assert client.ledger() == (2, 0, 1, 0, 0, 1)
 
 
-def test_a_message_without_results_is_delivered() -> None:
-    """An empty answer, whole or of every part."""
+def test_message_without_results_is_delivered() -> None:
+    """Either the whole message or every part is empty."""
     client = opened()
     client.answer(1, statuses=[Status.EMPTY], payloads=[b""])
     parts_to(client, divide(0, 0, 9, 2), [b"", b""], [Status.EMPTY] * 2)
@@ -77,8 +77,8 @@ def test_a_message_without_results_is_delivered() -> None:
     assert client.ledger() == (2, 2, 0, 0, 0, 0)
 
 
-def test_a_part_that_is_turned_away_sends_its_message_again() -> None:
-    """The client owns messages, not parts; what has come of it already is kept."""
+def test_rejected_part_causes_the_whole_message_to_be_resent() -> None:
+    """The parts already received are kept."""
     client = opened()
     first, second = divide(0, 0, 9, 2)
     parts_to(client, [first, second], [b"one", b""], [Status.OK, Status.BUSY])
@@ -89,8 +89,8 @@ def test_a_part_that_is_turned_away_sends_its_message_again() -> None:
     assert [item.payload for item in client.delivered()] == [(b"one", b"two")]
 
 
-def test_parts_of_a_message_that_has_ended_are_duplicates() -> None:
-    """Late ones change nothing and hold nothing."""
+def test_parts_of_an_ended_message_are_duplicates() -> None:
+    """They are not stored."""
     client = opened()
     parts = divide(0, 0, 9, 2)
     parts_to(client, parts, [b"one", b"two"])
@@ -100,8 +100,8 @@ def test_parts_of_a_message_that_has_ended_are_duplicates() -> None:
     assert client.node.jobs[1].usage.held_bytes == held and not client.node.jobs[1].parts.by_message
 
 
-def test_a_server_sends_the_parts_of_a_split_and_sends_them_again() -> None:
-    """To the next stage under the header of parts; a repeat has the same identities, and goes to the same instance."""
+def test_server_resends_the_same_parts_for_a_duplicate() -> None:
+    """They keep their ids and go to the same instance."""
     server = Server()
     server.receive(0, 1, header=Header(JOB, BOTH, 0))
     (invoke,) = server.of(Invoke)
@@ -119,8 +119,7 @@ def test_a_server_sends_the_parts_of_a_split_and_sends_them_again() -> None:
     assert again == [(send.peer, send.batch.sequences) for send in (first, second)]
 
 
-def test_a_server_runs_each_part_once_and_forgets_it_with_its_message() -> None:
-    """Dedup by part; the watermark counts messages."""
+def test_server_runs_each_part_once_and_forgets_it_with_its_message() -> None:
     server = Server()
     header = Header(JOB, FIRST, 0, parts=True)
     first, second = divide(0, 0, 9, 2)
@@ -157,8 +156,8 @@ class Sink(Harness):
         return [payload for invoke in self.of(Invoke) for payload in invoke.batch.payloads]
 
 
-def test_a_zip_runs_once_with_all_parts_and_answers_repeats() -> None:
-    """In the order of paths, None for what was filtered out; the result is whole again."""
+def test_zip_runs_once_with_all_parts_and_answers_duplicates() -> None:
+    """Parts are in path order, with None for empty ones. The result is a whole message."""
     sink = Sink("zip")
     parts = divide(0, 0, 9, 3)
     sink.receive(parts[2], parts[0], parts[2])
@@ -174,8 +173,8 @@ def test_a_zip_runs_once_with_all_parts_and_answers_repeats() -> None:
     assert sink.node.held() == ["remembers 1 messages of job 1"]
 
 
-def test_parts_know_the_attempt_of_their_message() -> None:
-    """From where it was split to where it is whole again, as a later stage may turn it away."""
+def test_parts_carry_their_messages_attempt() -> None:
+    """A later stage needs it to reject them."""
     server, once = Server(), Header(JOB, BOTH, 0, at_most_once=True)
     server.up("two")
     server.receive(0, header=once, attempts=[2])
@@ -194,8 +193,8 @@ def test_parts_know_the_attempt_of_their_message() -> None:
     assert [item.payload for item in sink.sent_to(CLIENT)] == [b"joined"], "who leaves still knows what it has joined"
 
 
-def test_a_zip_passes_a_failure_on_without_running() -> None:
-    """Once all parts are there, as the first that failed; nothing of nothing is nothing."""
+def test_zip_forwards_a_failure_without_running() -> None:
+    """It waits for all parts. If all are empty, so is the result."""
     sink = Sink("zip")
     sink.receive(*divide(0, 0, 9, 2), statuses=[Status.OK, Status.FAILED])
     sink.receive(*divide(1, 0, 9, 2), statuses=[Status.EMPTY, Status.EMPTY])
@@ -203,8 +202,8 @@ def test_a_zip_passes_a_failure_on_without_running() -> None:
     assert [(item.sequence, item.status) for item in sink.sent_to(CLIENT)] == [(0, Status.FAILED), (1, Status.EMPTY)]
 
 
-def test_an_ordered_sink_runs_messages_in_the_order_sent() -> None:
-    """What is early waits for what is before it, or until that has ended elsewhere."""
+def test_ordered_sink_runs_messages_in_sequence_order() -> None:
+    """An early message waits until its predecessors arrive or end elsewhere."""
     sink = Sink("order")
     second = divide(1, 0, 9, 2)
     sink.receive(second[1], 3, 0)
@@ -219,8 +218,8 @@ def test_an_ordered_sink_runs_messages_in_the_order_sent() -> None:
     assert sink.invoked() == [5, 6] and len(sink.of(Invoke)) == 1, "a call each would cost more than they do"
 
 
-def test_an_ordered_sink_answers_again_what_it_has_run() -> None:
-    """The first answer may be lost, and its turn does not come again."""
+def test_ordered_sink_answers_duplicates() -> None:
+    """The first answer may have been lost."""
     sink = Sink("order")
     sink.receive(0)
     sink.post(finished(sink.of(Invoke)[0], upper))
@@ -228,8 +227,8 @@ def test_an_ordered_sink_answers_again_what_it_has_run() -> None:
     assert [item.payload for item in sink.sent_to(CLIENT)] == [b"<0/>"] * 2 and len(sink.ran()) == 1
 
 
-def test_a_zip_joins_the_branches_of_each_part() -> None:
-    """It waits for no other part of the message."""
+def test_zip_joins_the_branches_of_each_part() -> None:
+    """It does not wait for the message's other parts."""
     sink = Sink("zip")
     sink.header = Header(JOB, parse_route(["one.f", "one.f", [["one.f"], ["one.g"]], "two.g"]), 4)
     for part in divide(0, 0, 9, 2):
@@ -237,8 +236,7 @@ def test_a_zip_joins_the_branches_of_each_part() -> None:
     assert sink.ran() == [(b"0/00", b"0/01"), (b"0/10", b"0/11")]
 
 
-def test_an_ordered_sink_passes_a_failure_on_without_running() -> None:
-    """In its turn; the others run."""
+def test_ordered_sink_forwards_a_failure_in_order_without_running() -> None:
     sink = Sink("order")
     sink.receive(1, statuses=[Status.FAILED])
     sink.post(Listed("two"))  # its own record is not there yet
@@ -247,8 +245,8 @@ def test_an_ordered_sink_passes_a_failure_on_without_running() -> None:
     assert [(item.sequence, item.status) for item in sink.sent_to(CLIENT)] == [(1, Status.FAILED)]
 
 
-def test_all_who_send_to_a_sink_choose_one_instance_of_it_for_a_job() -> None:
-    """Whatever they know of its load, and in whatever order it appeared; nothing goes before all are known."""
+def test_all_senders_choose_the_same_sink_instance_for_a_job() -> None:
+    """Load and discovery order do not matter. Nothing is sent until the listing is complete."""
     chosen = set()
     for order in ((0, 1, 2), (2, 1, 0)):
         server = Server()
@@ -269,8 +267,8 @@ def successor() -> Instance:
     return next(one for one in others if sink_instance_for(JOB, [here, Link(one, 0)], "g") is not here)
 
 
-def test_an_ordered_sink_hands_back_what_waits_where_another_instance_takes_the_job() -> None:
-    """Once it knows all of them, and nothing of the job runs here."""
+def test_ordered_sink_rejects_buffered_messages_when_the_job_moves() -> None:
+    """It waits until the listing is complete and none of the job's messages is running."""
     sink = Sink("order")
     sink.receive(0, 2)
     sink.post(ControlReceived(CLIENT, GiveBack(JOB.incarnation, JOB.number, (2,))))
@@ -290,8 +288,8 @@ def test_an_ordered_sink_hands_back_what_waits_where_another_instance_takes_the_
     assert sink.invoked() == [1], "the job comes back where the other one is gone"
 
 
-def test_an_ordered_sink_gives_no_job_to_an_instance_of_another_server() -> None:
-    """It hears of those to which its own results go."""
+def test_ordered_sink_does_not_move_a_job_to_another_servers_instance() -> None:
+    """It also watches the instances of its next stage."""
     sink = Sink("order")
     sink.receive(0)
     sink.post(InstanceUp(instance_of("two")), Listed("two"), InstanceUp(replace(successor(), server="three")))
@@ -299,8 +297,7 @@ def test_an_ordered_sink_gives_no_job_to_an_instance_of_another_server() -> None
     assert sink.invoked() == [0, 1]
 
 
-def test_a_job_that_ends_while_it_moves_leaves_nothing_in_its_sink() -> None:
-    """It runs here to its end, alone among its server's instances first."""
+def test_job_that_ends_while_moving_leaves_no_state_in_its_sink() -> None:
     sink = Sink("order")
     sink.receive(0)
     sink.post(InstanceUp(instance_of("two")), Listed("two"))
@@ -311,8 +308,8 @@ def test_a_job_that_ends_while_it_moves_leaves_nothing_in_its_sink() -> None:
     assert not sink.node._joining.moved
 
 
-def test_an_ordered_sink_that_leaves_hands_back_what_waits() -> None:
-    """Others take it from there."""
+def test_draining_ordered_sink_rejects_buffered_messages() -> None:
+    """Another instance takes over."""
     sink = Sink("order")
     sink.receive(1, 2)
     sink.post(DrainAsked())
@@ -320,16 +317,16 @@ def test_an_ordered_sink_that_leaves_hands_back_what_waits() -> None:
     assert sink.of(Drained) == [Drained()]
 
 
-def test_an_ordered_sink_hears_from_the_client_what_has_ended_elsewhere() -> None:
-    """Its heartbeat says so, where no message follows."""
+def test_ordered_sink_learns_from_heartbeats_what_ended_elsewhere() -> None:
+    """This matters when no further message arrives."""
     sink = Sink("order")
     sink.receive(1)
     sink.post(ControlReceived(CLIENT, Ping(1, open_jobs=(1,), next_job=2, watermark=(1,))))
     assert sink.ran() == [b"1/"]
 
 
-def test_what_waits_for_its_turn_has_less_time_left() -> None:
-    """Its function is told."""
+def test_buffered_message_has_less_time_left() -> None:
+    """Its function sees the reduced time."""
     sink = Sink("order")
     sink.post(BatchReceived(CLIENT, batch_of(1, header=sink.header, remaining=5 * NS)))
     sink.advance(1)
@@ -337,8 +334,8 @@ def test_what_waits_for_its_turn_has_less_time_left() -> None:
     assert [invoke.expires for invoke in sink.of(Invoke)] == [None, BEGIN + 5 * NS]
 
 
-def test_an_ordered_sink_in_a_branch_fails_what_comes() -> None:
-    """It would wait for ever for what goes along the other branches."""
+def test_ordered_sink_inside_a_branch_fails_its_messages() -> None:
+    """It would wait forever for messages that take other branches."""
     sink = Sink("order")
     sink.header = Header(JOB, parse_route(["one.s", [["two.g"], ["three.f"]]]), 1)
     sink.receive(0)

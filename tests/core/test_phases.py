@@ -1,5 +1,6 @@
-"""What comes behind a reduction, as its client sees it: the results go on as messages of their own, and the ends of
-those are the ends of what was folded."""
+"""The stages after a reduction, as the client sees them. Results continue as new messages, and their outcomes decide
+the outcomes of the messages that were folded.
+"""
 
 from __future__ import annotations
 
@@ -46,9 +47,10 @@ class Reducing(Client):
         self.post(BatchReceived(CLIENT, Batch(header.at(len(header.route)), 0, [item], [payload], statuses=[status])))
 
 
-def test_a_group_ends_as_what_came_of_it_did() -> None:
-    """Its results go to the next stage; for each that is lost there one of its messages is, and the caller gets the
-    evidence without the payload: that went along no route of its own."""
+def test_group_ends_with_the_outcomes_of_its_results() -> None:
+    """For each result lost at the next stage, one message counts as lost. The caller gets the failure without a
+    payload.
+    """
     client = Reducing()
     client.fold(0, b"x", b"y")
     assert client.of(Absorbed) == [Absorbed(1, 0, 2)]
@@ -71,8 +73,8 @@ def test_a_group_ends_as_what_came_of_it_did() -> None:
     assert client.ledger()[:5] == (4, 3, 0, 0, 1)
 
 
-def test_the_next_stage_gets_no_more_of_a_group_than_the_window_has_room_for() -> None:
-    """One after another, where it is for one message."""
+def test_next_phase_gets_only_what_its_window_has_room_for() -> None:
+    """With a window of one, results go one at a time."""
     client = Reducing(window=1)
     client.fold(0, b"x", b"y")
     assert [item.payload for item in client.sent_to(peer_of("two"))] == [b"x"]
@@ -82,8 +84,8 @@ def test_the_next_stage_gets_no_more_of_a_group_than_the_window_has_room_for() -
     assert [item.payload for item in client.sent_to(peer_of("two"))] == [b"x", b"y"]
 
 
-def test_what_the_next_stage_has_refused_is_sent_again_after_a_pause() -> None:
-    """Not with the next heartbeat."""
+def test_result_rejected_by_the_next_stage_is_resent_after_a_backoff() -> None:
+    """It does not wait for the next heartbeat."""
     client = Reducing()
     client.fold(0, b"x")
     [behind] = {send.batch.header.job.number for send in client.of(Send) if send.peer == peer_of("two")}
@@ -92,8 +94,8 @@ def test_what_the_next_stage_has_refused_is_sent_again_after_a_pause() -> None:
     assert [item.attempt for item in client.sent_to(peer_of("two"))] == [1, 1]
 
 
-def test_a_key_that_cannot_be_folded_fails_alone() -> None:
-    """The others go on; one message of the group counts as failed."""
+def test_key_that_fails_to_fold_does_not_affect_other_keys() -> None:
+    """One message of the group counts as failed."""
     client = Reducing()
     table = encode_table([FoldEntry(b"bad", b"why", 0, failed=True), FoldEntry(b"good", b"x", 0)])
     client.outcome(1, Span(0, 2), table, Status.FOLDED)
@@ -101,8 +103,8 @@ def test_a_key_that_cannot_be_folded_fails_alone() -> None:
     assert [item.payload for item in client.sent_to(peer_of("two"))] == [b"x"]
 
 
-def test_messages_that_end_before_they_are_folded_are_counted_as_what_they_are() -> None:
-    """Also those without a result."""
+def test_messages_that_end_before_folding_keep_their_own_outcomes() -> None:
+    """This includes messages without a result."""
     client = Reducing()
     for sequence, status in enumerate((Status.EXPIRED, Status.FAILED, Status.EMPTY)):
         client.outcome(1, sequence, b"", status)
@@ -110,8 +112,8 @@ def test_messages_that_end_before_they_are_folded_are_counted_as_what_they_are()
     assert client.of(Absorbed) == [Absorbed(1, 2, 1)] and client.of(Settled) == [Settled(1, 1, Status.OK)]
 
 
-def test_a_job_is_over_once_the_last_of_its_results_has_ended() -> None:
-    """Its source has ended before, and so has its first phase."""
+def test_job_ends_after_its_last_result() -> None:
+    """Its source and first phase ended earlier."""
     client = Reducing(window=1)
     client.fold(0, b"x", b"y")
     [behind] = {send.batch.header.job.number for send in client.of(Send) if send.peer == peer_of("two")}
@@ -127,8 +129,8 @@ def test_a_job_is_over_once_the_last_of_its_results_has_ended() -> None:
     assert client.delivered()[1:] == [Item(1, b""), Item(2, (), Status.MANY)], "nothing is not an empty result"
 
 
-def test_what_a_reducer_died_with_is_folded_a_few_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The next one goes when one before is in a table."""
+def test_suspects_of_a_dead_reducer_are_folded_a_few_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The next is sent when an earlier one has been absorbed."""
     monkeypatch.setattr("palm.core.delivery.quarantine.MAX_SUSPECTS", 1)
     client = Reducing()
     client.down("one")
@@ -139,8 +141,8 @@ def test_what_a_reducer_died_with_is_folded_a_few_at_a_time(monkeypatch: pytest.
         client.fold(sequence, b"x", count=1)
 
 
-def test_a_message_that_fails_between_two_reductions_ends_once() -> None:
-    """At once, and not again with the group that it is a gap in."""
+def test_message_that_fails_between_two_reductions_ends_once() -> None:
+    """It does not end again with its group."""
     client = Reducing(twice=True)
     client.fold(0, b"x", b"y")
     [behind] = {send.batch.header.job.number for send in client.of(Send) if send.peer == peer_of("two")}
@@ -154,8 +156,8 @@ def test_a_message_that_fails_between_two_reductions_ends_once() -> None:
     assert client.of(Settled)[2:] == [Settled(1, 1, Status.FAILED), Settled(1, 1, Status.OK)]
 
 
-def test_a_table_of_a_message_that_has_ended_is_dropped_and_the_others_are_sent_again() -> None:
-    """Its value cannot be taken out."""
+def test_table_covering_an_ended_message_is_dropped_and_the_rest_are_resent() -> None:
+    """One message's value cannot be removed from a table."""
     client = Reducing()
     client.post(Cancelled(1, (1,)))
     client.forget()
@@ -170,8 +172,8 @@ def test_a_table_of_a_message_that_has_ended_is_dropped_and_the_others_are_sent_
     ("payload", "status", "reason"),
     [(Failure("HANDLER_RAISED", "ValueError", "x"), Status.FAILED, "HANDLER_RAISED"), (b"3", Status.OK, "BAD_RESULT")],
 )
-def test_a_group_whose_tables_cannot_be_folded_into_one_fails(payload: Payload, status: Status, reason: str) -> None:
-    """As that did, or because what came is no table."""
+def test_group_fails_if_its_tables_cannot_be_folded(payload: Payload, status: Status, reason: str) -> None:
+    """Either the round failed, or its result is not a table."""
     client = Reducing()
     client.fold(0, b"x", count=1)
     client.fold(1, b"y", count=1)
@@ -182,8 +184,8 @@ def test_a_group_whose_tables_cannot_be_folded_into_one_fails(payload: Payload, 
     assert client.of(Settled) == [Settled(1, 2, Status.FAILED)]
 
 
-def test_a_reduction_is_refused_where_it_cannot_be_right() -> None:
-    """Its messages may run twice, it has no result before the end of a job, and branches would each reduce a part."""
+def test_reduction_is_rejected_where_it_would_be_wrong() -> None:
+    """It cannot be at-most-once, used in a single call, or placed inside a branch."""
     client = Reducing()
     client.open("one.f", number=2, at_most_once=True)
     client.up("fork")
@@ -198,8 +200,8 @@ def test_a_reduction_is_refused_where_it_cannot_be_right() -> None:
     assert "is inside a branch" in texts[4]
 
 
-def test_a_group_that_is_not_full_has_a_result_once_the_source_has_ended() -> None:
-    """More of it may come until then."""
+def test_partial_group_gets_a_result_when_the_source_ends() -> None:
+    """Until then it may still grow."""
     client = Reducing()
     client.offer(b"e")
     for first, count in ((0, 2), (2, 2), (4, 1)):
@@ -209,7 +211,7 @@ def test_a_group_that_is_not_full_has_a_result_once_the_source_has_ended() -> No
     assert len(client.sent_to(peer_of("two"))) == 3
 
 
-def test_what_was_folded_and_has_no_result_yet_is_cancelled_with_its_job() -> None:
+def test_absorbed_messages_are_cancelled_with_their_job() -> None:
     """Every message is counted in the end."""
     client = Reducing()
     client.fold(0, b"x", count=1)
@@ -218,8 +220,8 @@ def test_what_was_folded_and_has_no_result_yet_is_cancelled_with_its_job() -> No
     assert client.ledger()[:5] == (4, 0, 4, 0, 0)
 
 
-def test_results_that_wait_for_the_next_stage_count_against_the_window() -> None:
-    """A slow stage slows the source, which is asked for more as soon as few enough of them wait."""
+def test_results_waiting_for_the_next_stage_count_against_the_window() -> None:
+    """So a slow stage slows down the source."""
     client = Reducing(twice=True, window=4)
     client.fold(0, *map(b"%d".__mod__, range(9)))
     [behind] = {send.batch.header.job.number for send in client.of(Send) if send.peer == peer_of("two")}
@@ -229,8 +231,8 @@ def test_results_that_wait_for_the_next_stage_count_against_the_window() -> None
     assert client.demanded() == 5
 
 
-def test_too_many_partial_results_count_against_the_window(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The client holds each of them."""
+def test_excess_partial_results_count_against_the_window(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The client holds all of them in memory."""
     monkeypatch.setattr("palm.core.client.reduction_pipeline.MAX_PARTIALS", 0)
     client = Reducing(window=4)
     for first in (0, 2):

@@ -1,4 +1,4 @@
-"""Which copies of a store its primary counts, and what it does where it cannot know. To the moment."""
+"""Which replicas a store's primary counts, and what it does when it cannot tell."""
 
 from __future__ import annotations
 
@@ -22,8 +22,8 @@ from tests.core.store_world import SERVER, Place
 # -- what the registry says, and when ----------------------------------------------------------------------------------
 
 
-def test_an_answer_to_an_earlier_leader_is_none_to_this_one() -> None:
-    """Both may have been this instance. What the present one writes counts until its own answer comes."""
+def test_registry_reply_for_an_earlier_term_is_ignored() -> None:
+    """Both terms may belong to this instance."""
     shelf = Shelf(NEAR)
     [look] = shelf.turn()
     assert look == LookUp(TERM) and shelf.turn() == []
@@ -39,8 +39,8 @@ def test_an_answer_to_an_earlier_leader_is_none_to_this_one() -> None:
     assert shelf.answers == 0, "the other copy may count by now"
 
 
-def test_a_record_that_may_yet_be_written_counts_until_a_later_one_is() -> None:
-    """Else a copy that the registry names could lack answered writes."""
+def test_pending_record_counts_until_a_later_one_is_written() -> None:
+    """Otherwise a replica named in the registry could lack acknowledged writes."""
     shelf = Shelf(NEAR)
     shelf.find(counting(ME))
     [both] = shelf.say(NEAR)
@@ -54,8 +54,8 @@ def test_a_record_that_may_yet_be_written_counts_until_a_later_one_is() -> None:
     assert shelf.answers == 1 and shelf.turn() == []
 
 
-def test_who_leads_again_in_its_term_remembers_what_it_was_writing() -> None:
-    """It slept over its lease, and the registry has not noticed."""
+def test_primary_that_resumes_its_term_remembers_its_pending_record() -> None:
+    """It was paused past its lease, and the registry did not notice."""
     place, alone = Place(ME, None, BEGIN), StoreRecord(0, (member(ME),))
     post = place.harness.post
     post(InstanceUp(NEAR), Listed(SERVER), Elected(TERM, BEGIN + NS), StoreFound(TERM, alone, 9))
@@ -76,8 +76,8 @@ def test_who_leads_again_in_its_term_remembers_what_it_was_writing() -> None:
 # -- which copies count ------------------------------------------------------------------------------------------------
 
 
-def test_a_copy_counts_once_it_has_all_and_three_are_enough() -> None:
-    """Nothing is written where the record says so already."""
+def test_replica_counts_once_it_has_caught_up_and_three_are_enough() -> None:
+    """An unchanged record is not rewritten."""
     shelf = Shelf(NEAR, FAR, LAST)
     assert shelf.find(counting(ME)) == shelf.wants() == []
     assert list(shelf.primary.others.by_peer) == [NEAR.peer, FAR.peer]
@@ -90,7 +90,7 @@ def test_a_copy_counts_once_it_has_all_and_three_are_enough() -> None:
     assert shelf.wants() == []
 
 
-def test_a_fourth_copy_does_not_count_while_one_of_three_may_come_back() -> None:
+def test_fourth_replica_does_not_count_while_one_of_three_may_return() -> None:
     """The list of instances is not complete yet."""
     shelf = Shelf(NEAR, LAST, listed=False)
     shelf.find(counting(ME, NEAR, FAR))
@@ -100,24 +100,24 @@ def test_a_fourth_copy_does_not_count_while_one_of_three_may_come_back() -> None
     assert shelf.wants() == [counting(ME, NEAR, LAST)]
 
 
-def test_an_instance_that_ends_gets_no_copy_where_another_one_can() -> None:
-    """It would be the first to go."""
+def test_draining_instance_gets_no_replica_if_another_can() -> None:
+    """It would be the first to leave."""
     shelf = Shelf(replace(NEAR, draining=True), FAR, LAST)
     shelf.find(counting(ME))
     shelf.turn()
     assert list(shelf.primary.others.by_peer) == [FAR.peer, LAST.peer]
 
 
-def test_a_copy_that_was_silent_since_the_term_began_is_struck_off() -> None:
-    """At once where a word to it came back."""
+def test_replica_silent_since_the_start_of_the_term_is_removed() -> None:
+    """It is removed at once if a message to it bounces."""
     shelf = Shelf(NEAR, FAR)
     assert shelf.find(counting(ME, NEAR, FAR)) == []
     shelf.primary.on_bounced(FAR.peer)
     assert shelf.wants() == [counting(ME, NEAR)]
 
 
-def test_a_copy_that_is_heard_and_does_not_answer_is_struck_off() -> None:
-    """After three seconds, as its disk may hang; and one whose disk refuses what it is sent at once."""
+def test_responsive_replica_that_does_not_acknowledge_is_removed() -> None:
+    """It gets three seconds, in case its disk hangs, or none if its disk refuses a write."""
     shelf = in_service(NEAR, FAR)
     shelf.ask()
     assert shelf.say(FAR, 3) == []
@@ -135,8 +135,8 @@ def test_a_copy_that_is_heard_and_does_not_answer_is_struck_off() -> None:
     assert shelf.say(NEAR, 3) == [] and shelf.answers == 1
 
 
-def test_a_copy_on_a_disk_may_be_back_at_another_address() -> None:
-    """Who has not said which copy it holds may hold that one; one in memory is gone with its instance."""
+def test_persistent_replica_may_return_at_another_address() -> None:
+    """Any unidentified instance may hold it. An in-memory replica is lost with its instance."""
     away = member(LAST, disk="disk-1")
     shelf = Shelf(NEAR, FAR)
     assert shelf.find(counting(ME, away)) == []
@@ -152,14 +152,14 @@ def test_a_copy_on_a_disk_may_be_back_at_another_address() -> None:
     assert Shelf(NEAR).find(counting(ME, LAST)) == [counting(ME)]
 
 
-def test_the_own_copy_is_found_at_its_present_address() -> None:
-    """The instance was started again with its disk."""
+def test_own_replica_is_found_at_its_current_address() -> None:
+    """The instance was restarted with its disk."""
     shelf = Shelf(disk="disk-0")
     assert shelf.find(counting(member(LAST, disk="disk-0"))) == [counting(member(ME, disk="disk-0"))]
 
 
-def test_who_may_be_cut_off_strikes_nobody_off_unless_a_client_waits() -> None:
-    """Else the next leader had to wait for this one."""
+def test_possibly_partitioned_primary_removes_no_replica_unless_a_client_waits() -> None:
+    """Otherwise the next primary would have to wait for this one."""
     shelf = in_service(NEAR)
     shelf.primary.on_bounced(NEAR.peer)
     assert shelf.wants(REPLICA_LOST_AFTER_NS - 1) == [] and shelf.wants(1) == []
@@ -173,9 +173,8 @@ def test_who_may_be_cut_off_strikes_nobody_off_unless_a_client_waits() -> None:
     assert shelf.wants() == [counting(ME)]
 
 
-def test_a_store_that_the_registry_does_not_know_waits_for_copies() -> None:
-    """A young registry may have lost its data: then those that have copies are back in a moment. Where callers know of
-    a later term it has, and ten seconds are waited."""
+def test_store_without_a_registry_record_waits_for_replicas() -> None:
+    """A young registry may have lost its data. If callers know a later term it has, and the wait is ten seconds."""
     for highest_client_term, is_young, wait in (
         (0, True, REPLICA_WAIT_NS),
         (TERM, True, REPLICA_WAIT_NS),
@@ -199,8 +198,8 @@ def test_a_store_that_the_registry_does_not_know_waits_for_copies() -> None:
     assert shelf.find(None) == [counting(ME)], "the registry has run for long"
 
 
-def test_a_store_that_the_registry_does_not_know_goes_on_from_any_copy() -> None:
-    """Its leader may be new, and have none. If it began an empty store, that would replace all others."""
+def test_store_without_a_registry_record_recovers_from_any_replica() -> None:
+    """A new primary may have none, and an empty store would replace all the others."""
     shelf = Shelf(NEAR, FAR, writes=0)
     shelf.ask()
     assert shelf.find(None) == []
@@ -215,8 +214,8 @@ def test_a_store_that_the_registry_does_not_know_goes_on_from_any_copy() -> None
 # -- a store that nobody uses, and one that ends ----------------------------------------------------------------------
 
 
-def test_a_store_that_nobody_uses_costs_one_question() -> None:
-    """No link, no record and no look at the clock, until a client comes."""
+def test_unused_store_costs_one_registry_lookup() -> None:
+    """It has no link, record or timer until a client arrives."""
     shelf = Shelf(NEAR, writes=0)
     assert shelf.turn() == [LookUp(TERM)] and shelf.primary.deadline == BEGIN + HOLD_TIMEOUT_NS // 4
     shelf.primary.on_record_read(TERM, None, 0)
@@ -225,8 +224,8 @@ def test_a_store_that_nobody_uses_costs_one_question() -> None:
     assert shelf.primary.is_active and shelf.primary.deadline is not None
 
 
-def test_a_store_that_nobody_uses_is_not_begun_because_the_registry_lost_its_data() -> None:
-    """All are asked for a copy, and there is none."""
+def test_unused_store_is_not_created_when_the_registry_loses_its_data() -> None:
+    """Every instance is asked for a replica, and none has one."""
     shelf = Shelf(NEAR, writes=0)
     shelf.copy.replace(StoreCopy())
     assert shelf.find(None, is_old=True) == []
@@ -236,8 +235,7 @@ def test_a_store_that_nobody_uses_is_not_begun_because_the_registry_lost_its_dat
     assert not shelf.primary.is_active and not shelf.primary.others.by_peer
 
 
-def test_a_primary_wakes_up_when_something_is_due_and_not_before() -> None:
-    """An instant later the next thing is due."""
+def test_primary_wakes_exactly_when_something_is_due() -> None:
     shelf = in_service(NEAR)
     for _ in range(5):
         due = shelf.primary.deadline
@@ -245,8 +243,8 @@ def test_a_primary_wakes_up_when_something_is_due_and_not_before() -> None:
         shelf.turn(due - shelf.now)
 
 
-def test_a_leader_that_ends_waits_until_another_instance_has_a_copy() -> None:
-    """Unless there is none that could have one."""
+def test_draining_primary_waits_until_another_instance_has_a_replica() -> None:
+    """It does not wait if there is no candidate."""
     assert not Shelf(NEAR).primary.is_being_copied, "it knows of no store"
     assert not in_service().primary.is_being_copied
     assert not in_service(NEAR).primary.is_being_copied
@@ -261,8 +259,7 @@ def test_a_leader_that_ends_waits_until_another_instance_has_a_copy() -> None:
         assert shelf.primary.is_being_copied == (happens in ("nothing", "says")), happens
 
 
-def test_who_asks_before_the_store_serves_is_answered_when_it_does() -> None:
-    """In the order in which they came."""
+def test_early_requests_are_answered_in_order_once_the_store_serves() -> None:
     shelf = Shelf()
     shelf.ask()
     shelf.ask()
@@ -270,8 +267,8 @@ def test_who_asks_before_the_store_serves_is_answered_when_it_does() -> None:
     assert [one.pending.sequence for one in shelf.primary.requests.responses] == [101, 102]
 
 
-def test_a_copy_on_a_disk_counts_while_somebody_was_not_asked_for_it() -> None:
-    """That disk may be with an instance to which there is no link."""
+def test_persistent_replica_counts_while_some_instance_has_not_been_asked() -> None:
+    """Its disk may belong to an instance that is not connected."""
     shelf = Shelf(NEAR, FAR, LAST)
     shelf.find(counting(ME, member(instance_of(SERVER, 9), disk="disk-9")))
     [record] = shelf.say(NEAR)

@@ -1,4 +1,4 @@
-"""Who of the suspects of later stages may go, and how many at a time."""
+"""When suspects of later stages may be resent, and how many at a time."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ def let_go(trials: Quarantine[int], living: set[int]) -> list[int]:
     return gone
 
 
-def test_those_with_one_death_go_few_at_a_time() -> None:
-    """The next one goes when one of them has ended."""
+def test_suspects_with_one_death_go_in_groups() -> None:
+    """The next is released when one of them ends."""
     trials, living = Quarantine[int](), set(range(20))
     for sequence in living:
         trials.add(sequence, sequence, 1)
@@ -25,8 +25,8 @@ def test_those_with_one_death_go_few_at_a_time() -> None:
     assert let_go(trials, living) == [MAX_SUSPECTS, MAX_SUSPECTS + 1]
 
 
-def test_who_died_twice_goes_alone() -> None:
-    """Before all others, once nothing is under way; and nothing goes beside it."""
+def test_suspect_with_two_deaths_goes_alone() -> None:
+    """It waits for running suspects, and later ones wait for it."""
     trials, living = Quarantine[int](), {1, 2, 3}
     trials.add(1, 1, 1)
     assert let_go(trials, living) == [1]
@@ -39,8 +39,8 @@ def test_who_died_twice_goes_alone() -> None:
     assert let_go(trials, living) == [3]
 
 
-def test_what_nobody_died_with_after_all_waits_no_more() -> None:
-    """The others go on waiting, in their order."""
+def test_cleared_suspects_are_released() -> None:
+    """The others keep waiting, in order."""
     trials = Quarantine[int]()
     for sequence in (4, 3, 2, 1):
         trials.add(sequence, sequence, 1)
@@ -48,8 +48,8 @@ def test_what_nobody_died_with_after_all_waits_no_more() -> None:
     assert let_go(trials, {2, 4}) == [2, 4]
 
 
-def test_who_comes_late_passes_those_that_wait_for_it() -> None:
-    """Another instance of the stage before says later what it had sent to the sink. Nothing there runs before it."""
+def test_earlier_suspect_overtakes_those_that_wait_for_it_in_an_ordered_sink() -> None:
+    """Its loss was reported late, and the sink runs nothing before it."""
     trials, living = Quarantine[int](), set(range(2 * MAX_SUSPECTS))
     for sequence in range(MAX_SUSPECTS, 2 * MAX_SUSPECTS):
         trials.add(sequence, sequence, 1)
@@ -59,17 +59,16 @@ def test_who_comes_late_passes_those_that_wait_for_it() -> None:
     assert trials.next(living, in_order=True) == 0
 
 
-def test_what_ended_while_it_waited_is_forgotten() -> None:
-    """A late answer, a cancelled job, a deadline."""
+def test_suspect_that_ended_while_waiting_is_dropped() -> None:
+    """It was answered late, cancelled or expired."""
     trials = Quarantine[int]()
     trials.add(1, 1, 1)
     assert 1 in trials and let_go(trials, set()) == [] and not trials
 
 
 @given(st.sets(st.integers(0, 30), min_size=1, max_size=2), st.data())
-def test_only_killers_are_there_three_times(killers: set[int], data: st.DataObject) -> None:
-    """All of a window were with an instance that died. Whoever goes first after that, what is under way with a killer
-    dies with it: each killer is found, and nobody else has more than two deaths by the same one, and one by each."""
+def test_only_poison_messages_reach_three_deaths(killers: set[int], data: st.DataObject) -> None:
+    """A whole window starts with one death, and every suspect that runs with a poison message gets another."""
     trials, living, deaths = Quarantine[int](), set(range(31)), dict.fromkeys(range(31), 1)
     for sequence in data.draw(st.permutations(sorted(living))):
         trials.add(sequence, sequence, 1)

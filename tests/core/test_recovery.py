@@ -1,4 +1,4 @@
-"""Where a new primary finds the data of its store, and how long it waits for those who may have them. To the moment."""
+"""Where a new primary gets its store's data, and how long it waits for instances that may have it."""
 
 from __future__ import annotations
 
@@ -41,8 +41,8 @@ def sends(shelf: Shelf, who: Instance, piece: SnapshotChunk) -> None:
     shelf.turn()
 
 
-def test_who_has_no_copy_that_counts_fetches_one() -> None:
-    """In pieces, each once, from one instance; where that one is gone or silent, from the next one, from the start."""
+def test_primary_without_a_valid_replica_fetches_one() -> None:
+    """It fetches chunks from one instance, and starts over with the next if that one fails."""
     first, second, third = pieces()
     shelf = Shelf(NEAR, FAR)
     shelf.find(counting(NEAR, FAR))
@@ -67,8 +67,8 @@ def test_who_has_no_copy_that_counts_fetches_one() -> None:
     assert fetches(shelf) == [] and len(shelf.copy.store) == 4
 
 
-def test_a_piece_may_take_longer_than_it_takes_to_suspect_its_sender() -> None:
-    """As on a slow link, where no ping passes it. It counts, if nobody else was there to give a copy."""
+def test_slow_chunk_is_accepted_from_a_suspected_sender() -> None:
+    """On a slow link it delays the pings. It counts if there was no other source."""
     first, second, third = pieces()
     shelf = Shelf(NEAR)
     shelf.find(counting(NEAR))
@@ -82,8 +82,8 @@ def test_a_piece_may_take_longer_than_it_takes_to_suspect_its_sender() -> None:
 
 
 @pytest.mark.parametrize("known", [None, EPOCH])
-def test_a_registry_that_lost_data_is_no_witness_so_the_furthest_copy_is_taken(known: int | None) -> None:
-    """Once all instances are known and have said how far they are, and others had the time to appear."""
+def test_most_advanced_replica_wins_after_the_registry_loses_data(known: int | None) -> None:
+    """The primary waits until all instances have had time to appear and report their position."""
     shelf = Shelf(NEAR, FAR, listed=False)
     shelf.find(None if known is None else counting(ME), is_old=True)
     for one, version in ((NEAR, 4), (FAR, 3)):
@@ -108,8 +108,8 @@ def test_a_registry_that_lost_data_is_no_witness_so_the_furthest_copy_is_taken(k
     assert len(shelf.copy.store) == 4
 
 
-def test_an_empty_store_that_a_newcomer_began_does_not_replace_the_old_one() -> None:
-    """It led before anybody who knew of the loss was back, and its epoch is the later one."""
+def test_empty_store_from_a_new_instance_does_not_replace_the_old_one() -> None:
+    """That instance led before the others returned, so its epoch is later."""
     shelf = Shelf(NEAR)
     shelf.find(counting(ME), is_old=True)
     written = State(TERM, NEAR.peer, False, Position(EPOCH + 1, 4), EPOCH - 1)
@@ -119,16 +119,16 @@ def test_an_empty_store_that_a_newcomer_began_does_not_replace_the_old_one() -> 
     assert fetches(shelf) == [(NEAR, 0)]
 
 
-def test_the_own_copy_is_taken_where_no_other_one_is_further() -> None:
-    """And the record is written anew."""
+def test_own_replica_is_used_if_no_other_is_further_ahead() -> None:
+    """The record is written again."""
     shelf = Shelf(NEAR)
     shelf.find(counting(ME), is_old=True)
     assert shelf.say(NEAR) == []
     assert shelf.wants(REPLICA_LOST_AFTER_NS - 1) == [] and shelf.wants(1) == [counting(ME)]
 
 
-def test_who_comes_at_the_last_moment_is_asked_for_its_copy_too() -> None:
-    """It may be the furthest."""
+def test_instance_that_appears_at_the_last_moment_is_asked_too() -> None:
+    """It may have the most advanced replica."""
     shelf = Shelf(NEAR)
     shelf.find(counting(ME), is_old=True)
     shelf.say(NEAR)
@@ -139,9 +139,10 @@ def test_who_comes_at_the_last_moment_is_asked_for_its_copy_too() -> None:
 
 
 @pytest.mark.parametrize("closed", [False, True])
-def test_a_record_that_no_copy_comes_up_to_is_valid_after_all(closed: bool) -> None:
-    """What it says was written before the registry lost data, and by whom is not there. One that says that the data
-    have ended is behind every copy of its epoch."""
+def test_record_ahead_of_every_replica_is_still_valid(closed: bool) -> None:
+    """It predates the registry's data loss, and its writer is absent. A record of ended data ranks below every replica
+    of its epoch.
+    """
     shelf = Shelf()
     record = StoreRecord(EPOCH + (not closed), () if closed else (member(LAST, disk="disk-1"),), closed)
     shelf.find(record, is_old=True)
@@ -150,8 +151,7 @@ def test_a_record_that_no_copy_comes_up_to_is_valid_after_all(closed: bool) -> N
     assert shelf.copy.store.epoch == (TERM if closed else EPOCH) and not shelf.primary.is_serving
 
 
-def test_a_disk_that_refuses_what_was_fetched_is_asked_again_after_a_second() -> None:
-    """Not at once, and not never."""
+def test_refused_write_of_a_fetched_replica_is_retried_after_a_second() -> None:
     shelf = Shelf(NEAR, disk="disk-0")
     shelf.find(counting(NEAR))
     shelf.say(NEAR)
@@ -169,8 +169,8 @@ def test_a_disk_that_refuses_what_was_fetched_is_asked_again_after_a_second() ->
     assert fetches(shelf) == [(NEAR, 0)]
 
 
-def test_a_store_in_memory_is_not_given_up_while_its_instances_may_be_there() -> None:
-    """Its time begins anew whenever one was seen."""
+def test_in_memory_store_is_not_given_up_while_its_instances_may_be_alive() -> None:
+    """The timer restarts whenever one is seen."""
     shelf = Shelf()
     shelf.listed = False
     shelf.find(counting(FAR))
@@ -187,8 +187,8 @@ def test_a_store_in_memory_is_not_given_up_while_its_instances_may_be_there() ->
     assert shelf.copy.store.epoch == TERM and len(shelf.copy.store) == 0
 
 
-def test_a_store_without_a_record_goes_on_with_what_is_on_the_disk() -> None:
-    """A new one begins in this term."""
+def test_store_without_a_record_continues_from_its_disk() -> None:
+    """A new epoch starts in this term."""
     for writes, epoch in ((2, EPOCH), (0, TERM)):
         shelf = Shelf(writes=writes)
         if not writes:
@@ -199,8 +199,8 @@ def test_a_store_without_a_record_goes_on_with_what_is_on_the_disk() -> None:
         assert [one.epoch for one in shelf.primary.undecided] == [epoch] and shelf.copy.store.epoch == epoch
 
 
-def test_a_store_that_ended_on_purpose_begins_empty_and_says_so() -> None:
-    """Whatever this copy still holds."""
+def test_store_that_was_ended_deliberately_restarts_empty_with_a_warning() -> None:
+    """The contents of this replica do not matter."""
     shelf = Shelf()
     shelf.turn()
     shelf.primary.on_record_read(TERM, StoreRecord(EPOCH, (), closed=True), 9)

@@ -1,4 +1,4 @@
-"""The client's side of a reduction, by itself: runs, rounds and groups, against a fold in plain Python."""
+"""The client's side of a reduction (runs, rounds and groups), checked against a plain Python fold."""
 
 from __future__ import annotations
 
@@ -27,8 +27,8 @@ def fold_all(reduction: Reduction, rounds: list[Round]) -> int:
     return count
 
 
-def test_what_is_at_the_end_is_one_table_of_all_messages_in_order() -> None:
-    """However spans came; and a message that ended otherwise does not block."""
+def test_final_result_is_one_table_of_all_messages_in_order() -> None:
+    """Spans may arrive in any order, and a failed message does not block it."""
     reduction = Reduction(0)
     absorbed(reduction, (4, 2), (0, 3))
     assert reduction.finished() == []
@@ -40,14 +40,14 @@ def test_what_is_at_the_end_is_one_table_of_all_messages_in_order() -> None:
     assert reduction.is_over and not reduction.held
 
 
-def test_nothing_is_given_out_before_the_source_has_ended() -> None:
+def test_no_result_is_returned_before_the_source_ends() -> None:
     reduction = Reduction(0)
     absorbed(reduction, (0, 3))
     assert reduction.finished() == [] and not reduction.is_over
 
 
-def test_groups_come_in_order_and_the_last_may_be_short() -> None:
-    """The second one waits for the first."""
+def test_groups_are_returned_in_order_and_the_last_may_be_short() -> None:
+    """The second group waits for the first."""
     reduction = Reduction(4)
     absorbed(reduction, (4, 4), (8, 1), (1, 3))
     assert reduction.finished() == []
@@ -60,25 +60,25 @@ def test_groups_come_in_order_and_the_last_may_be_short() -> None:
     assert reduction.is_over
 
 
-def test_a_span_of_two_groups_does_not_fit() -> None:
+def test_span_across_two_groups_does_not_fit() -> None:
     assert Reduction(4).fits(Span(4, 4)) and not Reduction(4).fits(Span(3, 2)) and Reduction(0).fits(Span(3, 2))
 
 
-def test_a_group_in_which_nothing_was_folded_has_no_table() -> None:
+def test_group_with_nothing_folded_has_no_table() -> None:
     reduction = Reduction(2)
     reduction.gap(0)
     reduction.gap(1)
     assert reduction.finished() == [Group(0, 2, 0, None, None)]
 
 
-def test_an_empty_job_has_no_groups() -> None:
+def test_empty_job_has_no_groups() -> None:
     reduction = Reduction(0)
     reduction.source_ended(0)
     assert reduction.finished() == [] and reduction.is_over
 
 
-def test_a_round_that_comes_to_nothing_spoils_its_group() -> None:
-    """With the round's own end; the next group is well."""
+def test_failed_round_fails_its_group() -> None:
+    """The group gets the round's outcome, and the next group is unaffected."""
     reduction = Reduction(2)
     absorbed(reduction, (0, 1), (1, 1), (2, 2))
     [(partial, _)] = reduction.rounds()
@@ -88,7 +88,7 @@ def test_a_round_that_comes_to_nothing_spoils_its_group() -> None:
     assert (second.end, second.table) == (None, b"2.3.")
 
 
-def test_tables_too_large_for_a_round_end_their_group_with_a_reason(monkeypatch) -> None:  # type: ignore[no-untyped-def]
+def test_tables_too_large_for_a_round_fail_their_group_with_a_reason(monkeypatch) -> None:  # type: ignore[no-untyped-def]
     monkeypatch.setattr(module, "ROUND_BYTES", 5)
     reduction = Reduction(0)
     absorbed(reduction, (0, 2), (2, 2))
@@ -98,8 +98,8 @@ def test_tables_too_large_for_a_round_end_their_group_with_a_reason(monkeypatch)
     assert group.end is not None and "of messages 0 to 3 is larger than 5 bytes" in str(group.end[0])
 
 
-def test_a_round_has_a_bound() -> None:
-    """Its tables travel as one message."""
+def test_round_size_is_limited() -> None:
+    """Its tables are sent as one message."""
     reduction = Reduction(0)
     for number in range(3 * MAX_TABLES_PER_ROUND):
         reduction.absorb(Span(number, 1), b"x")
@@ -107,8 +107,8 @@ def test_a_round_has_a_bound() -> None:
     assert [len(tables) for _, tables in reduction.rounds()] == [MAX_TABLES_PER_ROUND] * 3
 
 
-def test_what_is_held_grows_with_the_logarithm_of_what_came() -> None:
-    """Ten thousand spans in order: never more than some rows of a merge tree, and few are folded often."""
+def test_stored_partial_results_grow_logarithmically() -> None:
+    """Ten thousand spans need only a few levels of the merge tree."""
     reduction, work, most = Reduction(0), 0, 0
     for number in range(10_000):
         reduction.absorb(Span(number, 1), b"x")
@@ -120,8 +120,8 @@ def test_what_is_held_grows_with_the_logarithm_of_what_came() -> None:
 
 
 @given(st.data(), st.integers(1, 60), st.sampled_from([0, 1, 3, 7]))
-def test_any_spans_in_any_order_give_the_serial_fold(data: st.DataObject, sent: int, every: int) -> None:
-    """Spans, gaps, rounds that take their time: each group's table is its messages in order."""
+def test_spans_in_any_order_give_the_serial_fold(data: st.DataObject, sent: int, every: int) -> None:
+    """This holds with gaps and delayed rounds."""
     spans: list[tuple[int, int]] = []
     at = 0
     while at < sent:
@@ -156,8 +156,8 @@ def test_any_spans_in_any_order_give_the_serial_fold(data: st.DataObject, sent: 
     assert len(groups) == -(-sent // size) and reduction.is_over and not reduction.held
 
 
-def test_tables_of_different_rounds_are_folded_with_their_neighbours_only() -> None:
-    """As many as one round takes have come from rounds, and as many from messages, at one time."""
+def test_only_adjacent_tables_are_folded_together() -> None:
+    """A full round of folded tables and one of new tables are ready at once."""
     reduction, rounds = Reduction(0), []
     for start in range(0, FAN_IN * FAN_IN, FAN_IN):
         absorbed(reduction, *((sequence, 1) for sequence in range(start, start + FAN_IN)))
@@ -173,8 +173,8 @@ def test_tables_of_different_rounds_are_folded_with_their_neighbours_only() -> N
     assert group.table == b"".join(b"%d." % sequence for sequence in range(FAN_IN * FAN_IN + FAN_IN))
 
 
-def test_what_is_being_folded_is_in_no_other_round() -> None:
-    """Its table has not come yet, and would be missing there."""
+def test_table_being_folded_joins_no_other_round() -> None:
+    """Its result has not arrived yet."""
     reduction = Reduction(0)
     absorbed(reduction, *((sequence, 1) for sequence in range(FAN_IN)))
     fold_all(reduction, reduction.rounds())
@@ -187,8 +187,8 @@ def test_what_is_being_folded_is_in_no_other_round() -> None:
     assert group.table == b"".join(b"%d." % sequence for sequence in range(2 * FAN_IN + 1))
 
 
-def test_groups_that_were_given_out_leave_nothing() -> None:
-    """A job has as many as it likes."""
+def test_returned_groups_leave_no_state() -> None:
+    """A job may have any number of groups."""
     reduction = Reduction(3)
     for first in range(0, 99, 3):
         absorbed(reduction, (first + 1, 1))
@@ -198,8 +198,7 @@ def test_groups_that_were_given_out_leave_nothing() -> None:
     assert not reduction._starts and not reduction._stops
 
 
-def test_what_is_in_a_group_that_is_spoiled_is_folded_no_more() -> None:
-    """There will be no result."""
+def test_failed_group_is_not_folded_further() -> None:
     reduction = Reduction(0)
     absorbed(reduction, *((one, 1) for one in range(FAN_IN)))
     [(partial, _)] = reduction.rounds()
@@ -208,16 +207,15 @@ def test_what_is_in_a_group_that_is_spoiled_is_folded_no_more() -> None:
     assert reduction.rounds() == []
 
 
-def test_what_comes_before_a_table_that_is_being_folded_need_not_wait_for_it() -> None:
-    """Its own neighbours are enough."""
+def test_tables_before_a_busy_one_are_folded_without_waiting_for_it() -> None:
     reduction = Reduction(0)
     for first in (FAN_IN, 0):
         absorbed(reduction, *((one, 1) for one in range(first, first + FAN_IN)))
         assert len(reduction.rounds()) == 1
 
 
-def test_where_too_many_tables_are_held_all_neighbours_are_folded(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Also those to which nothing has come since."""
+def test_all_adjacent_tables_are_folded_when_too_many_are_stored(monkeypatch: pytest.MonkeyPatch) -> None:
+    """This includes runs that have not changed recently."""
     monkeypatch.setattr(module, "MAX_PARTIALS", 3)
     reduction = Reduction(0)
     absorbed(reduction, (0, 1), (1, 1))

@@ -1,7 +1,6 @@
-"""A reduction over a network and a registry that do as they like: always the serial fold, whoever ran what how often.
-
-The system machine's cluster, with reducers for its second stage: two of them at once, as when a leader does not know
-yet that it is none. They fold what they happen to have, answer it late, twice or never, die, and are restarted.
+"""A reduction must equal the serial fold under any network and registry faults. This uses the system state machine's
+cluster with two reducers as its second stage, as when a deposed leader is still active. They fold whatever they have,
+answer late, twice or never, and crash and restart.
 """
 
 from __future__ import annotations
@@ -212,8 +211,8 @@ TestReductions.settings = settings(
 )
 
 
-def test_a_client_that_takes_any_table_is_found_out() -> None:
-    """The rule that all messages of a table must be open is what keeps the fold right: without it, it is not."""
+def test_client_that_accepts_any_table_is_detected() -> None:
+    """The fold is correct only because every message of an accepted table must be open."""
     quick = settings(TestReductions.settings, phases=[Phase.generate], print_blob=False, max_examples=300)
     with planted("overlapping-partials"):
         with pytest.raises(AssertionError):

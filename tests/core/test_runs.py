@@ -1,4 +1,4 @@
-"""Messages that came together are remembered as one run, which must not show."""
+"""Storing messages as ranges in the dedup table must not change its behaviour."""
 
 from __future__ import annotations
 
@@ -50,8 +50,8 @@ def _does(table: DedupTable, word: str, what: Sequence[int] | int, *, in_runs: b
 @example([("take", range(8)), ("take", range(8, 12)), ("advance", 4)])
 @example([("take", range(4, 8)), ("take", range(8, 12)), ("take", [0, 5])])
 @settings(max_examples=drawn(300))
-def test_runs_are_remembered_like_single_messages(steps: list[tuple[str, Sequence[int] | int]]) -> None:
-    """Whatever happens to messages, a memory that was given ranges says the same as one that was given lists."""
+def test_ranges_behave_like_single_messages(steps: list[tuple[str, Sequence[int] | int]]) -> None:
+    """A table given ranges agrees with one given lists."""
     together, apart = DedupTable(HEADER), DedupTable(HEADER)
     for word, what in [*steps, ("look", range(12))]:
         assert _does(together, word, what, in_runs=True) == _does(apart, word, what, in_runs=False), word
@@ -59,7 +59,7 @@ def test_runs_are_remembered_like_single_messages(steps: list[tuple[str, Sequenc
         assert edges == sorted(edges), "each run comes behind the one before it, and none is empty"
 
 
-def test_a_message_that_is_treated_alone_parts_no_run_but_its_own() -> None:
+def test_handling_one_message_alone_splits_only_its_own_range() -> None:
     for one in range(12):
         table = DedupTable(HEADER)
         for start in (0, 4, 8):
@@ -73,9 +73,8 @@ def test_a_message_that_is_treated_alone_parts_no_run_but_its_own() -> None:
     assert len(table._runs) == 2
 
 
-def test_a_run_stays_one_entry_while_all_goes_well() -> None:
-    """Taken, answered in two pieces, sent on and forgotten: no message of it gets an entry of its own, whatever comes
-    before and behind it."""
+def test_range_stays_one_entry_on_the_normal_path() -> None:
+    """It is started, answered in two steps, forwarded and dropped without individual entries."""
     table = DedupTable(HEADER)
     for batch in (range(100, 400), range(400, 500), range(50, 100)):
         assert len(table.mark_all_running(batch)) == len(batch)

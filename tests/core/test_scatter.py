@@ -1,4 +1,4 @@
-"""The open messages of a scatter-gather: what is asked of the crew next, and how messages end."""
+"""The open messages of a scatter-gather server: their tasks and their outcomes."""
 
 from __future__ import annotations
 
@@ -51,8 +51,8 @@ def ends(turn: Turn) -> list[tuple[int, Payload, int]]:
     ]
 
 
-def test_a_message_goes_through_three_tasks() -> None:
-    """Scatter, all parts, gather with their results in order; its end is what gather said."""
+def test_message_goes_through_scatter_parts_and_gather() -> None:
+    """`gather` gets the results in order, and its outcome is the message's."""
     scatter = Scatter(Policy())
     todo = begun(scatter, 3, ticket=9)
     assert (todo.batch.header.task, todo.batch.sequences, todo.batch.payloads) == (TaskKind.SCATTER, [3], [b"3"])
@@ -68,8 +68,8 @@ def test_a_message_goes_through_three_tasks() -> None:
     assert len(scatter) == 0
 
 
-def test_who_died_with_a_message_is_named_with_its_next_tasks() -> None:
-    """A client may say so while it is scattered."""
+def test_reported_deaths_are_passed_on_to_later_tasks() -> None:
+    """A client may report them while the message is being scattered."""
     scatter, deaths = Scatter(Policy()), (Death("one", CLIENT),)
     begun(scatter, 3)
     assert scatter.record_deaths(HEADER, [3, 4], deaths) == [(HEADER.doing(TaskKind.SCATTER, 3), [3])]
@@ -77,23 +77,23 @@ def test_who_died_with_a_message_is_named_with_its_next_tasks() -> None:
     assert parts.batch.deaths == deaths
 
 
-def test_a_message_that_cannot_be_scattered_fails_as_that_did() -> None:
-    """Not for want of parts."""
+def test_message_fails_with_the_error_of_its_scatter() -> None:
+    """It does not fail for having no parts."""
     scatter = Scatter(Policy())
     begun(scatter, 3)
     assert ends(over(scatter, TaskKind.SCATTER, 3, RAISED, Status.FAILED)) == [(3, RAISED, Status.FAILED)]
 
 
-def test_the_parts_are_worth_the_message() -> None:
-    """Their shares add up to its own; one alone is a part, too."""
+def test_weights_of_the_parts_add_up_to_the_message() -> None:
+    """A single part is a part too."""
     scatter = Scatter(Policy())
     assert sum(map(share_of, scattered(scatter, 0, 7))) == 1
     (alone,) = scattered(scatter, 1, 1)
     assert share_of(alone) == 1 and [step.place for step in path_of(alone)] == [0]
 
 
-def test_a_part_of_an_earlier_stage_is_a_message_like_others() -> None:
-    """Its parts have its path and one more step; what is gathered is the part."""
+def test_part_from_an_earlier_stage_is_scattered_like_any_message() -> None:
+    """Its parts extend its path, and gathering restores it."""
     scatter = Scatter(Policy())
     before: Path = (FanOut(0, 1, 2, 3),)
     item = Part(5, before)
@@ -105,8 +105,8 @@ def test_a_part_of_an_earlier_stage_is_a_message_like_others() -> None:
     assert turn.todo[0].batch.sequences == [item]
 
 
-def test_thousands_of_parts_are_handed_out_piece_by_piece(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Messages take turns, and others are served in between. Gather gets all of them."""
+def test_thousands_of_parts_are_queued_in_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Messages take turns, and `gather` gets all the parts."""
     monkeypatch.setattr("palm.core.parallel.scatter.CHUNK_RESULTS", 2)
     scatter = Scatter(Policy())
     begun(scatter, 0, 1)
@@ -123,8 +123,8 @@ def test_thousands_of_parts_are_handed_out_piece_by_piece(monkeypatch: pytest.Mo
     assert gather.batch.payloads == [(b"",) * 5]
 
 
-def test_parts_that_were_not_handed_out_end_with_their_message(monkeypatch: pytest.MonkeyPatch) -> None:
-    """One before them has failed it, or their time is up."""
+def test_unqueued_parts_end_with_their_message(monkeypatch: pytest.MonkeyPatch) -> None:
+    """An earlier part has failed it, or the parts have timed out."""
     monkeypatch.setattr("palm.core.parallel.scatter.CHUNK_RESULTS", 1)
     scatter = Scatter(Policy())
     (first,) = scattered(scatter, 0, 3)
@@ -138,8 +138,8 @@ def test_parts_that_were_not_handed_out_end_with_their_message(monkeypatch: pyte
     assert isinstance(results, tuple) and results[0] == b"a" and len(results) == 3
 
 
-def test_a_scatter_without_parts_is_a_definite_failure() -> None:
-    """It says what to do."""
+def test_scatter_without_parts_fails_the_message() -> None:
+    """The error suggests a fix."""
     scatter = Scatter(Policy())
     begun(scatter, 17)
     ((_, failure, status),) = ends(over(scatter, TaskKind.SCATTER, 17, b"", Status.EMPTY))
@@ -147,8 +147,8 @@ def test_a_scatter_without_parts_is_a_definite_failure() -> None:
     assert failure.text.startswith("scatter returned no parts for message 17 of job 1: yield at least one")
 
 
-def test_a_failing_part_ends_its_message_at_once() -> None:
-    """With its number; what the others bring is late."""
+def test_failed_part_ends_its_message_at_once() -> None:
+    """The error has the part's index, and the other results count as late."""
     scatter = Scatter(Policy())
     first, second, third = scattered(scatter, 0, 3)
     turn = over(scatter, TaskKind.PART, second, RAISED, Status.FAILED)
@@ -158,8 +158,7 @@ def test_a_failing_part_ends_its_message_at_once() -> None:
     assert len(scatter) == 0
 
 
-def test_a_dead_letter_stays_one() -> None:
-    """A part that killed its workers ends the message as it ended."""
+def test_dead_lettered_part_dead_letters_its_message() -> None:
     scatter = Scatter(Policy())
     (only,) = scattered(scatter, 0, 1)
     ((_, _, status),) = ends(over(scatter, TaskKind.PART, only, RAISED, Status.DEAD_LETTERED))
@@ -167,7 +166,7 @@ def test_a_dead_letter_stays_one() -> None:
 
 
 def test_failed_parts_are_skipped_or_shown() -> None:
-    """Gather gets the others, or why each failed in its place."""
+    """`gather` gets only the other results, or each failure in its part's position."""
     expected: dict[Partial, Any] = {
         "skip": (b"a", None),
         "show": (b"a", PartFailed(1, "HANDLER_RAISED", "ValueError", "no"), None),
@@ -180,8 +179,8 @@ def test_failed_parts_are_skipped_or_shown() -> None:
         assert over(scatter, TaskKind.PART, first, b"a").todo[0].batch.payloads == [gathered]
 
 
-def test_when_all_parts_are_skipped_the_message_fails() -> None:
-    """As the first of them did."""
+def test_message_fails_if_all_parts_are_skipped() -> None:
+    """It fails with the first part's error."""
     scatter = Scatter(Policy(partial="skip"))
     first, second = scattered(scatter, 0, 2)
     over(scatter, TaskKind.PART, second, RAISED, Status.FAILED)
@@ -189,8 +188,8 @@ def test_when_all_parts_are_skipped_the_message_fails() -> None:
     assert ends(turn) == [(0, RAISED._replace(text="part 1 of 2: no"), Status.FAILED)]
 
 
-def test_a_part_has_its_time_and_no_less() -> None:
-    """Counted from scatter's answer; then it counts as failed, and what it brings is late."""
+def test_part_times_out_exactly_at_its_deadline() -> None:
+    """The time starts when `scatter` returns. A later result is dropped."""
     scatter = Scatter(Policy(partial="show", part_deadline=100))
     first, second = scattered(scatter, 0, 2, now=1_000)
     over(scatter, TaskKind.PART, first, b"a", now=1_050)
@@ -205,8 +204,8 @@ def test_a_part_has_its_time_and_no_less() -> None:
     assert scatter.deadline is None
 
 
-def test_a_part_that_does_not_come_fails_its_message_where_parts_must() -> None:
-    """Its number is named."""
+def test_timed_out_part_fails_its_message_by_default() -> None:
+    """The error has the part's index."""
     scatter = Scatter(Policy(part_deadline=2_000_000_000))
     first, _ = scattered(scatter, 0, 2)
     over(scatter, TaskKind.PART, first, b"a")
@@ -217,16 +216,16 @@ def test_a_part_that_does_not_come_fails_its_message_where_parts_must() -> None:
     assert len(ends(scatter.overdue(2_000_000_000))) == 1, "the first of them is enough"
 
 
-def test_a_message_expires_with_any_of_its_tasks() -> None:
-    """Its deadline is that of all of them."""
+def test_message_expires_with_any_of_its_tasks() -> None:
+    """All tasks share its deadline."""
     for policy in (Policy(), Policy(partial="skip")):
         scatter = Scatter(policy)
         first, _ = scattered(scatter, 0, 2)
         assert ends(over(scatter, TaskKind.PART, first, b"", Status.EXPIRED)) == [(0, b"", Status.EXPIRED)]
 
 
-def test_a_part_that_its_worker_gives_up_is_one_that_did_not_come() -> None:
-    """Parts travel with the time that they have; where that is the message's own, the message expires."""
+def test_part_that_expires_at_its_worker_counts_as_timed_out() -> None:
+    """If the deadline was the message's own, the message expires instead."""
     scatter = Scatter(Policy(partial="show", part_deadline=100))
     scatter.begin(Invoke(0, batch_of(0, 1), 120))
     for sequence, now, expires in ((0, 10, 110), (1, 20, 120)):
@@ -238,8 +237,8 @@ def test_a_part_that_its_worker_gives_up_is_one_that_did_not_come() -> None:
     assert ends(over(scatter, TaskKind.PART, part(1, 0, 1), b"", Status.EXPIRED)) == [(1, b"", Status.EXPIRED)]
 
 
-def test_results_that_are_too_large_together_fail_their_message() -> None:
-    """Before they are all there."""
+def test_oversized_results_fail_their_message() -> None:
+    """It fails before all of them have arrived."""
     scatter = Scatter(Policy())
     first, second, _ = scattered(scatter, 0, 3)
     assert ends(over(scatter, TaskKind.PART, first, bytes(GATHER_BYTES))) == []
@@ -247,8 +246,8 @@ def test_results_that_are_too_large_together_fail_their_message() -> None:
     assert isinstance(failure, Failure) and failure.reason == "TOO_LARGE"
 
 
-def test_an_answer_for_what_is_not_waited_for_changes_nothing() -> None:
-    """Of another execution, twice, of another task, or of nobody's message."""
+def test_unexpected_answer_is_ignored() -> None:
+    """It is a duplicate, or belongs to another execution, task or message."""
     scatter = Scatter(Policy())
     first, _ = scattered(scatter, 0, 2)
     over(scatter, TaskKind.PART, first, b"a")
@@ -263,8 +262,8 @@ def test_an_answer_for_what_is_not_waited_for_changes_nothing() -> None:
         assert (turn.late, turn.todo, turn.ended) == (1, [], [])
 
 
-def test_messages_are_dropped_with_their_job_or_all() -> None:
-    """Whatever they wait for."""
+def test_messages_can_be_dropped_by_job_or_all_at_once() -> None:
+    """This works at every step."""
     scatter = Scatter(Policy())
     scattered(scatter, 0, 2)
     begun(scatter, 1, 2, ticket=4)
@@ -276,16 +275,16 @@ def test_messages_are_dropped_with_their_job_or_all() -> None:
     assert [one.ticket for one in scatter.drop()] == [5] and len(scatter) == 0
 
 
-def test_a_message_is_given_back_with_the_task_that_it_waits_for() -> None:
-    """What workers still have of it is needless then."""
+def test_message_is_returned_when_its_task_is() -> None:
+    """Its parts at workers are no longer needed."""
     scatter = Scatter(Policy())
     parts = scattered(scatter, 0, 2)
     turn = over(scatter, TaskKind.PART, parts[0], b"", Status.CANCELLED)
     assert ends(turn) == [(0, b"", Status.CANCELLED)] and [items for _, items in turn.needless] == [parts]
 
 
-def test_what_has_ended_is_not_kept_for_its_parts_time() -> None:
-    """Memory is bounded by what is open."""
+def test_ended_message_is_not_kept_until_its_part_deadline() -> None:
+    """Memory use depends only on the open messages."""
     scatter = Scatter(Policy(part_deadline=10**12))
     for sequence in range(4 * MAX_STALE_DEADLINES):
         (only,) = scattered(scatter, sequence, 1)
@@ -405,8 +404,7 @@ TestScatter = ScatterMachine.TestCase
 TestScatter.settings = settings(max_examples=60, stateful_step_count=30, deadline=None)
 
 
-def test_attempts_and_watermarks_stay_with_the_tasks() -> None:
-    """What a handler sees as its attempt is the message's."""
+def test_tasks_carry_their_messages_attempt_and_watermark() -> None:
     scatter = Scatter(Policy())
     scatter.begin(Invoke(0, Batch(HEADER, 4, [5, 6], [b"", b""], None, [1, 3]), 99))
     (todo,) = over(scatter, TaskKind.SCATTER, 6, split(2), Status.MANY).todo

@@ -1,4 +1,4 @@
-"""The node of a server instance, one behaviour at a time: what it runs, what it refuses, and how it leaves."""
+"""The basic behaviour of a server's node: running, rejecting and draining."""
 
 from __future__ import annotations
 
@@ -25,8 +25,7 @@ CHAINED = Header(JOB, BOTH, 0)
 # -- running ----------------------------------------------------------------------------------------------------------
 
 
-def test_a_batch_is_run_and_its_results_go_to_the_client() -> None:
-    """Invoke with the batch; what came of it goes back as a result, under the header of the end of the route."""
+def test_batch_is_run_and_its_results_go_to_the_client() -> None:
     server = Server()
     server.receive(0, 1)
     [invoke] = server.of(Invoke)
@@ -37,8 +36,8 @@ def test_a_batch_is_run_and_its_results_go_to_the_client() -> None:
     assert send.batch.header.is_result and send.batch.header.job == JOB and server.node.in_flight == 0
 
 
-def test_results_go_out_as_they_come() -> None:
-    """A part of an invocation that has ended does not wait for the rest."""
+def test_results_are_sent_as_they_finish() -> None:
+    """They do not wait for the rest of their invocation."""
     server = Server()
     server.receive(0, 1, 2)
     server.finish(1)
@@ -47,8 +46,8 @@ def test_results_go_out_as_they_come() -> None:
     assert server.node.in_flight == 0
 
 
-def test_a_message_is_run_once_however_often_it_comes() -> None:
-    """While it runs a copy is passed over; once it has ended a copy is answered from memory, and not run."""
+def test_message_runs_once_however_often_it_arrives() -> None:
+    """A duplicate is ignored while it runs, and answered from the cache afterwards."""
     server = Server()
     server.receive(0)
     server.receive(0, attempts=[2])
@@ -60,8 +59,8 @@ def test_a_message_is_run_once_however_often_it_comes() -> None:
     assert server.node.counters.duplicates == 2
 
 
-def test_who_is_asked_names_what_runs_here_and_nothing_else() -> None:
-    """Not what has ended, as its answer may be lost; nor another job's, or another client's."""
+def test_who_has_is_answered_with_running_messages_only() -> None:
+    """A finished message is left out, since its answer may be lost. So are other jobs' messages."""
     server = Server()
     server.receive(0, 1, 2)
     server.finish(1)
@@ -72,8 +71,8 @@ def test_who_is_asked_names_what_runs_here_and_nothing_else() -> None:
     assert not any(isinstance(said, Has) for said in server.told(OTHER_CLIENT))
 
 
-def test_results_that_wait_for_the_next_server_are_here() -> None:
-    """Nobody knows an instance of it: to send their messages again would change nothing."""
+def test_results_waiting_for_the_next_server_count_as_held() -> None:
+    """Resending their messages would not help."""
     server = Server()
     server.receive(0, header=CHAINED)
     server.finish()
@@ -84,15 +83,13 @@ def test_results_that_wait_for_the_next_server_are_here() -> None:
     assert len([said for said in server.told(CLIENT) if isinstance(said, Has)]) == 1
 
 
-def test_a_copy_within_one_batch_is_run_once() -> None:
-    """A batch that holds a sequence twice runs it once."""
+def test_duplicate_within_one_batch_runs_once() -> None:
     server = Server()
     server.receive(4, 4, 5)
     assert server.invoked() == [4, 5] and server.node.in_flight == 2
 
 
-def test_fresh_messages_of_a_batch_run_beside_known_ones() -> None:
-    """Known and new in one batch: each gets what it needs."""
+def test_new_messages_run_alongside_duplicates_in_one_batch() -> None:
     server = Server()
     server.receive(0)
     server.finish()
@@ -102,8 +99,8 @@ def test_fresh_messages_of_a_batch_run_beside_known_ones() -> None:
     assert server.node.counters.duplicates == 1
 
 
-def test_below_the_watermark_nothing_is_run_or_remembered() -> None:
-    """What has ended for the client is gone here, and a late copy of it is dropped."""
+def test_nothing_below_the_watermark_is_run_or_stored() -> None:
+    """A late duplicate is dropped."""
     server = Server()
     server.receive(0, 1, 2)
     server.finish()
@@ -114,16 +111,16 @@ def test_below_the_watermark_nothing_is_run_or_remembered() -> None:
     assert server.invoked() == [3] and server.sent() == []
 
 
-def test_one_job_does_not_see_another() -> None:
-    """The same sequence of another number, or another life of the client, is another message."""
+def test_jobs_are_deduplicated_separately() -> None:
+    """The same sequence number in another job or client incarnation is a different message."""
     server = Server()
     for job in (JOB, JOB._replace(number=2), JOB._replace(incarnation=8)):
         server.receive(0, header=Header(job, FIRST, 0))
     assert server.invoked() == [0, 0, 0]
 
 
-def test_a_route_may_visit_a_server_twice() -> None:
-    """Each stage has a memory of its own."""
+def test_route_may_visit_a_server_twice() -> None:
+    """Each stage has its own dedup table."""
     server = Server()
     route = parse_route(["one.f", "one.g"])
     server.receive(0, header=Header(JOB, route, 0))
@@ -134,8 +131,7 @@ def test_a_route_may_visit_a_server_twice() -> None:
 # -- what is not run --------------------------------------------------------------------------------------------------
 
 
-def test_what_was_folded_into_an_earlier_message_has_no_answer_of_its_own() -> None:
-    """It is in the table of that one."""
+def test_message_folded_into_an_earlier_one_has_no_answer_of_its_own() -> None:
     server = Server()
     server.receive(0, 1)
     server.post(Finished(0, [0, 1], [b"table", b""], [Status.FOLDED, Status.WITHIN]))
@@ -145,8 +141,8 @@ def test_what_was_folded_into_an_earlier_message_has_no_answer_of_its_own() -> N
     assert server.of(Send) == []
 
 
-def test_what_a_reducer_has_folded_is_folded_anew_for_who_asks_again() -> None:
-    """With others this time: a client drops a table with a message that it has in another."""
+def test_reducer_folds_a_resent_message_again() -> None:
+    """The client dropped the first table because it overlapped another."""
     server = Server()
     Harness.__init__(server, ServerNode(peer=server.peer, server="one", functions=("f",), pack=encode_parts), now=BEGIN)
     server.greet(CLIENT)
@@ -157,8 +153,8 @@ def test_what_a_reducer_has_folded_is_folded_anew_for_who_asks_again() -> None:
         assert server.invoked() == [0]
 
 
-def test_failures_are_passed_along_without_running() -> None:
-    """An item that has ended goes on to the next stage as it is; its neighbours are run."""
+def test_failures_are_forwarded_without_running() -> None:
+    """The other messages of the batch run."""
     server = Server()
     two = server.up("two")
     server.forget()
@@ -169,8 +165,8 @@ def test_failures_are_passed_along_without_running() -> None:
     assert server.node.counters.failed == 0, "it failed elsewhere"
 
 
-def test_an_unknown_function_is_a_definite_failure_that_lists_what_exists() -> None:
-    """Nothing is looked up but the listed names."""
+def test_unknown_function_fails_with_a_list_of_the_available_ones() -> None:
+    """Only the listed names are looked up."""
     server = Server()
     server.receive(0, header=Header(JOB, parse_route("one.__init__"), 0))
     [item] = server.sent_to(CLIENT)
@@ -179,8 +175,8 @@ def test_an_unknown_function_is_a_definite_failure_that_lists_what_exists() -> N
     assert "'__init__'" in item.payload.text and "f, g" in item.payload.text
 
 
-def test_an_expired_message_is_not_run() -> None:
-    """No time left on arrival: it comes back as expired."""
+def test_expired_message_is_not_run() -> None:
+    """It is returned as expired."""
     server = Server()
     server.receive(0, 1, remaining=0)
     assert server.invoked() == []
@@ -188,8 +184,8 @@ def test_an_expired_message_is_not_run() -> None:
     assert server.node.counters.expired == 2
 
 
-def test_the_deadline_travels_as_what_is_left_of_it() -> None:
-    """Ten seconds on arrival, three spent here: the next stage hears of seven."""
+def test_deadline_is_forwarded_as_remaining_time() -> None:
+    """Of ten seconds, three are spent here, so the next stage gets seven."""
     server = Server()
     two = server.up("two")
     server.receive(0, header=CHAINED, remaining=10 * S)
@@ -200,22 +196,22 @@ def test_the_deadline_travels_as_what_is_left_of_it() -> None:
     assert server.of(Send)[-1].batch.remaining == 7 * S
 
 
-def test_messages_for_another_server_or_results_are_dropped_and_counted() -> None:
-    """What this server cannot mean to run is stale."""
+def test_results_and_messages_for_another_server_are_dropped_and_counted() -> None:
+    """They count as stale."""
     server = Server()
     server.receive(0, 1, header=Header(JOB, BOTH, 1))
     server.receive(2, header=Header(JOB, FIRST, 1))
     assert server.effects[1:] == [] and server.node.counters.stale == 3
 
 
-def test_malformed_bytes_are_counted() -> None:
-    """And cause nothing else."""
+def test_malformed_frames_are_counted() -> None:
+    """They have no other effect."""
     server = Server()
     assert server.post(Malformed(CLIENT)) == [] and server.node.counters.bad_frames == 1
 
 
-def test_a_result_that_the_client_no_longer_wants_goes_nowhere() -> None:
-    """The watermark passed it while it ran."""
+def test_result_that_the_client_no_longer_wants_is_dropped() -> None:
+    """The watermark passed the message while it ran."""
     server = Server()
     server.receive(0, 5)
     server.receive(6, watermark=5)
@@ -226,8 +222,8 @@ def test_a_result_that_the_client_no_longer_wants_goes_nowhere() -> None:
 # -- the bound --------------------------------------------------------------------------------------------------------
 
 
-def test_over_its_bound_a_server_answers_busy() -> None:
-    """What does not fit is not taken; it is new when it comes again."""
+def test_server_over_its_limit_answers_busy() -> None:
+    """A rejected message is treated as new when it arrives again."""
     server = Server(max_in_flight=3)
     server.receive(0, 1)
     server.receive(2, 3, 4)
@@ -238,8 +234,8 @@ def test_over_its_bound_a_server_answers_busy() -> None:
     assert server.invoked() == [0, 1, 2, 3, 4] and server.node.counters.turned_away == 2
 
 
-def test_the_last_quarter_is_for_clients_that_have_less_than_their_share() -> None:
-    """Who came first keeps nobody out, and alone has all of it."""
+def test_last_quarter_is_reserved_for_clients_below_their_share() -> None:
+    """An early client cannot lock others out, but a lone client may use everything."""
     server = Server(max_in_flight=100)
     theirs = Header(JobId(OTHER_CLIENT, 1, 1), FIRST, 0)
     server.greet(OTHER_CLIENT)
@@ -253,8 +249,7 @@ def test_the_last_quarter_is_for_clients_that_have_less_than_their_share() -> No
     assert server.node.in_flight == 100
 
 
-def test_who_has_nothing_here_any_more_has_no_share() -> None:
-    """The next one has all."""
+def test_client_without_messages_has_no_share() -> None:
     server = Server(max_in_flight=100)
     server.greet(OTHER_CLIENT)
     server.receive(0, header=Header(JobId(OTHER_CLIENT, 1, 1), FIRST, 0), peer=OTHER_CLIENT)
@@ -263,8 +258,8 @@ def test_who_has_nothing_here_any_more_has_no_share() -> None:
     assert server.node.in_flight == 100
 
 
-def test_a_batch_over_the_whole_bound_is_taken_piece_by_piece() -> None:
-    """A bound smaller than what clients send at once slows them, and stops nobody."""
+def test_batch_larger_than_the_limit_is_accepted_in_steps() -> None:
+    """A small limit slows clients down, but does not block them."""
     server = Server(max_in_flight=2)
     for _ in range(3):
         server.forget()
@@ -275,8 +270,8 @@ def test_a_batch_over_the_whole_bound_is_taken_piece_by_piece() -> None:
     assert done == {0, 1, 2, 3, 4}
 
 
-def test_what_cannot_run_here_is_turned_away() -> None:
-    """No process starts for the function; the others go on."""
+def test_messages_for_a_function_that_cannot_run_are_rejected() -> None:
+    """Its child process does not start. Other functions keep working."""
     server = Server()
     server.post(Unable(frozenset({"f"}), "ended with 1"))
     server.receive(0)
@@ -284,8 +279,8 @@ def test_what_cannot_run_here_is_turned_away() -> None:
     assert server.sent_to(CLIENT) == [Item(0, b"", Status.BUSY)] and server.invoked() == [1]
 
 
-def test_what_is_built_in_is_taken_whatever_is_there() -> None:
-    """Over the bound, and while it drains: who asks how it stands has to be told."""
+def test_built_in_functions_are_always_accepted() -> None:
+    """Status queries must work while the instance is full or draining."""
     server = Server(max_in_flight=1)
     server.receive(0, 1)
     server.post(DrainAsked())
@@ -294,8 +289,8 @@ def test_what_is_built_in_is_taken_whatever_is_there() -> None:
     assert [item.status for item in server.sent_to(CLIENT)] == [Status.BUSY]
 
 
-def test_busy_is_said_to_the_client_by_a_later_stage_too() -> None:
-    """The client owns the message and knows when to send it again: not the stage before."""
+def test_later_stage_sends_busy_to_the_client() -> None:
+    """The client decides when to resend."""
     server = Server(server="two", max_in_flight=1)
     server.greet(peer_of("one"))
     second = Header(JOB, BOTH, 1)
@@ -307,8 +302,8 @@ def test_busy_is_said_to_the_client_by_a_later_stage_too() -> None:
 # -- draining ---------------------------------------------------------------------------------------------------------
 
 
-def test_a_draining_server_turns_away_and_finishes_what_it_took() -> None:
-    """AWAY for what comes, results for what is there, Drained once after the last."""
+def test_draining_server_rejects_new_messages_and_finishes_accepted_ones() -> None:
+    """`Drained` is emitted once, after the last result."""
     server = Server()
     server.receive(0)
     server.post(DrainAsked())
@@ -320,8 +315,8 @@ def test_a_draining_server_turns_away_and_finishes_what_it_took() -> None:
     assert len(server.of(Drained)) == 1
 
 
-def test_a_draining_server_still_answers_from_memory() -> None:
-    """A copy of what it has run is answered, not sent away to be run elsewhere."""
+def test_draining_server_still_answers_duplicates() -> None:
+    """Rejecting one would make it run again elsewhere."""
     server = Server()
     server.receive(0)
     server.finish()
@@ -331,14 +326,13 @@ def test_a_draining_server_still_answers_from_memory() -> None:
     assert server.sent_to(CLIENT) == [Item(0, b"<0>")]
 
 
-def test_an_idle_server_is_drained_at_once() -> None:
-    """Nothing was taken: nothing to wait for."""
+def test_idle_server_is_drained_at_once() -> None:
     server = Server()
     assert server.post(DrainAsked()) == [Drained()]
 
 
-def test_drained_is_not_said_before_parked_answers_have_gone() -> None:
-    """An answer that waits for the next stage is not handed over yet."""
+def test_drain_waits_for_queued_results() -> None:
+    """A result that is waiting for the next stage has not been handed over yet."""
     server = Server()
     server.receive(0, header=CHAINED)
     server.post(DrainAsked())

@@ -1,4 +1,4 @@
-"""The node of a server instance and its callers: greetings, heartbeats, silence, and jobs that are over."""
+"""A server's node and its callers: handshakes, heartbeats, silence and ended jobs."""
 
 from __future__ import annotations
 
@@ -44,8 +44,7 @@ MINUTE = 60
 # -- links ------------------------------------------------------------------------------------------------------------
 
 
-def test_a_stranger_is_told_to_greet_and_nothing_of_it_is_run() -> None:
-    """Before Hello there is nobody to answer."""
+def test_unknown_peer_is_told_to_send_hello_and_nothing_runs() -> None:
     server = Server(linked=False)
     server.receive(0)
     server.post(ControlReceived(CLIENT, Ping(1)), LinkClosed(CLIENT))
@@ -60,8 +59,8 @@ def test_a_stranger_is_told_to_greet_and_nothing_of_it_is_run() -> None:
         (Hello(1, peer_of("one"), "other", "x"), "CLUSTER", "'palm', not 'other'"),
     ],
 )
-def test_who_cannot_be_served_gets_a_reason(hello: Control, why: str, said: str) -> None:
-    """Another life's address, another version, another namespace: mine, yours, what to do."""
+def test_refused_peer_is_given_a_reason(hello: Control, why: str, said: str) -> None:
+    """The cases are a wrong peer id, protocol version or namespace."""
     server = Server(linked=False)
     server.post(ControlReceived(CLIENT, hello))
     [refused] = server.told(CLIENT)
@@ -70,8 +69,8 @@ def test_who_cannot_be_served_gets_a_reason(hello: Control, why: str, said: str)
     assert server.invoked() == []
 
 
-def test_a_ping_is_answered_with_how_the_instance_stands() -> None:
-    """What is in flight, how long the present call runs, what was handled and failed."""
+def test_ping_is_answered_with_the_instances_status() -> None:
+    """It has the message counts and the duration of the current call."""
     server = Server()
     server.receive(0, 1)
     server.advance(2)
@@ -94,8 +93,8 @@ def test_a_ping_is_answered_with_how_the_instance_stands() -> None:
     assert isinstance(pong, Pong) and (pong.busy_in, pong.busy_us) == ("g", 5_000_000), "in a process of its own"
 
 
-def test_a_call_is_as_old_as_the_last_one_before_it_that_ended() -> None:
-    """Its messages run one after another."""
+def test_call_duration_counts_from_the_end_of_the_previous_message() -> None:
+    """The messages run one after another."""
     server = Server()
     server.receive(0, 1)
     server.advance(2)
@@ -106,8 +105,8 @@ def test_a_call_is_as_old_as_the_last_one_before_it_that_ended() -> None:
     assert isinstance(pong, Pong) and pong.busy_us == 1_000_000
 
 
-def test_who_is_linked_may_ask_for_counts_for_messages_back_and_for_the_end() -> None:
-    """A stranger is told to greet, or not heeded."""
+def test_connected_peer_may_request_counts_give_back_and_leave() -> None:
+    """An unknown peer is ignored or told to send `Hello`."""
     server = Server()
     server.receive(0)
     for peer in (CLIENT, OTHER_CLIENT):
@@ -122,8 +121,8 @@ def test_who_is_linked_may_ask_for_counts_for_messages_back_and_for_the_end() ->
     assert server.told(OTHER_CLIENT) == [Refused("STRANGER", "say Hello first")] * 2
 
 
-def test_a_leader_whom_half_of_the_others_hear_leads_on() -> None:
-    """Those that leave are not asked, and silent callers alone say nothing."""
+def test_leader_that_half_of_the_others_reach_keeps_leading() -> None:
+    """Draining instances do not vote, and silent callers alone are not enough."""
     server = Server()
     server.advance(2)
     hears, complains = instance_of("one", 1), replace(instance_of("one", 2), silent_leader=server.peer)
@@ -133,8 +132,8 @@ def test_a_leader_whom_half_of_the_others_hear_leads_on() -> None:
         assert server.node.is_unreachable(siblings, server.now) == unheard
 
 
-def test_a_ping_is_answered_with_how_long_no_child_process_has_started() -> None:
-    """Since the first that did not, whatever the last one died of."""
+def test_pong_reports_how_long_no_child_process_has_started() -> None:
+    """The time counts from the first failed start."""
     server = Server()
     for why in ("ended with 1", "ended with 2", "", "ended with 3"):
         server.post(Unable(frozenset({"f"} if why else ()), why))
@@ -146,8 +145,8 @@ def test_a_ping_is_answered_with_how_long_no_child_process_has_started() -> None
     assert able == ("", 0, ()) and third == ("ended with 3", 1_000_000, ("f",))
 
 
-def test_what_was_never_run_is_not_counted_as_handled() -> None:
-    """Expired and abandoned items end without user code; who still waits for one is to send it again."""
+def test_message_that_never_ran_is_not_counted_as_handled() -> None:
+    """This covers expired and abandoned messages."""
     server = Server()
     server.receive(0, 1, 2)
     server.post(Finished(0, [0, 1, 2], [b"", b"", b""], [Status.OK, Status.EXPIRED, Status.CANCELLED]))
@@ -156,8 +155,8 @@ def test_what_was_never_run_is_not_counted_as_handled() -> None:
     assert sorted(server.sent_to(CLIENT)) == ends
 
 
-def test_the_next_server_is_followed_dialed_and_hung_up_on() -> None:
-    """Follow once, Dial as instances appear, HangUp as they leave."""
+def test_next_server_is_watched_dialed_and_disconnected() -> None:
+    """`Follow` is emitted once, and `Dial` and `HangUp` for each instance."""
     server = Server()
     server.receive(0, 1, header=CHAINED)
     server.finish(0)
@@ -172,8 +171,8 @@ def test_the_next_server_is_followed_dialed_and_hung_up_on() -> None:
 # -- the end of a job -------------------------------------------------------------------------------------------------
 
 
-def test_over_drops_the_jobs_memory_and_what_waits() -> None:
-    """Nothing of the job is held, its queue is abandoned, other jobs stay."""
+def test_over_drops_the_jobs_tables_and_queued_results() -> None:
+    """Its unstarted messages are abandoned, and other jobs are unaffected."""
     server = Server()
     other = Header(JOB._replace(number=2), BOTH, 0)
     server.receive(0, 1, header=CHAINED)
@@ -189,8 +188,8 @@ def test_over_drops_the_jobs_memory_and_what_waits() -> None:
     assert server.node._tables.jobs_of == {}, "who has no job here is not asked whether it is there"
 
 
-def test_a_late_copy_after_over_is_not_run() -> None:
-    """The job is known to be over; its copy is stale."""
+def test_late_duplicate_after_over_is_not_run() -> None:
+    """It counts as stale."""
     server = Server()
     server.receive(0)
     server.finish()
@@ -200,8 +199,8 @@ def test_a_late_copy_after_over_is_not_run() -> None:
     assert server.effects == [] and server.node.counters.stale == 2 and server.node.held() == []
 
 
-def test_a_result_after_over_goes_nowhere() -> None:
-    """What ran on ends here, and frees its place."""
+def test_result_after_over_is_dropped() -> None:
+    """Its capacity is freed."""
     server = Server()
     server.receive(0)
     server.post(ControlReceived(CLIENT, Over(JOB.incarnation, JOB.number)))
@@ -209,8 +208,7 @@ def test_a_result_after_over_goes_nowhere() -> None:
     assert server.sent() == [] and server.node.in_flight == 0 and server.node.held() == []
 
 
-def test_nobody_ends_the_job_of_another() -> None:
-    """Over speaks for jobs of its sender only."""
+def test_client_cannot_end_another_clients_job() -> None:
     server = Server()
     server.greet(OTHER_CLIENT)
     server.receive(0)
@@ -222,8 +220,8 @@ def test_nobody_ends_the_job_of_another() -> None:
 # -- silence ----------------------------------------------------------------------------------------------------------
 
 
-def test_a_caller_that_is_silent_for_30_seconds_is_forgotten_with_its_jobs() -> None:
-    """Its memory and what waits for it go, what is queued is abandoned."""
+def test_caller_silent_for_30_seconds_is_forgotten_with_its_jobs() -> None:
+    """Its tables and results are dropped, and its unstarted messages are abandoned."""
     server = Server()
     server.receive(0, 1, header=CHAINED)
     server.finish(0)
@@ -235,16 +233,16 @@ def test_a_caller_that_is_silent_for_30_seconds_is_forgotten_with_its_jobs() -> 
     assert server.told(CLIENT)[-1] == Refused("STRANGER", "say Hello first")
 
 
-def test_a_leader_whose_only_callers_are_its_siblings_is_not_cut_off_from_clients() -> None:
-    """Their silence is judged by what they say of it."""
+def test_leader_whose_only_callers_are_siblings_is_not_cut_off_from_clients() -> None:
+    """Their own reports decide whether it steps down."""
     server = Server()
     server.advance(2)
     assert server.node._callers.are_silent(server.now, but=())
     assert not server.node._callers.are_silent(server.now, but={CLIENT})
 
 
-def test_who_has_gone_misses_no_leader() -> None:
-    """What it said counts for as long as it is linked and heard."""
+def test_departed_callers_report_of_an_unreachable_leader_is_dropped() -> None:
+    """The report counts only while the caller is connected and responding."""
     for word in (LinkClosed(CLIENT), ControlReceived(CLIENT, Hello(1, "another", "palm", "x")), None):
         server = Server()
         server.post(ControlReceived(CLIENT, Ping(1, unheard=ONE)))
@@ -256,8 +254,8 @@ def test_who_has_gone_misses_no_leader() -> None:
         assert server.node.leader_unreachable_by_client(server.now) == ""
 
 
-def test_a_caller_that_beats_is_never_forgotten() -> None:
-    """However long its messages take."""
+def test_caller_that_sends_heartbeats_is_never_forgotten() -> None:
+    """It does not matter how long its messages take."""
     server = Server()
     server.receive(0)
     talk(server, 3 * MINUTE)
@@ -265,8 +263,8 @@ def test_a_caller_that_beats_is_never_forgotten() -> None:
     assert server.sent_to(CLIENT) == [Item(0, b"<0>")]
 
 
-def test_a_client_that_comes_back_after_a_long_silence_is_served() -> None:
-    """Forgotten is not over: a partition of a minute costs its messages a second run, and loses none."""
+def test_client_that_returns_after_a_long_silence_is_served() -> None:
+    """A one-minute partition makes messages run twice, but loses none."""
     server = Server()
     server.receive(0)
     talk(server, 2 * MINUTE, silent=True)
@@ -278,8 +276,8 @@ def test_a_client_that_comes_back_after_a_long_silence_is_served() -> None:
     assert {item.sequence for item in server.sent_to(CLIENT)} == {0, 1} and server.node.in_flight == 0
 
 
-def test_what_was_abandoned_in_a_silence_is_no_outcome_for_who_comes_back() -> None:
-    """The items that were skipped meanwhile end nobody's message: their second copy is what counts."""
+def test_messages_abandoned_during_a_silence_do_not_end_for_a_returning_client() -> None:
+    """Their resent copies decide the outcome."""
     server = Server()
     server.receive(0, 1)
     talk(server, 2 * MINUTE, silent=True)
@@ -292,8 +290,8 @@ def test_what_was_abandoned_in_a_silence_is_no_outcome_for_who_comes_back() -> N
     assert server.sent_to(CLIENT) == [Item(0, b"late"), Item(1, b"done")] and server.node.in_flight == 0
 
 
-def test_a_client_that_died_while_answers_went_to_it_is_forgotten_too() -> None:
-    """Its answers bounced, it never greets again: nothing of it is held for ever."""
+def test_client_that_died_while_results_were_sent_to_it_is_forgotten() -> None:
+    """The results bounced, and it never reconnects."""
     server = Server()
     server.receive(0)
     server.finish()
@@ -304,8 +302,8 @@ def test_a_client_that_died_while_answers_went_to_it_is_forgotten_too() -> None:
     assert server.node.deadline is None, "nobody is left to be forgotten"
 
 
-def test_a_client_that_never_linked_is_forgotten_too() -> None:
-    """Its messages came by way of another stage, and it died before it said a word here."""
+def test_client_that_never_connected_is_forgotten() -> None:
+    """Its messages arrived through another stage."""
     server = Server(server="two", linked=False)
     server.greet(peer_of("one"))
     server.receive(0, header=Header(JOB, BOTH, 1), peer=peer_of("one"))
@@ -317,8 +315,7 @@ def test_a_client_that_never_linked_is_forgotten_too() -> None:
     assert server.node.held() == [] and server.of(Drained) == [Drained()]
 
 
-def test_a_refusal_for_a_client_that_never_comes_is_forgotten_too() -> None:
-    """Nothing else of it is here."""
+def test_rejection_for_a_client_that_never_connects_is_dropped() -> None:
     server, one = Server(server="two", linked=False), peer_of("one")
     server.node.state.leads = False
     server.greet(one)
@@ -330,8 +327,8 @@ def test_a_refusal_for_a_client_that_never_comes_is_forgotten_too() -> None:
     assert server.node.held() == []
 
 
-def test_a_server_with_hostile_records_in_its_registry_goes_on() -> None:
-    """One peer under two server names, leaving under each: nothing raises, the first stays until its own end."""
+def test_hostile_registry_records_do_not_break_a_server() -> None:
+    """One peer appears under two server names, and the first record is kept."""
     server = Server()
     two = server.up("two")
     server.post(
@@ -343,8 +340,8 @@ def test_a_server_with_hostile_records_in_its_registry_goes_on() -> None:
     assert server.sent_to(two) == [Item(0, b"<0>")]
 
 
-def test_a_finished_part_of_a_forgotten_job_frees_its_place() -> None:
-    """in_flight counts what runs, also for clients that are gone."""
+def test_finished_message_of_a_forgotten_job_frees_its_capacity() -> None:
+    """`in_flight` also counts the messages of departed clients."""
     server = Server()
     server.receive(0, 1)
     talk(server, 2 * MINUTE, silent=True)
@@ -353,8 +350,7 @@ def test_a_finished_part_of_a_forgotten_job_frees_its_place() -> None:
     assert server.node.in_flight == 0 and server.sent() == []
 
 
-def test_a_job_id_of_a_batch_is_the_clients_whoever_sends_it() -> None:
-    """A stage sends for the client: the result goes to the client, not to the sender."""
+def test_result_goes_to_the_jobs_client_and_not_to_the_sender() -> None:
     server = Server(server="two")
     server.greet(peer_of("one"))
     job = JobId(CLIENT, 7, 3)
@@ -363,8 +359,8 @@ def test_a_job_id_of_a_batch_is_the_clients_whoever_sends_it() -> None:
     assert server.sent_to(CLIENT) == [Item(0, b"<x>")]
 
 
-def test_a_heartbeat_that_no_longer_names_a_job_ends_it() -> None:
-    """The word Over may be lost: the next Ping says the same, and jobs that it names stay."""
+def test_heartbeat_that_omits_a_job_ends_it() -> None:
+    """This covers for a lost `Over`. Listed jobs are kept."""
     server = Server()
     for number in (1, 2, 3):
         server.receive(0, header=Header(JOB._replace(number=number), FIRST, 0))

@@ -1,4 +1,4 @@
-"""A server's node against a model of what it may run, in any order of events."""
+"""Checks a server's node against a model of what it may run, for any order of events."""
 
 from __future__ import annotations
 

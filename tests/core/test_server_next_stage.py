@@ -1,4 +1,4 @@
-"""The node of a server instance: where its answers go, and who hears of those that went to an instance that died."""
+"""Where a server's node sends results, and how it reports those sent to an instance that died."""
 
 from __future__ import annotations
 
@@ -32,8 +32,8 @@ CHAINED = Header(JOB, BOTH, 0)
 # -- the next stage ---------------------------------------------------------------------------------------------------
 
 
-def test_answers_wait_for_an_instance_of_the_next_server() -> None:
-    """They are parked while there is none, and go with the first that appears."""
+def test_results_wait_for_an_instance_of_the_next_server() -> None:
+    """They go to the first one that appears."""
     server = Server()
     server.receive(0, header=CHAINED)
     server.finish()
@@ -43,8 +43,8 @@ def test_answers_wait_for_an_instance_of_the_next_server() -> None:
     assert server.of(Send)[0].batch.header == CHAINED.at(1)
 
 
-def test_the_next_server_is_looked_for_before_there_is_something_for_it() -> None:
-    """The registry may be away when there is. Callers may name any server, so their word counts only so often."""
+def test_next_server_is_looked_up_before_there_are_results_for_it() -> None:
+    """The registry may be down later. Callers can name any server, so the number is limited."""
     server = Server()
     server.post(
         ControlReceived(CLIENT, Ping(1, onward=("two",))), ControlReceived(CLIENT, Ping(2, onward=("two", "three")))
@@ -58,8 +58,8 @@ def test_the_next_server_is_looked_for_before_there_is_something_for_it() -> Non
     assert server.of(Follow)[-1] == Follow("late")
 
 
-def test_answers_wait_while_every_next_instance_is_suspected() -> None:
-    """Suspected: nothing is sent; heard again: what waited goes at once."""
+def test_results_wait_while_every_next_instance_is_suspected() -> None:
+    """They are sent as soon as one responds."""
     server = Server()
     two = server.up("two")
     server.advance(3)
@@ -70,8 +70,7 @@ def test_answers_wait_while_every_next_instance_is_suspected() -> None:
     assert server.sent_to(two) == [Item(0, b"<0>")]
 
 
-def test_a_parked_answer_has_less_time_left_when_it_goes() -> None:
-    """The deadline runs on while it waits."""
+def test_queued_result_has_less_time_left_when_it_is_sent() -> None:
     server = Server()
     server.receive(0, header=CHAINED, remaining=10 * S)
     server.finish()
@@ -80,8 +79,8 @@ def test_a_parked_answer_has_less_time_left_when_it_goes() -> None:
     assert server.of(Send)[-1].batch.remaining == 6 * S
 
 
-def test_answers_wait_for_a_client_that_is_not_linked_yet() -> None:
-    """The last stage may be faster than the client's own link to it."""
+def test_results_wait_for_a_client_that_has_not_connected_yet() -> None:
+    """The route may be faster than the client's connection to its last stage."""
     server = Server(server="two", linked=False)
     server.greet(peer_of("one"))
     server.receive(0, header=Header(JOB, BOTH, 1), peer=peer_of("one"))
@@ -91,8 +90,8 @@ def test_answers_wait_for_a_client_that_is_not_linked_yet() -> None:
     assert server.sent_to(CLIENT) == [Item(0, b"<0>")]
 
 
-def test_an_instance_without_the_function_gets_nothing() -> None:
-    """While instances of one server differ, only those that list the function are sent to."""
+def test_instance_without_the_function_gets_nothing() -> None:
+    """Instances of one server may differ during a deploy."""
     server = Server()
     server.up("two", 0, functions=("f",))
     server.receive(0, header=CHAINED)
@@ -113,8 +112,8 @@ def test_results_go_to_the_instance_with_the_fewest_unfinished_ones() -> None:
     assert [item.sequence for item in server.sent_to(fast)] == [1, 2, 3, 4]
 
 
-def test_a_repeat_goes_to_the_same_next_instance() -> None:
-    """So that it finds its memory there: whatever the loads are by then."""
+def test_duplicate_goes_to_the_same_next_instance() -> None:
+    """That instance has the dedup entry, so load is ignored."""
     server = Server()
     first, second = server.up("two", 0), server.up("two", 1)
     server.receive(0, header=CHAINED)
@@ -126,8 +125,8 @@ def test_a_repeat_goes_to_the_same_next_instance() -> None:
     assert server.sent_to(took) == [Item(0, b"<0>")] and server.invoked() == []
 
 
-def test_a_repeat_goes_elsewhere_once_that_instance_is_gone() -> None:
-    """Or suspected, or draining: to one that can take it."""
+def test_duplicate_goes_elsewhere_once_that_instance_is_gone() -> None:
+    """The same applies if it is suspected or draining."""
     server = Server()
     first, second = server.up("two", 0), server.up("two", 1)
     server.receive(0, header=CHAINED)
@@ -139,8 +138,8 @@ def test_a_repeat_goes_elsewhere_once_that_instance_is_gone() -> None:
     assert server.sent_to(other) == [Item(0, b"<0>")]
 
 
-def test_what_bounces_off_one_instance_goes_to_another() -> None:
-    """It did not arrive: the bounced one is suspect until it is heard."""
+def test_bounced_result_goes_to_another_instance() -> None:
+    """The first instance is suspected until it responds."""
     server = Server()
     first, second = server.up("two", 0), server.up("two", 1)
     server.receive(0, header=CHAINED)
@@ -152,8 +151,8 @@ def test_what_bounces_off_one_instance_goes_to_another() -> None:
     assert server.sent_to(other) == [Item(0, b"<0>")]
 
 
-def test_a_repeat_that_bounces_goes_nowhere_else() -> None:
-    """The first copy may have arrived, and have ended that instance: the client decides whether it runs again."""
+def test_bounced_repeat_is_not_sent_elsewhere() -> None:
+    """The first copy may have crashed that instance, so the client decides."""
     server = Server()
     server.up("two", 0), server.up("two", 1)
     server.receive(0, header=CHAINED)
@@ -166,8 +165,8 @@ def test_a_repeat_that_bounces_goes_nowhere_else() -> None:
     assert server.sent() == []
 
 
-def test_what_bounces_off_the_only_instance_waits_until_it_is_heard() -> None:
-    """No hot loop against a peer that does not read."""
+def test_result_bounced_by_the_only_instance_waits_until_it_responds() -> None:
+    """This prevents a busy loop."""
     server = Server()
     two = server.up("two")
     server.receive(0, header=CHAINED)
@@ -180,8 +179,7 @@ def test_what_bounces_off_the_only_instance_waits_until_it_is_heard() -> None:
     assert server.sent_to(two) == [Item(0, b"<0>")]
 
 
-def test_a_silent_leader_is_named_to_its_workers_once_something_waits_for_it() -> None:
-    """Before that nobody misses it."""
+def test_silent_leader_is_reported_to_its_workers_once_results_wait_for_it() -> None:
     server, leader, worker = Server(), instance_of("two"), instance_of("two", 1)
     server.post(InstanceUp(replace(leader, role="leader", term=5)), InstanceUp(replace(worker, role="worker")))
     for missed in ("", leader.peer):
@@ -193,8 +191,8 @@ def test_a_silent_leader_is_named_to_its_workers_once_something_waits_for_it() -
             server.finish()
 
 
-def test_what_never_reached_an_instance_is_not_lost_with_it() -> None:
-    """It waits for the next one, and no death counts for it."""
+def test_result_that_never_reached_an_instance_is_not_lost_with_it() -> None:
+    """It waits for the next instance, and counts no death."""
     server = Server()
     two = server.up("two")
     server.receive(0, header=CHAINED)
@@ -206,8 +204,8 @@ def test_what_never_reached_an_instance_is_not_lost_with_it() -> None:
     assert server.sent_to(server.up("two", 1)) == [Item(0, b"<0>")]
 
 
-def test_what_bounces_off_the_client_waits_for_its_greeting() -> None:
-    """Its link broke: it dials and greets again, and then gets it."""
+def test_result_bounced_by_the_client_waits_for_its_hello() -> None:
+    """The client gets it after reconnecting."""
     server = Server()
     server.receive(0)
     server.finish()
@@ -219,8 +217,8 @@ def test_what_bounces_off_the_client_waits_for_its_greeting() -> None:
     assert server.sent_to(CLIENT) == [Item(0, b"<0>")]
 
 
-def test_after_a_bounce_further_results_wait_for_the_clients_greeting_too() -> None:
-    """Its link is known to be broken: nothing more is thrown at it."""
+def test_after_a_bounce_later_results_also_wait_for_the_clients_hello() -> None:
+    """The connection is known to be broken."""
     server = Server()
     server.receive(0, 1)
     server.finish(0)
@@ -233,8 +231,8 @@ def test_after_a_bounce_further_results_wait_for_the_clients_greeting_too() -> N
     assert server.sent_to(CLIENT) == [Item(0, b"<0>"), Item(1, b"<1>")]
 
 
-def test_a_caller_that_is_slow_to_read_gets_the_rest_whenever_it_speaks() -> None:
-    """It is no stranger by that: it stays linked, and what it sends meanwhile is taken."""
+def test_slow_reader_gets_the_remaining_results_at_its_next_heartbeat() -> None:
+    """It stays connected, and its new messages are accepted."""
     server = Server()
     server.receive(0, 1)
     server.finish(0)
@@ -251,8 +249,8 @@ def test_a_caller_that_is_slow_to_read_gets_the_rest_whenever_it_speaks() -> Non
     assert server.sent_to(CLIENT) == [Item(2, b"<2>")]
 
 
-def test_nothing_more_is_run_for_a_caller_that_has_much_to_read(monkeypatch: pytest.MonkeyPatch) -> None:
-    """What of it has not begun is given back, and what comes is turned away, until it has taken some."""
+def test_nothing_more_runs_for_a_caller_with_many_unread_results(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Its unstarted and new messages are rejected until it reads some."""
     monkeypatch.setattr(replies, "ENOUGH_BYTES", 5)
     server = Server()
     server.receive(0, 1, 2)
@@ -271,8 +269,8 @@ def test_nothing_more_is_run_for_a_caller_that_has_much_to_read(monkeypatch: pyt
     assert server.invoked() == [3]
 
 
-def test_a_caller_that_neither_reads_nor_speaks_counts_as_gone() -> None:
-    """What of it has not begun is given back; should it return, it is told so."""
+def test_caller_that_neither_reads_nor_sends_counts_as_gone() -> None:
+    """Its unstarted messages are abandoned, and it is told if it returns."""
     server = Server()
     server.receive(0, 1)
     server.finish(0)
@@ -283,8 +281,8 @@ def test_a_caller_that_neither_reads_nor_speaks_counts_as_gone() -> None:
     assert server.of(Abandon) == [Abandon(JOB, is_over=False)]
 
 
-def test_what_is_parked_is_bounded_and_nothing_is_lost_by_it(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Over the bound an answer is kept in memory only: the client asks for it again."""
+def test_queued_results_are_limited_in_number_without_loss(monkeypatch: pytest.MonkeyPatch) -> None:
+    """An excess result stays in the dedup table until the client resends."""
     monkeypatch.setattr(forwarder, "MAX_IN_FLIGHT", 2)
     server = Server(max_in_flight=2)
     for sequence in range(3):
@@ -297,8 +295,8 @@ def test_what_is_parked_is_bounded_and_nothing_is_lost_by_it(monkeypatch: pytest
 
 
 @pytest.mark.parametrize("at_most_once", [False, True])
-def test_what_is_parked_for_one_peer_is_bounded_in_bytes(at_most_once: bool, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Over the bound an answer is had by asking for it again. What must not run twice is in memory, and waits."""
+def test_queued_results_for_one_peer_are_limited_in_bytes(at_most_once: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The client recovers an excess result by resending. At-most-once results are exempt."""
     monkeypatch.setattr(outbox, "QUEUED_BYTES", 9)
     server = Server()
     header = Header(JOB, BOTH, 0, at_most_once=at_most_once)
@@ -315,8 +313,8 @@ def test_what_is_parked_for_one_peer_is_bounded_in_bytes(at_most_once: bool, mon
     assert server.sent_to(server.up("two", 1))[-1].payload == b"<4>", "there is room again"
 
 
-def test_what_has_ended_goes_on_with_what_is_left_of_its_time() -> None:
-    """Without a result, or as a failure: else it would expire at the next stage."""
+def test_ended_message_is_forwarded_with_its_remaining_time() -> None:
+    """Otherwise an empty or failed message would expire at the next stage."""
     server = Server()
     two = server.up("two")
     server.receive(0, header=CHAINED, remaining=5 * S, statuses=[Status.EMPTY])
@@ -325,8 +323,8 @@ def test_what_has_ended_goes_on_with_what_is_left_of_its_time() -> None:
     assert not server.invoked()
 
 
-def test_what_is_dropped_makes_room() -> None:
-    """Its client is gone; it may come back."""
+def test_dropped_results_free_their_room() -> None:
+    """Their client is gone, but may return."""
     held = replies.Replies(Callers(peer=peer_of("one"), server="one", cluster="palm"), 10)
     for _ in range(2):
         held.send(batch_of(0, payloads=[bytes(QUEUED_BYTES)]), 0)
@@ -347,8 +345,8 @@ def sent_on(*sequences: int) -> Server:
     return server
 
 
-def test_a_client_is_told_what_went_to_an_instance_that_died() -> None:
-    """At or above the watermark, of its own jobs: it knows what of that has ended."""
+def test_client_is_told_which_messages_went_to_a_dead_instance() -> None:
+    """The report covers its own messages at or above the watermark."""
     server = sent_on(0, 1, 2)
     server.receive(3, header=Header(JOB, BOTH, 0), watermark=1)
     server.post(Bounced(peer_of("two"), Batch(Header(JOB, BOTH, 1), 0, [], []), "unreachable"))
@@ -357,8 +355,8 @@ def test_a_client_is_told_what_went_to_an_instance_that_died() -> None:
     assert word == LostMessages(7, 1, "two", peer_of("two"), (1, 2), True)
 
 
-def test_an_instance_that_lost_its_lease_and_not_its_life_is_no_death() -> None:
-    """It was heard of a moment ago: what went to it is asked for again, and suspected of nothing."""
+def test_instance_that_only_lost_its_lease_is_not_reported_as_a_death() -> None:
+    """Its messages are resent, but are not suspects."""
     server = sent_on(0)
     server.post(InstanceDown("two", peer_of("two")))
     [word] = [word for word in server.told(CLIENT) if isinstance(word, LostMessages)]
@@ -366,8 +364,8 @@ def test_an_instance_that_lost_its_lease_and_not_its_life_is_no_death() -> None:
 
 
 @pytest.mark.parametrize("once", [False, True])
-def test_a_client_is_told_what_a_silent_leader_has_once_another_leads(once: bool) -> None:
-    """It sends that again, as the silent one may be dead. What must not run twice waits for the silent one's answer."""
+def test_client_is_told_what_a_silent_leader_held_once_it_is_replaced(once: bool) -> None:
+    """At-most-once messages keep waiting for that leader's answer."""
     server = Server()
     header = Header(JOB, BOTH, 0, at_most_once=once)
     absent = Header(JOB._replace(client=OTHER_CLIENT), BOTH, 0)
@@ -383,8 +381,8 @@ def test_a_client_is_told_what_a_silent_leader_has_once_another_leads(once: bool
     assert not [word for word in server.told(OTHER_CLIENT) if isinstance(word, LostMessages)], "it has no link"
 
 
-def test_a_leader_dies_of_no_message() -> None:
-    """What it had was with its workers, whose deaths count."""
+def test_messages_of_a_dead_leader_are_not_suspects() -> None:
+    """Its workers ran them, and only their deaths count."""
     server = sent_on(0)
     server.post(InstanceUp(replace(instance_of("two"), role="leader", term=1)))
     server.post(InstanceDown("two", peer_of("two"), died=True))
@@ -392,16 +390,16 @@ def test_a_leader_dies_of_no_message() -> None:
     assert not word.suspect
 
 
-def test_nobody_is_told_of_an_instance_that_drained() -> None:
-    """It has handed over all that it had."""
+def test_drained_instance_is_not_reported() -> None:
+    """It handed over all its messages."""
     server = sent_on(0, 1, 2)
     server.up("two", draining=True)
     server.post(InstanceDown("two", peer_of("two")))
     assert not [word for word in server.told(CLIENT) if isinstance(word, LostMessages)]
 
 
-def test_what_went_elsewhere_since_is_a_death_and_nothing_to_be_sent_again() -> None:
-    """A repeat that was answered from memory went to another instance; it may all the same have ended the first."""
+def test_moved_result_counts_a_death_but_is_not_resent() -> None:
+    """It has gone to another instance since, but may have crashed the first."""
     server = sent_on(0, 1)
     server.alive_at(3)
     other = server.up("two", 1)

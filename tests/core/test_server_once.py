@@ -1,4 +1,4 @@
-"""The node of a server instance: messages that run at most once, and answers that it keeps."""
+"""At-most-once messages and cached results in a server's node."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ from tests.core.cast import BOTH, CLIENT, FIRST, JOB, Server
 ONCE = Header(JOB, FIRST, 0, at_most_once=True)
 
 
-def test_a_second_copy_of_what_was_turned_away_is_not_run() -> None:
-    """There is room by now; but its client was told, and may have given it to another. The next attempt is."""
+def test_duplicate_of_a_rejected_attempt_is_not_run() -> None:
+    """The client may have sent the message elsewhere. A later attempt does run."""
     server = Server(max_in_flight=1)
     server.receive(0, header=ONCE)
     server.receive(1, header=ONCE)
@@ -30,8 +30,8 @@ def test_a_second_copy_of_what_was_turned_away_is_not_run() -> None:
     assert server.invoked() == [0, 1]
 
 
-def test_who_turns_away_says_which_attempt() -> None:
-    """Of messages that must not run twice: a second copy of the answer is known by it."""
+def test_rejection_carries_the_attempt_number() -> None:
+    """The client uses it to recognize a duplicate rejection."""
     server = Server(max_in_flight=1)
     server.receive(0, header=ONCE)
     server.receive(1, header=ONCE, attempts=[3])
@@ -42,8 +42,8 @@ def test_who_turns_away_says_which_attempt() -> None:
     assert worker.sent_to(CLIENT) == [Item(1, b"", Status.BUSY, 3)]
 
 
-def test_a_repeat_keeps_its_attempt_on_the_way_to_the_next_stage() -> None:
-    """Which has turned the first one away."""
+def test_repeat_keeps_its_attempt_on_the_way_to_the_next_stage() -> None:
+    """That stage rejected the first attempt."""
     server = Server()
     two = server.up("two")
     server.receive(0, header=Header(JOB, BOTH, 0, at_most_once=True))
@@ -53,8 +53,8 @@ def test_a_repeat_keeps_its_attempt_on_the_way_to_the_next_stage() -> None:
     assert [item.attempt for item in server.sent_to(two)] == [1, 2]
 
 
-def test_what_another_instance_turned_away_goes_on_at_its_later_attempt() -> None:
-    """Though it runs here for the first time: its client heeds no answer to an earlier one."""
+def test_message_rejected_elsewhere_continues_with_its_later_attempt() -> None:
+    """The client ignores rejections of earlier attempts."""
     server = Server()
     two = server.up("two")
     server.receive(0, header=Header(JOB, BOTH, 0, at_most_once=True), attempts=[2])
@@ -63,8 +63,10 @@ def test_what_another_instance_turned_away_goes_on_at_its_later_attempt() -> Non
 
 
 @pytest.mark.parametrize("at_most_once", [False, True])
-def test_of_large_results_the_latest_are_kept_for_a_client(at_most_once: bool, monkeypatch: pytest.MonkeyPatch) -> None:
-    """One before them that was lost is made again, unless it must not run twice."""
+def test_only_the_latest_large_results_are_cached_for_a_client(
+    at_most_once: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """An evicted result is recomputed. At-most-once results are never evicted."""
     monkeypatch.setattr(memories, "MAX_CACHED_BYTES", 3 * memories.LARGE_RESULT_BYTES)
     server = Server()
     header = Header(JOB, FIRST, 0, at_most_once=at_most_once)

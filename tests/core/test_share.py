@@ -1,4 +1,4 @@
-"""Shares and paths: exact at any depth, and never a mixture of two executions."""
+"""Weights and paths of parts are exact at any depth, and never mix two executions."""
 
 from __future__ import annotations
 
@@ -27,14 +27,16 @@ def leaves(tree: Any, item: int, fork: int, depth: int = 0) -> list[int]:
 
 
 @given(trees)
-def test_the_shares_of_all_parts_are_one_whole(tree: Any) -> None:
-    """Dividing and adding up gives exactly one, however deep and however uneven."""
+def test_weights_of_all_parts_add_up_to_one(tree: Any) -> None:
+    """This holds however deep and uneven the splits are."""
     assert sum(map(share_of, leaves(tree, 7, fork=1)), Fraction(0)) == 1
 
 
 @given(trees, st.randoms(use_true_random=False), st.data())
-def test_parts_are_complete_with_the_last_one_and_in_order(tree: Any, random: Random, data: st.DataObject) -> None:
-    """In any order of arrival, and with repeats: complete exactly when the shares add up to one; values by path."""
+def test_gathering_completes_with_the_last_part_and_yields_in_order(
+    tree: Any, random: Random, data: st.DataObject
+) -> None:
+    """Parts may arrive in any order and more than once."""
     parts = leaves(tree, 7, fork=1)
     arrivals = random.sample(parts, len(parts))
     gathering: Gathering[int] = Gathering()
@@ -51,7 +53,7 @@ def test_parts_are_complete_with_the_last_one_and_in_order(tree: Any, random: Ra
 
 @given(trees, trees, st.randoms(use_true_random=False))
 def test_two_attempts_are_never_mixed(first: Any, second: Any, random: Random) -> None:
-    """What a retry split differently counts by itself: what is handed over is all of one attempt."""
+    """All the yielded values come from one attempt."""
     attempts = [leaves(tree, 7, fork=number) for number, tree in enumerate((first, second))]
     arrivals = [(number, part) for number, parts in enumerate(attempts) for part in parts]
     random.shuffle(arrivals)
@@ -64,8 +66,8 @@ def test_two_attempts_are_never_mixed(first: Any, second: Any, random: Random) -
     assert values == [(number, part) for part in attempts[number]]
 
 
-def test_one_attempt_of_a_part_takes_the_place_of_another_within_one_split() -> None:
-    """Part 0 of a split was split again, twice: one of the two, and part 1, are the message."""
+def test_nested_split_can_complete_with_either_attempt() -> None:
+    """Part 0 is split twice. Either attempt, with part 1, completes the message."""
     above = FanOut(0, 1, 0, 2)
     lost, retried = FanOut(1, 2, 0, 2), [FanOut(1, 3, place, 3) for place in range(3)]
     gathering: Gathering[str] = Gathering()
@@ -77,8 +79,7 @@ def test_one_attempt_of_a_part_takes_the_place_of_another_within_one_split() -> 
     assert list(gathering.values()) == ["retried 0", "retried 1", "retried 2", "last"]
 
 
-def test_a_part_is_a_number_of_its_message_and_equal_to_itself_only() -> None:
-    """Columns of identities stay columns of numbers."""
+def test_part_orders_as_its_sequence_number_and_equals_only_itself() -> None:
     first, second = divide(5, 0, 9, 2)
     assert int(first) == int(second) == 5
     assert first != second and first != 5 and hash(first) != hash(second)
@@ -86,12 +87,12 @@ def test_a_part_is_a_number_of_its_message_and_equal_to_itself_only() -> None:
     assert item_at(5, ()) == 5 and not isinstance(item_at(5, ()), Part)
 
 
-def test_one_part_is_all_of_it() -> None:
-    """A function that yields once has split nothing."""
+def test_single_part_keeps_the_messages_id() -> None:
+    """A function that yields once has not split anything."""
     assert divide(5, 0, 9, 1) == [5]
 
 
-def test_executions_are_told_apart() -> None:
-    """By the life of the process, and by its count."""
+def test_executions_have_distinct_ids() -> None:
+    """The id depends on the peer and the ticket."""
     forks = {fork_of(peer, ticket) for peer in ("peer-a", "peer-b") for ticket in range(1000)}
     assert len(forks) == 2000 and all(0 <= fork < 1 << 64 for fork in forks)

@@ -1,4 +1,4 @@
-"""A whole copy that travels in pieces: each is small, whatever the store holds, and what arrives is the same copy."""
+"""Snapshots are sent in small chunks, whatever the store holds, and reproduce the replica exactly."""
 
 from __future__ import annotations
 
@@ -27,8 +27,8 @@ def large(keys: int, value: bytes = b"") -> StoreCopy:
     [partial(written, 40), partial(large, 50_000), partial(large, 20, bytes(300_000)), partial(large, 0)],
     ids=["writers", "keys", "values", "empty"],
 )
-def test_a_copy_in_pieces_is_the_same_copy(make: Callable[[], StoreCopy]) -> None:
-    """Keys, callers, answers and position; no piece is larger than what one turn of a host can handle."""
+def test_chunked_snapshot_reproduces_the_replica(make: Callable[[], StoreCopy]) -> None:
+    """It includes keys, callers, answers and position. Each chunk fits one turn of the event loop."""
     store = make()
     source, target = (
         Replica("source-of-a-test-0", store, durable=False),
@@ -46,8 +46,8 @@ def test_a_copy_in_pieces_is_the_same_copy(make: Callable[[], StoreCopy]) -> Non
     assert (whole.position, whole.bytes, whole.page("", "")) == (store.position, store.bytes, store.page("", ""))
 
 
-def test_pieces_are_of_one_moment() -> None:
-    """What is written while a copy travels is not in it."""
+def test_snapshot_reflects_one_moment() -> None:
+    """Writes made while it is being sent are not included."""
     store = written(5)
     snapshot, before = Snapshot(store), set(store.rows())
     store.put(KeyRow("later", StoreItem(b"", 9)))
@@ -55,8 +55,8 @@ def test_pieces_are_of_one_moment() -> None:
     assert last and set(rows) == before
 
 
-def test_the_difference_makes_one_copy_of_another() -> None:
-    """Applied as rows it leaves nothing of the old one, though both go on meanwhile."""
+def test_difference_turns_one_replica_into_another() -> None:
+    """Applying its rows leaves nothing of the old replica, even while both keep changing."""
     old, new = written(9), large(3)
     for caller in CALLERS:
         old.put(CallerRow(caller, 3))
@@ -69,8 +69,8 @@ def test_the_difference_makes_one_copy_of_another() -> None:
     assert set(old_now.rows()) == set(large(3).rows())
 
 
-def test_no_step_grows_with_the_keys() -> None:
-    """To drop them all, to take that back and to begin a whole copy need no list of them."""
+def test_no_step_takes_time_proportional_to_the_keys() -> None:
+    """This covers dropping all keys, undoing that, and starting a snapshot."""
     keys = 20_000
     store = large(keys)
     drop = LogEntry(Position(7, keys + 1), Request(Op.DROP, "k/"), CALLERS[0], 0)
@@ -96,8 +96,8 @@ class Key(str):
         Key.freed += 1
 
 
-def test_keys_that_are_gone_are_freed_in_steps(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Dropped, or in a copy whose place another took: each event frees a few blocks, and nothing is left over."""
+def test_removed_keys_are_freed_in_steps(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each event frees a few blocks, until none is left."""
     monkeypatch.setattr("palm.core.store_data.items.BLOCK_KEYS", 2)
     for end in ("dropped", "replaced", "dropped on a disk", "fetched anew"):
         Key.freed = 0
@@ -124,8 +124,8 @@ def test_keys_that_are_gone_are_freed_in_steps(monkeypatch: pytest.MonkeyPatch) 
         assert steps[0] == 0
 
 
-def test_at_the_limit_a_key_may_be_written_again_with_as_much(monkeypatch: pytest.MonkeyPatch) -> None:
-    """What it had is gone then; a byte more is refused, and so is any new key."""
+def test_key_can_be_overwritten_at_the_size_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The old value's size is released. One more byte, or a new key, is refused."""
     store = large(2, bytes(100))
     monkeypatch.setattr("palm.core.store.key_value.MAX_STORE_BYTES", store.bytes)
     [key, _], _ = store.page("", "")

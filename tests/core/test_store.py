@@ -1,4 +1,4 @@
-"""The store's state machine: against a dictionary, with writes that come again, and with its rows taken elsewhere."""
+"""The store's state machine, checked against a dict, with repeated writes and replication."""
 
 from __future__ import annotations
 
@@ -186,8 +186,8 @@ def written(count: int) -> StoreCopy:
     return store
 
 
-def test_an_answer_says_of_which_version_of_which_store_it_is(monkeypatch: pytest.MonkeyPatch) -> None:
-    """And whether there are more keys with that prefix. A missing key is told from an empty value."""
+def test_answer_identifies_the_store_and_its_version(monkeypatch: pytest.MonkeyPatch) -> None:
+    """It also says whether more keys match, and tells a missing key from an empty value."""
     monkeypatch.setattr(rules, "PAGE_KEYS", 2)
     store = written(3)
     store.apply(LogEntry(position(4), Request(Op.SET, "empty", b""), CALLERS[0], 4))
@@ -205,8 +205,8 @@ def test_an_answer_says_of_which_version_of_which_store_it_is(monkeypatch: pytes
         assert store.read(request) == reply._replace(epoch=9)
 
 
-def test_what_is_over_a_limit_is_named_with_the_limit_and_a_way_out(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Keys, values, what is appended, and the whole store."""
+def test_limit_errors_name_the_limit_and_a_remedy(monkeypatch: pytest.MonkeyPatch) -> None:
+    """There are limits for keys, values, appends and the whole store."""
     assert "513 bytes exceeds 512" in denial_reason(Request(Op.GET, "x" * 513))
     assert not denial_reason(Request(Op.GET, "x" * 512))
     assert "is empty" in denial_reason(Request(Op.GET, ""))
@@ -224,8 +224,8 @@ def test_what_is_over_a_limit_is_named_with_the_limit_and_a_way_out(monkeypatch:
     assert store.refusal(Request(Op.DELETE, "a")) == store.refusal(Request(Op.SET, "a", big[1:])) == ""
 
 
-def test_a_watch_that_is_too_far_behind_learns_of_the_gap() -> None:
-    """Also one from before the store restarted empty."""
+def test_watch_that_is_too_far_behind_is_told_of_the_gap() -> None:
+    """So is a watch from before the store restarted empty."""
     store = StoreCopy.of(list(written(5).rows()))
     assert store.read(Request(Op.WATCH, "", after=store.version, epoch=9)).code == Code.OK
     for epoch, after, why in ((9, 1, "changes before version 6 are no longer"), (8, 0, "the store restarted empty")):
@@ -233,8 +233,8 @@ def test_a_watch_that_is_too_far_behind_learns_of_the_gap() -> None:
         assert (gap.code, gap.epoch) == (Code.GAP, 9) and why in gap.text
 
 
-def test_the_caller_that_wrote_longest_ago_is_forgotten_first(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The memory of answers is bounded, and moves with the store."""
+def test_least_recent_writer_is_forgotten_first(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The table of answers is bounded, and is replicated with the store."""
     monkeypatch.setattr(rules, "MAX_CALLERS", 3)
     store = StoreCopy.empty(9)
     jobs = [JobId(Peer(peer_of("client", n)), 5, n) for n in range(5)]
@@ -245,8 +245,8 @@ def test_the_caller_that_wrote_longest_ago_is_forgotten_first(monkeypatch: pytes
     assert [job.number for job in store._replies] == [job.number for job in store._callers] == [0, 3, 4]
 
 
-def test_thousands_of_keys_are_dropped_in_one_row_and_come_back() -> None:
-    """Key by key each would move all that are behind it. The disk is told of each, and keys beside them stay."""
+def test_thousands_of_keys_are_dropped_in_one_step_and_restored() -> None:
+    """The disk is told about each, and neighbouring keys are kept."""
     store = StoreCopy.of(
         [PositionRow(9, position(0)), *(KeyRow(f"{n:05}", StoreItem(b"%d" % n, 1)) for n in range(3_000))]
     )
@@ -260,8 +260,8 @@ def test_thousands_of_keys_are_dropped_in_one_row_and_come_back() -> None:
     assert sorted(map(repr, store.rows())) == whole and store.bytes == size
 
 
-def test_a_disk_that_refuses_leaves_the_copy_as_it_was() -> None:
-    """What it had refused, and what came meanwhile, is taken back."""
+def test_refused_disk_write_leaves_the_replica_unchanged() -> None:
+    """The refused write and all later ones are rolled back."""
     copy = Replica("copy-of-a-test-00", StoreCopy.empty(9), durable=True)
     copy.apply(LogEntry(position(1), Request(Op.SET, "a", b"1"), CALLERS[0], 0))
     [first] = copy.write()
@@ -278,8 +278,8 @@ def test_a_disk_that_refuses_leaves_the_copy_as_it_was() -> None:
     assert [change.value for change in watched.changes] == [b"1"]
 
 
-def test_what_a_disk_was_given_is_the_copy() -> None:
-    """Writes, and a whole copy that took the place of another one. A late answer says nothing of what came after."""
+def test_disk_contents_match_the_replica() -> None:
+    """This holds for writes and for a replaced replica. A late acknowledgement covers only its own write."""
     disk, copy = Disk(0), Replica("disk-0", StoreCopy.empty(9), durable=True)
     for change, keys in enumerate((1, 4, 5)):
         if change == 1:
@@ -296,8 +296,8 @@ def test_what_a_disk_was_given_is_the_copy() -> None:
         assert sorted(map(repr, there.rows())) == sorted(map(repr, copy.store.rows())) and len(there) == keys
 
 
-def test_a_copy_that_is_a_little_behind_gets_what_it_lacks() -> None:
-    """Where it stands at none of this one's entries it needs all."""
+def test_replica_slightly_behind_gets_only_the_missing_entries() -> None:
+    """One whose position is not in the log needs a snapshot."""
     store = written(3)
     for version in range(4):
         entries = store.since(position(version))
@@ -305,8 +305,8 @@ def test_a_copy_that_is_a_little_behind_gets_what_it_lacks() -> None:
     assert store.since(Position(8, 2)) is None and store.since(Position(8, 0)) is None
 
 
-def test_a_write_over_a_limit_is_refused_for_good(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A copy of it that comes when there is room again hears the same."""
+def test_write_over_a_limit_stays_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A duplicate gets the same answer, even if there is room by then."""
     store = written(1)
     requests = Requests(Replica("copy-of-a-test-00", store, durable=False), SERVER, 9)
     pending = PendingRequest(
@@ -320,7 +320,7 @@ def test_a_write_over_a_limit_is_refused_for_good(monkeypatch: pytest.MonkeyPatc
     assert codes == [Code.REFUSED, Code.REFUSED] and store.version == 1
 
 
-def test_a_store_in_memory_begins_anew_only_when_no_copy_of_it_comes_back() -> None:
+def test_in_memory_store_restarts_empty_only_if_no_replica_returns() -> None:
     """Its processes may only have lost their leases."""
     me = instance_of(SERVER, 1)
     primary = Primary(
@@ -334,8 +334,8 @@ def test_a_store_in_memory_begins_anew_only_when_no_copy_of_it_comes_back() -> N
     assert primary.copy.store.epoch == 5
 
 
-def test_a_copy_that_a_word_cannot_reach_is_silent_at_once() -> None:
-    """Whoever waits for it need not wait for its heartbeat; and once it is gone nothing of it is kept."""
+def test_replica_counts_as_silent_at_once_when_a_message_bounces() -> None:
+    """Once it is gone, no state is kept for it."""
     other = instance_of(SERVER, 2)
     place = Place(instance_of(SERVER, 1), None, 0)
     record = StoreRecord(3, (StoreMember("copy-of-a-test-02", True, other.peer, "far"),))
@@ -352,8 +352,8 @@ def test_a_copy_that_a_word_cannot_reach_is_silent_at_once() -> None:
     assert not others.by_name and not others.by_peer
 
 
-def test_a_leader_keeps_in_touch_with_the_copies_that_count() -> None:
-    """However many other instances there are, and wherever they stand on the list."""
+def test_primary_stays_connected_to_the_replicas_that_count() -> None:
+    """The number and order of other instances do not matter."""
     me, *others = (instance_of(SERVER, number) for number in range(1, 6))
     place = Place(me, None, 0)
     counted = tuple(StoreMember(one.peer, False, one.peer, "") for one in (me, others[-1]))
@@ -367,8 +367,8 @@ def test_a_leader_keeps_in_touch_with_the_copies_that_count() -> None:
 
 
 @pytest.mark.parametrize("stands", [False, True])
-def test_a_node_that_says_what_it_is_has_no_store_that_says_otherwise(stands: bool) -> None:
-    """A leader of workers does so itself."""
+def test_store_does_not_publish_a_role_if_its_node_does(stands: bool) -> None:
+    """A parallel server publishes its own."""
     me = instance_of(SERVER, 1)
     inner = ServerNode(peer=me.peer, server=SERVER, functions=("f",))
     copy = Replica(me.peer, StoreCopy(), durable=False)
@@ -378,8 +378,7 @@ def test_a_node_that_says_what_it_is_has_no_store_that_says_otherwise(stands: bo
     assert harness.of(PublishRole) == ([] if stands else [PublishRole("keeper", 5), PublishRole("", 0)])
 
 
-def test_a_copy_that_was_fetched_is_there_once() -> None:
-    """The picture of it that was sent piece by piece is no more."""
+def test_fetched_snapshot_is_released_after_use() -> None:
     copy = Replica("copy-of-a-test-00", written(3), durable=False)
     pieces = iter(range(10))
     while not copy.piece(9, next(pieces)).last:
@@ -387,8 +386,8 @@ def test_a_copy_that_was_fetched_is_there_once() -> None:
     assert copy._image is None
 
 
-def test_a_copy_is_fetched_piece_by_piece_whatever_happens_meanwhile() -> None:
-    """Each event is a reason to look at who is there, and none to begin again."""
+def test_fetch_continues_through_unrelated_events() -> None:
+    """No event restarts it."""
     other = instance_of(SERVER, 2)
     place = Place(instance_of(SERVER, 1), None, 0)
     source = Replica("copy-of-a-test-02", written(3), durable=True)
@@ -409,8 +408,8 @@ def test_a_copy_is_fetched_piece_by_piece_whatever_happens_meanwhile() -> None:
     assert fetched == list(range(len(fetched))) and len(fetched) > 1 and len(place.node.copy.store) == 3
 
 
-def test_an_answer_to_a_leader_that_is_gone_holds_up_no_drain() -> None:
-    """It is not kept for its return, as a client's would be: there is another leader by then."""
+def test_answer_to_a_departed_primary_does_not_delay_a_drain() -> None:
+    """Unlike a client's answer, it is not held."""
     leader = peer_of("leader")
     place = Place(instance_of(SERVER), None, 0)
     ask = Batch(
@@ -422,16 +421,16 @@ def test_an_answer_to_a_leader_that_is_gone_holds_up_no_drain() -> None:
     assert place.harness.post(Bounced(leader, answer.batch, "gone"), DrainAsked()) == [Drained()]
 
 
-def test_a_copy_that_takes_the_place_of_one_like_it_is_kept_too() -> None:
-    """Who was struck off while nobody wrote fetches what it has; a leader serves only what its disk has."""
+def test_identical_fetched_replica_is_persisted_too() -> None:
+    """A primary serves only what its disk has."""
     copy = Replica("copy-of-a-test-00", written(3), durable=True)
     copy.replace(StoreCopy.of(list(copy.store.rows())))
     [persist] = copy.write()
     assert list(persist.rows) == [] and copy.written(persist.ticket, "") and copy.is_persisted
 
 
-def test_a_leader_that_has_no_data_says_since_when_and_what_it_waits_for() -> None:
-    """Once, and once more when the store serves again."""
+def test_primary_without_data_reports_what_it_is_waiting_for() -> None:
+    """It warns once, and again when the store recovers."""
     me, other = instance_of(SERVER, 1), instance_of(SERVER, 2)
     primary = Primary(
         Replica(me.peer, StoreCopy(), durable=False), me=me, cluster="palm", key="stores/shelf", term=5, now=BEGIN
@@ -454,8 +453,8 @@ def test_a_leader_that_has_no_data_says_since_when_and_what_it_waits_for() -> No
 
 
 @pytest.mark.parametrize("happens", ["it is cut off", "its disk hangs"])
-def test_a_write_waits_for_a_silent_copy_for_some_seconds_and_no_longer(happens: str) -> None:
-    """Then that one does not count any more; it may only have been cut off for a moment."""
+def test_write_waits_only_a_few_seconds_for_a_silent_replica(happens: str) -> None:
+    """The replica is then removed from the set."""
     world, disk = World(), Disk(1)
     world.callers[CALLERS[0].client] = Codec()
     world.start(None), world.start(disk)
@@ -484,8 +483,8 @@ def test_a_write_waits_for_a_silent_copy_for_some_seconds_and_no_longer(happens:
     assert 2.5 <= lasts(2) <= 3.5 and len(world.record.members) == 1 and lasts(3) < 1
 
 
-def test_deleted_keys_leave_nothing_and_a_key_is_there_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Whatever was in blocks of its own, and however keys come."""
+def test_deleted_keys_leave_nothing_and_no_key_is_stored_twice(monkeypatch: pytest.MonkeyPatch) -> None:
+    """This includes values stored in their own blocks."""
     monkeypatch.setattr("palm.core.store_data.items.BLOCK_KEYS", 2)
     items, keys = StoreItems(), [f"{number}" for number in range(9)]
     for value in (StoreItem(b"x", 1), None):

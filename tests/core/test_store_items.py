@@ -1,4 +1,4 @@
-"""The keys of a store: as a plain dictionary has them, in blocks of a bounded size."""
+"""A store's keys behave like a dict, and are stored in blocks of bounded size."""
 
 from __future__ import annotations
 
@@ -23,8 +23,8 @@ def small_blocks(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("palm.core.store_data.items.BLOCK_BYTES", 24)
 
 
-def test_keys_are_those_that_a_dictionary_has() -> None:
-    """Whatever is written, deleted, taken out by its prefix and put back; a copy stays as it was."""
+def test_keys_match_a_dict() -> None:
+    """This holds for writes, deletes, and removing and restoring a prefix. Snapshots are unaffected."""
     random = Random(1)
     items, table = StoreItems(), dict[str, StoreItem]()
     for _ in range(400):
@@ -58,8 +58,8 @@ def test_keys_are_those_that_a_dictionary_has() -> None:
 
 
 @pytest.mark.parametrize(("size", "blocks"), [(1, [4, 4, 1]), (11, [2, 2, 2, 2, 1])])
-def test_keys_in_order_fill_their_blocks(size: int, blocks: list[int]) -> None:
-    """One after another, or as many as fit at one time."""
+def test_keys_written_in_order_fill_their_blocks(size: int, blocks: list[int]) -> None:
+    """They may be written singly or in bulk."""
     one_by_one, together = StoreItems(), StoreItems()
     keys = list("abcdefghi")
     for key in keys:
@@ -71,8 +71,8 @@ def test_keys_in_order_fill_their_blocks(size: int, blocks: list[int]) -> None:
     assert sizes(together) == blocks
 
 
-def test_a_full_block_is_halved_for_a_key_between_its_own() -> None:
-    """Or before them; also where others follow."""
+def test_full_block_is_split_for_a_key_inside_its_range() -> None:
+    """It is also split for a key before its first one."""
     items = StoreItems()
     for key in "bdfhjlnp":
         items.put(key, item(b""))
@@ -81,8 +81,8 @@ def test_a_full_block_is_halved_for_a_key_between_its_own() -> None:
         assert sizes(items) == blocks
 
 
-def test_the_last_key_may_be_written_again_with_those_after_it() -> None:
-    """Also where there is none yet."""
+def test_last_key_can_be_overwritten_together_with_later_ones() -> None:
+    """This also works in an empty store."""
     items = StoreItems()
     assert list(items.under("a")) == []
     for keys in (["a", "b"], ["b", "c"]):

@@ -1,8 +1,6 @@
-"""The store of one server on three instances, in memory or on disks, over a network, a registry and disks that do as
-they like, and then heal.
-
-Two callers append words to one value, and read it. An append is answered with the length that it made, so the answers
-say where each word stands: in the one order that all of it must have had (linearizable; Herlihy and Wing, 1990).
+"""One server's store on three instances, in memory or on disk, under network, registry and disk faults that eventually
+heal. Two callers append words to one value and read it. Each append returns the new length, which shows the word's
+position, so the history can be checked for linearizability (Herlihy and Wing, 1990).
 """
 
 from __future__ import annotations
@@ -320,8 +318,8 @@ def asks(course: Stores, number: int, leader: Peer) -> None:
         course.world.arrive(caller, leader, frame)
 
 
-def test_a_write_that_comes_again_is_not_refused_with_the_next_one() -> None:
-    """It is on the disk, and waits for the other copies, when the disk is full for what came after it."""
+def test_repeated_write_is_not_refused_along_with_a_later_one() -> None:
+    """It is already on disk and waiting for replicas when the disk fills up."""
     course, leader = in_service(disks=1)
     asks(course, 0, leader)
     asks(course, 1, leader)
@@ -332,8 +330,8 @@ def test_a_write_that_comes_again_is_not_refused_with_the_next_one() -> None:
     assert [command[:1] for command in course.refused] == [b"1"]
 
 
-def test_who_was_struck_off_and_missed_nothing_can_lead() -> None:
-    """It fetches what it has already, and its disk is not given a single row."""
+def test_removed_replica_that_missed_nothing_can_lead() -> None:
+    """It fetches data that it already has, and writes no rows."""
     course, _ = in_service(disks=2)
     second = course.world.apart = list(course.world.places)[1]
     for _ in range(10):
@@ -345,8 +343,8 @@ def test_who_was_struck_off_and_missed_nothing_can_lead() -> None:
     course.teardown()
 
 
-def test_a_leader_that_cannot_keep_what_it_fetched_gives_nobody_its_old_copy() -> None:
-    """Its disk is full, and what is on it older than what the others have: they keep theirs, and it tries again."""
+def test_primary_that_cannot_persist_a_fetched_replica_does_not_spread_its_old_one() -> None:
+    """The other instances keep their newer data, and it retries."""
     course, _ = in_service(disks=2)
     world = course.world
     second = world.apart = list(world.places)[1]
@@ -364,8 +362,8 @@ def test_a_leader_that_cannot_keep_what_it_fetched_gives_nobody_its_old_copy() -
     course.teardown()
 
 
-def test_a_copy_whose_disk_was_full_counts_again() -> None:
-    """Also where nobody writes any more, and another one leads by then."""
+def test_replica_whose_disk_was_full_counts_again() -> None:
+    """This holds even with no further writes and a new primary."""
     course, leader = in_service(disks=1)
     asks(course, 0, leader)
     course.world.synced(leader, full=True)
@@ -382,8 +380,8 @@ def test_a_copy_whose_disk_was_full_counts_again() -> None:
 @pytest.mark.parametrize(
     "bug", ["answered-before-the-copies", pytest.param("answered-before-the-disk", marks=pytest.mark.long)]
 )
-def test_the_machine_finds_a_planted_bug(bug: str) -> None:
-    """Mostly within some hundred courses of events."""
+def test_state_machine_finds_a_planted_bug(bug: str) -> None:
+    """It usually needs a few hundred runs."""
     look = settings(SETTINGS, max_examples=3000, phases=[Phase.generate], print_blob=False)
     with planted(bug), pytest.raises(AssertionError):
         run_state_machine_as_test(Stores, settings=look)

@@ -1,4 +1,4 @@
-"""Who keeps a server's store, until when, and what its node says to those who ask somebody else."""
+"""Which instance is a store's primary, for how long, and how the others answer."""
 
 from __future__ import annotations
 
@@ -66,14 +66,12 @@ def statuses(effects: list[Effect]) -> list[int]:
     return [one for effect in effects if isinstance(effect, Send) for one in effect.batch.statuses or [Status.OK]]
 
 
-def test_who_keeps_no_store_sends_its_callers_to_look_again() -> None:
-    """There is, or will be, another one that does."""
+def test_instance_that_is_not_the_primary_redirects_callers() -> None:
     assert statuses(asks(Place(ME, None, BEGIN))) == [Status.BUSY]
     assert statuses(asks(leading())) == [Status.OK]
 
 
-def test_a_store_is_no_stage_of_a_route_and_serves_only_who_asks_for_himself() -> None:
-    """And nobody who may not use it."""
+def test_store_is_not_a_route_stage_and_serves_only_direct_authorized_callers() -> None:
     place = leading()
     assert statuses(asks(place, f"{SERVER}._store {SERVER}.f")) == [Status.FAILED]
     assert statuses(asks(place, peer=NEAR.peer)) == statuses(asks(place, parts=True)) == [Status.FAILED]
@@ -86,8 +84,8 @@ def test_a_store_is_no_stage_of_a_route_and_serves_only_who_asks_for_himself() -
 
 
 @pytest.mark.parametrize("term", [TERM - 1, TERM, TERM + 1])
-def test_a_leader_ends_when_it_hears_of_a_later_one(term: int) -> None:
-    """From the registry, by a command, or by the answer to its own. Of itself it knows."""
+def test_primary_steps_down_when_it_learns_of_a_later_one(term: int) -> None:
+    """It may learn that from the registry, a command or an answer."""
     place = leading()
     place.harness.post(InstanceUp(replace(ME, term=TERM + 1)))
     assert place.node.primary is not None
@@ -106,9 +104,8 @@ def test_a_leader_ends_when_it_hears_of_a_later_one(term: int) -> None:
 
 
 @pytest.mark.parametrize("is_known", ["first", "later"])
-def test_a_store_that_only_callers_know_of_waits_for_its_copies(is_known: str) -> None:
-    """The registry has lost its data, and whoever has a copy is back in a moment: an empty store would answer for it.
-    After 10 s nobody has one."""
+def test_store_known_only_to_callers_waits_for_its_replicas(is_known: str) -> None:
+    """The registry has lost its data, and an empty store would give wrong answers. The wait ends after 10 s."""
     place = Place(ME, None, BEGIN)
     place.harness.post(Listed(SERVER), Elected(TERM, BEGIN + 99 * NS), StoreFound(TERM, None, 0))
     hello = ControlReceived(CALLER, Hello(1, ME.peer, "palm", "x", TERM + 1))
@@ -128,8 +125,8 @@ def test_a_store_that_only_callers_know_of_waits_for_its_copies(is_known: str) -
     assert statuses(asks(place) + place.harness.post(Enlisted(TERM, alone, 9))) == [Status.OK]
 
 
-def test_a_leader_that_is_elected_anew_begins_anew() -> None:
-    """Answers to its earlier commands do not count, and who waits is told to ask again."""
+def test_reelected_primary_starts_afresh() -> None:
+    """Answers to its earlier commands are ignored, and waiting clients are told to retry."""
     place = Place(ME, None, BEGIN)
     place.harness.post(InstanceUp(NEAR), Listed(SERVER), Elected(TERM, BEGIN + 99 * NS))
     assert (first := place.node.primary) is not None and statuses(asks(place)) == []
@@ -143,16 +140,16 @@ def test_a_leader_that_is_elected_anew_begins_anew() -> None:
         assert told(place, garbled, number=number, stage=1) == [] and not second.others.by_name
 
 
-def test_data_in_memory_end_with_the_last_instance_that_has_them() -> None:
-    """The next leader need not wait for them then."""
+def test_in_memory_data_ends_with_its_last_instance() -> None:
+    """The next primary then need not wait for it."""
     assert leading().node.last_copy() == StoreRecord(0, (), closed=True)
     assert leading(NEAR.peer).node.last_copy() is None
     assert leading(disk=Disk(0)).node.last_copy() is None
     assert Place(ME, None, BEGIN).node.last_copy() is None
 
 
-def test_a_leader_sleeps_until_something_is_due() -> None:
-    """Not until its lease ends. Who does not lead has its callers to look after."""
+def test_primary_sleeps_until_something_is_due() -> None:
+    """Other instances wake only to check their callers."""
     place = Place(ME, None, BEGIN)
     place.harness.post(ControlReceived(CALLER, Hello(1, ME.peer, "palm", "x")))
     assert place.node.deadline == place.node.inner.deadline is not None
@@ -161,8 +158,8 @@ def test_a_leader_sleeps_until_something_is_due() -> None:
     assert place.node.is_being_copied and not Place(ME, None, BEGIN).node.is_being_copied
 
 
-def test_only_the_list_of_its_own_server_says_who_may_have_a_copy() -> None:
-    """Another one may come first."""
+def test_only_its_own_servers_listing_shows_who_may_have_a_replica() -> None:
+    """Another server's listing may arrive first."""
     place = Place(ME, None, BEGIN)
     gone = StoreRecord(0, (member(ME), member(instance_of(SERVER, 9))))
     place.harness.post(Listed("other"), Elected(TERM, BEGIN + 99 * NS), StoreFound(TERM, gone, 9))
@@ -176,8 +173,8 @@ def links(effects: list[Effect]) -> list[type[Effect]]:
 
 
 @pytest.mark.parametrize("first", ["leads", "sends"])
-def test_a_link_lasts_while_the_store_or_its_server_needs_it(first: str) -> None:
-    """A function may send its results to other instances of its own server, which hold copies, too."""
+def test_link_stays_open_while_the_store_or_its_server_needs_it(first: str) -> None:
+    """A function may send results to instances that also hold replicas."""
     place = Place(ME, None, BEGIN)
     place.harness.post(ControlReceived(CALLER, Hello(1, ME.peer, "palm", "x")), InstanceUp(NEAR), Listed(SERVER))
     header = Header(JobId(CALLER, 7, 1), parse_route([f"{SERVER}.f", f"{SERVER}.f"]), 0)
@@ -203,8 +200,8 @@ def test_a_link_lasts_while_the_store_or_its_server_needs_it(first: str) -> None
     assert links(place.harness.post(Deposed())) == []
 
 
-def test_the_servers_node_hears_of_those_that_it_asks_for() -> None:
-    """Of other servers, and of its own, whose instances the store has known for long."""
+def test_server_node_is_told_of_the_instances_that_it_watches() -> None:
+    """This includes its own server's, which the store already knows."""
     place = Place(ME, None, BEGIN, join="order")
     place.harness.post(ControlReceived(CALLER, Hello(1, ME.peer, "palm", "x")))
     place.harness.post(InstanceUp(ME), InstanceUp(NEAR), Listed(SERVER), Elected(TERM, BEGIN + 99 * NS))
@@ -223,8 +220,8 @@ def test_the_servers_node_hears_of_those_that_it_asks_for() -> None:
     assert links(place.harness.post(InstanceDown("other", other.peer))) == [HangUp]
 
 
-def test_callers_decide_whether_a_primary_that_they_do_not_hear_goes_on() -> None:
-    """The others write into the registry whom their callers miss; who is missed by most steps aside."""
+def test_primary_steps_down_if_most_instances_report_unreachable_callers() -> None:
+    """The instances publish their callers' reports in the registry."""
 
     def stands(*events: Event) -> list[PublishRole]:
         return [effect for effect in place.harness.post(*events) if isinstance(effect, PublishRole)]
@@ -259,8 +256,8 @@ def test_callers_decide_whether_a_primary_that_they_do_not_hear_goes_on() -> Non
     assert StepAside() not in place.harness.advance(3), "who leads workers sees to that itself"
 
 
-def test_a_write_is_answered_when_the_disk_has_it_or_refuses_it() -> None:
-    """Where it is full, with that."""
+def test_write_is_answered_when_the_disk_accepts_or_refuses_it() -> None:
+    """A full disk is reported as such."""
     for error, code in (("", Code.OK), ("it is full", Code.REFUSED)):
         place = leading(disk=Disk(0))
         [persist] = asks(place, payload=words.write_request(Request(Op.SET, "a", b"x")))
@@ -270,8 +267,8 @@ def test_a_write_is_answered_when_the_disk_has_it_or_refuses_it() -> None:
         assert words.read_reply(payload).code == code
 
 
-def test_a_copy_answers_its_leader_when_its_disk_has_what_it_was_sent() -> None:
-    """Once, with how far it is by then."""
+def test_replica_acknowledges_once_its_disk_has_the_data() -> None:
+    """It answers once, with its current position."""
     place = Place(ME, Disk(0), BEGIN)
     image = SnapshotChunk(TERM, 0, True, tuple(StoreCopy.empty(TERM).rows()))
     [persist] = told(place, words.write_word(image))
@@ -288,8 +285,8 @@ def test_a_copy_answers_its_leader_when_its_disk_has_what_it_was_sent() -> None:
     assert told(place, b"\xff") == [], "as if it were lost"
 
 
-def test_who_leads_no_more_heeds_no_answers_of_other_copies() -> None:
-    """They were on their way when its time was over."""
+def test_former_primary_ignores_answers_from_replicas() -> None:
+    """They were in transit when its term expired."""
     place = leading()
     place.harness.post(Deposed())
     state = State(TERM, NEAR.peer, False, Position(TERM, 3), 7)

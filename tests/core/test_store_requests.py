@@ -1,4 +1,4 @@
-"""What clients of a store are told, and which of them: none twice, and none for ever."""
+"""Each store request is answered at most once, and none waits forever."""
 
 from __future__ import annotations
 
@@ -22,15 +22,15 @@ def codes(shelf: Shelf) -> list[Code | None]:
     return [None if one.reply is None else one.reply.code for one in said]
 
 
-def test_a_request_that_no_store_can_serve_is_refused_at_once() -> None:
-    """Also while it serves nobody."""
+def test_invalid_request_is_refused_at_once() -> None:
+    """This holds even while the store is not serving."""
     shelf = Shelf()
     shelf.ask(Request(Op.GET, ""))
     assert codes(shelf) == [Code.REFUSED]
 
 
-def test_so_many_requests_may_wait_and_no_more(monkeypatch: pytest.MonkeyPatch) -> None:
-    """For the store, for other copies, and for news, in all."""
+def test_number_of_waiting_requests_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The limit covers requests waiting for the store, for replicas and for changes."""
     monkeypatch.setattr(requests, "MAX_PENDING_REQUESTS", 3)
     for shelf, kinds in ((Shelf(), (SET, GET, SET)), (in_service(NEAR), (SET, WATCH._replace(after=9), GET))):
         for request in kinds:
@@ -40,8 +40,8 @@ def test_so_many_requests_may_wait_and_no_more(monkeypatch: pytest.MonkeyPatch) 
         assert [one.status for one in shelf.primary.requests.responses] == [Status.BUSY]
 
 
-def test_a_watch_without_news_is_answered_once_after_its_time() -> None:
-    """So that its client knows that the store is there."""
+def test_idle_watch_is_answered_once_at_its_timeout() -> None:
+    """This shows the client that the store is alive."""
     shelf = in_service()
     shelf.ask(WATCH)
     shelf.turn(HOLD_TIMEOUT_NS - 1)
@@ -52,8 +52,8 @@ def test_a_watch_without_news_is_answered_once_after_its_time() -> None:
     assert codes(shelf) == []
 
 
-def test_a_read_that_saw_a_write_which_the_disk_refused_is_made_again() -> None:
-    """Its client hears what is there, and the writer that nothing was written."""
+def test_read_that_saw_a_refused_write_is_repeated() -> None:
+    """The reader gets the actual value, and the writer is told that nothing was written."""
     shelf = Shelf(disk="disk-0")
     assert shelf.find(counting(member(ME, disk="disk-0"))) == []
     shelf.ask(SET)
@@ -67,8 +67,8 @@ def test_a_read_that_saw_a_write_which_the_disk_refused_is_made_again() -> None:
     assert said[Op.GET] and said[Op.GET].value == b""
 
 
-def test_a_late_copy_of_a_write_that_its_caller_is_through_with_does_nothing() -> None:
-    """Neither is it written again, nor answered."""
+def test_late_duplicate_of_a_completed_write_is_ignored() -> None:
+    """It is neither applied nor answered."""
     shelf = in_service()
     shelf.ask(SET)
     [first] = shelf.primary.requests.responses
@@ -81,7 +81,7 @@ def test_a_late_copy_of_a_write_that_its_caller_is_through_with_does_nothing() -
 
 
 def test_only_the_latest_refusals_are_remembered(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The memory is bounded. Whoever asks so late is served as if for the first time."""
+    """A request older than those is treated as new."""
     monkeypatch.setattr(requests, "MAX_PENDING_REQUESTS", 1)
     shelf = in_service()
     most = key_value.MAX_STORE_BYTES

@@ -1,4 +1,4 @@
-"""Watches of a store: who hears of a change, and what each change costs."""
+"""Store watches: who is notified of a change, and what each change costs."""
 
 from __future__ import annotations
 
@@ -38,8 +38,7 @@ class Desk:
         return [one.pending.request.key for one in said if one.pending.request.op == Op.WATCH]
 
 
-def test_a_watch_hears_of_a_change_under_its_prefix_only() -> None:
-    """Whenever it began, and whatever else has changed."""
+def test_watch_sees_only_changes_under_its_prefix() -> None:
     desk = Desk()
     desk.ask(Op.SET, "a/1")
     desk.ask(Op.WATCH, "a/", after=1)
@@ -58,8 +57,7 @@ def test_a_watch_hears_of_a_change_under_its_prefix_only() -> None:
     assert desk.woken() == ["a/2/"], "what was under it is gone"
 
 
-def test_a_change_is_looked_at_once_for_each_watch(monkeypatch: pytest.MonkeyPatch) -> None:
-    """However many there were since the watch began."""
+def test_each_change_is_examined_once_per_watch(monkeypatch: pytest.MonkeyPatch) -> None:
     looks = 0
     concerns = change_log._concerns
 
@@ -76,8 +74,8 @@ def test_a_change_is_looked_at_once_for_each_watch(monkeypatch: pytest.MonkeyPat
     assert looks == 500 and desk.woken() == []
 
 
-def test_a_long_past_comes_in_pages_that_leave_nothing_out(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Each says up to where it goes. A change that is longer than a page has one of its own."""
+def test_long_history_is_returned_in_pages_without_gaps(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each page says where it ends. An oversized change gets its own page."""
     monkeypatch.setattr(change_log, "PAGE_BYTES", 2)
     desk, lengths = Desk(), [0, 1, 1, 3, 1, 1]
     for version in range(1, 6):
@@ -98,8 +96,8 @@ def test_a_long_past_comes_in_pages_that_leave_nothing_out(monkeypatch: pytest.M
 @pytest.mark.parametrize(
     ("limit", "most"), [("MAX_HISTORY_ENTRIES", 3), ("MAX_HISTORY_BYTES", 3 * (change_log.ROW_BYTES + 200))]
 )
-def test_of_the_past_only_the_latest_changes_are_kept(monkeypatch: pytest.MonkeyPatch, limit: str, most: int) -> None:
-    """So many, and of so many bytes: each value counts as it was asked for and as it was told."""
+def test_only_the_latest_changes_are_kept(monkeypatch: pytest.MonkeyPatch, limit: str, most: int) -> None:
+    """The history is limited in count and in bytes."""
     monkeypatch.setattr(change_log, limit, most)
     store = StoreCopy.empty(9)
     for version in range(1, 6):
@@ -109,8 +107,8 @@ def test_of_the_past_only_the_latest_changes_are_kept(monkeypatch: pytest.Monkey
     assert [store.holds(Position(9, version)) for version in range(6)] == [False] * 2 + [True] * 4
 
 
-def test_a_disk_that_refuses_a_write_takes_no_answer_from_the_one_before(monkeypatch: pytest.MonkeyPatch) -> None:
-    """That one is on it, and waits for other copies only."""
+def test_refused_write_does_not_affect_the_answer_to_the_previous_one(monkeypatch: pytest.MonkeyPatch) -> None:
+    """That one is on disk and is waiting only for replicas."""
     requests = Requests(copy := Replica("copy-of-a-test-00", StoreCopy.empty(9), durable=True), "shelf", 9)
     for sequence in range(2):
         requests.ask(PendingRequest(CALLER, sequence, 0, Request(Op.SET, "a", b"%d" % sequence), 0), is_serving=True)
@@ -124,8 +122,8 @@ def test_a_disk_that_refuses_a_write_takes_no_answer_from_the_one_before(monkeyp
     ]
 
 
-def test_so_many_may_wait_and_no_more(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The next one hears BUSY, and is sent again later."""
+def test_request_over_the_waiting_limit_gets_busy(monkeypatch: pytest.MonkeyPatch) -> None:
+    """It is resent later."""
     monkeypatch.setattr("palm.core.store.requests.MAX_PENDING_REQUESTS", 2)
     desk = Desk()
     for sequence in range(3):
@@ -133,8 +131,8 @@ def test_so_many_may_wait_and_no_more(monkeypatch: pytest.MonkeyPatch) -> None:
     assert [(one.pending.sequence, one.status) for one in desk.requests.responses] == [(2, Status.BUSY)]
 
 
-def test_nobody_waits_long_without_a_word() -> None:
-    """Who wants to waits on. Of a write nobody can say that nothing was done."""
+def test_no_request_waits_long_without_an_answer() -> None:
+    """A watch can be renewed. A write's outcome is reported as unknown."""
     requests = Desk().requests
     pending = [Request(Op.GET, "a"), Request(Op.SET, "a"), Request(Op.WATCH, "a", epoch=9)]
     for sequence, request in enumerate(pending):

@@ -1,6 +1,5 @@
-"""A client and two stages of two instances each, over a network and a registry that do as they like, and then heal.
-
-The nodes talk in bytes, as in life; what they hear of each other's coming and going each hears in its own time.
+"""A client and two stages of two instances each, under network and registry faults that eventually heal. The nodes
+exchange encoded frames, and each learns of registry changes at its own pace.
 """
 
 from __future__ import annotations

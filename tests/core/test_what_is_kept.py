@@ -1,4 +1,4 @@
-"""What a node holds does not grow with the jobs that are over, nor with the messages of a job that have ended."""
+"""A node's state does not grow with ended jobs or ended messages."""
 
 from __future__ import annotations
 
@@ -52,8 +52,8 @@ def few_jobs_are_remembered(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.parametrize("once", [False, True])
 @pytest.mark.parametrize("said", ["over", "no longer open"])
-def test_a_server_keeps_nothing_of_jobs_that_are_over(said: str, once: bool) -> None:
-    """Results went to the client, in parts to the next stage, or nowhere yet."""
+def test_server_keeps_nothing_of_ended_jobs(said: str, once: bool) -> None:
+    """Results may have gone to the client, to the next stage as parts, or nowhere yet."""
     server = Server()
     server.up("two")
 
@@ -72,8 +72,8 @@ def test_a_server_keeps_nothing_of_jobs_that_are_over(said: str, once: bool) -> 
     assert grows(server.node, job) == 0
 
 
-def test_a_server_keeps_nothing_of_clients_that_have_gone() -> None:
-    """Not even where they had not read what they were sent."""
+def test_server_keeps_nothing_of_departed_clients() -> None:
+    """This includes results that they had not read."""
     server = Server(linked=False)
 
     def client(number: int) -> None:
@@ -88,8 +88,8 @@ def test_a_server_keeps_nothing_of_clients_that_have_gone() -> None:
 
 
 @pytest.mark.parametrize("join", ["order", "zip"])
-def test_a_sink_keeps_nothing_of_jobs_that_are_over(join: str) -> None:
-    """Not even of messages that waited for others; nor, in an open job, of those that have ended elsewhere."""
+def test_sink_keeps_nothing_of_ended_jobs(join: str) -> None:
+    """It also drops buffered messages that ended elsewhere."""
     sink = Sink(join)
 
     def job(number: int) -> None:
@@ -106,8 +106,8 @@ def test_a_sink_keeps_nothing_of_jobs_that_are_over(join: str) -> None:
 
 
 @pytest.mark.parametrize("scatter", [None, Policy(part_deadline=1_000_000_000_000)])
-def test_a_leader_keeps_nothing_of_jobs_that_are_over(scatter: Policy | None) -> None:
-    """Nor of what its workers had of them, once these have answered."""
+def test_leader_keeps_nothing_of_ended_jobs(scatter: Policy | None) -> None:
+    """Messages at workers are dropped once those answer."""
     node = Instanced(scatter)
     node.elect()
 
@@ -125,8 +125,8 @@ def test_a_leader_keeps_nothing_of_jobs_that_are_over(scatter: Policy | None) ->
     assert grows(node.node, job) == 0
 
 
-def test_a_leader_keeps_nothing_of_what_its_workers_have_answered() -> None:
-    """Also where messages that came one after another are answered together."""
+def test_leader_keeps_nothing_of_answered_messages() -> None:
+    """This holds even if separate batches are answered together."""
     node = Instanced()
     node.elect()
     node.hire(4)
@@ -143,8 +143,7 @@ def test_a_leader_keeps_nothing_of_what_its_workers_have_answered() -> None:
     assert grows(node.node, job) == 0
 
 
-def test_a_client_keeps_nothing_of_jobs_that_are_over() -> None:
-    """Once their caller has closed them."""
+def test_client_keeps_nothing_of_closed_jobs() -> None:
     client = Client()
     client.up("one"), client.up("two")
 

@@ -1,4 +1,4 @@
-"""The window: never more room than the limit, and more messages where they are quick."""
+"""The job window respects its limit, and grows while messages are fast."""
 
 from __future__ import annotations
 
@@ -25,10 +25,10 @@ COUNTS = st.integers(0, 2_000)
     COUNTS,
     st.integers(-10, 20_000),
 )
-def test_there_is_never_more_room_than_the_limit(
+def test_room_never_exceeds_the_limit(
     limit: int, limit_bytes: int, history: list[tuple[str, int, int] | int], messages: int, used: int
 ) -> None:
-    """Whatever came before: messages and room never exceed the limit, and an empty window has room."""
+    """An empty window always has room."""
     window = Window(limit, limit_bytes)
     for event in history:
         if isinstance(event, tuple):
@@ -42,8 +42,8 @@ def test_there_is_never_more_room_than_the_limit(
     assert window.room(0, used) >= 1
 
 
-def test_bytes_bound_the_room_by_the_size_of_late() -> None:
-    """Payloads of 100 bytes in a window of 1,000 bytes: ten, of which what is held already takes its part."""
+def test_byte_limit_uses_recent_payload_size() -> None:
+    """A window of 1,000 bytes has room for ten payloads of 100 bytes, less what is already held."""
     window = Window(128, 1_000)
     window.record_payloads(4, 400)
     assert window.room(0, 0) == 10
@@ -51,24 +51,24 @@ def test_bytes_bound_the_room_by_the_size_of_late() -> None:
     assert window.room(10, 1_000) == 0
 
 
-def test_what_was_demanded_and_has_not_come_counts_in_bytes_too() -> None:
-    """Payloads on their way from the source are expected to be as large as the others."""
+def test_requested_payloads_count_against_the_byte_limit() -> None:
+    """They are assumed to be as large as recent ones."""
     window = Window(128, 1_000)
     window.record_payloads(4, 400)
     assert window.room(10, 400, demanded=6) == 0
     assert window.room(6, 400, demanded=2) == 4
 
 
-def test_a_window_that_has_seen_no_payload_asks_for_few() -> None:
-    """Sizes are not known before the first payloads: a thousand of them could be of any size."""
+def test_window_asks_for_few_payloads_until_it_has_seen_one() -> None:
+    """Their size is still unknown."""
     window = Window(1_024, 1 << 20)
     assert window.room(0, 0) == MIN_WINDOW
     window.record_payloads(1, 0)
     assert window.room(1, 0) == 1_023
 
 
-def test_a_payload_larger_than_the_window_still_passes() -> None:
-    """Soft in bytes: an empty window always has room for one."""
+def test_payload_larger_than_the_window_still_passes() -> None:
+    """An empty window always has room for one message."""
     window = Window(128, 1_000)
     window.record_payloads(1, 5_000)
     assert window.room(0, 0) == 1
@@ -87,14 +87,13 @@ def piped(window: Window, work_ns: int, seconds: float) -> int:
     return window.size
 
 
-def test_a_window_that_nobody_has_set_grows_where_messages_are_quick() -> None:
-    """At 2 us each up to the most; at 100 us there is nothing to gain, and what waits could go to somebody else."""
+def test_default_window_grows_while_messages_are_fast() -> None:
+    """It reaches its maximum at 2 us per message, and does not grow at 100 us."""
     assert piped(Window(WINDOW, 1 << 26), 2_000, 1) == MAX_WINDOW
     assert piped(Window(WINDOW, 1 << 26), 100_000, 10) == WINDOW
 
 
-def test_a_window_grows_once_all_of_it_has_passed() -> None:
-    """And is judged then."""
+def test_window_grows_only_after_a_full_window_has_finished() -> None:
     window, sizes = Window(WINDOW, 1 << 26), []
     for through in (1, WINDOW - 1, WINDOW, WINDOW + 1):
         window.passed(through, through)
@@ -102,21 +101,20 @@ def test_a_window_grows_once_all_of_it_has_passed() -> None:
     assert sizes == [1, 1, 2, 2]
 
 
-def test_a_window_that_was_set_stays_as_it_is() -> None:
-    """It is the caller's word."""
+def test_window_chosen_by_the_caller_never_changes() -> None:
     assert piped(Window(1_024, 1 << 26), 2_000, 1) == 1_024
 
 
-def test_a_grown_window_is_as_at_first_once_its_messages_are_slow() -> None:
-    """Before all of it has passed: that may take minutes."""
+def test_grown_window_resets_when_messages_become_slow() -> None:
+    """It does not wait for a full window, which could take minutes."""
     window = Window(WINDOW, 1 << 26)
     piped(window, 2_000, 1)
     window.passed(1 << 30, 10**13)
     assert window.size == WINDOW
 
 
-def test_more_may_be_under_way_the_longer_no_result_has_come() -> None:
-    """Twice as many after each pause, since the first payload; all once a result was seen."""
+def test_slow_start_doubles_until_the_first_result() -> None:
+    """After that the whole window is available."""
     window, begin = Window(1_000, 1 << 20), 10**12 + 7
     window.record_payloads(1, 1, begin)
     assert [window.slow_start_limit(begin + pauses * SLOW_START_INTERVAL_NS) for pauses in range(3)] == [
@@ -129,16 +127,16 @@ def test_more_may_be_under_way_the_longer_no_result_has_come() -> None:
     assert window.slow_start_limit(begin) == 1_000 and window.grows_at(begin) is None
 
 
-def test_smaller_payloads_are_believed_slowly() -> None:
-    """The next one may be large again: a quarter of the way with each."""
+def test_mean_payload_size_falls_slowly() -> None:
+    """Each smaller batch moves it a quarter of the way."""
     window = Window(128, 1_000)
     window.record_payloads(1, 100)
     window.record_payloads(1, 20)
     assert window.room(0, 0) == 1_000 // 80
 
 
-def test_a_window_doubles_where_it_passes_soon_and_is_the_first_again_where_that_takes_long() -> None:
-    """Between the two it stays."""
+def test_window_doubles_when_fast_and_resets_when_slow() -> None:
+    """Between the two thresholds it stays the same."""
     for took, size in (
         (FAST_WINDOW_NS - 1, 16),
         (FAST_WINDOW_NS, 8),
