@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import fields, is_dataclass
+from enum import Enum
 from functools import lru_cache
 from typing import Any, get_args
 
@@ -109,17 +110,16 @@ def _check_same(sent: Any, got: Any, path: str) -> None:
     """Raise ValueError at the first difference, except in fields for which the model itself asks for one."""
     if _fields_of(got) and isinstance(sent, type(got)):
         for name, field in _fields_of(got).items():
-            # A default is not validated, so it can have another type, as in `price: Decimal = "0"`.
-            value = getattr(sent, name)
-            is_default = field is not None and value is field.default and not hasattr(value, "get_secret_value")
-            if not is_default and not _may_change(got, name, field):
-                _check_same(value, getattr(got, name), f"{path}.{name}")
+            if not _may_change(got, name, field) and not _is_validators_choice(sent, name, field):
+                _check_same(getattr(sent, name), getattr(got, name), f"{path}.{name}")
     elif isinstance(sent, list | tuple) and isinstance(got, list | tuple) and len(sent) == len(got):
         for index, (one, other) in enumerate(zip(sent, got, strict=True)):
             _check_same(one, other, f"{path}[{index}]")
     elif isinstance(sent, dict) and isinstance(got, dict) and sent.keys() == got.keys():
         for key in sent:
             _check_same(sent[key], got[key], f"{path}.{key}")
+    elif type(sent) is type(got) and (_has_no_equality(type(sent)) or hasattr(sent, "__array__")):
+        return  # a custom type that cannot be compared
     elif sent != got:
         if hasattr(sent, "get_secret_value"):
             raise ValueError(
@@ -133,13 +133,32 @@ def _may_change(model: object, name: str, field: Any) -> bool:
     if field is None:
         return False
     decorators = getattr(model, "__pydantic_decorators__")  # noqa: B009  # models and dataclasses share no base class
+    hooks = [type(one).__name__ for one in (*field.metadata, *mentioned(field.annotation))]
     has_serializer = (
         decorators.model_serializers
         or any({name, "*"} & set(one.info.fields) for one in decorators.field_serializers.values())
-        or any(type(one).__name__.endswith("Serializer") for one in (*field.metadata, *mentioned(field.annotation)))
+        or any(hook.endswith("Serializer") for hook in hooks)
         or getattr(model, "model_config", {}).get("json_encoders")
     )
     return bool(field.exclude or has_serializer or _is_untyped(field.annotation))
+
+
+def _is_validators_choice(sent: object, name: str, field: Any) -> bool:
+    """Whether validation is expected to change this simple value: it was never validated, as after an assignment, or
+    the model has a validator that may set it.
+    """
+    value = getattr(sent, name)
+    is_container = isinstance(value, list | tuple | dict | set | frozenset) or _fields_of(value)
+    if field is None or is_container or hasattr(value, "get_secret_value"):
+        return False
+    decorators = getattr(sent, "__pydantic_decorators__")  # noqa: B009  # as above
+    return bool(
+        value is field.default
+        or (isinstance(field.annotation, type) and field.annotation not in type(value).__mro__)
+        or decorators.model_validators
+        or any({name, "*"} & set(one.info.fields) for one in decorators.field_validators.values())
+        or any(type(one).__name__.endswith("Validator") for one in field.metadata)
+    )
 
 
 def _is_untyped(hint: Any) -> bool:
@@ -160,3 +179,7 @@ def _is_pydantics(one: Any) -> bool:
         names = ("__pydantic_core_schema__", "__get_pydantic_core_schema__")
         return one.__module__ != "datetime" and any(hasattr(one, name) for name in names)
     return type(one).__module__.partition(".")[0] in _LIBRARIES
+
+
+def _has_no_equality(kind: Any) -> bool:
+    return kind.__eq__ is object.__eq__ and not issubclass(kind, Enum)

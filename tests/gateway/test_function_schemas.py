@@ -48,4 +48,6 @@ def test_document_has_the_schemas_of_the_type_hints() -> None:
     assert body.is_valid(good) and result.is_valid({"x": 1}) and not result.is_valid({"x": "1"})
     assert not any(map(body.is_valid, [good | {"items": [{"price": 0}]}, good | {"other": 1}, {"items": []}]))
     assert "204" in place["responses"]
-    assert list(document["paths"]["/stream/shop.words"]["post"]["requestBody"]["content"]) == ["text/plain"]
+    assert document["paths"]["/stream/shop.words"]["post"]["requestBody"]["content"]["text/plain"] == {
+        "schema": {"type": "string"}
+    }

@@ -197,6 +197,23 @@ def test_model_may_ask_for_a_change() -> None:
     assert (got.password.get_secret_value(), got.hidden, got.extra) == ("harbour", 0, {"a": [1]})
 
 
+def test_validators_and_assignments_are_not_mistaken_for_losses() -> None:
+    class Hop(pydantic.BaseModel):
+        hops: int
+        day: datetime.date
+
+        @pydantic.field_validator("hops")
+        @classmethod
+        def count(cls, hops: int) -> int:
+            return hops + 1
+
+    hop = Hop(hops=0, day=datetime.date.min)
+    hop.day = "2026-01-02"
+    with pytest.warns(UserWarning, match="serializer warnings"):
+        got = as_argument(hop, Hop)
+    assert (got.hops, got.day) == (2, datetime.date(2026, 1, 2))
+
+
 def test_tables_keep_their_index_dtypes_and_missing_values() -> None:
     frame = pandas.DataFrame(
         {

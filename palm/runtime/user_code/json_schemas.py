@@ -38,6 +38,8 @@ def _describe(route: str, signature: Signature) -> Json:
         payload: Json = {"application/json": {"schema": schema | {"additionalProperties": False}}}
     else:
         payload = _content(signature.payload, f"{route}.payload", schemas)
+        if "text/plain" in payload:
+            payload |= _BINARY  # some client generators cannot send text
     result = signature.result._replace(type=without(signature.result.type, types.NoneType))
     return {
         "payload": payload,
