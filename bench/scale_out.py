@@ -23,7 +23,8 @@ def workload(system: System, workers: Workers, scale: float) -> float:
     with closing(system.connect()) as client:
         client.call(0.0)
         begin = time.time()
-        Timer(2 * scale, lambda: [system.add_worker(name) for name in LATE]).start()
+        for name in LATE:
+            Timer(2 * scale, system.add_worker, [name]).start()
         client.batch(count, 0.1)
         took = time.time() - begin
     ready = sorted(workers.ready_at(name) - begin for name in LATE)

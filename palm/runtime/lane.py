@@ -122,6 +122,10 @@ class Lane:
         self._durations: dict[tuple[str, int], deque[int]] = {}
         """By function and urgency: how long the last messages took once user code had them."""
 
+    @property
+    def is_full(self) -> bool:
+        return bool(self.capacity.calls) and self.work + 1 >= QUANTUM_NS * self.capacity.calls
+
     def room(self, admission: Admission, now: int) -> int:
         """Return how many messages of `admission` may be passed to user code now."""
         if now < self.reserved_until(admission):
@@ -164,7 +168,7 @@ class Lane:
         admission.started_at = now
         return work
 
-    def finish(self, admission: Admission, count: int, ran: int, now: int) -> bool:
+    def finish(self, admission: Admission, count: int, ran: int, now: int, *, is_only_job: bool) -> bool:
         """Record that user code has reported `count` messages, and has run the function for `ran` of them.
 
         Returns True if they were so much slower than expected that it should give back the rest.
@@ -183,7 +187,8 @@ class Lane:
         since = max(admission.charged_until, self.progress_at) if calls == 1 else admission.charged_until
         took = (now - since) * min(calls or 1, started)
         admission.charged_until = self.progress_at = now
-        admission.cost.record(ran, took, calls or 1, may_prefetch=calls == 1 and not self._in_order)
+        # A job whose messages have all left the queue would lose its place among other jobs.
+        admission.cost.record(ran, took, calls or 1, may_prefetch=calls == 1 and is_only_job and not self._in_order)
         header = admission.invoke.batch.header
         if self.waiting:
             self.queue.charge(header, max(0.0, took - work))

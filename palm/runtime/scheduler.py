@@ -162,7 +162,8 @@ class Scheduler:
             return
         self._pumping.add(lane)
         try:
-            while (first := self._first(lane)) is not None:
+            # The next turn is decided as late as possible, so that a job whose next message is on its way keeps it.
+            while not lane.is_full and (first := self._first(lane)) is not None:
                 now = self._host.now()
                 room = lane.room(first.admission, now)
                 if not room:
@@ -255,7 +256,7 @@ class Scheduler:
     def _finished(self, admission: Admission, event: Finished) -> Finished:
         lane, count, statuses = admission.lane, len(event.sequences), event.statuses
         ran = count if statuses is None else count - sum(map(statuses.count, _NOT_RUN))
-        if lane.finish(admission, count, ran, self._host.now()):
+        if lane.finish(admission, count, ran, self._host.now(), is_only_job=len(self._of_job) == 1):
             for one in list(lane.running):
                 self._preempt(one)
         if statuses is not None and (Status.BUSY in statuses or (admission.is_preempted and ran < count)):

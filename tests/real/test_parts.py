@@ -172,7 +172,7 @@ def test_mark_fails_waits_or_kills_once_per_token() -> None:
     for tokens in given:
         tokens.give(1)
     mark("f", server="b")
-    with pytest.raises(PointReached, match="a fail at f"):
+    with pytest.raises(PointReached, match="injected a failure into a at f"):
         mark("f")
     mark("f")
     begin = time.monotonic()

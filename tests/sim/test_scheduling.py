@@ -251,6 +251,16 @@ def test_clients_get_equal_shares_however_many_jobs_they_have(layout):
             job.cancel()
 
 
+def test_clients_get_equal_time_however_long_their_messages_are():
+    with cluster("first", workers=1) as work:
+        jobs = [work.start_job(work.sim.client(), [payload] * 1000) for payload in (b"0.02", b"0.2")]
+        work.sim.run(12)
+        counts = Counter(payload for at, _, payload in work.runs if at > work.sim.now - 10)
+        assert counts[b"0.2"] == pytest.approx(25, abs=4)
+        for job, _ in jobs:
+            job.cancel()
+
+
 @everywhere
 def test_priority_goes_first_and_starves_nothing(layout):
     with cluster(layout, workers=1) as work:

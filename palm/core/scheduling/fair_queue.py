@@ -128,8 +128,11 @@ class _Turns(Generic[Member]):
         if member is not None:
             # The clock is what each member would have used with a perfectly even split. Falling behind it earns no
             # credit, or one long message would let a member shut out newcomers for as long.
-            self._used[key] = max(self._used[key], self._clock) + cost
-            self._clock += cost / len(self._members)
+            before, step = max(self._used[key], self._clock), cost / len(self._members)
+            self._clock += step
+            # The member that is next loses credit by that rule, so this one is set back by as much.
+            next_used = min((self._used[other] for _, _, other in self._heap[:3] if other != key), default=self._clock)
+            self._used[key] = before + cost + min(step, max(0.0, self._clock - next_used))
         return member
 
     def _entry(self, key: Hashable) -> tuple[float, int, Hashable]:

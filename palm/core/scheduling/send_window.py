@@ -21,6 +21,8 @@ REFUSAL_PAUSE = Backoff(first_ns=50_000_000, max_ns=3_200_000_000)
 GROWTH_INTERVAL_NS = 500_000_000
 GROWTH_STEP = 16
 """After a refusal, a window without `slots` grows by at least this much in each `GROWTH_INTERVAL_NS`."""
+CALM_NS = 3_000_000_000
+"""After this long without a refusal, it doubles in each interval."""
 
 FIRST_FLIGHT = 32
 """The most messages that an instance gets before its first result, for `TARGET_NS`. It may fail all of them."""
@@ -95,6 +97,7 @@ class SendWindow:
         "progress_at",
         "paused_until",
         "_refusals",
+        "_refused_at",
         "_first_sent_at",
         "_period_at",
         "_period_count",
@@ -120,6 +123,7 @@ class SendWindow:
         """When a message last finished, or the window last stopped being empty."""
         self.paused_until = 0
         self._refusals = 0
+        self._refused_at = 0
         self._first_sent_at: int | None = None
         self._period_at = 0
         """The start of the current measuring period. It moves forward by the time that the window is empty."""
@@ -196,6 +200,7 @@ class SendWindow:
         if now >= self.paused_until:  # one overload causes many refusals
             self._refusals += 1
             self.paused_until = now + REFUSAL_PAUSE.delay_ns(self._refusals)
+        self._refused_at = now
         self.limit = self.slots + 1 if self.slots else max(1, min(self.limit, self.out))
         self._period_at, self._period_count = now if self.out else self.progress_at, 0
 
@@ -203,6 +208,7 @@ class SendWindow:
         """Let a window without `slots` grow by a sixteenth for each full window of results."""
         is_due = now >= self._period_at + GROWTH_INTERVAL_NS
         if is_due or self._period_count >= self.limit:
-            self.limit = min(MAX_IN_FLIGHT, self.limit + max(GROWTH_STEP if is_due else 1, self.limit // 16))
+            step = self.limit if is_due and now >= self._refused_at + CALM_NS else self.limit // 16
+            self.limit = min(MAX_IN_FLIGHT, self.limit + max(GROWTH_STEP if is_due else 1, step))
             self._period_at, self._period_count = now, 0
         return self.limit

@@ -39,11 +39,9 @@ def test_clients_share_equally_and_then_their_jobs() -> None:
 
 
 def test_client_with_costly_messages_gets_fewer_turns() -> None:
-    """Its share of the cost is above a half, because waiting earns the other client no credit, but at most two
-    thirds."""
     slow, fast = header("a"), header("b")
-    turns = Counter(serve(filled(slow, fast, each=1000), 510, {slow: 100}))
-    assert 1 / 2 <= 100 * turns[slow] / (100 * turns[slow] + turns[fast]) <= 2 / 3
+    turns = Counter(serve(filled(slow, fast, each=3000), 2020, {slow: 100}))
+    assert 0.45 <= 100 * turns[slow] / (100 * turns[slow] + turns[fast]) <= 0.55
 
 
 def test_newcomer_gets_no_credit_for_the_time_before_it_came() -> None:

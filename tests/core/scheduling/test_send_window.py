@@ -111,6 +111,13 @@ def test_window_without_slots_falls_to_what_was_kept_and_then_grows() -> None:
     assert window.room(BEGIN + MS + GROWTH_INTERVAL_NS) == 170 + GROWTH_STEP
 
 
+def test_window_without_slots_is_soon_large_again_after_a_single_refusal() -> None:
+    window = window_to(slots=0, is_paced=False)
+    window.refused(BEGIN)
+    rooms = [window.room(BEGIN + step * GROWTH_INTERVAL_NS) for step in range(1, 13)]
+    assert rooms[4] < 100 and rooms[-1] > 5000
+
+
 def test_duplicate_report_cannot_make_the_count_negative() -> None:
     window = window_to()
     window.sent(2, BEGIN)
