@@ -24,8 +24,8 @@ PLAIN = Header(JOB, FIRST, 0)
 RESULT = PLAIN.at(1)
 
 
-class Instanced(Harness):
-    """A ButterflyNode of server `one` that the client is linked to."""
+class ButterflyHarness(Harness):
+    """A `ButterflyNode` of server `one`, with the client connected."""
 
     node: ButterflyNode
 
@@ -47,7 +47,7 @@ class Instanced(Harness):
         return sibling
 
     def hire(self, credit: int = 2, term: int = 5) -> None:
-        """A worker is there, and asks for messages."""
+        """Add a worker that asks for messages."""
         self.sibling(WORKER)
         self.post(ControlReceived(WORKER, Hello(1, ME, "palm", "one")), ControlReceived(WORKER, Pull(term, credit)))
 
@@ -55,7 +55,7 @@ class Instanced(Harness):
         self.post(BatchReceived(peer, batch_of(*sequences, header=header)))
 
     def run(self) -> None:
-        """User code ends for all that was invoked and has not."""
+        """Finish all outstanding invocations."""
         for invoke in self.of(Invoke):
             self.post(finished(invoke, upper))
 
@@ -67,5 +67,5 @@ class Instanced(Harness):
         ]
 
     def answers(self) -> list[tuple[int, int]]:
-        """What went to the client, with its status."""
+        """Return the sequence number and status of each answer sent to the client."""
         return [(item.sequence, item.status) for item in self.sent_to(CLIENT)]

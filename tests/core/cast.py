@@ -23,7 +23,7 @@ BOTH = parse_route(["one.f", "two.g"])
 JOB = JobId(CLIENT, 7, 1)
 HEADER = Header(JOB, FIRST, 0)
 BEGIN = 1_000 * NS
-"""No clock starts with its process."""
+"""A nonzero start time, since a real clock does not start with its process."""
 
 
 def peer_of(server: str, index: int = 0) -> Peer:
@@ -31,7 +31,7 @@ def peer_of(server: str, index: int = 0) -> Peer:
 
 
 def latest_ping(node: Harness, peer: Peer) -> int:
-    """Its number, for the answer."""
+    """Return the number of the latest ping sent to the peer."""
     return max((control.number for control in node.told(peer) if isinstance(control, Ping)), default=1)
 
 
@@ -63,7 +63,7 @@ def batch_of(
 
 
 def share_of(item: int) -> Fraction:
-    """The share of a part in its message."""
+    """Return a part's weight within its message."""
     return Fraction(1, prod(step.parts for step in path_of(item)))
 
 
@@ -72,7 +72,7 @@ def upper(payload: bytes) -> bytes:
 
 
 class Server(Harness):
-    """A ServerNode of server `one` that the client, and nobody else, is linked to."""
+    """A `ServerNode` of server `one`, with only the client connected."""
 
     node: ServerNode
 
@@ -90,7 +90,7 @@ class Server(Harness):
         self.post(BatchReceived(peer, batch_of(*sequences, **more)))  # type: ignore[arg-type]
 
     def finish(self, *only: int) -> None:
-        """User code ends for these sequences, of all that was ever invoked; for all of them, where none is named."""
+        """Finish the invoked messages with these sequence numbers, or all of them if none is given."""
         for step in list(self.steps):
             for effect in step.effects:
                 if isinstance(effect, Invoke) and (not only or set(only) & set(effect.batch.sequences)):
@@ -102,14 +102,14 @@ class Server(Harness):
         return peer_of(server, index)
 
     def alive_at(self, seconds: int, *peers: Peer) -> None:
-        """Let time pass, with a Pong of each of the peers in every second."""
+        """Advance time, with a `Pong` from each peer every second."""
         for _ in range(seconds):
             self.advance(1)
             self.post(*(ControlReceived(peer, Pong(latest_ping(self, peer))) for peer in peers))
 
 
 class Client(Harness):
-    """A ClientNode; `up` brings instances, `open` a job."""
+    """A `ClientNode`. Use `up` to add instances and `open` to start a job."""
 
     node: ClientNode
 
@@ -123,7 +123,7 @@ class Client(Harness):
         return peer
 
     def down(self, server: str = "one", index: int = 0, *, silent: bool = True) -> None:
-        """Its record is gone; who died has gone silent long before."""
+        """Remove an instance from the registry. With `silent`, it stopped responding first, as a dead one does."""
         for link in self.node.instances():
             if link.instance.peer == peer_of(server, index):
                 link.suspected = silent
@@ -167,7 +167,7 @@ class Client(Harness):
         self.post(BatchReceived(peer, batch_of(*sequences, header=header, payloads=filled, statuses=statuses)))
 
     def alive(self, seconds: float, *peers: Peer, in_flight: int = 0) -> None:
-        """Let time pass in half seconds, with a Pong of each of the peers in every one."""
+        """Advance time, with a `Pong` from each peer every half second."""
         for _ in range(round(seconds * 2)):
             self.advance(0.5)
             self.post(*(ControlReceived(peer, Pong(latest_ping(self, peer), in_flight=in_flight)) for peer in peers))
@@ -182,7 +182,7 @@ class Client(Harness):
 
 
 def talk(server: Server, seconds: int, *, silent: bool = False) -> None:
-    """Let time pass, with a Ping of the client in every second."""
+    """Advance time, with a `Ping` from the client every second."""
     for _ in range(seconds):
         server.advance(1)
         if not silent:

@@ -30,7 +30,7 @@ def sent_by_peer(client: Client) -> dict[str, list[int]]:
 
 
 def two_stages(*payloads: bytes, **job: object) -> Client:
-    """A client with a job through `one` and `two`, and its messages on their way."""
+    """Return a client with a job through `one` and `two`, and its messages in flight."""
     client = Client()
     client.up("one", 0), client.up("one", 1), client.up("two")
     client.open(["one.f", "two.g"], **job)  # type: ignore[arg-type]
@@ -39,5 +39,5 @@ def two_stages(*payloads: bytes, **job: object) -> Client:
 
 
 def report_lost(client: Client, *sequences: int, instance: int = 0, suspect: bool = True) -> None:
-    """The first stage says that these were with an instance of the second that is gone."""
+    """Have the first stage report that a lost instance of the second stage held these messages."""
     client.post(ControlReceived(ONE, LostMessages(7, 1, "two", peer_of("two", instance), sequences, suspect)))

@@ -29,7 +29,7 @@ def counting(*members: Instance | StoreMember) -> StoreRecord:
 
 
 class Shelf:
-    """The primary of a store with some writes in it, and what its world tells it."""
+    """The primary of a store that has a few writes, with helpers that feed it events."""
 
     def __init__(self, *others: Instance, disk: str = "", writes: int = 2, listed: bool = True) -> None:
         self.copy = Replica(disk or ME.peer, StoreCopy.empty(EPOCH), durable=bool(disk))
@@ -43,7 +43,7 @@ class Shelf:
         self.listed, self.now, self.sequence = listed, BEGIN, 100
 
     def turn(self, ns: int = 0) -> list[Effect]:
-        """As its owner does after every event, and at every heartbeat."""
+        """Advance the primary, as its owner does after every event and heartbeat."""
         effects: list[Effect] = []
         for step in (*[HEARTBEAT_INTERVAL_NS] * (ns // HEARTBEAT_INTERVAL_NS), ns % HEARTBEAT_INTERVAL_NS):
             self.now += step
@@ -52,7 +52,7 @@ class Shelf:
         return effects
 
     def find(self, record: StoreRecord | None, *, is_old: bool = False, is_young: bool = False) -> list[StoreRecord]:
-        """The registry holds this record. Returns what is to be written there."""
+        """Report this record from the registry, and return what the primary wants to write there."""
         self.turn()
         self.primary.on_record_read(TERM, record, 9, is_old=is_old, is_young=is_young)
         return self.wants()
@@ -61,7 +61,7 @@ class Shelf:
         return [effect.record for effect in self.turn(ns) if isinstance(effect, WriteReplicaSet)]
 
     def say(self, who: Instance, version: int = 2, *, disk: str = "", error: str = "") -> list[StoreRecord]:
-        """That copy answers the last command."""
+        """Have the replica answer the last command."""
         position = Position(EPOCH if version <= 2 else TERM, version)
         state = State(TERM, disk or who.peer, bool(disk), position, EPOCH, error)
         self.primary.on_answer(who.peer, self.primary.others.by_peer[who.peer].number, state, self.now)
@@ -83,7 +83,7 @@ class Shelf:
 
 
 def in_service(*others: Instance) -> Shelf:
-    """All of them count, and are equal."""
+    """Return a serving primary whose replicas all count and are up to date."""
     shelf = Shelf(*others)
     assert shelf.find(counting(ME, *others)) == []
     for one in others:

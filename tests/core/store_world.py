@@ -50,7 +50,7 @@ LEASE = 5 * NS
 
 
 class Disk:
-    """What is for good; the copy on it keeps its name."""
+    """Durable storage. The replica on it keeps its identity across restarts."""
 
     def __init__(self, number: int) -> None:
         self.name = f"disk-{number:024x}"
@@ -67,7 +67,7 @@ class Disk:
 
 
 class Place:
-    """One process, and what the world still owes it."""
+    """One process, with the events that are still to be delivered to it."""
 
     def __init__(
         self, instance: Instance, disk: Disk | None, now: int, *, join: Join = "arrival", stands: bool = False
@@ -87,7 +87,7 @@ class Place:
 
 
 class Lead(NamedTuple):
-    """The registry's key of who leads."""
+    """The leader's key in the registry."""
 
     holder: Peer
     term: int
@@ -102,17 +102,17 @@ class World:
         self.alive: dict[Peer, Instance] = {}
         self.callers: dict[Peer, Codec] = {}
         self.heard: list[tuple[Peer, Batch]] = []
-        """What callers were told, and nobody has looked at."""
+        """The answers to callers that the test has not read yet."""
         self.wires: dict[tuple[Peer, Peer], list[Frame]] = {}
         self.apart: Peer | None = None
-        """It and the others do not hear each other; callers and the registry are there for all."""
+        """The instance that is partitioned from the others. All can still reach callers and the registry."""
         self.lead: Lead | None = None
         self.record: StoreRecord | None = None
         self.written = 0
         """The revision of the record."""
         self.revision = 1
         self.undead: list[WriteReplicaSet] = []
-        """Writes that were given up, and may come true yet."""
+        """Registry writes that timed out and may still take effect."""
 
     # -- processes ----------------------------------------------------------------------------------------------------
 
@@ -124,7 +124,7 @@ class World:
         self.tell(InstanceUp(instance))
 
     def tell(self, event: Event) -> None:
-        """News of the registry, which come some time."""
+        """Queue a registry event for later delivery."""
         for place in self.places.values():
             if place.follows:
                 place.news.append((self.now, event))
@@ -158,7 +158,7 @@ class World:
                     assert "starts empty: " not in text, text
 
     def pass_time(self, ns: int) -> None:
-        """In small steps, as for an idle process: nobody oversleeps."""
+        """Advance time in small steps, so that no process appears to have been paused."""
         self.now += ns
         for peer, place in list(self.places.items()):
             self.perform(peer, place.harness.advance(ns=self.now - place.harness.now))
@@ -175,7 +175,7 @@ class World:
                 self.post(dst, event)
 
     def synced(self, at: Peer, *, full: bool = False) -> None:
-        """The disk is through with what it was given."""
+        """Complete the disk's pending write."""
         place = self.places[at]
         persist = place.persists.pop()
         assert place.disk is not None
@@ -187,7 +187,7 @@ class World:
     # -- the registry -------------------------------------------------------------------------------------------------
 
     def write(self, enlist: WriteReplicaSet) -> int | None:
-        """Its transaction: for who leads in that term, and has seen the record as it is."""
+        """Run the transaction, which requires the current term and the current record revision."""
         if self.lead is None or self.lead.term != enlist.term or self.written != enlist.revision:
             return None
         self.revision += 1
@@ -195,13 +195,13 @@ class World:
         return self.revision
 
     def grant(self, at: Peer) -> None:
-        """Answer a question, or do as asked."""
+        """Perform the process's next registry request."""
         ask = self.places[at].asks.pop(0)
         found = StoreFound(ask.term, self.record, self.written)
         self.post(at, Enlisted(ask.term, ask.record, self.write(ask)) if isinstance(ask, WriteReplicaSet) else found)
 
     def elect(self, which: int) -> None:
-        """Where nobody leads, the `which`-th is elected; who leads has its lease renewed."""
+        """Elect the instance with index `which` if there is no leader, or else renew the leader's lease."""
         if self.lead is not None and (self.lead.holder not in self.alive or self.lead.until <= self.now):
             self.depose()
         if self.lead is None:
@@ -213,15 +213,15 @@ class World:
         self.post(self.lead.holder, Elected(self.lead.term, self.lead.until - LEASE_MARGIN_NS))
 
     def depose(self) -> None:
-        """The key is gone; its holder, if it lives, hears so some time."""
+        """Delete the leader's key. A live leader finds out later."""
         if self.lead is not None and self.lead.holder in self.places:
             self.places[self.lead.holder].news.append((self.now, Deposed()))
         self.lead = None
 
-    # -- a good moment ------------------------------------------------------------------------------------------------
+    # -- progress without faults --------------------------------------------------------------------------------------
 
-    def go_on(self) -> None:
-        """All that is under way arrives."""
+    def deliver_all(self) -> None:
+        """Deliver everything that is in transit."""
         self.elect(0)
         for peer, place in self.places.items():
             while place.news:

@@ -20,7 +20,7 @@ JOB = JobId(peer_of("client"), 5, 1)
 
 
 def append(store: StoreCopy, value: bytes, key: str = "book") -> tuple[LogEntry, int]:
-    """The entry, and how many bytes its disk is given."""
+    """Append, and return the log entry and the number of bytes written to disk."""
     version = store.version + 1
     entry = LogEntry(Position(9, version), Request(Op.APPEND, key, value), JOB, version, version)
     _, rows, _ = store.apply(entry)

@@ -17,7 +17,7 @@ PEER = SHELF.peer
 
 
 def pending() -> Backups:
-    """The one other copy was asked how far it is."""
+    """Return backups whose only replica has been asked for its position."""
     others = Backups(Replica("mine", StoreCopy(), durable=False), 5, cluster="palm", server="shelf", last_number=0)
     others.link_to([PEER], {PEER: SHELF}, BEGIN)
     others.queue_commands(BEGIN, fetched=(None, 0), has_data=True)

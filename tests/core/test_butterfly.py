@@ -45,13 +45,13 @@ from palm.core.parallel.worker import LEGACY_CONCURRENT_CREDIT, LEGACY_CREDIT
 from palm.core.peers.terms import StepDownPolicy
 from palm.core.route import parse_route
 from palm.testing.harness import NS, finished
-from tests.core.butterfly_instance import LEADER, ME, PLAIN, WORKER, Instanced
+from tests.core.butterfly_instance import LEADER, ME, PLAIN, WORKER, ButterflyHarness
 from tests.core.cast import CLIENT, FIRST, JOB, OTHER_CLIENT, batch_of, instance_of, latest_ping, peer_of, upper
 
 
 def test_worker_rejects_messages_from_clients():
     """It answers BUSY, because the leader will soon be known."""
-    node = Instanced()
+    node = ButterflyHarness()
     node.receive(0, 1)
     assert node.answers() == [(0, Status.BUSY), (1, Status.BUSY)]
     assert node.invoked() == [] and node.node.server.counters.turned_away == 2
@@ -59,7 +59,7 @@ def test_worker_rejects_messages_from_clients():
 
 def test_lone_leader_runs_messages_itself():
     """It publishes its role. Messages of one batch may finish separately."""
-    node = Instanced()
+    node = ButterflyHarness()
     node.elect(term=5)
     node.receive(0, 1)
     [invoke] = node.of(Invoke)
@@ -71,7 +71,7 @@ def test_lone_leader_runs_messages_itself():
 @pytest.mark.parametrize("drains", [False, True])
 def test_lone_leader_rejects_abandoned_messages_so_that_they_can_be_resent(drains: bool):
     """Their client was disconnected. A draining leader answers AWAY."""
-    node = Instanced()
+    node = ButterflyHarness()
     node.elect(term=5)
     node.receive(0, 1)
     (invoke,) = node.of(Invoke)
@@ -84,7 +84,7 @@ def test_lone_leader_rejects_abandoned_messages_so_that_they_can_be_resent(drain
 
 def test_leader_with_a_worker_assigns_messages_and_runs_none():
     """They carry its term, and the worker's answer goes to the client."""
-    node = Instanced()
+    node = ButterflyHarness()
     node.elect(term=5)
     node.hire(credit=2)
     node.receive(0, 1, 2)
@@ -97,7 +97,7 @@ def test_leader_with_a_worker_assigns_messages_and_runs_none():
 
 def test_leader_does_not_claim_to_hold_messages_that_are_at_a_worker():
     """They may have been lost in transit, and the client asks the worker too."""
-    node = Instanced()
+    node = ButterflyHarness()
     node.elect(term=5)
     node.hire(credit=2)
     node.receive(0, 1, 2)
@@ -107,7 +107,7 @@ def test_leader_does_not_claim_to_hold_messages_that_are_at_a_worker():
 
 def test_cancellation_reaches_the_worker_that_holds_the_message():
     """The message is not reassigned, and a queued one is dropped."""
-    node = Instanced()
+    node = ButterflyHarness()
     node.elect(term=5)
     node.hire(credit=1)
     node.receive(0, 1)
@@ -119,7 +119,7 @@ def test_cancellation_reaches_the_worker_that_holds_the_message():
 
 def test_queued_messages_of_a_disconnected_client_are_not_assigned():
     """The client resends them if it returns."""
-    node = Instanced()
+    node = ButterflyHarness()
     node.elect(term=5)
     node.hire(credit=1)
     node.receive(0, 1)
@@ -135,7 +135,7 @@ def test_queued_messages_of_a_disconnected_client_are_not_assigned():
 def test_any_message_from_a_worker_counts_as_a_sign_of_life():
     """Its `Pull` may have been lost."""
     for heartbeat in (False, True):
-        node = Instanced()
+        node = ButterflyHarness()
         node.elect(term=5)
         node.hire()
         for number in range(1, 9):
@@ -151,7 +151,7 @@ def test_any_message_from_a_worker_counts_as_a_sign_of_life():
 @pytest.mark.parametrize("scatter", [None, Policy()])
 def test_leader_counts_the_earlier_deaths_that_a_client_reports(scatter: Policy | None):
     """The third death is final, even if this leader saw only one."""
-    node = Instanced(scatter)
+    node = ButterflyHarness(scatter)
     node.elect(term=5)
     node.hire()
     node.receive(0)
@@ -163,7 +163,7 @@ def test_leader_counts_the_earlier_deaths_that_a_client_reports(scatter: Policy 
 
 def test_worker_gets_the_remaining_time_to_the_deadline():
     """The time spent waiting for a worker is subtracted."""
-    node = Instanced()
+    node = ButterflyHarness()
     node.elect(term=5)
     node.hire(credit=1)
     node.post(BatchReceived(CLIENT, batch_of(0, 1, remaining=5 * NS)))
@@ -174,7 +174,7 @@ def test_worker_gets_the_remaining_time_to_the_deadline():
 
 def test_leader_runs_built_in_functions_itself():
     """They concern the leader, and use none of its capacity."""
-    node = Instanced()
+    node = ButterflyHarness()
     node.elect(term=5)
     node.hire(credit=1)
     node.receive(0)
@@ -190,7 +190,7 @@ def test_leader_runs_built_in_functions_itself():
 
 def test_answer_for_another_term_or_an_unknown_message_is_dropped():
     """It is counted as stale."""
-    node = Instanced()
+    node = ButterflyHarness()
     node.elect(term=5)
     node.hire()
     node.receive(0)
@@ -203,7 +203,7 @@ def test_answer_for_another_term_or_an_unknown_message_is_dropped():
 
 def test_leader_does_nothing_after_its_term_expires():
     """Whichever event comes first after a pause, nothing is forwarded or assigned."""
-    node = Instanced()
+    node = ButterflyHarness()
     node.elect(term=5, seconds=3)
     node.hire(credit=1)
     node.receive(0, 1)
@@ -216,7 +216,7 @@ def test_leader_does_nothing_after_its_term_expires():
 
 def test_leader_gets_a_tick_when_its_term_expires():
     """It does not depend on another event to notice."""
-    node = Instanced()
+    node = ButterflyHarness()
     node.elect(term=5, seconds=3)
     node.advance(3.5)
     assert node.of(PublishRole) == [PublishRole("alone", 5), PublishRole("worker", 0)]
@@ -224,7 +224,7 @@ def test_leader_gets_a_tick_when_its_term_expires():
 
 def test_lone_leaders_results_are_dropped_after_its_term_expires():
     """The client has resent the messages to the next leader."""
-    node = Instanced()
+    node = ButterflyHarness()
     node.elect()
     node.receive(0)
     node.post(Deposed())
@@ -234,7 +234,7 @@ def test_lone_leaders_results_are_dropped_after_its_term_expires():
 
 def test_lease_renewal_extends_the_term():
     """The term number stays the same."""
-    node = Instanced()
+    node = ButterflyHarness()
     node.elect(term=5, seconds=3)
     node.advance(2)
     node.elect(term=5, seconds=3)
@@ -244,12 +244,12 @@ def test_lease_renewal_extends_the_term():
 
 def test_leader_steps_down_and_works_for_a_later_leader():
     """It also steps down when the registry reports that its key is gone."""
-    node = Instanced()
+    node = ButterflyHarness()
     node.elect(term=5)
     sibling = node.sibling(LEADER, "leader", 9)
     assert Dial(LEADER, sibling.address) in node.effects
     assert node.told(LEADER)[-1] == Pull(9, LEGACY_CREDIT)
-    other = Instanced()
+    other = ButterflyHarness()
     other.elect(term=5)
     other.post(Deposed())
     assert other.of(PublishRole)[-1] == PublishRole("worker", 0)
@@ -257,7 +257,7 @@ def test_leader_steps_down_and_works_for_a_later_leader():
 
 def test_draining_instance_does_not_start_leading():
     """It would exit with the messages that it accepted."""
-    node = Instanced()
+    node = ButterflyHarness()
     node.post(DrainAsked())
     node.elect()
     node.receive(0)
@@ -267,7 +267,7 @@ def test_draining_instance_does_not_start_leading():
 @pytest.mark.parametrize("once", [False, True])
 def test_draining_leader_rejects_the_messages_that_its_workers_are_running(once: bool):
     """The next leader asks the workers. At-most-once messages are not rejected."""
-    node = Instanced()
+    node = ButterflyHarness()
     node.elect()
     node.hire()
     node.receive(0, header=Header(JOB, FIRST, 0, at_most_once=once))
@@ -277,7 +277,7 @@ def test_draining_leader_rejects_the_messages_that_its_workers_are_running(once:
 
 def test_instance_does_not_work_for_a_worker_or_an_earlier_leader():
     """When the latest leader is gone, it waits for the next one."""
-    node = Instanced()
+    node = ButterflyHarness()
     node.sibling(WORKER)
     assert node.told(WORKER) == []
     node.sibling(WORKER, "leader", 9)
@@ -288,7 +288,7 @@ def test_instance_does_not_work_for_a_worker_or_an_earlier_leader():
 
 def test_worker_reports_that_it_cannot_run_anything():
     """Its leader reassigns its messages."""
-    node = Instanced(concurrent=True)
+    node = ButterflyHarness(concurrent=True)
     node.sibling(LEADER, "leader", 5)
     for why in ("ended with 1", ""):
         node.post(Unable(frozenset({"f"} if why else ()), why))
@@ -301,7 +301,7 @@ def test_worker_reports_that_it_cannot_run_anything():
 
 def test_worker_reports_a_silent_leader_in_the_registry():
     """The leader may still reach the registry. The report is cleared when it responds."""
-    node = Instanced()
+    node = ButterflyHarness()
     node.sibling(LEADER, "leader", 9)
     node.advance(2.5)
     node.post(ControlReceived(LEADER, Pong(1)))
@@ -310,7 +310,7 @@ def test_worker_reports_a_silent_leader_in_the_registry():
 
 def test_successor_does_not_wait_for_a_silent_leader_to_become_its_worker():
     """Of two instances, the reachable one starts working alone at once."""
-    node = Instanced()
+    node = ButterflyHarness()
     node.sibling(LEADER, "leader", 9)
     node.advance(2.5)
     node.sibling(LEADER)
@@ -319,8 +319,8 @@ def test_successor_does_not_wait_for_a_silent_leader_to_become_its_worker():
     assert node.invoked() == [0]
 
 
-class Doubted(Instanced):
-    """A leader whose instances complain that they do not hear it."""
+class UnreachableLeader(ButterflyHarness):
+    """A leader whose siblings report that they cannot reach it."""
 
     def __init__(self, *complaining: Peer) -> None:
         super().__init__()
@@ -333,7 +333,7 @@ class Doubted(Instanced):
         self.post(InstanceUp(replace(sibling, silent_leader=ME if complains else "")))
 
     def live(self, seconds: float) -> bool:
-        """Time passes, with a client that is heard; whether it steps aside."""
+        """Advance time with a responsive client, and return whether the leader steps down."""
         for number in range(round(2 * seconds)):
             self.post(ControlReceived(CLIENT, Ping(number + 1)))
             self.advance(0.5)
@@ -342,8 +342,8 @@ class Doubted(Instanced):
 
 def test_leader_steps_down_if_most_workers_cannot_reach_it():
     """One worker of three may itself be at fault; two are enough."""
-    assert Doubted(LEADER, WORKER).live(1.5)
-    assert not Doubted(WORKER).live(10)
+    assert UnreachableLeader(LEADER, WORKER).live(1.5)
+    assert not UnreachableLeader(WORKER).live(10)
 
 
 def test_leader_steps_down_after_exactly_a_second_of_complaints():
@@ -356,7 +356,7 @@ def test_leader_steps_down_after_exactly_a_second_of_complaints():
 
 def test_worker_reports_that_a_caller_cannot_reach_the_leader():
     """The report lasts for as long as the caller repeats it."""
-    node = Instanced()
+    node = ButterflyHarness()
     node.sibling(LEADER, "leader", 9)
     node.post(ControlReceived(CLIENT, Ping(1, unheard=LEADER)), ControlReceived(CLIENT, Ping(2)))
     assert node.of(PublishRole) == [
@@ -367,7 +367,7 @@ def test_worker_reports_that_a_caller_cannot_reach_the_leader():
 
 def test_leader_steps_down_if_most_instances_report_a_caller_that_cannot_reach_it():
     """This also applies with two instances, even if another client can reach it."""
-    node = Doubted()
+    node = UnreachableLeader()
     for peer, missed in ((LEADER, ME), (WORKER, "")):
         node.post(
             InstanceUp(
@@ -380,7 +380,7 @@ def test_leader_steps_down_if_most_instances_report_a_caller_that_cannot_reach_i
 
 
 def test_of_two_partitioned_instances_the_one_that_clients_reach_leads():
-    node = Doubted(WORKER)
+    node = UnreachableLeader(WORKER)
     node.post(InstanceDown("one", LEADER))
     assert not node.live(10)
     node.advance(3)
@@ -389,7 +389,7 @@ def test_of_two_partitioned_instances_the_one_that_clients_reach_leads():
 
 def test_paused_leader_catches_up_before_it_considers_stepping_down():
     """The workers complain about the pause, and withdraw that when it resumes."""
-    node = Doubted()
+    node = UnreachableLeader()
     node.now += 4 * NS
     node.complain(LEADER)
     node.complain(WORKER)
@@ -400,7 +400,7 @@ def test_paused_leader_catches_up_before_it_considers_stepping_down():
 
 def test_paused_leader_checks_before_resuming_during_a_registry_outage():
     """Another leader may have been elected during the pause."""
-    node = Instanced()
+    node = ButterflyHarness()
     node.elect(term=5, seconds=5)
     node.post(InTouch(0))
     node.advance(20)
@@ -414,7 +414,7 @@ def test_paused_leader_checks_before_resuming_during_a_registry_outage():
 
 def test_worker_runs_its_leaders_messages_and_answers_the_leader():
     """Each runs once, under the leader's term."""
-    node = Instanced()
+    node = ButterflyHarness()
     node.sibling(LEADER, "leader", 5)
     leg = PLAIN.on(Leg.TO_WORKER, 5)
     node.receive(0, 1, header=leg, peer=LEADER)
@@ -430,7 +430,7 @@ def test_worker_runs_its_leaders_messages_and_answers_the_leader():
 
 def test_worker_ignores_messages_of_an_ended_job_or_another_server():
     """Its leader does not know yet."""
-    node = Instanced()
+    node = ButterflyHarness()
     node.sibling(LEADER, "leader", 5)
     node.receive(0, header=Header(JOB, parse_route("two.f"), 0).on(Leg.TO_WORKER, 5), peer=LEADER)
     node.post(ControlReceived(CLIENT, Over(JOB.incarnation, JOB.number)))
@@ -440,7 +440,7 @@ def test_worker_ignores_messages_of_an_ended_job_or_another_server():
 
 def test_worker_does_not_report_unstarted_messages_of_an_ended_job():
     """The leader is told of the end too."""
-    node = Instanced()
+    node = ButterflyHarness()
     node.sibling(LEADER, "leader", 5)
     node.receive(0, header=PLAIN.on(Leg.TO_WORKER, 5), peer=LEADER)
     [invoke] = node.of(Invoke)
@@ -451,7 +451,7 @@ def test_worker_does_not_report_unstarted_messages_of_an_ended_job():
 
 def test_worker_keeps_running_messages_for_a_client_that_only_its_leader_reaches():
     """It forgets the client some time afterwards."""
-    node = Instanced()
+    node = ButterflyHarness()
     node.sibling(LEADER, "leader", 5)
     leg = Header(JobId(OTHER_CLIENT, 7, 1), FIRST, 0).on(Leg.TO_WORKER, 5)
     node.receive(0, header=leg, peer=LEADER)
@@ -468,7 +468,7 @@ def test_worker_keeps_running_messages_for_a_client_that_only_its_leader_reaches
 
 def test_message_sent_by_two_leaders_is_answered_to_the_later_one():
     """It runs once."""
-    node = Instanced()
+    node = ButterflyHarness()
     for term in (5, 6):
         node.sibling(LEADER, "leader", term)
         node.receive(0, header=PLAIN.on(Leg.TO_WORKER, term), peer=LEADER)
@@ -478,7 +478,7 @@ def test_message_sent_by_two_leaders_is_answered_to_the_later_one():
 
 def test_worker_tells_its_leader_the_round_trip_time():
     """The leader does not ping its workers, and needs the time to size their windows."""
-    node = Instanced()
+    node = ButterflyHarness()
     node.sibling(LEADER, "leader", 5)
     node.advance(0.7)
     node.post(ControlReceived(LEADER, Pong(latest_ping(node, LEADER))))
@@ -488,7 +488,7 @@ def test_worker_tells_its_leader_the_round_trip_time():
 
 def test_worker_batches_its_answers_while_it_has_other_work():
     """The delay is short."""
-    node = Instanced()
+    node = ButterflyHarness()
     node.sibling(LEADER, "leader", 5)
     node.receive(0, 1, 2, header=PLAIN.on(Leg.TO_WORKER, 5), peer=LEADER)
     [invoke] = node.of(Invoke)
@@ -501,7 +501,7 @@ def test_worker_batches_its_answers_while_it_has_other_work():
 
 def test_pending_answers_survive_a_record_update_but_not_a_change_of_leader():
     """The leader may only have moved. A new leader asks again."""
-    node = Instanced()
+    node = ButterflyHarness()
     node.sibling(LEADER, "leader", 5)
     node.receive(0, 1, 2, 3, header=PLAIN.on(Leg.TO_WORKER, 5), peer=LEADER)
     [invoke] = node.of(Invoke)
@@ -521,7 +521,7 @@ def test_pending_answers_survive_a_record_update_but_not_a_change_of_leader():
 
 def test_worker_disconnects_from_the_previous_leader():
     """It stays connected if the same instance is elected again."""
-    node = Instanced()
+    node = ButterflyHarness()
     node.sibling(LEADER, "leader", 5)
     node.sibling(LEADER, "leader", 6)
     assert node.of(HangUp) == []
@@ -531,7 +531,7 @@ def test_worker_disconnects_from_the_previous_leader():
 
 def test_worker_that_rejected_an_at_most_once_message_ignores_a_duplicate_as_leader():
     """The client has sent it to another instance since."""
-    node, once = Instanced(), Header(JOB, FIRST, 0, at_most_once=True)
+    node, once = ButterflyHarness(), Header(JOB, FIRST, 0, at_most_once=True)
     node.receive(0, header=once)
     node.elect()
     node.receive(0, header=once)
@@ -542,7 +542,7 @@ def test_worker_that_rejected_an_at_most_once_message_ignores_a_duplicate_as_lea
 
 def test_draining_worker_asks_for_no_more_work():
     """It says so at once, and finishes what it has."""
-    node = Instanced()
+    node = ButterflyHarness()
     node.sibling(LEADER, "leader", 5)
     node.receive(0, header=PLAIN.on(Leg.TO_WORKER, 5), peer=LEADER)
     node.post(DrainAsked())
@@ -553,7 +553,7 @@ def test_draining_worker_asks_for_no_more_work():
 
 def test_worker_sends_one_pull_per_heartbeat():
     """Extra ticks do not add more."""
-    node = Instanced()
+    node = ButterflyHarness()
     node.sibling(LEADER, "leader", 5)
     node.forget()
     for _ in range(20):
@@ -564,7 +564,7 @@ def test_worker_sends_one_pull_per_heartbeat():
 
 def test_worker_ignores_older_terms_and_unknown_leaders():
     """A deposed leader is neither obeyed nor answered."""
-    node = Instanced()
+    node = ButterflyHarness()
     node.sibling(LEADER, "leader", 5)
     node.receive(0, header=PLAIN.on(Leg.TO_WORKER, 4), peer=LEADER)
     node.receive(0, header=PLAIN.on(Leg.TO_WORKER, 6), peer=WORKER)
@@ -574,7 +574,7 @@ def test_worker_ignores_older_terms_and_unknown_leaders():
 
 def test_worker_answers_the_next_leader_from_its_dedup_table():
     """It does not rerun a message for a new leader."""
-    node = Instanced()
+    node = ButterflyHarness()
     node.sibling(LEADER, "leader", 5)
     node.receive(0, header=PLAIN.on(Leg.TO_WORKER, 5), peer=LEADER)
     node.run()
@@ -588,7 +588,7 @@ def test_worker_answers_the_next_leader_from_its_dedup_table():
 
 def test_elected_worker_answers_clients_from_its_dedup_table():
     """Both roles share the table."""
-    node = Instanced()
+    node = ButterflyHarness()
     node.sibling(LEADER, "leader", 5)
     node.receive(0, header=PLAIN.on(Leg.TO_WORKER, 5), peer=LEADER)
     node.run()
@@ -605,7 +605,7 @@ def test_elected_worker_answers_clients_from_its_dedup_table():
 
 def test_lone_leader_runs_a_lost_workers_messages_after_a_delay():
     """They may have crashed the worker."""
-    node = Instanced()
+    node = ButterflyHarness()
     node.elect(term=5)
     node.hire(credit=1)
     node.receive(0)
@@ -621,7 +621,7 @@ def test_lone_leader_runs_a_lost_workers_messages_after_a_delay():
 @pytest.mark.parametrize("known", ["before", "after"])
 def test_leader_waits_for_a_registered_worker(known: str):
     """Otherwise a poison message would crash one leader after another. The wait is limited."""
-    node = Instanced()
+    node = ButterflyHarness()
     if known == "before":
         node.sibling(WORKER)
     node.elect(term=5)
@@ -636,7 +636,7 @@ def test_leader_waits_for_a_registered_worker(known: str):
 
 def test_leader_waits_for_each_worker_only_once():
     """An update to the same worker's record does not restart the wait."""
-    node = Instanced()
+    node = ButterflyHarness()
     node.elect()
     node.sibling(WORKER)
     node.receive(0)
@@ -648,7 +648,7 @@ def test_leader_waits_for_each_worker_only_once():
 
 
 def test_recently_responsive_worker_that_loses_its_lease_leaves_no_suspects():
-    node = Instanced()
+    node = ButterflyHarness()
     node.advance(10)
     node.elect(term=5)
     node.hire(credit=1)
@@ -659,7 +659,7 @@ def test_recently_responsive_worker_that_loses_its_lease_leaves_no_suspects():
 
 def test_resent_message_goes_to_the_same_worker_again():
     """The message or its answer may have been lost, and the worker deduplicates."""
-    node = Instanced()
+    node = ButterflyHarness()
     node.elect(term=5)
     node.hire()
     node.receive(0)
@@ -675,7 +675,7 @@ def test_resent_message_goes_to_the_same_worker_again():
 
 def test_bounced_repeat_does_not_free_the_message():
     """The first copy may have crashed the worker, which counts once the worker is lost."""
-    node = Instanced()
+    node = ButterflyHarness()
     node.elect(term=5)
     node.hire(credit=1)
     node.receive(0)
@@ -692,7 +692,7 @@ def test_bounced_repeat_does_not_free_the_message():
 
 def test_bounced_at_most_once_message_is_reassigned_however_late_the_bounce():
     """It is never repeated, so it was the only copy that bounced."""
-    node = Instanced()
+    node = ButterflyHarness()
     node.elect(term=5)
     node.hire(credit=1)
     node.receive(0, header=Header(JOB, FIRST, 0, at_most_once=True))
@@ -704,7 +704,7 @@ def test_bounced_at_most_once_message_is_reassigned_however_late_the_bounce():
 
 def test_results_from_an_earlier_term_are_dropped():
     """A lone leader that is re-elected does not answer for what it ran before."""
-    node = Instanced()
+    node = ButterflyHarness()
     node.elect(term=5)
     node.receive(0)
     (invoke,) = node.of(Invoke)
@@ -719,7 +719,7 @@ def test_results_from_an_earlier_term_are_dropped():
 
 def test_result_from_before_a_pause_does_not_answer_a_later_message():
     """A lone leader may resume the same term while an old call is still running."""
-    node = Instanced()
+    node = ButterflyHarness()
     node.elect(term=5, seconds=3)
     node.receive(0)
     (before,) = node.of(Invoke)
@@ -733,7 +733,7 @@ def test_result_from_before_a_pause_does_not_answer_a_later_message():
 
 def test_worker_answers_its_leader_for_messages_that_ended_for_the_client():
     """The leader counts them against the worker until it is told."""
-    node = Instanced()
+    node = ButterflyHarness()
     node.sibling(LEADER, "leader", 5)
     leg = PLAIN.on(Leg.TO_WORKER, 5)
     node.receive(0, header=leg, peer=LEADER)
@@ -744,7 +744,7 @@ def test_worker_answers_its_leader_for_messages_that_ended_for_the_client():
 
 def test_leader_forwards_a_workers_many_results_as_parts():
     """The worker supplies the id of the execution."""
-    node = Instanced()
+    node = ButterflyHarness()
     node.elect(term=5)
     node.hire()
     node.receive(0)
@@ -760,7 +760,7 @@ def test_leader_forwards_a_workers_many_results_as_parts():
 
 def test_worker_sends_many_results_to_its_leader_unsplit():
     """A duplicate is answered from the dedup table."""
-    node = Instanced()
+    node = ButterflyHarness()
     node.sibling(LEADER, "leader", 5)
     leg = PLAIN.on(Leg.TO_WORKER, 5)
     node.receive(0, header=leg, peer=LEADER)
@@ -771,7 +771,7 @@ def test_worker_sends_many_results_to_its_leader_unsplit():
 
 
 def test_leader_tracks_its_own_server_when_it_is_also_the_next_stage():
-    node = Instanced()
+    node = ButterflyHarness()
     node.elect(term=5)
     node.receive(0, header=Header(JOB, parse_route(["one.f", "one.g"]), 0))
     node.run()
@@ -784,7 +784,7 @@ def test_leader_tracks_its_own_server_when_it_is_also_the_next_stage():
 
 def test_lone_leader_never_reuses_a_ticket_across_terms():
     """So the parts of two executions are never mixed."""
-    node = Instanced()
+    node = ButterflyHarness()
     for term in (5, 9):
         node.elect(term=term)
         node.receive(0)

@@ -16,28 +16,28 @@ from palm.core.message import (
     TaskKind,
 )
 from palm.testing.harness import NS
-from tests.core.butterfly_instance import LEADER, PLAIN, WORKER, Instanced
+from tests.core.butterfly_instance import LEADER, PLAIN, WORKER, ButterflyHarness
 from tests.core.cast import CLIENT, JOB, batch_of
 
 MANY = Split(77, ((0, b"a"), (0, b"b")))
 FIRST_PART, SECOND_PART = (Part(0, (FanOut(0, 77, place, 2),)) for place in (0, 1))
 
 
-def told(node: Instanced, task: TaskKind, *sequences: int, payloads: list[Payload], many: bool = False) -> None:
+def told(node: ButterflyHarness, task: TaskKind, *sequences: int, payloads: list[Payload], many: bool = False) -> None:
     """The worker answers a task."""
     header = PLAIN.doing(task, sequences[0]).on(Leg.FROM_WORKER, 5)
     statuses: list[int] | None = [Status.MANY] * len(sequences) if many else None
     node.post(BatchReceived(WORKER, batch_of(*sequences, header=header, payloads=payloads, statuses=statuses)))
 
 
-def asked(node: Instanced) -> list[tuple[int, list[int]]]:
-    """What the worker was asked to do."""
+def asked(node: ButterflyHarness) -> list[tuple[int, list[int]]]:
+    """Return the tasks that were sent to the worker."""
     return [(send.batch.header.task, send.batch.sequences) for send in node.of(Send) if send.peer == WORKER]
 
 
-def scattering(policy: Policy = Policy()) -> Instanced:
+def scattering(policy: Policy = Policy()) -> ButterflyHarness:
     """A leader with a worker that has scattered message 0."""
-    node = Instanced(policy)
+    node = ButterflyHarness(policy)
     node.elect(term=5)
     node.hire(credit=4)
     node.receive(0)
@@ -59,7 +59,7 @@ def test_leader_assigns_scatter_parts_and_gather_to_workers():
 
 def test_lone_leader_scatters_and_gathers_by_itself():
     """The tasks run one after another."""
-    node = Instanced(Policy())
+    node = ButterflyHarness(Policy())
     node.elect(term=5)
     node.receive(0)
     for outcome in (MANY, b"A", b"AB"):
@@ -143,7 +143,7 @@ def test_leader_that_steps_down_forgets_half_finished_messages():
 
 def test_worker_deduplicates_each_task_separately():
     """It may have run the scatter, a part and the gather of one message."""
-    node = Instanced()
+    node = ButterflyHarness()
     node.sibling(LEADER, "leader", 5)
     for task, item in ((TaskKind.SCATTER, 0), (TaskKind.PART, FIRST_PART), (TaskKind.GATHER, 0), (TaskKind.RUN, 0)):
         header = PLAIN.doing(task, item).on(Leg.TO_WORKER, 5)

@@ -402,7 +402,7 @@ def test_cancelled_suspect_makes_room_for_the_next(monkeypatch: pytest.MonkeyPat
     assert [item.payload for item in client.sent_to(other)] == [b"a", b"b"]
 
 
-# -- hearts and words -------------------------------------------------------------------------------------------------
+# -- heartbeats and descriptions --------------------------------------------------------------------------------------
 
 
 def test_heartbeats_list_the_open_jobs() -> None:

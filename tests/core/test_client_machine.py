@@ -35,12 +35,12 @@ SERVERS = st.sampled_from(["one", "two"])
 
 
 def payload_of(sequence: int) -> bytes:
-    """Small ones, and large ones after each other."""
+    """Return the payload of a message. Most are small, and some consecutive ones are large."""
     return (b"%d" % sequence).ljust(LARGE if sequence // 4 % 2 else 0)
 
 
 class ClientMachine(RuleBasedStateMachine):
-    """Job 1: with a deadline; job 2: at most once; job 3: neither. All on the route `one.f two.g`."""
+    """Three jobs on the route `one.f two.g`: job 1 has a deadline, job 2 is at-most-once, and job 3 is plain."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -57,16 +57,16 @@ class ClientMachine(RuleBasedStateMachine):
         self.untaken: dict[int, list[tuple[int, int]]] = {1: [], 2: [], 3: []}  # (status, bytes)
         self.source_over: set[int] = set()
         self.over: set[int] = set()
-        self.once: Counter[int] = Counter()  # of job 2: how often each may be sent
+        self.once: Counter[int] = Counter()  # how often each message of job 2 may be sent
         for number, more in ((1, {"deadline_s": 40.0}), (2, {"at_most_once": True}), (3, {})):
             self.client.open(ROUTE, number=number, window=WINDOW, window_bytes=WINDOW_BYTES, **more)
 
     def post(self, *events: Event) -> None:
         for event in events:
-            self.take(self.client.post(event))
+            self.check_effects(self.client.post(event))
 
-    def take(self, effects: list[Effect]) -> None:
-        """What the node asks for, in order, against the model."""
+    def check_effects(self, effects: list[Effect]) -> None:
+        """Check the node's effects against the model, in order."""
         for effect in effects:
             if isinstance(effect, Send):
                 number = effect.batch.header.job.number
@@ -104,7 +104,7 @@ class ClientMachine(RuleBasedStateMachine):
                 assert effect.error is None and effect.number not in self.over
                 self.over.add(effect.number)
 
-    # -- what happens -------------------------------------------------------------------------------------------------
+    # -- rules --------------------------------------------------------------------------------------------------------
 
     @rule(server=SERVERS)
     def instance_up(self, server: str) -> None:
@@ -137,7 +137,7 @@ class ClientMachine(RuleBasedStateMachine):
         self.post(self.pong(peer))
 
     def pong(self, peer: Peer) -> ControlReceived:
-        """An instance with two messages is at one of them for long."""
+        """Return a `Pong`. An instance that holds two messages reports being blocked by one."""
         in_flight = self.in_flight[peer]
         busy_us = 2_000_000 * (in_flight == 2)
         return ControlReceived(peer, Pong(latest_ping(self.client, peer), in_flight=in_flight, busy_us=busy_us))
@@ -162,7 +162,7 @@ class ClientMachine(RuleBasedStateMachine):
     @precondition(lambda self: self.sends)
     @rule(data=st.data(), statuses=st.lists(st.sampled_from(ANSWERS), min_size=8, max_size=8), twice=st.booleans())
     def answer(self, data: st.DataObject, statuses: list[Status], twice: bool) -> None:
-        """Some of a batch that was sent at any time are answered, by the first stage or the last."""
+        """Answer some messages of any batch sent so far, from the first or the last stage."""
         send = self.sends[data.draw(st.integers(0, len(self.sends) - 1))]
         some = data.draw(st.lists(st.sampled_from(send.batch.sequences), min_size=1, max_size=8, unique=True))
         job = send.batch.header.job
@@ -180,7 +180,7 @@ class ClientMachine(RuleBasedStateMachine):
     @precondition(lambda self: self.sends)
     @rule(data=st.data())
     def answer_together(self, data: st.DataObject) -> None:
-        """Consecutive messages of a batch have their results at one moment."""
+        """Answer consecutive messages of a batch together."""
         send = self.sends[data.draw(st.integers(0, len(self.sends) - 1))]
         first = data.draw(st.integers(0, len(send.batch) - 1))
         some = send.batch.sequences[first : data.draw(st.integers(first + 1, len(send.batch)))]
@@ -206,7 +206,7 @@ class ClientMachine(RuleBasedStateMachine):
         while seconds > 0:
             step = min(seconds, 0.5)
             seconds -= step
-            self.take(self.client.advance(step))
+            self.check_effects(self.client.advance(step))
             if beating:
                 self.post(*map(self.pong, self.up))
 
@@ -223,7 +223,7 @@ class ClientMachine(RuleBasedStateMachine):
             self.post(Cancelled(number))
             assert len(self.ends[number]) == self.sent[number]
 
-    # -- what holds ---------------------------------------------------------------------------------------------------
+    # -- invariants ---------------------------------------------------------------------------------------------------
 
     @invariant()
     def the_ledger_adds_up(self) -> None:
@@ -269,13 +269,13 @@ class ClientMachine(RuleBasedStateMachine):
             assert (number in self.over) == done
 
     def teardown(self) -> None:
-        """Healed: whatever happened, every message ends, and every job."""
+        """Heal all faults, and check that every message and job ends."""
         self.in_flight.clear()
         for server in ("one", "two"):
-            self.start(server)  # those that are there may have said that they drain
+            self.start(server)  # the existing instances may be draining
         self.source_over |= {1, 2, 3}
         self.post(*(SourceEnded(number) for number in (1, 2, 3)))
-        # What is with an instance when it falls silent comes back after at most 20 s; what may not, after 12 of those.
+        # A message at a silent instance is resent within 20 s. An at-most-once one fails within 12 such timeouts.
         for _ in range(600):
             sends, self.sends = self.sends, []
             for send in sends:

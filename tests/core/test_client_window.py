@@ -144,7 +144,7 @@ def test_withheld_payloads_are_requested_again_once_there_is_room() -> None:
     assert client.of(Demand) == [Demand(1, 2, until_bytes=1_200 + 1_000 - 6)]
 
 
-# -- turned away ------------------------------------------------------------------------------------------------------
+# -- rejections -------------------------------------------------------------------------------------------------------
 
 
 def test_rejected_message_waits_until_the_instance_has_room() -> None:

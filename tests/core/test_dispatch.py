@@ -81,7 +81,7 @@ def test_messages_of_a_drained_worker_are_reassigned_together():
 
 
 def died_with(dispatch: Dispatch, *sequences: int, times: int) -> None:
-    """As many workers died as they had just these."""
+    """Have `times` workers die while holding exactly these messages."""
     dispatch.add(1, batch_of(*sequences), None)
     for number in range(times):
         worker = Peer(f"worker-{number}-0000000000")
@@ -155,7 +155,7 @@ def test_idle_workers_run_suspects_too():
 
 
 def suspect(dispatch: Dispatch, sequence: int, *, deaths: int) -> None:
-    """A message that comes with its deaths."""
+    """Add a message that arrives with recorded deaths."""
     batch = batch_of(sequence)
     batch.deaths = tuple(Death(ROUTE[0].server, Peer(name * 16)) for name in "xy"[:deaths])
     dispatch.add(9, batch, None)
@@ -390,9 +390,10 @@ def test_duplicate_return_of_an_at_most_once_message_is_ignored():
     assert again.attempts == [2] and not dispatch.waiting
 
 
-class Shifts(RuleBasedStateMachine):
-    """Workers come, ask, answer, leave and die, and clients give up; every message ends once, and nobody has more than
-    it asked for."""
+class DispatchMachine(RuleBasedStateMachine):
+    """Workers join, pull, answer, drain and die, and clients cancel. Every message must end exactly once, and no worker
+    may exceed its credit.
+    """
 
     def __init__(self) -> None:
         super().__init__()
@@ -460,7 +461,7 @@ class Shifts(RuleBasedStateMachine):
     @precondition(lambda self: self.open)
     @rule(data=st.data())
     def cancel(self, data: st.DataObject) -> None:
-        """What nobody has is over, and workers keep what they have: it counts as theirs until they say otherwise."""
+        """Cancel messages. Queued ones end, and assigned ones count against their worker until it answers."""
         some = data.draw(st.sets(st.sampled_from(sorted(self.open)), min_size=1))
         ended, workers = self.dispatch.cancel(HEADER.job, some)
         assert sorted(one for each in ended for one in each.sequences) == sorted(some - self.needless)
@@ -487,7 +488,7 @@ class Shifts(RuleBasedStateMachine):
             assert any(self.has.values())
 
     def teardown(self) -> None:
-        """One healthy worker is enough to end all that is open."""
+        """Check that one healthy worker can finish all open messages."""
         worker = Peer("worker-last-0000000000")
         for one in list(self.has):
             self.limit[one] = 0
@@ -508,8 +509,8 @@ class Shifts(RuleBasedStateMachine):
         assert not self.open
 
 
-TestShifts = Shifts.TestCase
-TestShifts.settings = settings(max_examples=60, stateful_step_count=40, deadline=None)
+TestDispatchMachine = DispatchMachine.TestCase
+TestDispatchMachine.settings = settings(max_examples=60, stateful_step_count=40, deadline=None)
 
 
 # -- parts ------------------------------------------------------------------------------------------------------------

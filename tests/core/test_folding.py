@@ -169,7 +169,7 @@ def test_all_parts_of_a_message_are_packed_into_one_payload() -> None:
 
 
 def called(rows: list[tuple[bytes, ...]]) -> list[object]:
-    """What a process gives that has `joined`."""
+    """Return the outcomes of calling `joined` on each row."""
     results: list[object] = []
     for row in rows:
         try:

@@ -27,7 +27,7 @@ LEASE = 5 * NS
 
 
 class Key(NamedTuple):
-    """Who leads a server, as the registry has it."""
+    """A server's leader key in the registry."""
 
     holder: Peer
     term: int
@@ -40,7 +40,7 @@ class Groups(System):
         self.keys: dict[str, Key] = {}
         self.revision = 0
         self.leads_until: dict[int, int] = {}
-        """Until when who leads in a term may act, as far as it can know."""
+        """For each term, until when its leader believes that it may act."""
         self.registry_unreachable: dict[Peer, None] = {}
 
     # -- the world ----------------------------------------------------------------------------------------------------
@@ -55,7 +55,7 @@ class Groups(System):
         super().start(server)
         (peer,) = set(self.alive) - before
         place = self.places[peer]
-        # An instance of a group follows its own name.
+        # An instance of a parallel server watches its own server.
         place.follows.append(server)
         place.news += [InstanceUp(sibling) for sibling in self.alive.values() if sibling.server == server]
         place.news.append(Listed(server))
@@ -72,7 +72,7 @@ class Groups(System):
         super().perform(at, effects)
 
     def vacate(self, server: str) -> None:
-        """The key is gone, if its holder is or its lease has ended; a holder that lives is told, some time."""
+        """Delete the key if its holder is gone or its lease has expired. A live holder finds out later."""
         key = self.keys.get(server)
         if key is not None and (key.holder not in self.alive or key.until <= self.now):
             del self.keys[server]
@@ -84,15 +84,15 @@ class Groups(System):
             super().hear_at(peer)
 
     def renewals(self) -> None:
-        """What each hears when it renews its lease."""
+        """Deliver the result of each instance's lease renewal."""
         for peer in self.alive:
             self.post(peer, InTouch(0 if peer in self.registry_unreachable else self.now + LEASE // 2))
 
-    # -- what happens -------------------------------------------------------------------------------------------------
+    # -- rules --------------------------------------------------------------------------------------------------------
 
     @rule(server=st.sampled_from(SERVERS), which=st.integers(0, 2))
     def campaign(self, server: str, which: int) -> None:
-        """Where nobody leads somebody is elected; who leads has its lease renewed."""
+        """Elect an instance if there is no leader, or else renew the leader's lease."""
         self.vacate(server)
         here = [
             peer for peer, one in self.alive.items() if one.server == server and peer not in self.registry_unreachable
@@ -112,7 +112,7 @@ class Groups(System):
     @precondition(lambda self: self.keys)
     @rule(data=st.data())
     def resign(self, data: st.DataObject) -> None:
-        """A leader makes room: it knows so first."""
+        """Have a leader resign. It knows before the others do."""
         server = data.draw(st.sampled_from(sorted(self.keys)))
         if self.keys[server].holder in self.registry_unreachable:
             return
@@ -123,7 +123,7 @@ class Groups(System):
 
     @rule(server=st.sampled_from(SERVERS), which=st.integers(0, 2))
     def lapse(self, server: str, which: int) -> None:
-        """The lease of an instance that lives ends: to the others it is lost, goes on for a while, and comes back."""
+        """Expire a live instance's lease. The others see it as lost while it keeps running, and it registers again."""
         here = [peer for peer, instance in self.alive.items() if instance.server == server]
         if which < len(here) and self.deaths[server] < MAX_DEATHS - 1:
             peer = here[which]
@@ -137,7 +137,7 @@ class Groups(System):
     @precondition(lambda self: self.alive)
     @rule(data=st.data(), some=st.booleans(), seconds=st.sampled_from([0.01, 6.0]))
     def cut_off(self, data: st.DataObject, some: bool, seconds: float) -> None:
-        """The registry is away, or out of reach for some; perhaps for longer than a lease by now."""
+        """Make the registry unreachable for some or all instances, possibly for longer than a lease."""
         peers = sorted(self.alive)
         for peer in data.draw(st.lists(st.sampled_from(peers), unique=True)) if some else peers:
             self.registry_unreachable[peer] = None
@@ -146,9 +146,9 @@ class Groups(System):
     @precondition(lambda self: self.registry_unreachable)
     @rule(really=st.integers(0, 3))
     def reach(self, really: int = 0) -> None:
-        """All reach it again, and learn first what became of their leases."""
+        """Make the registry reachable again. Each instance first learns what happened to its lease."""
         if really:
-            return  # it is away for longer than most other things take
+            return  # outages last longer than most other steps
         back, self.registry_unreachable = self.registry_unreachable, {}
         for peer in back:
             if peer in self.alive:

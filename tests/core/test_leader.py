@@ -21,7 +21,7 @@ ME, WORKER, OTHER = peer_of("one"), peer_of("one", 1), peer_of("one", 2)
 
 
 def leading(*, expects: bool = False, deaths: tuple[Death, ...] = ()) -> Lead:
-    """A leader with one message, which `deaths` speak against."""
+    """Return a leader with one message that has these recorded deaths."""
     lead = Lead(ME, 5, 4, BEGIN, expects=expects)
     batch = batch_of(0)
     batch.deaths = deaths
@@ -29,8 +29,8 @@ def leading(*, expects: bool = False, deaths: tuple[Death, ...] = ()) -> Lead:
     return lead
 
 
-def available_for(lead: Lead, now: int) -> list[Peer]:
-    """Look around, and hand out: who gets something."""
+def assigned_workers(lead: Lead, now: int) -> list[Peer]:
+    """Run the leader's timers and assignment, and return the workers that get a message."""
     lead.tick(now)
     effects, _ = lead.hand_out(now)
     return [effect.peer if isinstance(effect, Send) else ME for effect in effects]
@@ -39,9 +39,9 @@ def available_for(lead: Lead, now: int) -> list[Peer]:
 @pytest.mark.parametrize(("waits", "deaths"), [(WORKER_WAIT_NS, ()), (SUSPECT_WORKER_WAIT_NS, (Death("one", WORKER),))])
 def test_leader_waits_for_a_registered_worker_and_then_works_itself(waits: int, deaths: tuple[Death, ...]) -> None:
     """It waits longer before running suspects."""
-    assert available_for(leading(expects=True, deaths=deaths), BEGIN + waits - 1) == []
-    assert available_for(leading(expects=True, deaths=deaths), BEGIN + waits) == [ME]
-    assert available_for(leading(deaths=deaths), BEGIN) == [ME], "nobody else is there"
+    assert assigned_workers(leading(expects=True, deaths=deaths), BEGIN + waits - 1) == []
+    assert assigned_workers(leading(expects=True, deaths=deaths), BEGIN + waits) == [ME]
+    assert assigned_workers(leading(deaths=deaths), BEGIN) == [ME], "nobody else is there"
 
 
 def test_silent_worker_is_paused_and_then_lost_after_a_lease() -> None:
@@ -50,10 +50,10 @@ def test_silent_worker_is_paused_and_then_lost_after_a_lease() -> None:
         lead = leading()
         lead.on_pull(WORKER, Pull(5, 4), BEGIN)
         lead.tick(BEGIN + HEARTBEAT_INTERVAL_NS), lead.tick(BEGIN + 2 * HEARTBEAT_INTERVAL_NS)
-        assert available_for(lead, BEGIN + SUSPECT_AFTER_NS + late) == expected
+        assert assigned_workers(lead, BEGIN + SUSPECT_AFTER_NS + late) == expected
     assert lead.silent(BEGIN + WORKER_LOST_AFTER_NS) == [] and lead.silent(BEGIN + WORKER_LOST_AFTER_NS + 1) == [WORKER]
     lead.on_message(WORKER, BEGIN + SUSPECT_AFTER_NS + 1)
-    assert available_for(lead, BEGIN + SUSPECT_AFTER_NS + 1) == [WORKER]
+    assert assigned_workers(lead, BEGIN + SUSPECT_AFTER_NS + 1) == [WORKER]
 
 
 def test_leaders_own_pause_does_not_count_as_worker_silence() -> None:
@@ -79,7 +79,7 @@ def test_recently_responsive_worker_leaves_no_suspects() -> None:
     ):
         lead = leading()
         lead.on_pull(WORKER, Pull(5, 4), BEGIN)
-        assert available_for(lead, BEGIN) == [WORKER]
+        assert assigned_workers(lead, BEGIN) == [WORKER]
         assert lead.lost(WORKER, BEGIN + silent, died=True, proven=proven)[1] == marked
 
 
@@ -89,24 +89,24 @@ def test_messages_of_an_unable_worker_are_reassigned(others: list[Peer]) -> None
     lead = leading()
     lead.enqueue(Invoke(1, batch_of(1, header=Header(JOB, FIRST, 0, at_most_once=True)), None))
     lead.on_pull(WORKER, Pull(5, 4), BEGIN)
-    assert available_for(lead, BEGIN) == [WORKER, WORKER]
+    assert assigned_workers(lead, BEGIN) == [WORKER, WORKER]
     for other in others:
         lead.on_pull(other, Pull(5, 4), BEGIN)
     lead.on_pull(WORKER, Pull(5, 0, unable=True), BEGIN)
-    assert available_for(lead, BEGIN) == (others or [ME])
+    assert assigned_workers(lead, BEGIN) == (others or [ME])
     assert lead.dispatch.workers[WORKER].has == 1 and lead.role == ("leader" if others else "alone")
     lead.enqueue(Invoke(2, batch_of(2), None))
-    assert available_for(lead, BEGIN) == (others or [ME])
+    assert assigned_workers(lead, BEGIN) == (others or [ME])
 
 
 def test_leader_that_gets_a_worker_finishes_its_messages_and_starts_no_more() -> None:
     lead = leading()
-    assert available_for(lead, BEGIN) == [ME]
+    assert assigned_workers(lead, BEGIN) == [ME]
     lead.on_pull(WORKER, Pull(5, 1), BEGIN)
     lead.set_own_credit(8)
     for sequence in (1, 2):
         lead.enqueue(Invoke(sequence, batch_of(sequence), None))
-    assert available_for(lead, BEGIN) == [WORKER]
+    assert assigned_workers(lead, BEGIN) == [WORKER]
 
 
 def test_bounced_message_goes_to_another_worker_at_once() -> None:
@@ -116,7 +116,7 @@ def test_bounced_message_goes_to_another_worker_at_once() -> None:
     assert isinstance(send, Send)
     lead.returned(send.peer, send.batch, BEGIN + 1)
     lead.on_pull(OTHER, Pull(5, 4), BEGIN + 1)
-    assert available_for(lead, BEGIN + 1) == [OTHER]
+    assert assigned_workers(lead, BEGIN + 1) == [OTHER]
     assert lead.lost(WORKER, BEGIN + 1, died=False) == ([], []), "it had nothing"
 
 
@@ -124,7 +124,7 @@ def test_lone_leader_is_unaffected_by_the_loss_of_a_non_worker() -> None:
     """That instance never asked for work."""
     lead = leading(deaths=(Death("one", WORKER),))
     lead.lost(OTHER, BEGIN, died=True)
-    assert available_for(lead, BEGIN) == [ME]
+    assert assigned_workers(lead, BEGIN) == [ME]
 
 
 def test_at_most_once_message_ends_when_its_worker_is_lost() -> None:
@@ -132,7 +132,7 @@ def test_at_most_once_message_ends_when_its_worker_is_lost() -> None:
     lead = leading()
     lead.enqueue(Invoke(1, batch_of(1, 2, header=Header(JOB, FIRST, 0, at_most_once=True)), None))
     lead.on_pull(WORKER, Pull(5, 4), BEGIN)
-    available_for(lead, BEGIN)
+    assigned_workers(lead, BEGIN)
     [ended], _ = lead.lost(WORKER, BEGIN, died=True)
     assert (ended.ticket, ended.sequences, ended.statuses) == (1, [1, 2], [Status.UNKNOWN_FATE] * 2)
 
@@ -141,7 +141,7 @@ def test_idle_worker_is_freed_of_cancelled_messages() -> None:
     """Recently assigned ones may still be in transit."""
     lead = leading()
     lead.on_pull(WORKER, Pull(5, 4), BEGIN)
-    assert available_for(lead, BEGIN) == [WORKER]
+    assert assigned_workers(lead, BEGIN) == [WORKER]
     lead.cancel(JOB, {0})
     for late, has in ((0, 1), (1, 0)):
         lead.on_pull(WORKER, Pull(5, 4), BEGIN + REPEAT_AFTER_NS + late)

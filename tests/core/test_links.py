@@ -29,7 +29,7 @@ def links_to(*servers: str) -> Links:
 
 
 def beats(links: Links, until: int, *, heard: tuple[str, ...] = ()) -> list[int]:
-    """Tick at every deadline up to `until`; when the pings went."""
+    """Tick at every deadline up to `until`, and return the times at which pings were sent."""
     at = []
     while links.deadline is not None and links.deadline <= until:
         now = links.deadline

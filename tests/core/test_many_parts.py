@@ -53,9 +53,9 @@ def test_duplicate_is_ignored_while_results_are_being_sent() -> None:
 
 def test_results_wait_for_room_at_the_next_stage() -> None:
     """The rest follow, with their remaining time, when the instance reports less load."""
-    server = Server(max_in_flight=8 * CHUNK_RESULTS // 3)  # three quarters of it are for one client
+    server = Server(max_in_flight=8 * CHUNK_RESULTS // 3)  # one client may use three quarters of this
     two = server.up("two")
-    server.up("two", 1, functions=("f",))  # which cannot run them, and has room
+    server.up("two", 1, functions=("f",))  # it has room, but lacks the function
     server.receive(0, header=Header(JOB, BOTH, 0), remaining=NS)
     [invoke] = server.of(Invoke)
     split = Split(9, tuple((1, b"") for _ in range(4 * CHUNK_RESULTS)))
@@ -110,7 +110,7 @@ def test_messages_are_sent_one_at_a_time_per_job_and_jobs_take_turns() -> None:
             sends += server.node.handle(Finished(invoke.ticket, [sequence], [split], [Status.MANY]), 0)
     while (deadline := server.node.deadline) is not None and deadline <= 0:
         sends += server.node.handle(Tick(), 0)
-    # The first piece of each goes at once.
+    # The first chunk of each message is sent at once.
     sent = [int(send.batch.sequences[0]) for send in sends if isinstance(send, Send)]
     assert sent == [0, 1, 2, 0, 2, 0, 2, 1, 1]
 

@@ -9,15 +9,15 @@ from palm.core.message import Leg, Pull, Status
 from palm.core.parallel.worker import LEGACY_CREDIT
 from palm.core.peers.terms import WAKE_UP_GRACE_NS, Outage
 from palm.testing.harness import NS
-from tests.core.butterfly_instance import LEADER, PLAIN, WORKER, Instanced
+from tests.core.butterfly_instance import LEADER, PLAIN, WORKER, ButterflyHarness
 from tests.core.cast import batch_of
 
 LEASE_S = 4.5
 HALF_MS = 2_500
 
 
-class Cut(Instanced):
-    """A leader of term 5 with a worker; the registry answered it last at the start."""
+class Cut(ButterflyHarness):
+    """A leader of term 5 with one worker. The registry last answered it at the start."""
 
     def __init__(self, *, worker: bool = True) -> None:
         super().__init__()
@@ -26,7 +26,7 @@ class Cut(Instanced):
             self.hire()
 
     def live(self, seconds: float, *, in_touch: bool = False, silent: bool = False) -> None:
-        """Time passes with renewals that have no answer, and a worker that hears of the registry, or does not."""
+        """Advance time with failing lease renewals. `in_touch` says whether the worker reaches the registry."""
         for _ in range(round(2 * seconds)):
             self.advance(0.5)
             self.post(InTouch(0))
@@ -162,7 +162,7 @@ def test_paused_leader_does_not_resume_if_a_worker_reaches_the_registry():
 
 def test_worker_reports_how_long_the_registry_counts_as_reachable():
     """Every `Pull` carries this."""
-    node = Instanced()
+    node = ButterflyHarness()
     node.sibling(LEADER, "leader", 5)
     node.post(InTouch(node.now + 2 * NS))
     node.advance(0.5)

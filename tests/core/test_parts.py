@@ -261,7 +261,7 @@ def test_all_senders_choose_the_same_sink_instance_for_a_job() -> None:
 
 
 def successor() -> Instance:
-    """Another instance of its server, which takes the job over: the first of some."""
+    """Return another instance of the sink that would take over the job."""
     here = Link(instance_of("two"), 0)
     others = [replace(instance_of("two", index), kind="SinkServer") for index in range(1, 20)]
     return next(one for one in others if sink_instance_for(JOB, [here, Link(one, 0)], "g") is not here)

@@ -21,10 +21,10 @@ from tests.core.cast import BEGIN, CLIENT, Client, instance_of, peer_of
 
 
 class Reducing(Client):
-    """A job of four messages through `one`, which reduces each two of them, and on through `two`."""
+    """A job of four messages through `one`, which reduces them in pairs, and then through `two`."""
 
     def __init__(self, *, twice: bool = False, window: int = 64) -> None:
-        """`twice`: `two` reduces, too."""
+        """With `twice`, `two` also reduces."""
         Harness.__init__(self, ClientNode(peer=CLIENT, incarnation=7, unfold=decode_tables), now=BEGIN)
         self.reducer(0)
         self.up("two")
@@ -38,7 +38,7 @@ class Reducing(Client):
         self.post(ControlReceived(peer_of("one", index), Welcome(1)), Listed("one"))
 
     def fold(self, first: int, *values: bytes, count: int = 2) -> None:
-        """A table of so many messages comes, with these values."""
+        """Deliver a table with these values that covers `count` messages."""
         table = encode_table([FoldEntry(b"%d" % place, value, first) for place, value in enumerate(values)])
         self.outcome(1, Span(first, count), table, Status.FOLDED)
 

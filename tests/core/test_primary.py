@@ -19,7 +19,7 @@ from tests.core.cast import BEGIN, instance_of
 from tests.core.shelf import FAR, LAST, ME, NEAR, TERM, Shelf, counting, in_service, member
 from tests.core.store_world import SERVER, Place
 
-# -- what the registry says, and when ----------------------------------------------------------------------------------
+# -- registry replies -------------------------------------------------------------------------------------------------
 
 
 def test_registry_reply_for_an_earlier_term_is_ignored() -> None:
@@ -73,7 +73,7 @@ def test_primary_that_resumes_its_term_remembers_its_pending_record() -> None:
     assert not [effect for effect in effects if isinstance(effect, WriteReplicaSet)], "all is known"
 
 
-# -- which copies count ------------------------------------------------------------------------------------------------
+# -- the replica set --------------------------------------------------------------------------------------------------
 
 
 def test_replica_counts_once_it_has_caught_up_and_three_are_enough() -> None:
@@ -211,7 +211,7 @@ def test_store_without_a_registry_record_recovers_from_any_replica() -> None:
     assert shelf.wants() == [counting(ME, NEAR)] and shelf.copy.store.version == 2
 
 
-# -- a store that nobody uses, and one that ends ----------------------------------------------------------------------
+# -- unused stores and draining ---------------------------------------------------------------------------------------
 
 
 def test_unused_store_costs_one_registry_lookup() -> None:

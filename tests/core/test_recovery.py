@@ -16,7 +16,7 @@ from tests.core.shelf import CALLER, EPOCH, FAR, LAST, ME, NEAR, TERM, Shelf, co
 
 
 def pieces() -> list[SnapshotChunk]:
-    """The copy of another instance, which is further."""
+    """Return the snapshot chunks of another instance's more advanced replica."""
     store = StoreCopy.empty(EPOCH)
     for version in range(1, 5):
         store.apply(LogEntry(Position(EPOCH, version), Request(Op.SET, f"k{version}", b"x"), CALLER, version))
@@ -29,7 +29,7 @@ def pieces() -> list[SnapshotChunk]:
 
 
 def fetches(shelf: Shelf) -> list[tuple[Instance, int]]:
-    """From whom, and which piece."""
+    """Return the source and chunk number of each fetch."""
     known = ((one, shelf.primary.others.by_peer.get(one.peer)) for one in (NEAR, FAR, LAST))
     return [
         (one, other.command.number) for one, other in known if other is not None and isinstance(other.command, Fetch)

@@ -17,7 +17,7 @@ def absorbed(reduction: Reduction, *spans: tuple[int, int]) -> None:
 
 
 def fold_all(reduction: Reduction, rounds: list[Round]) -> int:
-    """Until nothing is to be folded any more; how many rounds that took. A table's fold is its bytes here."""
+    """Run rounds until none is left, and return their number. Folding concatenates the tables' bytes."""
     count = 0
     while rounds:
         for partial, tables in rounds:

@@ -27,7 +27,7 @@ from tests.support.examples import drawn
 
 
 def key_of(payload: bytes) -> bytes:
-    """Of f(12): its last digit is even or odd."""
+    """Return the key of a payload such as f(12): whether its last digit is even or odd."""
     return b"odd" if payload[-2] % 2 else b"even"
 
 
@@ -36,7 +36,7 @@ def joined(one: bytes, other: bytes) -> bytes:
 
 
 def serial(every: int) -> list[bytes]:
-    """What is to come: of each group one result for each key, by the first message of it."""
+    """Return the expected results: one for each group and key, ordered by the key's first message."""
     results = []
     for start in range(0, MESSAGES, every):
         numbers = range(start, min(MESSAGES, start + every))
@@ -103,7 +103,7 @@ class Reductions(System):
                 self.post(at, Finished(other.ticket, *columns))
 
     def fold(self, rows: dict[int, Payload], tables: bool) -> dict[int, tuple[int, Payload, int]]:
-        """All that a reducer has at hand, whoever it came with; the outcome of each message."""
+        """Fold all messages that a reducer holds, from any batch, and return the outcome of each."""
         outcomes: dict[int, tuple[int, Payload, int]] = {}
         folding = Folding(joined, key_of, every=self.every, limit_bytes=1 << 20)
         for sequence in sorted(rows):
@@ -136,8 +136,7 @@ class Reductions(System):
 
     @rule(data=st.data())
     def answer_late(self, data: st.DataObject) -> None:
-        """What reducers have answered is on its way for so long that the client asks again, and gets other tables for
-        some of it meanwhile."""
+        """Delay the reducers' answers until the client resends, so that it gets overlapping tables."""
         if self.demanded:
             self.offer(4)
         for _ in range(4):
@@ -160,7 +159,7 @@ class Reductions(System):
     @precondition(lambda self: self.late)
     @rule(data=st.data())
     def come_late(self, data: st.DataObject) -> None:
-        """Also of one that is dead by now."""
+        """Deliver a delayed answer, possibly from a reducer that has died since."""
         src, frame = self.late.pop(data.draw(st.integers(0, len(self.late) - 1)))
         self.arrive(src, CLIENT, frame)
 
@@ -170,9 +169,9 @@ class Reductions(System):
             self.post(CLIENT, SourceEnded(1))
 
     def teardown(self) -> None:
-        """Everybody is back, nothing more is lost: the serial fold came, and nothing is left behind."""
+        """Heal all faults, and check that the result equals the serial fold and that no state is left."""
         if not self.alive:
-            return  # it never began
+            return  # the job never started
         for server in SERVERS:
             if not any(instance.server == server for instance in self.alive.values()):
                 self.start(server)

@@ -37,7 +37,7 @@ def part(sequence: int, place: int, count: int, fork: int = 7) -> Part:
 
 
 def scattered(scatter: Scatter, sequence: int, count: int, now: int = 0) -> list[int]:
-    """Begin a message, and scatter it; its parts."""
+    """Open and scatter a message, and return its parts."""
     begun(scatter, sequence)
     (todo,) = over(scatter, TaskKind.SCATTER, sequence, split(count), Status.MANY, now).todo
     return todo.batch.sequences
@@ -293,8 +293,9 @@ def test_ended_message_is_not_kept_until_its_part_deadline() -> None:
 
 
 class ScatterMachine(RuleBasedStateMachine):
-    """Tasks end in any order and in any way, some of them twice, while time passes and jobs are dropped: each message
-    ends once at most, nothing is asked for one that has ended, and gather sees each part in its place."""
+    """Tasks end in any order and with any outcome, some twice, while time passes and jobs are dropped. Each message
+    must end exactly once, with the right outcome.
+    """
 
     waiting: Bundle[tuple[Header, int, bytes]] = Bundle("waiting")
 
@@ -310,7 +311,7 @@ class ScatterMachine(RuleBasedStateMachine):
 
     @rule(partial=st.sampled_from(["fail", "skip", "show"]), time=st.none() | st.integers(1, 100))
     def start_over(self, partial: Partial, time: int | None) -> None:
-        """Another leader, with another policy."""
+        """Start again as a new leader with another policy."""
         assert {item for one in self.scatter.drop() for item in one.sequences} == self.open
         self.scatter = Scatter(Policy(partial=partial, part_deadline=time))
         self.partial = partial

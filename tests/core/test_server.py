@@ -128,7 +128,7 @@ def test_route_may_visit_a_server_twice() -> None:
     assert server.invoked() == [0, 0]
 
 
-# -- what is not run --------------------------------------------------------------------------------------------------
+# -- messages that do not run -----------------------------------------------------------------------------------------
 
 
 def test_message_folded_into_an_earlier_one_has_no_answer_of_its_own() -> None:
@@ -219,7 +219,7 @@ def test_result_that_the_client_no_longer_wants_is_dropped() -> None:
     assert server.sent_to(CLIENT) == [Item(5, b"<5>")] and server.node.counters.stale == 1
 
 
-# -- the bound --------------------------------------------------------------------------------------------------------
+# -- the in-flight limit ----------------------------------------------------------------------------------------------
 
 
 def test_server_over_its_limit_answers_busy() -> None:

@@ -36,8 +36,8 @@ class ServerMachine(RuleBasedStateMachine):
     def job(self, number: int) -> JobId:
         return JOB._replace(number=number)
 
-    def take(self, effects: list[Effect]) -> None:
-        """Look at what the node asks for, as the model allows it."""
+    def check_effects(self, effects: list[Effect]) -> None:
+        """Check the node's effects against the model."""
         for effect in effects:
             if isinstance(effect, Invoke):
                 self.take_invoke(effect)
@@ -66,7 +66,7 @@ class ServerMachine(RuleBasedStateMachine):
             else:
                 assert item.status == (Status.AWAY if self.draining else Status.BUSY) and send.peer == CLIENT
 
-    # -- what happens -------------------------------------------------------------------------------------------------
+    # -- rules --------------------------------------------------------------------------------------------------------
 
     @rule(number=st.sampled_from(NUMBERS), offsets=OFFSETS, advance=st.booleans())
     def receive(self, number: int, offsets: list[int], advance: bool) -> None:
@@ -85,11 +85,11 @@ class ServerMachine(RuleBasedStateMachine):
 
     def send_in(self, number: int, sequences: list[int], floor: int) -> None:
         batch = Batch(Header(self.job(number), BOTH, 0), floor, list(sequences), [b"%d" % s for s in sequences])
-        self.take(self.server.post(BatchReceived(CLIENT, batch)))
+        self.check_effects(self.server.post(BatchReceived(CLIENT, batch)))
 
     @rule(number=st.sampled_from(NUMBERS), sequences=OFFSETS)
     def receive_a_late_copy(self, number: int, sequences: list[int]) -> None:
-        """It carries a watermark of long ago."""
+        """Deliver a duplicate with an old watermark."""
         if self.linked:
             self.send_in(number, sequences, 0)
 
@@ -104,16 +104,16 @@ class ServerMachine(RuleBasedStateMachine):
         self.left[ticket] -= set(some)
         if not self.left[ticket]:
             del self.left[ticket], self.running[ticket]
-        self.take(self.server.post(Finished(ticket, some, [upper(b"%d" % s) for s in some], None)))
+        self.check_effects(self.server.post(Finished(ticket, some, [upper(b"%d" % s) for s in some], None)))
 
     @rule(index=st.integers(0, 1), up=st.booleans())
     def next_instance(self, index: int, up: bool) -> None:
         instance = instance_of("two", index)
-        self.take(self.server.post(InstanceUp(instance) if up else InstanceDown("two", instance.peer)))
+        self.check_effects(self.server.post(InstanceUp(instance) if up else InstanceDown("two", instance.peer)))
 
     @rule(index=st.integers(0, 1), in_flight=st.integers(0, 50))
     def next_instance_beats(self, index: int, in_flight: int) -> None:
-        self.take(self.server.post(ControlReceived(peer_of("two", index), Pong(1, in_flight=in_flight))))
+        self.check_effects(self.server.post(ControlReceived(peer_of("two", index), Pong(1, in_flight=in_flight))))
 
     @precondition(lambda self: self.sent)
     @rule(data=st.data())
@@ -125,21 +125,21 @@ class ServerMachine(RuleBasedStateMachine):
         copy = Batch(
             batch.header, batch.watermark, list(batch.sequences), list(batch.payloads), None, None, batch.statuses
         )
-        self.take(self.server.post(Bounced(send.peer, copy, "unreachable")))
+        self.check_effects(self.server.post(Bounced(send.peer, copy, "unreachable")))
 
     @rule()
     def greet(self) -> None:
         seen = len(self.server.steps)
         self.server.greet(CLIENT)
         self.linked = True
-        self.take([effect for step in self.server.steps[seen:] for effect in step.effects])
+        self.check_effects([effect for step in self.server.steps[seen:] for effect in step.effects])
 
     @rule(seconds=st.floats(0.1, 3))
     def wait(self, seconds: float) -> None:
-        self.take(self.server.advance(seconds))
+        self.check_effects(self.server.advance(seconds))
         if self.linked:
             open_jobs = tuple(number for number in NUMBERS if number not in self.ended)
-            self.take(self.server.post(ControlReceived(CLIENT, Ping(1, open_jobs, 3))))
+            self.check_effects(self.server.post(ControlReceived(CLIENT, Ping(1, open_jobs, 3))))
 
     @rule(number=st.sampled_from(NUMBERS), sure=st.integers(0, 4))
     def over(self, number: int, sure: int) -> None:
@@ -148,22 +148,22 @@ class ServerMachine(RuleBasedStateMachine):
 
     def end(self, number: int) -> None:
         self.ended.add(number)
-        self.take(self.server.post(ControlReceived(CLIENT, Over(JOB.incarnation, number))))
+        self.check_effects(self.server.post(ControlReceived(CLIENT, Over(JOB.incarnation, number))))
 
     @rule(sure=st.integers(0, 9))
     def drain(self, sure: int) -> None:
         if sure == 9:
             self.draining = True
-            self.take(self.server.post(DrainAsked()))
+            self.check_effects(self.server.post(DrainAsked()))
 
-    # -- what holds ---------------------------------------------------------------------------------------------------
+    # -- invariants ---------------------------------------------------------------------------------------------------
 
     @invariant()
     def in_flight_is_what_runs(self) -> None:
         assert self.server.node.in_flight == sum(map(len, self.left.values())) <= BOUND
 
     @invariant()
-    def memory_is_bounded_by_the_watermark(self) -> None:
+    def tables_are_bounded_by_the_watermark(self) -> None:
         held = dict.fromkeys(NUMBERS, 0)
         for text in self.server.node.held():
             words = text.split()
@@ -184,7 +184,7 @@ class ServerMachine(RuleBasedStateMachine):
         assert drained or not (self.draining and idle)
 
     def teardown(self) -> None:
-        """Healed: what was taken is answered, and nothing is held once the jobs are over."""
+        """Heal all faults, and check that every accepted message is answered and no state is left."""
         self.greet()
         self.next_instance(0, True)
         self.next_instance_beats(0, 0)

@@ -333,7 +333,7 @@ def test_dropped_results_free_their_room() -> None:
     assert not held.count
 
 
-# -- what went to the dead --------------------------------------------------------------------------------------------
+# -- results sent to dead instances -----------------------------------------------------------------------------------
 
 
 def sent_on(*sequences: int) -> Server:

@@ -88,7 +88,7 @@ def test_no_step_takes_time_proportional_to_the_keys() -> None:
 
 
 class Key(str):
-    """One that says when its memory is free."""
+    """A key that reports when it is freed."""
 
     freed = 0
 

@@ -48,7 +48,7 @@ CALLERS = [JobId(Peer(peer_of("client", n)), 5, 1) for n in range(2)]
 
 @pytest.fixture(autouse=True, scope="module")
 def small_blocks() -> Iterator[None]:
-    """Values of a few bytes grow as long ones do, and a few keys are kept as many are."""
+    """Shrink the block sizes, so that small values and few keys exercise the code for large ones."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("palm.core.store_data.append_buffer.BLOCK_BYTES", 4)
         patch.setattr("palm.core.store_data.items.BLOCK_KEYS", 2)
@@ -60,7 +60,7 @@ def position(version: int) -> Position:
 
 
 class StoreMachine(RuleBasedStateMachine):
-    """Every write goes through a dictionary, too; some are asked for again; the copy moves house in between."""
+    """Mirrors every write in a dict, repeats some writes, and rebuilds the replica from its rows in between."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -116,7 +116,7 @@ class StoreMachine(RuleBasedStateMachine):
 
     @rule(caller=st.integers(0, 1), back=st.integers(1, 6))
     def ask_again(self, caller: int, back: int) -> None:
-        """A write that comes again has the answer that it had, or its caller is through with it."""
+        """Repeat a write. It gets its original answer, unless its caller has moved on."""
         sequence = self.sequences[caller] - back
         if sequence < 0:
             return
@@ -124,9 +124,8 @@ class StoreMachine(RuleBasedStateMachine):
         assert answer == ("through" if back > 4 else self.said[caller, sequence])
 
     @rule(to=st.sampled_from(["another instance", "its next life"]))
-    def move_house(self, to: str) -> None:
-        """Its rows make the same store, from memory as from a disk that has what was written and nothing beside it;
-        only the past changes are not among them."""
+    def rebuild(self, to: str) -> None:
+        """Rebuild the store from its rows, taken from memory or from the disk, and check that it is unchanged."""
         rows = list(self.store.rows())
         disk = {key: value for key, value in self.disk.items() if value is not None}
         assert dict(words.disk_changes(rows)) == disk
@@ -155,7 +154,7 @@ class StoreMachine(RuleBasedStateMachine):
 
     @rule(back=st.integers(0, 8), prefix=st.sampled_from(["", "s/"]))
     def watch(self, back: int, prefix: str) -> None:
-        """What a watch saw, put on what was there, is what is there."""
+        """Check that applying a watch's changes to the earlier contents gives the current contents."""
         after = max(0, self.store.version - back)
         reply = self.store.read(Request(Op.WATCH, prefix, after=after, epoch=9))
         if reply.code == Code.OK:
@@ -460,21 +459,21 @@ def test_write_waits_only_a_few_seconds_for_a_silent_replica(happens: str) -> No
     world.start(None), world.start(disk)
 
     def lasts(sequence: int) -> float:
-        """How long a write takes."""
+        """Return how long a write takes."""
         world.heard, began = [], world.now
         assert world.lead is not None and (primary := world.places[world.lead.holder].node.primary) is not None
         header = Header(CALLERS[0], parse_route(f"{SERVER}._store"), 0)
         primary.ask(PendingRequest(header, sequence, 0, Request(Op.SET, "a", b"x"), world.now))
         while not world.heard:
-            world.go_on()
+            world.deliver_all()
             world.pass_time(NS // 10)
             assert world.now < began + 10 * NS
         return (world.now - began) / NS
 
-    world.go_on()
+    world.deliver_all()
     lasts(0)
     for _ in range(20):
-        world.go_on()
+        world.deliver_all()
     assert world.record is not None and len(world.record.members) == 2 and lasts(1) < 1
     if happens == "its disk hangs":
         disk.hangs = True

@@ -28,19 +28,19 @@ from tests.core.store_world import SERVER, Disk, World
 from tests.support.examples import drawn
 
 LATEST_NEWS = 4 * NS
-"""Who hears of the others later than this takes a store in memory for lost, and rightly so."""
+"""The longest delay for registry events. After a longer one, an in-memory store would rightly count as lost."""
 
 ROUTE = parse_route(f"{SERVER}._store")
 KEY = "log"
 WORD = 6
-"""Bytes of each."""
+"""The size of each word in bytes."""
 
 SOME = st.integers(0, 2)
 
 
 @pytest.fixture(autouse=True, scope="module")
 def small_blocks() -> Iterator[None]:
-    """Values of a few bytes grow as long ones do."""
+    """Shrink the block size, so that small values exercise the code for large ones."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("palm.core.store_data.append_buffer.BLOCK_BYTES", 20)
         yield
@@ -48,15 +48,15 @@ def small_blocks() -> Iterator[None]:
 
 @dataclass
 class Caller:
-    """One request at a time, said again until it is answered."""
+    """A caller with one request at a time, which it repeats until it is answered."""
 
     peer: Peer
     sequence: int = 0
     request: Request | None = None
     least: int = 0
-    """How long the value was when it began."""
+    """The known length of the value when the request started."""
     term: int = 0
-    """And who led."""
+    """The term when the request started."""
 
 
 class Stores(RuleBasedStateMachine):
@@ -67,9 +67,9 @@ class Stores(RuleBasedStateMachine):
         self.callers = [Caller(peer_of("caller", number)) for number in range(2)]
         self.world.callers = {caller.peer: Codec() for caller in self.callers}
         self.known: dict[int, bytes] = {}
-        """Words that were answered, by where they end."""
+        """The acknowledged words, by end position."""
         self.length = 0
-        """How long somebody knows the value to be."""
+        """The greatest length of the value that any caller has seen."""
         self.refused: list[bytes] = []
 
     @initialize(disks=st.integers(0, 3))
@@ -83,7 +83,7 @@ class Stores(RuleBasedStateMachine):
 
     @rule(number=st.integers(0, 1), appends=st.booleans(), to=SOME)
     def ask(self, number: int, appends: bool, to: int) -> None:
-        """Something new, or the same again."""
+        """Send a new request, or repeat the current one."""
         caller, world = self.callers[number], self.world
         if caller.request is None:
             command = b"%d.%03d " % (number, caller.sequence)
@@ -101,14 +101,14 @@ class Stores(RuleBasedStateMachine):
 
     @rule(number=st.integers(0, 1))
     def give_up(self, number: int) -> None:
-        """Its time is over: the word may be there, once, or not."""
+        """Time out a request. Its word may be in the value once or not at all."""
         caller = self.callers[number]
         if caller.request is not None:
             caller.request = None
             caller.sequence += 1
 
     def hear(self) -> None:
-        """What callers were told."""
+        """Process the answers to the callers."""
         heard, self.world.heard = self.world.heard, []
         for peer, batch in heard:
             caller = next(caller for caller in self.callers if caller.peer == peer)
@@ -118,13 +118,13 @@ class Stores(RuleBasedStateMachine):
             assert isinstance(payload, bytes)
             reply = words.read_reply(payload)
             caller.sequence += 1
-            if reply.code != Code.WAITING:  # a read that could not be served is made anew
+            if reply.code != Code.WAITING:  # a read that could not be served is sent again
                 self.judge(caller, caller.request, reply)
                 caller.request = None
 
     def judge(self, caller: Caller, request: Request, reply: Reply) -> None:
         if reply.code == Code.REFUSED:
-            if caller.term == self.term:  # else the next leader may have taken it meanwhile
+            if caller.term == self.term:  # otherwise the next primary may have applied it
                 self.refused.append(request.value)
                 for ends in self.world.wires:
                     if ends[0] == caller.peer:
@@ -139,7 +139,7 @@ class Stores(RuleBasedStateMachine):
         for end, command in self.known.items():
             assert end > length or reply.value[:end].endswith(command), f"{command!r} is not where it was"
 
-    # -- what happens -------------------------------------------------------------------------------------------------
+    # -- rules --------------------------------------------------------------------------------------------------------
 
     @precondition(lambda self: any(self.world.wires.values()))
     @rule(data=st.data(), fate=st.sampled_from(["arrive"] * 6 + ["overtake", "lose", "double"]))
@@ -164,7 +164,7 @@ class Stores(RuleBasedStateMachine):
     @precondition(lambda self: any(place.asks for place in self.world.places.values()))
     @rule(data=st.data(), fate=st.sampled_from(["done"] * 4 + ["unsaid", "undone", "later"]))
     def registry(self, data: st.DataObject, fate: str) -> None:
-        """It answers; or a write has no answer, and was done, was not, or will be."""
+        """Answer a registry request, or let a write time out and take effect now, later or never."""
         places = self.world.places
         at = data.draw(st.sampled_from(sorted(peer for peer, place in places.items() if place.asks)))
         ask = places[at].asks[0]
@@ -200,13 +200,13 @@ class Stores(RuleBasedStateMachine):
 
     @rule(which=st.integers(0, 3))
     def cut(self, which: int) -> None:
-        """One is apart from the others, or none is any more."""
+        """Partition one instance from the others, or heal the partition."""
         alive = list(self.world.alive)
         self.world.apart = alive[which] if which < len(alive) else None
 
     @rule(which=SOME, synced=st.booleans(), again=st.booleans())
     def die(self, which: int, synced: bool, again: bool) -> None:
-        """An instance dies with all it held in memory; the write that was under way is on its disk, or is not."""
+        """Crash an instance. Its pending write may or may not have reached the disk."""
         world = self.world
         if which >= len(world.alive) or self.is_needed(peer := list(world.alive)[which]):
             return
@@ -221,7 +221,7 @@ class Stores(RuleBasedStateMachine):
             world.start(place.disk)
 
     def is_needed(self, peer: Peer) -> bool:
-        """Without it no copy is left of those that count, or will count once a write comes true."""
+        """Whether the instance holds the last replica that counts, or will count once a pending write takes effect."""
         asks = [ask for place in self.world.places.values() for ask in place.asks] + self.world.undead
         records = [self.world.record, *(ask.record for ask in asks if isinstance(ask, WriteReplicaSet))]
         left = {disk.name for disk in self.disks} | self.world.alive.keys() - {peer}
@@ -243,11 +243,11 @@ class Stores(RuleBasedStateMachine):
 
     @rule(rounds=st.integers(1, 4))
     def quiet(self, rounds: int) -> None:
-        """All goes well for a moment, and the callers are busy."""
+        """Run for a moment without faults, with busy callers."""
         for _ in range(rounds):
             for number, caller in enumerate(self.callers):
                 self.ask(number, caller.sequence % 3 > 0, self.leading())
-            self.world.go_on()
+            self.world.deliver_all()
             self.hear()
 
     def leading(self) -> int:
@@ -257,7 +257,7 @@ class Stores(RuleBasedStateMachine):
     # -- healed -------------------------------------------------------------------------------------------------------
 
     def teardown(self) -> None:
-        """Everybody is back: who asks is answered, and all copies hold what was answered, each word once."""
+        """Heal all faults, and check that requests are answered and every replica has each acknowledged word once."""
         if not self.world.lives:
             return
         self.world.apart = None
@@ -274,7 +274,7 @@ class Stores(RuleBasedStateMachine):
         assert len({repr(sorted(map(repr, store.rows()))) for store in stores}) == 1, "copies differ"
 
     def settle(self) -> None:
-        """Until nobody waits, and all copies count, and are as far."""
+        """Run until no request is waiting and all replicas count and are up to date."""
         for _ in range(60):
             asking = [number for number, caller in enumerate(self.callers) if caller.request is not None]
             members = () if self.world.record is None else self.world.record.members
@@ -284,7 +284,7 @@ class Stores(RuleBasedStateMachine):
             for number in asking:
                 self.ask(number, False, self.leading())
             for _ in range(4):
-                self.world.go_on()
+                self.world.deliver_all()
                 self.hear()
             self.wait(0.5)
         raise AssertionError(f"after 30 s {len(asking)} wait for an answer, and {self.world.record} counts")
@@ -303,7 +303,7 @@ TestStores.settings = settings(SETTINGS, max_examples=drawn(80))
 
 
 def in_service(disks: int) -> tuple[Stores, Peer]:
-    """A course of events that begins with a store that serves, and its leader."""
+    """Return a state machine whose store is serving, and its primary."""
     course = Stores()
     course.begin(disks=disks)
     course.settle()
@@ -311,7 +311,7 @@ def in_service(disks: int) -> tuple[Stores, Peer]:
 
 
 def asks(course: Stores, number: int, leader: Peer) -> None:
-    """A caller appends a word, or says so again, and the leader hears it."""
+    """Have a caller send or repeat an append, and deliver it to the primary."""
     caller = course.callers[number].peer
     course.ask(number, True, 0)
     for frame in course.world.wires.pop((caller, leader)):
@@ -335,7 +335,7 @@ def test_removed_replica_that_missed_nothing_can_lead() -> None:
     course, _ = in_service(disks=2)
     second = course.world.apart = list(course.world.places)[1]
     for _ in range(10):
-        course.world.go_on()
+        course.world.deliver_all()
         course.wait(0.5)
     assert course.world.record is not None and second not in [one.peer for one in course.world.record.members]
     course.world.depose()
@@ -356,7 +356,7 @@ def test_primary_that_cannot_persist_a_fetched_replica_does_not_spread_its_old_o
     world.depose()
     world.elect(1)
     for _ in range(12):
-        world.go_on()
+        world.deliver_all()
     assert world.lead is not None and world.lead.holder == second
     full.full = False
     course.teardown()
@@ -367,12 +367,12 @@ def test_replica_whose_disk_was_full_counts_again() -> None:
     course, leader = in_service(disks=1)
     asks(course, 0, leader)
     course.world.synced(leader, full=True)
-    course.world.go_on()
+    course.world.deliver_all()
     course.hear()
     course.world.depose()
     course.world.elect(1)
     for _ in range(8):
-        course.world.go_on()
+        course.world.deliver_all()
     assert course.world.record is not None and len(course.world.record.members) == 2
     course.teardown()
 

@@ -37,7 +37,7 @@ CALLER = peer_of("caller")
 
 
 def leading(*members: Peer, disk: Disk | None = None) -> Place:
-    """Its copy counts, and those of the others."""
+    """Return a primary whose own replica and those of `members` count."""
     place = Place(ME, disk, BEGIN)
     own = member(ME, disk="" if disk is None else disk.name)
     record = StoreRecord(0, (own, *(member(NEAR)._replace(copy=peer, peer=peer) for peer in members)))
@@ -56,13 +56,13 @@ def asks(
 
 
 def told(place: Place, payload: bytes, *, number: int = 1, stage: int = 0) -> list[Effect]:
-    """Another instance sends it a command (`stage` 0), or the answer to one."""
+    """Deliver a command from another instance (`stage` 0), or the answer to one."""
     header = Header(JobId(NEAR.peer, TERM, 0), parse_route(f"{SERVER}._copy"), stage)
     return place.harness.post(BatchReceived(NEAR.peer, Batch(header, 0, [number], [payload])))
 
 
 def statuses(effects: list[Effect]) -> list[int]:
-    """What the caller is told."""
+    """Return the statuses sent to the caller."""
     return [one for effect in effects if isinstance(effect, Send) for one in effect.batch.statuses or [Status.OK]]
 
 

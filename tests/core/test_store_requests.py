@@ -17,7 +17,7 @@ WATCH = Request(Op.WATCH, "", after=2, epoch=EPOCH)
 
 
 def codes(shelf: Shelf) -> list[Code | None]:
-    """What was answered since the last look; None for a status alone."""
+    """Return the reply codes since the last call, with None for an answer that has only a status."""
     said, shelf.primary.requests.responses = shelf.primary.requests.responses, []
     return [None if one.reply is None else one.reply.code for one in said]
 

@@ -18,7 +18,7 @@ CALLER = Header(JobId(Peer(peer_of("client")), 5, 1), parse_route("shelf._store"
 
 
 class Desk:
-    """The requests of a store without other copies: what is written is safe at once."""
+    """The requests of a store without replicas, where every write commits at once."""
 
     def __init__(self) -> None:
         self.copy = Replica("copy-of-a-test-00", StoreCopy.empty(9), durable=False)

@@ -43,14 +43,16 @@ SERVERS = ("one", "two")
 
 
 class Place:
-    """One process: a node, its codec, what user code it runs, and what the registry still has to tell it."""
+    """One process: its node, codec, running invocations and undelivered registry events."""
 
     def __init__(self, node: ServerNode | ButterflyNode | ClientNode, now: int) -> None:
         self.harness = Harness(node, now=now)
         self.codec = Codec()
         self.running: list[Invoke] = []
         self.abandoned: dict[int, None] = {}
-        """The tickets of what ran for a job when that was given up. It may come back, where its client was silent."""
+        """The tickets that were running when their job was abandoned. The job may return if its client was only
+        silent.
+        """
         self.follows: list[str] = []
         self.news: list[Event] = []
 
@@ -149,7 +151,7 @@ class System(RuleBasedStateMachine):
             self.post(dst, ControlReceived(src, said))
 
     def run(self, at: Peer, invoke: Invoke, only: list[int]) -> None:
-        """User code ends for some items of an invocation."""
+        """Finish some messages of an invocation."""
         place, header = self.places[at], invoke.batch.header
         function = header.target.function.encode()
         rows = [(s, p) for s, p in zip(invoke.batch.sequences, invoke.batch.payloads, strict=True) if s in only]
@@ -166,7 +168,7 @@ class System(RuleBasedStateMachine):
         statuses = [int(Status.CANCELLED)] * len(rows) if dropped else None
         self.post(at, Finished(invoke.ticket, [sequence for sequence, _ in rows], list(payloads), statuses))
 
-    # -- what happens -------------------------------------------------------------------------------------------------
+    # -- rules --------------------------------------------------------------------------------------------------------
 
     @precondition(lambda self: self.demanded)
     @rule(count=st.integers(1, WINDOW))
@@ -195,7 +197,7 @@ class System(RuleBasedStateMachine):
 
     @rule(rounds=st.integers(1, 3))
     def quiet(self, rounds: int) -> None:
-        """All goes well for a moment."""
+        """Run for a moment without faults."""
         for _ in range(rounds):
             self.hear()
             self.carry()
@@ -218,12 +220,12 @@ class System(RuleBasedStateMachine):
     def wait(self, seconds: float) -> None:
         self.now += round(seconds * NS)
         for peer, place in list(self.places.items()):
-            # In small steps, as an idle process would: nobody oversleeps.
+            # Use small steps, so that no process appears to have been paused.
             self.perform(peer, place.harness.advance(ns=self.now - place.harness.now))
 
     @rule(server=st.sampled_from(SERVERS), which=st.integers(0, 1), again=st.booleans())
     def die(self, server: str, which: int, again: bool) -> None:
-        """An instance dies with all it held, and perhaps another takes its place."""
+        """Crash an instance, and optionally start a replacement."""
         here = [peer for peer, instance in self.alive.items() if instance.server == server]
         if which < len(here) and self.deaths[server] < MAX_DEATHS - 1:
             peer = here[which]
@@ -267,9 +269,9 @@ class System(RuleBasedStateMachine):
                 self.run(peer, invoke, list(invoke.batch.sequences))
 
     def teardown(self) -> None:
-        """Everybody is back, nothing more is lost: every message arrives, once, and nothing is left behind."""
+        """Heal all faults, and check that every message is delivered once and no state is left."""
         if not self.alive:
-            return  # it never began
+            return  # the job never started
         for server in SERVERS:
             if not any(instance.server == server for instance in self.alive.values()):
                 self.start(server)

@@ -76,7 +76,7 @@ def test_payload_larger_than_the_window_still_passes() -> None:
 
 
 def piped(window: Window, work_ns: int, seconds: float) -> int:
-    """Pass messages that take so long each through a window that is kept full; how large it is then."""
+    """Keep a window full of messages that take `work_ns` each, and return its final size."""
     now, through = 10**12, 0
     end = now + int(seconds * 1e9)
     while now < end:

@@ -401,7 +401,7 @@ class ClientNode:
             return []
         return self._outcomes(job, [*sequences], [b""] * len(sequences), [status] * len(sequences))
 
-    # -- links and lost messages
+    # -- links and lost messages --------------------------------------------------------------------------------------
     # ------------------------------------------------------------------------------------------
 
     def _on_control(self, event: ControlReceived, now: int) -> list[Effect]:
@@ -524,7 +524,7 @@ class ClientNode:
         stages = (stage for job in jobs if job.open_messages for stage in job.route if stage.server == leader.server)
         return any(stage.function == STORE or leader.role != "keeper" for stage in stages)
 
-    # -- diagnostics
+    # -- diagnostics --------------------------------------------------------------------------------------------------
     # ------------------------------------------------------------------------------------------------------
 
     def describe(

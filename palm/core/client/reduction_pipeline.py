@@ -254,7 +254,7 @@ class ReductionPipeline:
                 effects.append(Settled(job.id.number, count, status))
         return effects
 
-    # -- advancing
+    # -- advancing ----------------------------------------------------------------------------------------------------
     # --------------------------------------------------------------------------------------------------------
 
     def advance(self, job: JobState, now: int) -> list[Effect]:
@@ -349,7 +349,7 @@ class ReductionPipeline:
             count += len(job.phase.backlog) + max(0, job.phase.reduction.held - MAX_PARTIALS)
         return count
 
-    # -- ending
+    # -- ending -------------------------------------------------------------------------------------------------------
     # -----------------------------------------------------------------------------------------------------------
 
     def hidden_jobs(self, job: JobState) -> list[JobState]:

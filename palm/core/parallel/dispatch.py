@@ -371,7 +371,7 @@ class Dispatch:
             closed.add(self._quarantine_worker)
         return closed
 
-    # -- finished messages
+    # -- finished messages --------------------------------------------------------------------------------------------
     # ------------------------------------------------------------------------------------------------
 
     def answered(

@@ -309,7 +309,7 @@ class Scatter:
         if len(self._due) > 2 * len(self) + MAX_STALE_DEADLINES:
             self._due = deque(one for one in self._due if one[1].task == TaskKind.PART)
 
-    # -- lost, returned and cancelled messages
+    # -- lost, returned and cancelled messages ------------------------------------------------------------------------
     # ----------------------------------------------------------------------------
 
     def record_deaths(

@@ -13,7 +13,7 @@ ONCE = Header(JOB, FIRST, 0, at_most_once=True)
 
 
 def cancelled(server: Server, *sequences: int) -> None:
-    """The runtime says that these had not begun."""
+    """Report that these messages were cancelled before they started."""
     [invoke] = server.of(Invoke)
     server.post(Finished(invoke.ticket, sequences, [b""] * len(sequences), [Status.CANCELLED] * len(sequences)))
 
@@ -95,7 +95,7 @@ def test_cancel_from_an_unknown_peer_is_ignored() -> None:
 
 
 def left(server: Server, seconds: float = 1.5) -> None:
-    """The client's link is closed, and time passes."""
+    """Close the client's connection and advance time."""
     server.post(LinkClosed(CLIENT))
     server.advance(seconds)
 
@@ -108,7 +108,7 @@ def test_nothing_starts_for_a_disconnected_client_until_it_returns() -> None:
     assert server.of(Abandon) == [Abandon(JOB, is_over=False)]
     cancelled(server, 1)
     server.finish(0)
-    server.receive(2)  # by way of another stage
+    server.receive(2)  # through another stage
     assert server.sent() == [] and server.node.in_flight == 0
     server.greet(CLIENT)
     assert sorted(server.sent_to(CLIENT)) == [Item(0, b"<0>"), Item(1, b"", Status.BUSY)]

@@ -17,13 +17,13 @@ from palm.core.message import Header, JobId, Leg, Over, Ping, Split, Status
 from palm.core.node import Node
 from palm.core.route import parse_route
 from palm.testing.harness import finished
-from tests.core.butterfly_instance import WORKER, Instanced
+from tests.core.butterfly_instance import WORKER, ButterflyHarness
 from tests.core.cast import BOTH, CLIENT, JOB, Client, Server, peer_of, upper
 from tests.core.test_parts import Sink
 
 
 def kept(node: Node) -> int:
-    """How many things all containers hold that belong to the node."""
+    """Return the total number of items in all containers reachable from the node."""
     seen: set[int] = set()
     found: list[object] = [node]
     count = 0
@@ -37,7 +37,7 @@ def kept(node: Node) -> int:
 
 
 def grows(node: Node, step: Callable[[int], object]) -> int:
-    """By how much, between two times of which each has had the same."""
+    """Return how much the node's state grows between two equal rounds of steps."""
     sizes = []
     for number in range(1, 13):
         step(number)
@@ -108,7 +108,7 @@ def test_sink_keeps_nothing_of_ended_jobs(join: str) -> None:
 @pytest.mark.parametrize("scatter", [None, Policy(part_deadline=1_000_000_000_000)])
 def test_leader_keeps_nothing_of_ended_jobs(scatter: Policy | None) -> None:
     """Messages at workers are dropped once those answer."""
-    node = Instanced(scatter)
+    node = ButterflyHarness(scatter)
     node.elect()
 
     def job(number: int) -> None:
@@ -127,7 +127,7 @@ def test_leader_keeps_nothing_of_ended_jobs(scatter: Policy | None) -> None:
 
 def test_leader_keeps_nothing_of_answered_messages() -> None:
     """This holds even if separate batches are answered together."""
-    node = Instanced()
+    node = ButterflyHarness()
     node.elect()
     node.hire(4)
 
@@ -153,7 +153,7 @@ def test_client_keeps_nothing_of_closed_jobs() -> None:
         client.answer(0, 1, number=number)
         client.post(Taken(number, 2, 2, 4), SourceEnded(number))
         client.node.close(number)
-        # What was on its way to the client meanwhile.
+        # Results that were in transit to the client.
         late = Offered(number, [b"z"]), Taken(number, 0, 0, 0), SourceEnded(number), Cancelled(number)
         assert client.post(*late) == [] and client.node.describe(number, client.now) == "the job has ended"
 

@@ -19,7 +19,7 @@ trees: st.SearchStrategy[Any] = st.recursive(
 
 
 def leaves(tree: Any, item: int, fork: int, depth: int = 0) -> list[int]:
-    """The parts that come of splitting `item` as the tree says, in the order of paths."""
+    """Return the parts produced by splitting `item` according to the tree, in path order."""
     if tree is None:
         return [item]
     parts = divide(item, depth, fork, len(tree))

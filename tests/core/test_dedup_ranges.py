@@ -12,7 +12,7 @@ from palm.core.message import Status
 from tests.core.cast import HEADER, peer_of
 from tests.support.examples import drawn
 
-# Few, so that the same ones are often taken, answered and sent on.
+# Use few sequence numbers, so that the same ones are often started, answered and forwarded.
 _sequences = st.sampled_from([range(start, stop) for start in (0, 4, 8) for stop in range(start + 4, 13, 4)])
 _steps = st.lists(
     st.one_of(
