@@ -250,7 +250,7 @@ def _check_server(server: ServerBlock, node: Node) -> None:
         if server.run.parallel is None:
             at(node, "workers").refuse(
                 "instances instead of workers",
-                f" (cannot tell whether {server.run.class_name} is a parallel server, which needs an extra leader"
+                f" (cannot tell whether {server.run.class_name} is a parallel server, which needs an extra leader "
                 "process, because one of its base classes is defined in another file)",
             )
 
