@@ -1,4 +1,4 @@
-"""Single calls. Calls with the same route and trace id share one long-lived job, so a call costs only a message.
+"""Implements `call()`. Calls with the same route and trace id share one long-lived job, so a call costs only a message.
 
 A lone call is sent immediately. While others are in flight, the calls made in one event loop iteration are sent as a
 batch, and calls beyond the servers' capacity wait here. Fifty thousand concurrent callers thus produce a few hundred
@@ -23,7 +23,7 @@ from palm.wire.client_record import RouteCounts
 from palm.wire.declared import Form, convert
 
 WINDOW = 1 << 24
-"""Effectively unlimited, since each caller waits for its own result."""
+"""The job's limit on messages in flight. It is effectively unlimited, since each caller waits for its own result."""
 
 MAX_CANCEL_BATCH = 4_096
 """The maximum number of messages in one cancel request."""

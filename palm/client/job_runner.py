@@ -27,14 +27,16 @@ from palm.runtime.client.world import ClientWorld, Feed, Offer
 from palm.wire.declared import Form
 
 CALLER, NOBODY = "caller", "nobody"
-"""Who consumes a job's results: the caller's iterator, or nobody, in which case they are discarded."""
+"""The possible consumers of a job's results: the caller's iterator, or none, in which case the results are
+discarded.
+"""
 
 MAX_DEAD_LETTERS = 1_000
 """The number of dead letters that a job keeps in memory."""
 
 FeedMaker = Callable[[Offer, Callable[["BaseException | None"], None]], Feed]
-"""Creates the feed that reads a job's payloads. It is called on the I/O thread with two callbacks: one for payloads and
-one for the end of the source.
+"""A factory for the object that reads a job's payload iterable. It is called on the I/O thread with two callbacks: one
+for payloads and one for the end of the iterable.
 """
 
 
@@ -111,7 +113,7 @@ class JobRunner:
         self._lost_source: PalmError | None = None
         self._is_taking = False
         self.is_abandoned = False
-        """Whether the caller has given up on the remaining results."""
+        """Whether the caller has stopped reading results, so that the remaining ones are discarded."""
         self._is_cancelled = False
         self._unattended: UnattendedLog | None = None
         self._given: GivenResults | None = None
@@ -181,7 +183,9 @@ class JobRunner:
         return ResultBuffer(self.route, ordered=self.ordered, piece=self._piece)
 
     def report_taken(self) -> None:
-        """Tell the engine which outcomes were consumed. Called periodically, and before the caller waits."""
+        """Report to the client engine how many results the caller has consumed. Called periodically, and before the
+        caller waits.
+        """
         self.report(*self.buffer.count())
 
     def report(self, outcomes: int, results: int, payload_bytes: int) -> None:
@@ -353,7 +357,7 @@ class JobRunner:
         self.cancel()
 
     def abandon_results(self) -> None:
-        """Give up the remaining results. Thread-safe and idempotent.
+        """Discard the remaining results. Thread-safe and idempotent.
 
         This cancels the job if the caller had started consuming them. Otherwise the job runs to completion.
         """
@@ -419,7 +423,9 @@ class JobRunner:
             self._unattended.failures(sequences, payloads, statuses, self.engine.host.now())
 
     def _close(self) -> None:
-        """Finish an unattended job that has ended. Its remaining results count as delivered."""
+        """Finish a job that has ended and whose results are being discarded. Its remaining results count as
+        delivered.
+        """
         if self.is_over:
             return
         ledger = self.ledger

@@ -55,7 +55,9 @@ class Invoke(Struct):
     expires: int | None
     """Messages that have not started by this time, on the node's clock, must not run."""
     returnable: bool = False
-    """The sender takes messages back, so a retry is left to it: report such messages as BUSY with a `Retry`."""
+    """Whether the sender schedules retries. If so, a message that needs a retry is reported as BUSY with a `Retry`
+    payload.
+    """
     queued: int = 0
     """How long the items have waited in this instance so far (ns)."""
 
@@ -65,9 +67,9 @@ class Withdraw(Struct):
 
     ticket: int
     keep: int = 0
-    """This many of its oldest unfinished messages are left alone."""
+    """The number of oldest unfinished messages that are not withdrawn."""
     if_blocked: bool = False
-    """Do this only if they are waiting behind a long message."""
+    """If true, messages are withdrawn only if they are waiting behind a long-running one."""
 
 
 class Abandon(Struct):
@@ -172,7 +174,7 @@ class Demand(Struct):
     number: int
     count: int
     until_bytes: int
-    """Stop once the total size of the job's payloads reaches this. At least one payload is always allowed."""
+    """The total size of the job's payloads at which to stop reading. At least one payload is always allowed."""
 
 
 class Deliver(Struct):
@@ -206,7 +208,7 @@ class Absorbed(Struct):
 
 
 class Settled(Struct):
-    """A number of absorbed messages have ended with this status. `Status.OK` means delivered."""
+    """Messages that were folded into a reduction have ended with this status. `Status.OK` means delivered."""
 
     number: int
     count: int

@@ -203,7 +203,7 @@ class Offered(Struct):
 
 
 class SourceEnded(Struct):
-    """The source of the job has no more payloads."""
+    """The job's payload iterable is exhausted."""
 
     number: int
 

@@ -101,8 +101,8 @@ class Header:
     at_most_once: bool = False
     trace: bytes = b""
     parts: bool = False
-    """Whether the messages are parts (`palm.core.delivery.parts.Part`). A batch never mixes parts and whole
-    messages.
+    """Whether the messages are parts of split messages (`palm.core.delivery.parts.Part`). A batch never mixes parts and
+    whole messages.
     """
     leg: int = Leg.NONE
     term: int = 0
@@ -115,11 +115,13 @@ class Header:
     early: bool = False
     """Whether the client wants results while the last stage's function is still running."""
     urgency: int = field(default=0, compare=False)
-    """Messages with a higher value run first: see `urgency_of`. Releases up to 0.2.0 drop it from the headers that they
-    send on, so it is not part of a header's identity."""
+    """The scheduling priority; higher values run first (see `urgency_of`). It is ignored when headers are compared,
+    because releases up to 0.2.0 drop it when they forward a message.
+    """
     flow: int = field(init=False, repr=False, compare=False)
-    """Identifies the route, stage, urgency and task. The messages of one flow share a send window, whatever their
-    job."""
+    """An id for the combination of route, stage, urgency and task. Messages with the same id share a send window, even
+    across jobs.
+    """
     is_result: bool = field(init=False, repr=False, compare=False)
     target: Stage = field(init=False, repr=False, compare=False)
     """The destination stage, or `NOWHERE` for a result."""
@@ -182,7 +184,9 @@ def urgency_of(priority: int, *, is_call: bool) -> int:
 
 @lru_cache(maxsize=1024)
 def _flow_id(route: Route, stage: int, urgency: int) -> int:
-    """Return a number above 0 that is the same in every process. Two flows that collide only share a window."""
+    """Return the value for `Header.flow`: a positive number that is the same in every process. A hash collision only
+    makes unrelated messages share a send window.
+    """
     return 1 + crc32(" ".join(map(str, (*route, stage, urgency))).encode())
 
 
@@ -345,9 +349,11 @@ class Hello(NamedTuple):
     cluster: str
     name: str
     term: int = 0
-    """The highest term of the receiver's server that the sender has seen."""
+    """The highest leader election term that the sender has seen for the receiver's server."""
     paced: bool = False
-    """The sender keeps send windows: it wants `Done` reports and takes messages back. False up to release 0.2.0."""
+    """Whether the sender uses send windows, and so needs `Done` reports and accepts returned messages. False up to
+    release 0.2.0.
+    """
 
 
 class Welcome(NamedTuple):
@@ -373,9 +379,9 @@ class Ping(NamedTuple):
     counts: bool = False
     """Requests per-function statistics. Such a ping has number 0 and does not count as a heartbeat."""
     watermark: tuple[int, ...] = ()
-    """The lowest open message of each open job. Empty unless a job uses an ordered sink."""
+    """The lowest unfinished sequence number of each open job. Empty unless a job uses an ordered sink."""
     unheard: str = ""
-    """The leader of the receiver's server, if the sender is waiting for that leader and cannot reach it."""
+    """The peer id of the receiver's leader if the sender needs that leader and cannot reach it, or else ""."""
     onward: tuple[str, ...] = ()
     """The servers that follow the receiver on the routes of the client's open jobs."""
     draining: bool = False
@@ -420,16 +426,18 @@ class Pong(NamedTuple):
     unable: tuple[str, ...] = ()
     """The functions that currently cannot run on the instance. It rejects messages for them."""
     held: tuple[tuple[int, int], ...] = ()
-    """For each flow of the pinging peer, the number of its messages that no `Done` has reported yet."""
+    """For each `Header.flow` of the peer that sent the ping, the number of its messages that no `Done` has reported
+    yet.
+    """
     worker_trip_us: int = 0
     """From a leader: the longest round-trip time to one of its workers."""
 
 
 class Done(NamedTuple):
-    """Tells a sender that `messages` of its flow have left the instance, which frees room in its send window.
+    """Tells a sender that some of its messages have left the instance, which frees room in its send window.
 
-    `succeeded` and `failed` count those that the function ran for. It is not sent where results go back to the sender
-    anyway. `Pong.held` corrects the count if a report is lost.
+    `succeeded` and `failed` count the messages that the function ran for. No `Done` is sent if the results go back to
+    the sender anyway. `Pong.held` corrects the count if a report is lost.
     """
 
     flow: int
@@ -441,7 +449,8 @@ class Done(NamedTuple):
 class Recall(NamedTuple):
     """Asks an instance to return the sender's messages that have not started, except for the oldest `keep`.
 
-    `flow` is 0 for all flows. With `if_blocked`, only messages that wait behind a long one are returned.
+    `flow` selects messages by `Header.flow`, and 0 selects all. With `if_blocked`, only messages that are waiting
+    behind a long-running one are returned.
     """
 
     flow: int
@@ -608,9 +617,11 @@ class Instance:
     term: int = 0
     """Its term if it is the leader, or else 0."""
     silent_leader: str = ""
-    """For a worker, its leader if that has stopped responding."""
+    """The peer id of this worker's leader if the leader has stopped responding, or else ""."""
     leader_unreachable_by_client: str = ""
-    """The server's leader, if a caller that can reach this instance is waiting for that leader and cannot reach it."""
+    """The peer id of the server's leader if a client has reported to this instance that it cannot reach the leader, or
+    else "".
+    """
     once: tuple[str, ...] = ()
     """The names of its at-most-once functions."""
     join: str = ""
@@ -622,7 +633,7 @@ class Instance:
     moving: bool = False
     """True if it has a new address and some connections to the previous one are still open."""
     restart: RestartStatus | None = None
-    """None if it does not understand `palm restart`, and would take the request for a plain drain."""
+    """The status for `palm restart`. None if the instance does not support that command, and would only drain."""
     monitoring: bool = False
     """Whether it understands `Monitoring` messages. Releases up to 0.2.0 do not."""
     slots: tuple[int, ...] | None = None

@@ -10,19 +10,21 @@ from typing import Self
 from aiohttp import HttpVersion11, web
 
 BATCH_BYTES = 1 << 16
-"""How many bytes may wait for the connection. Further results wait in the job."""
+"""The maximum number of bytes buffered for the connection. Further results stay in the job's buffer."""
 
 SLICE_BYTES = 1 << 18
 """Large results are written in slices, because the transport copies whatever it cannot send at once."""
 
 STALL_S = 60.0
-"""How long a client may stop reading the result of a call. The result holds reserved memory meanwhile."""
+"""How long a client may stop reading the result of a call. This is limited because the unsent result occupies
+memory.
+"""
 
 _FLUSH_POLL_S = 0.01
 
 
 async def send_result(request: web.Request, result: bytes) -> web.StreamResponse:
-    """Respond with the result of a call. A large one has been written by the time this returns."""
+    """Respond with the result of a call. A large result is completely written before this returns."""
     if len(result) <= SLICE_BYTES:
         return web.Response(body=result, content_type="application/octet-stream")
     response = web.StreamResponse(headers={"Content-Type": "application/octet-stream"})
@@ -42,8 +44,8 @@ class ResponseStream:
     Leaving the `async with` block completes the response, unless the block raises or has called `break_off`.
 
     HTTP/1.0, which nginx uses by default, has no chunked encoding: closing the connection is the regular end of a
-    response. There the socket is set to send a TCP reset when it closes, until the response is complete. That also
-    covers a gateway that is killed.
+    response. So until an HTTP/1.0 response is complete, the socket is set to send a TCP reset when it closes. The
+    client then sees an error even if the gateway process is killed.
     """
 
     def __init__(self, request: web.Request, content_type: str) -> None:

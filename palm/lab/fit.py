@@ -214,8 +214,8 @@ def shares(rows: Sequence[tuple[float, Sequence[float]]]) -> tuple[float, ...]:
     """Estimate the cost of each kind of item from rows of (total cost, item counts), by non-negative least squares.
 
     If counts are collinear, only noise distinguishes them. So ridge regression is used, with a penalty proportional to
-    the unexplained variance: indistinguishable items share the cost evenly, and the others are barely affected. Every
-    subset of the kinds is tried, so there should be few.
+    the unexplained variance: indistinguishable items share the cost evenly, and the others are barely affected. The run
+    time is exponential in the number of item kinds, so pass only a few.
     """
     things, all_spent = len(rows[0][1]) if rows else 0, sum(spent * spent for spent, _ in rows)
     if not all_spent:

@@ -54,7 +54,7 @@ class Completion:
         self._rejections = rejections
 
     def on_finished(self, event: Finished, now: int) -> list[Effect]:
-        """Handle the outcomes that user code has reported for some messages of a ticket."""
+        """Handle the outcomes that user code has reported for some messages of an `Invoke` effect."""
         count = len(event.sequences)
         effects: list[Effect] = []
         sequences, payloads, statuses = event.sequences, event.payloads, event.statuses
@@ -95,7 +95,9 @@ class Completion:
         return self._rejections.give_back(accepted, sequences, status, now)
 
     def _end(self, ticket: int, count: int, now: int, succeeded: int = 0, failed: int = 0) -> Ticket:
-        """Record that `count` messages of the ticket have left. `succeeded` and `failed` count those that ran."""
+        """Record that `count` messages of an `Invoke` effect have left this instance. `succeeded` and `failed` count
+        those that ran.
+        """
         accepted = self._in_flight.end(ticket, count)
         if accepted.receipt is not None:
             accepted.receipt.succeeded += succeeded
@@ -122,7 +124,7 @@ class Completion:
     def _skipped(self, accepted: Ticket, sequences: list[int], now: int) -> list[Effect]:
         """Handle messages that were abandoned before they started.
 
-        A client that still wants them was only disconnected, and is told to resend them.
+        If the client was only disconnected and still needs them, it is asked to resend them.
         """
         if not accepted.header.leg:
             return self._rejections.give_back(accepted, sequences, self._state.rejection_status, now)

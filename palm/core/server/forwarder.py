@@ -28,7 +28,9 @@ from palm.core.server.replies import Replies
 from palm.core.server.spread import CHUNK_RESULTS
 
 MAX_EXPECTED_SERVERS = 64
-"""Callers can name any server as the next stage, so only this many are looked up before there is a result for them."""
+"""The maximum number of next-stage servers that are looked up in advance. It is limited because callers can name any
+server.
+"""
 
 
 class Forwarder:
@@ -158,9 +160,10 @@ class Forwarder:
     # -- backpressure -------------------------------------------------------------------------------------------------
 
     def is_backed_up(self, header: Header) -> bool:
-        """Whether more results of this flow are waiting than the next stage's windows can hold.
+        """Whether more results with this route, stage and priority are waiting than the next stage's send windows can
+        hold.
 
-        At the first stage only those of the header's client count, so that one client does not hold back another.
+        At the first stage, only results for the header's client count, so that one client does not hold back another.
         """
         for line in self.outbox.lines.values():
             outgoing, waiting = line.header, line.count if header.stage else line.by_client[header.job.client]
@@ -184,7 +187,9 @@ class Forwarder:
         return not least or least + count <= unreserved_capacity(self._max_in_flight)
 
     def request_load(self, server: str, now: int) -> list[Effect]:
-        """Ping the server's instances of older releases to learn their load. Newer ones report it unasked."""
+        """Ping the server's instances that run older releases, to learn their load. Newer releases report their load
+        automatically.
+        """
         links = self._links.of(server).values()
         return [self._links.ping(link, now) for link in links if link.usable and link.instance.slots is None]
 

@@ -37,7 +37,9 @@ def unreserved_capacity(limit: int) -> int:
 
 
 def withdrawals(tickets: Iterable[tuple[int, int]], recall: Recall) -> Iterator[Withdraw]:
-    """Yield the `Withdraw` effects for a recall, given (ticket, unfinished messages) pairs, oldest first."""
+    """Yield the `Withdraw` effects that carry out a `Recall` request, given (ticket, unfinished messages) pairs, oldest
+    first.
+    """
     keep = recall.keep
     for ticket, left in tickets:
         if left > keep:

@@ -1,4 +1,4 @@
-"""Tells clients which of their messages were forwarded to a dead or silent instance, so that they resend them."""
+"""Tells clients which of their messages were forwarded to a dead or unresponsive instance, so that they resend them."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ class Losses:
         self._results = results
 
     def silenced(self, event: InstanceUp) -> list[Effect]:
-        """Report the messages held by a silent leader that has just been replaced.
+        """Report the messages held by an unresponsive leader that has just been replaced.
 
         At-most-once messages are not reported: they keep waiting for that leader's answer.
         """

@@ -1,8 +1,7 @@
 """Tells senders when their messages have left this instance, so that they can send more.
 
-A report is withheld while the results of that flow pile up in front of the next stage. That is how backpressure
-travels up a route. It cannot deadlock, even if the route visits a server twice, because a flow only ever waits for the
-flows of later stages.
+A report is withheld while results are piling up in front of the next stage. That is how backpressure reaches earlier
+stages. It cannot deadlock, even if the route visits a server twice, because a stage only ever waits for later stages.
 """
 
 from __future__ import annotations
@@ -14,12 +13,14 @@ from palm.core.effect import Effect, SendControl
 from palm.core.message import Done, Header, Peer
 
 REPORT_INTERVAL_NS = 20_000_000
-"""Reports are combined for at most this long, unless their size is growing, as it is while a window opens."""
+"""The longest time for which reports are delayed in order to combine them. They are not delayed while their size is
+growing, as it is when a send window grows.
+"""
 
 
 @dataclass(slots=True, eq=False)
 class Receipt:
-    """The messages of one flow from one sender."""
+    """Counts the messages from one sender that share a route, stage and priority."""
 
     sender: Peer
     header: Header
@@ -32,11 +33,13 @@ class Receipt:
     largest_report: int = 0
     """The largest message count in any report so far."""
     report_at: int = 0
-    """When the next report is sent whatever its size."""
+    """When the next report is sent, however few messages it covers."""
 
 
 class Receipts:
-    """Decides when to send `Done` reports. `is_backed_up` says whether the results of a flow are piling up."""
+    """Decides when to send `Done` reports. `is_backed_up` says whether results are piling up in front of the next
+    stage.
+    """
 
     def __init__(self, is_backed_up: Callable[[Header], bool]) -> None:
         self.deadline: int | None = None
@@ -46,7 +49,7 @@ class Receipts:
         """Receipts with messages that have left and were not reported yet."""
 
     def arrived(self, sender: Peer, header: Header, count: int) -> Receipt:
-        """Count new messages. Unless the caller adds them to `held`, they count as having left."""
+        """Count new messages. Unless the caller adds them to `held`, the next report treats them as finished."""
         flows = self._of.setdefault(sender, {})
         receipt = flows.get(header.flow)
         if receipt is None:

@@ -1,4 +1,4 @@
-"""Rejects messages that an instance will not run, and returns them to whoever can send them elsewhere."""
+"""Rejects messages that an instance will not run, and returns them to a sender that can choose another instance."""
 
 from __future__ import annotations
 
@@ -24,11 +24,11 @@ from palm.core.server.state import ServerState
 
 
 class Rejections:
-    """Decides whether messages may be sent back, and to whom.
+    """Decides whether messages may be sent back, and to which peer.
 
-    An instance gives up messages when it is full, draining or unable to run a function, when its sender recalls them,
-    and when a function is to be retried. Returning them to the sender is best, because earlier stages do not run
-    again. If the sender cannot take them, the client is told instead, and resends them from the start of the route.
+    An instance returns messages when it is full, draining or unable to run a function, when their sender asks for them
+    back, and when a function is to be retried. Returning them to the sender is best, because earlier stages do not run
+    again. If the sender cannot take them, the client is notified instead, and resends them from the start of the route.
     """
 
     def __init__(
@@ -82,11 +82,13 @@ class Rejections:
         return self._state.join != "order" and not accepted.header.leg and not accepted.header.at_most_once
 
     def takes_retries(self, accepted: Ticket) -> bool:
-        """Whether a retry of these messages is left to their sender."""
+        """Whether the sender, rather than this instance, schedules the retries of these messages."""
         return self.can_return(accepted) and bool(accepted.header.leg or self._callers.takes_back(accepted.sender))
 
     def reject(self, accepted: Ticket, now: int) -> list[Effect]:
-        """Reject new messages. If their client is the cause, it is told instead of the previous stage."""
+        """Reject new messages. If the reason is the state of their client, the rejection goes to the client instead of
+        the previous stage.
+        """
         client = accepted.header.job.client
         if self.can_return(accepted) and not (self._callers.is_gone(client) or self._replies.has_enough(client)):
             return self.return_to_sender(accepted, accepted.batch.sequences, self._state.rejection_status, now)
@@ -95,7 +97,9 @@ class Rejections:
     def return_to_sender(
         self, accepted: Ticket, sequences: Sequence[int], status: Status, now: int, retry: Retry | None = None
     ) -> list[Effect]:
-        """Return messages to their sender. Those for a later stage carry their payloads, which it may have dropped."""
+        """Return messages to their sender. After the first stage, the payloads are included, because the sender may
+        have dropped them.
+        """
         table = accepted.table
         if self._tables.by_key.get(table_key(accepted.header)) is not table:
             return []
@@ -105,7 +109,7 @@ class Rejections:
             table.unmark_running(sequence)
         if retry is None:
             self._state.counters.turned_away += len(wanted)
-        items = list(sequences) if header.leg else wanted  # a leader counts cancelled messages until it is told
+        items = list(sequences) if header.leg else wanted  # a leader counts cancelled messages until it gets a reply
         if not items or (header.leg and not self._state.leader_takes_back):
             return []
         if not header.leg and (

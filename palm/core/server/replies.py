@@ -1,7 +1,7 @@
-"""Sends results to their client, and holds them while it is disconnected or not reading.
+"""Sends results to their client, and buffers them while the client is disconnected or not reading.
 
-Each result is also in the dedup table of its stage. So if there is no room for one, it is dropped and the client asks
-again.
+If the buffer is full, a result is dropped. That is safe, because the client resends the message and gets the result
+from the deduplication table.
 """
 
 from __future__ import annotations
@@ -13,7 +13,9 @@ from palm.core.message import Batch, JobId, Peer
 from palm.core.peers.callers import Callers
 
 ENOUGH_BYTES = STANDING_BYTES // 2
-"""No more of a client's messages run while this much is held for it. At least twice as much is already in transit."""
+"""A client's messages stop running while this many bytes of results are buffered for it. By then, at least twice as
+much is already in transit.
+"""
 
 
 class Replies:
@@ -21,7 +23,7 @@ class Replies:
 
     def __init__(self, callers: Callers, limit: int) -> None:
         self.count = 0
-        """Results that are being held."""
+        """The number of buffered results."""
         self._callers = callers
         self._limit = limit
         self._held: dict[Peer, list[Batch]] = {}
@@ -37,7 +39,9 @@ class Replies:
         return []
 
     def send_early(self, event: Yielded) -> list[Effect]:
-        """Send the results of a function that is still running. They are never held: the final answer has them too."""
+        """Send the results of a function that is still running. They are never buffered, because the final answer
+        includes them again.
+        """
         return [SendControl(event.client, event.results)] if self._is_reading(event.client) else []
 
     def _is_reading(self, client: Peer) -> bool:
@@ -52,7 +56,7 @@ class Replies:
             self.count += len(batch)
 
     def bounced(self, event: Bounced, now: int) -> None:
-        """Hold results that did not leave this process until their client reconnects or reads."""
+        """Buffer results that could not be sent, until their client reconnects or resumes reading."""
         if event.reason == "full" and event.peer in self._callers:
             self._full.add(event.peer)
         else:
@@ -60,11 +64,11 @@ class Replies:
         self._hold(event.peer, event.batch, now)
 
     def resume(self, client: Peer, now: int) -> list[Effect]:
-        """Send what was held for a client that has connected."""
+        """Send the buffered results to a client that has connected."""
         return [effect for batch in self.drop(client) for effect in self.send(batch, now)]
 
     def on_ping(self, client: Peer, now: int) -> list[Effect]:
-        """Try again with a client that was not reading."""
+        """Retry sending to a client that had stopped reading."""
         return self.resume(client, now) if client in self._full else []
 
     def tick(self, now: int) -> None:
@@ -72,7 +76,7 @@ class Replies:
             self._callers.lost(client, now)
 
     def has_enough(self, client: Peer) -> bool:
-        """Whether so much is held for the client that no more of its messages should run."""
+        """Whether so many results are buffered for the client that its messages should stop running."""
         return self._bytes.get(client, 0) > ENOUGH_BYTES
 
     def may_exit(self, now: int) -> bool:
@@ -84,7 +88,7 @@ class Replies:
         )
 
     def drop(self, client: Peer) -> list[Batch]:
-        """Remove and return what is held for the client."""
+        """Remove and return the client's buffered results."""
         self._full.discard(client)
         self._bytes.pop(client, None)
         batches = self._held.pop(client, [])
@@ -100,5 +104,7 @@ class Replies:
 
 
 def _bytes_of(batch: Batch) -> int:
-    """Return the memory that holding adds: none for results that the dedup table keeps in any case."""
+    """Return the extra memory needed to buffer the batch. Results that the deduplication table keeps anyway need
+    none.
+    """
     return 0 if batch.header.at_most_once or batch.header.parts else sum(map(len, batch.payloads))

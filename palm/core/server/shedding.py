@@ -1,7 +1,7 @@
-"""Rejects a call on arrival if the calls ahead of it will take longer than its deadline allows.
+"""Load shedding: rejects a call on arrival if the calls ahead of it will take longer than its deadline allows.
 
-A client does the same for the calls that wait in it. This is for the other kind of overload, in which many clients
-each have a few calls here.
+Each client does the same for its own queue. This module handles overload that no single client can see, in which many
+clients each have a few calls at the instance.
 """
 
 from __future__ import annotations
@@ -15,12 +15,12 @@ from palm.core.scheduling.throughput import Throughput, calls_ahead
 
 @dataclass(slots=True)
 class _Calls:
-    """The calls of one flow that are waiting or running."""
+    """The waiting and running calls that share a route, stage and priority."""
 
     total: int = 0
     by_client: dict[Peer, int] = field(default_factory=dict)
     throughput: Throughput | None = None
-    """Set while some of them are waiting."""
+    """The rate at which these calls finish. It is measured only while some of them are waiting."""
 
 
 class Shedder:

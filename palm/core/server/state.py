@@ -56,7 +56,8 @@ class ServerState:
     def can_reject_later(self) -> bool:
         """Whether accepted messages may still be rejected.
 
-        On a worker they belong to the leader, and in an ordered sink they have already had their turn.
+        A worker may not reject them, because its leader is responsible for them. An ordered sink may not either,
+        because their position in the order is already fixed.
         """
         return self.leads and self.join != "order"
 

@@ -203,7 +203,7 @@ class ZmqLink:
             self._idle()
 
     def _read_monitor(self) -> None:
-        """Read all pending monitor events. The monitor's descriptor is edge-triggered too."""
+        """Read all pending monitor events, because the monitor's file descriptor is edge-triggered."""
         while int(self._monitor.get(zmq.EVENTS)) & zmq.POLLIN:
             event = parse_monitor_message(self._monitor.recv_multipart(zmq.NOBLOCK))["event"]
             self._up = event == zmq.EVENT_HANDSHAKE_SUCCEEDED

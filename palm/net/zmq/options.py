@@ -32,13 +32,17 @@ class TransportSettings:
     on the thread that also answers heartbeats.
     """
     connect_timeout_s: float = 2.0
-    """How long a frame waits for its link. It exceeds the 1.5 s that heartbeats need to detect a frozen peer."""
+    """How long a frame may wait for its connection to be established. This is longer than the 1.5 s that heartbeats
+    need to detect a frozen peer.
+    """
     hold_when_refused: bool = False
     """Whether frames also wait if the connection is refused. Servers listen before they register, so waiting is
     normally pointless.
     """
     hold_frames: int = 1024
-    """Maximum number of frames queued on one link. It exceeds what a client sends while its first link comes up."""
+    """Maximum number of frames queued on one link. This is more than a client sends while its first connection is being
+    established.
+    """
     drain: int = 64
     """Maximum number of frames handled at once. 64 frames of 128 messages take a few milliseconds, after which timers
     run.

@@ -25,7 +25,9 @@ MAX_SKIPPED_PARTS: Final = 2048
 time.
 """
 READ_BYTES: Final = 64 * 1024
-"""One `read` stops after this many bytes: up to 2,000 messages, which a node handles in tens of milliseconds."""
+"""The maximum number of bytes for one `read`. That is up to 2,000 messages, which take tens of milliseconds to
+handle.
+"""
 MAX_CACHED_IDS: Final = 4096
 """Size of the cache of valid routing IDs. It is cleared when full, since an attacker could try millions."""
 _PEER: Final = re.compile(rb"[A-Za-z0-9_-]{16,64}")
@@ -80,7 +82,9 @@ class FrameReader:
         self._skipping = False
         self._skip_left = 0
         self.was_dry = False
-        """Whether the last `read` emptied the socket. If so, the descriptor will signal the next message."""
+        """Whether the last `read` emptied the socket. The socket's file descriptor signals new messages only if it
+        did.
+        """
 
     def read(self, limit: int) -> list[Arrival]:
         """Read up to `limit` available messages, stopping after `READ_BYTES`, and group them by peer in order.

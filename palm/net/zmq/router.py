@@ -1,9 +1,9 @@
 """The ROUTER socket on which a node accepts connections.
 
-An open listener trusts the routing ID that a peer sends. A guarded listener derives the peer ID from the key that the
-connection authenticated with, and checks membership for every message, so a revoked peer is cut off even on an
-established connection. Its routing IDs are assigned by ZeroMQ, and replies use the connection on which the peer last
-sent.
+Without security, the listener trusts the routing ID that a peer sends. A secure ("guarded") listener derives the peer
+ID from the key that the connection authenticated with. It checks cluster membership for every message, so a revoked
+peer is cut off even on an established connection. Its routing IDs are assigned by ZeroMQ, and replies use the
+connection on which the peer last sent.
 """
 
 from __future__ import annotations
@@ -98,7 +98,9 @@ class RouterSocket:
         return None
 
     def _address_to(self, peer: Peer) -> Literal["unknown", "full"] | None:
-        """Start a message to `peer`. Return None if its parts can now be sent, or the reason why not."""
+        """Start a message to `peer` by sending its routing ID. Return None if the rest can now be sent, or the reason
+        why not.
+        """
         route = peer.encode("ascii") if self._may_join is None else self._routes.get(peer)
         if route is None or (self._may_join is not None and not self._may_join(peer)):
             return "unknown"

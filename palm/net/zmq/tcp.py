@@ -16,7 +16,9 @@ HAS_RECEIVED_COUNTER: Final = sys.platform == "linux"
 _RECEIVED: Final = struct.Struct("@128xQ")
 """`tcpi_bytes_received` in `struct tcp_info`."""
 _SO_BUF_LOCK: Final = 72
-"""SO_BUF_LOCK, which Python does not define. Linux before 5.15 lacks it, so there a buffer keeps its explicit size."""
+"""The socket option SO_BUF_LOCK, which Python does not define. Linux before 5.15 does not have this option, so
+automatic buffer tuning cannot be re-enabled there.
+"""
 
 _T = TypeVar("_T")
 

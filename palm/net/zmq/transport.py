@@ -52,7 +52,9 @@ class ZmqTransport:
     """
 
     def __init__(self, peer: Peer, settings: TransportSettings | None = None, keys: KeyPair | None = None) -> None:
-        """`keys` is the key pair that `peer` is derived from. Guarded listeners reject any other ID."""
+        """`keys` is the key pair that the ID `peer` is derived from. Secure listeners reject an ID that does not match
+        the key.
+        """
         self.peer = peer
         self._keys = keys or KeyPair()
         self._may_join: MayJoin | None = None

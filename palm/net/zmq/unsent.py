@@ -16,8 +16,9 @@ import zmq
 from palm.core.limits import STANDING_BYTES, STANDING_NS
 
 MARKS: Final = 128
-"""The number of marks in a full queue, so its size is known to within 1/128 plus one frame. That fraction must be less
-than `STANDING_BYTES`, because data after the last mark never appears to leave.
+"""The number of tracked message parts (marks) in a full queue, which gives the queue's size to within 1/128 plus one
+frame. The gap between marks must be less than `STANDING_BYTES`, because data after the last mark always counts as
+unsent.
 """
 
 

@@ -1,8 +1,8 @@
 """Decides whether a test ended with an error that a correct server may also produce under the injected faults.
 
-If the bank refuses a connection, a correct server may fail that message. The caller gets `HandlerFailed`, knows about
-it, and can retry. Such a run ends before the test's assertion and proves nothing, but it has not found a bug either.
-A failed assertion is never excused.
+For example, if an external service refuses a connection, a correct server may fail that message. The caller gets
+`HandlerFailed` and can retry. Such a run ends before the test's assertion, so it counts as neither a pass nor a bug. A
+failed assertion always counts as a bug.
 """
 
 from __future__ import annotations
@@ -19,7 +19,9 @@ RECOVERY_NS = 30 * NANOSECONDS
 """A timeout that expires later than this after the last fault is not caused by that fault alone."""
 
 _DOCUMENTED = (errors.FateUnknown, errors.DeadLettered)
-"""PALM's documented answers to a crash, for at-most-once jobs and for a message that has met three crashes."""
+"""The errors that PALM is documented to raise after a crash: for at-most-once jobs, and for a message involved in three
+crashes.
+"""
 _TIMEOUTS = (
     errors.WaitTimeout,
     errors.DeadlineExpired,
@@ -31,7 +33,9 @@ _PALM_ERROR_NAMES = frozenset(kind.__name__ for kind in (*_DOCUMENTED, *_TIMEOUT
 
 
 def is_excused(error: BaseException, sim: Simulation, faults: list[Injected]) -> bool:
-    """Judge the exception that ended a test. This may run the simulation further."""
+    """Return whether the injected faults explain the exception that ended a test. This may run the simulation
+    further.
+    """
     if not faults or not isinstance(error, Exception) or isinstance(error, AssertionError | Hang):
         return False
     for cause in causes(error):

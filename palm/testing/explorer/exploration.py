@@ -19,12 +19,14 @@ from palm.testing.explorer.search import Coverage, Search, longest_function_ns
 from palm.testing.explorer.wording import describe_faults
 
 MIN_RUNS = 3
-"""Even the smallest budget tries this many runs after the first."""
+"""The minimum number of runs after the first one, however small the time budget is."""
 MAX_RUNS_WHILE_SHRINKING = 6
 MIN_HANG_CPU_S = 10.0
 GC_THRESHOLDS = (200_000, 20, 20)
 RUNS_PER_COLLECTION = 10
-"""Garbage is collected between runs, and only the young generations. Full collections took an eighth of the time."""
+"""The number of runs between garbage collections. Only the young generations are collected, because full collections
+took an eighth of the time.
+"""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -38,7 +40,7 @@ class Options:
 
 @dataclass(frozen=True, slots=True)
 class Failure:
-    """A failed run. `repeats` is False if the same plan passed when it was run again."""
+    """A failed run. `repeats` is False if the test passed when it was run again with the same seed and faults."""
 
     plan: Plan
     error: BaseException
@@ -53,13 +55,15 @@ class Exploration:
     options: Options
     coverage: Coverage = field(default_factory=Coverage)
     failed_group: Hashable | None = None
-    """The group of points in which a failure was found. Only that group is searched while Hypothesis shrinks."""
+    """The kind of fault and the source line at which a failure was found. Only these are tried while Hypothesis shrinks
+    the example.
+    """
     _idle: set[str] | None = None
     _has_unmet_upgrade: bool | None = None
     _has_executions: bool = False
 
     def search(self, runner: Runner, budget_s: float) -> Failure | None:
-        """Run the test until it fails, no plan is left, or the budget is spent."""
+        """Run the test until it fails, all faults have been tried, or the time budget is spent."""
         __tracebackhide__ = True
         options, began_s, is_shrinking = self.options, time.process_time(), self.failed_group is not None
         collecting = gc.get_threshold()
@@ -95,7 +99,9 @@ class Exploration:
     def replay(
         self, runner: Runner, plan: Plan, on_fault: Callable[[Step], None] | None = None
     ) -> tuple[Failure | None, bool]:
-        """Run one plan. Returns its failure, if any, and whether all of its faults were injected."""
+        """Run the test once with the given seed and faults. Returns the failure, if any, and whether all of the faults
+        were injected.
+        """
         __tracebackhide__ = True
         reference = None
         if plan.points:
@@ -122,7 +128,9 @@ class Exploration:
         return found
 
     def _confirm(self, runner: Runner, failed: Run) -> Failure:
-        """Check that the failure is due to its plan, and run that plan last, so that its output is shown."""
+        """Rerun a failed run to check that the failure is reproducible. It runs last, so that pytest shows its
+        output.
+        """
         __tracebackhide__ = True
         baseline = self._run(runner, Plan(self.options.seed), self._first_limits)
         if baseline.error is not None:

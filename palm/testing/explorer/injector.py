@@ -1,4 +1,4 @@
-"""Injects the faults of a plan into one simulation, and notes every point at which another fault could go."""
+"""Injects the planned faults into one simulation, and records every step at which a further fault could be injected."""
 
 from __future__ import annotations
 
@@ -23,13 +23,19 @@ from palm.testing.simulate import Simulation
 MILLISECONDS = 1_000_000
 RESTART_AFTER_NS = NANOSECONDS
 LOST_REPLY_NS = 35 * NANOSECONDS
-"""The wait for a lost reply to an HTTP request or a call outlasts the usual timeouts, which go up to 30 s."""
+"""How long a caller waits for a lost reply to an HTTP request or a call. This is longer than common timeouts, which go
+up to 30 s.
+"""
 BACKGROUND_RECOVERY_NS = 10 * NANOSECONDS
-"""Nobody waits for a background task, so the test is held back for this long while the task recovers."""
+"""How long the test is paused so that a background task can recover from a fault, since the test does not wait for such
+tasks itself.
+"""
 MAX_SETTLE_NS = 5 * NANOSECONDS
-"""How long, beyond the usual duration of a function, the test is held back for functions that a fault has delayed."""
+"""The longest time that the test is paused for functions that a fault has delayed, in addition to their usual
+duration.
+"""
 SEND_GAP_NS = 20 * MILLISECONDS
-"""Separates a message from its neighbours, so that it travels in a frame of its own."""
+"""The delay that separates a message from the previous and next ones, so that it is sent in its own frame."""
 WATCHDOG_INTERVAL_NS = 20 * NANOSECONDS
 HANG_AFTER_NS = 120 * NANOSECONDS
 
@@ -59,7 +65,9 @@ class Injected:
 
 @dataclass(frozen=True, slots=True)
 class Limits:
-    """When to give a run up. The run without faults has only `cpu_s`, because nothing is known about the test yet."""
+    """The limits at which a run is aborted. The first run, without faults, has only `cpu_s`, because nothing is known
+    about the test yet.
+    """
 
     cpu_s: float
     longest_function_ns: int | None = None
@@ -70,7 +78,7 @@ class Injector:
     def __init__(self, sim: Simulation, plan: Plan, limits: Limits, on_fault: Callable[[Step], None] | None) -> None:
         self.injected: list[Injected] = []
         self.opportunities: list[Opportunity] = []
-        """Those after the last injected fault."""
+        """The moments after the last injected fault at which a further fault could be injected."""
         self._sim = sim
         self._kernel = sim.cluster.world.kernel
         self._limits = limits

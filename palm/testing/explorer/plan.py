@@ -35,7 +35,9 @@ class Point(NamedTuple):
 
 
 class Plan(NamedTuple):
-    """Written as `0/kill-after:sqlite:12`, which is the value of `--palm-replay`."""
+    """The seed and faults of one run. Its text form, such as `0/kill-after:sqlite:12`, is the value of
+    `--palm-replay`.
+    """
 
     seed: int
     points: tuple[Point, ...] = ()

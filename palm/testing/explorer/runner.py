@@ -1,4 +1,4 @@
-"""Runs a test once, under one plan, and leaves the process as it found it."""
+"""Runs a test once with a given seed and faults, and restores the process's state afterwards."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
-"""The order in which runs are tried, and the count of what has been covered.
+"""Decides in which order faults are tried, and counts which have been covered.
 
-Most points of a run are the same source line with another message. The search therefore groups the points by fault and
-source line, and tries one point of every group before a second point of any group. A bug in any line is thus found
-early, however large the load is.
+A *point* is one fault at one step of a run. Most points differ only in the message that is being handled. The search
+therefore groups the points by kind of fault and source line, and tries one point of every group before a second point
+of any group. A bug in any line is thus found early, however many messages the test sends.
 """
 
 from __future__ import annotations
@@ -22,10 +22,14 @@ from palm.testing.explorer.runner import Run
 OTHER_SEEDS = 20
 SEED_WEIGHT = 0.2
 SINGLES_SHARE = 0.8
-"""The share of the budget after which pairs get their turn, if the single faults cannot be finished anyway."""
+"""The fraction of the time budget after which pairs of faults are tried, if there is not enough time for all single
+faults anyway.
+"""
 MIN_ROUNDS_BEFORE_PAIRS = 3
 MIN_DELAY_MS, MAX_DELAY_MS = 250, 2_000
-"""A delay is long enough for other messages to overtake, and short enough not to look like a failure."""
+"""The range of injected delays: long enough for other messages to overtake, and short enough not to look like a
+crash.
+"""
 MAX_SECOND_FAULTS = 300
 """The number of moments after a first fault that are considered for a second one."""
 
@@ -51,7 +55,9 @@ class Coverage:
     messages_hit: int = 0
     cpu_s: float = 0.0
     tried: Counter[Hashable] = field(default_factory=Counter)
-    """The number of runs for each group of points. Hypothesis examples share it, so that each tries other groups."""
+    """The number of runs for each combination of fault kind and source line. All Hypothesis examples share this
+    counter, so that each tries different combinations.
+    """
 
     def __str__(self) -> str:
         if self.runs == 1:
@@ -66,7 +72,7 @@ class Coverage:
 
 
 class Search:
-    """Hands out plans. Each finished run is given back to `learn`, which may add further plans."""
+    """Chooses the seed and faults of each run. Pass each finished run to `learn`, which may schedule further runs."""
 
     def __init__(self, baseline: Run, coverage: Coverage, faults: Collection[str], pause_ms: int, pairs: bool) -> None:
         self._coverage = coverage
@@ -96,7 +102,7 @@ class Search:
         return heappop(queue) if queue else None
 
     def keep_only(self, group: Hashable) -> None:
-        """Try only the given group, in which a failure is known to be."""
+        """Try only the given combination of fault kind and source line, which is known to cause a failure."""
         wanted = group[0] if isinstance(group, PairGroup) else group
         self._singles = sorted(one for one in self._singles if one.group == wanted)
         self._pairs_wanted = isinstance(group, PairGroup)
@@ -116,7 +122,7 @@ class Search:
             self._add_pairs(candidate, run)
 
     def _add_singles(self, run: Run) -> None:
-        """Add the points in code that no earlier run without faults has reached."""
+        """Schedule single faults for the code that this run reached and no earlier fault-free run did."""
         groups: dict[Hashable, list[tuple[Point, float]]] = defaultdict(list)
         for moment in run.opportunities:
             if moment.site not in self._known_sites:
@@ -132,7 +138,9 @@ class Search:
                 )
 
     def _add_pairs(self, first: Candidate, run: Run) -> None:
-        """Add second faults. Recovery code comes first, which only runs after a fault, and then the same message."""
+        """Schedule runs that add a second fault to `first`. Faults in recovery code are tried first, and then faults
+        that affect the same message.
+        """
         [injected] = run.injected
         hit = injected.step.execution
 
