@@ -29,7 +29,7 @@ A, B = Peer("worker-a-00000000"), Peer("worker-b-00000000")
 
 
 def given_to(given: list[Assigned], worker: Peer) -> list[int]:
-    return [sequence for peer, unit in given if peer == worker for sequence in unit.sequences]
+    return [sequence for peer, unit in given if peer == worker for sequence in unit.messages.sequences]
 
 
 def crew(**credits: int) -> Dispatch:
@@ -248,7 +248,7 @@ def test_least_loaded_worker_is_served_first():
 def test_large_ticket_is_split_into_several_units():
     dispatch = crew(a=2000)
     dispatch.add(1, batch_of(*range(MAX_UNIT_MESSAGES + 9)), None)
-    assert [len(unit.sequences) for _, unit in dispatch.assign(0)[0]] == [MAX_UNIT_MESSAGES, 9]
+    assert [len(unit.messages.sequences) for _, unit in dispatch.assign(0)[0]] == [MAX_UNIT_MESSAGES, 9]
 
 
 def test_resent_message_is_repeated_to_the_same_worker():
@@ -387,7 +387,7 @@ def test_duplicate_return_of_an_at_most_once_message_is_ignored():
     dispatch.refused(A, once, 0, 1, None, 0)
     [(_, again)] = dispatch.assign(100 * MS)[0]
     dispatch.refused(A, once, 0, 1, None, 100 * MS)
-    assert again.attempts == [2] and not dispatch.waiting
+    assert again.messages.attempts == [2] and not dispatch.waiting
 
 
 class DispatchMachine(RuleBasedStateMachine):
@@ -425,8 +425,10 @@ class DispatchMachine(RuleBasedStateMachine):
         given, expired = self.dispatch.assign(0)
         assert expired == []
         for worker, unit in given:
-            assert not any(set(unit.sequences) & has for has in self.has.values()), "a message is with one worker"
-            self.has[worker].update(unit.sequences)
+            assert not any(set(unit.messages.sequences) & has for has in self.has.values()), (
+                "a message is with one worker"
+            )
+            self.has[worker].update(unit.messages.sequences)
             assert len(self.has[worker]) <= self.limit[worker]
         for has in self.has.values():
             if any(self.deaths.get(sequence, 0) > 1 for sequence in has - self.needless):
@@ -525,8 +527,8 @@ def test_started_messages_go_before_new_ones():
     order = []
     for _ in range(5):
         ((_, unit),) = dispatch.assign(0)[0]
-        order += unit.sequences
-        dispatch.answered(A, unit.header, unit.sequences)
+        order += unit.messages.sequences
+        dispatch.answered(A, unit.header, unit.messages.sequences)
     assert order == [20, 10, 11, 0, 1]
 
 

@@ -149,8 +149,8 @@ def test_assigning_parts_takes_linear_time(monkeypatch: pytest.MonkeyPatch) -> N
         dispatch.set_credit(A, 8)
         while dispatch.waiting:
             for _, unit in dispatch.assign(0)[0]:
-                given += len(unit.sequences)
-                dispatch.answered(A, header, unit.sequences)
+                given += len(unit.messages.sequences)
+                dispatch.answered(A, header, unit.messages.sequences)
         assert given == count
         return looks
 

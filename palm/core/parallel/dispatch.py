@@ -10,6 +10,7 @@ time limit. This module knows nothing about connections or terms.
 
 from __future__ import annotations
 
+from dataclasses import replace
 from heapq import heapify, heappop, heappush
 from typing import Collection, Iterable, Mapping, NamedTuple, Sequence
 
@@ -143,27 +144,27 @@ class Dispatch:
 
     def _lose(self, unit: WorkUnit, worker: Peer, died: bool, lost: LostWork) -> None:
         rows = self._rows[unit.header]
-        left = [i for i, sequence in enumerate(unit.sequences) if rows.get(sequence) is unit]
+        left = [i for i, sequence in enumerate(unit.messages.sequences) if rows.get(sequence) is unit]
         if not unit.wanted:
-            self._forget(unit.header, [unit.sequences[i] for i in left])
+            self._forget(unit.header, [unit.messages.sequences[i] for i in left])
         elif unit.header.at_most_once:
             lost.unknown.append(self._end(unit, left))
         elif not died:
             self._requeue(unit.part(left))
         else:
             for i in left:
-                deaths = self._deaths.setdefault((unit.header, unit.sequences[i]), [])
+                deaths = self._deaths.setdefault((unit.header, unit.messages.sequences[i]), [])
                 deaths.append(worker)
                 if is_poison(deaths):
                     lost.dead.append((self._end(unit, [i]), deaths))
                 else:
-                    lost.marked.append((unit.header.job, unit.sequences[i]))
+                    lost.marked.append((unit.header.job, unit.messages.sequences[i]))
                     self._requeue(unit.part([i]))
 
     def _requeue(self, unit: WorkUnit) -> None:
         rows = self._rows[unit.header]
-        rows.update((sequence, unit) for sequence in unit.sequences)
-        unit.deaths = max(len(self._deaths.get((unit.header, sequence), ())) for sequence in unit.sequences)
+        rows.update((sequence, unit) for sequence in unit.messages.sequences)
+        unit.deaths = max(len(self._deaths.get((unit.header, sequence), ())) for sequence in unit.messages.sequences)
         if unit.deaths:
             self._suspects(unit).append(unit)
         else:
@@ -173,8 +174,12 @@ class Dispatch:
         return self._suspects_to_group if unit.deaths < ISOLATE_AT_DEATHS else self._suspects_to_isolate
 
     def _end(self, unit: WorkUnit, indices: Sequence[int]) -> AdmissionEnded:
-        attempts = [unit.attempts[i] for i in indices] if unit.attempts and unit.header.at_most_once else None
-        ended = AdmissionEnded(unit.ticket, unit.header, [unit.sequences[i] for i in indices], attempts)
+        attempts = (
+            [unit.messages.attempts[i] for i in indices]
+            if unit.messages.attempts and unit.header.at_most_once
+            else None
+        )
+        ended = AdmissionEnded(unit.ticket, unit.header, [unit.messages.sequences[i] for i in indices], attempts)
         self._forget(unit.header, ended.sequences)
         return ended
 
@@ -200,10 +205,10 @@ class Dispatch:
         rows = self._rows.get(batch.header)
         if rows is None:
             rows = self._rows[batch.header] = {}
-        for sequence in unit.sequences:
+        for sequence in unit.messages.sequences:
             rows[sequence] = unit
         if batch.deaths:
-            self.record_deaths(batch.header, unit.sequences, batch.deaths)
+            self.record_deaths(batch.header, unit.messages.sequences, batch.deaths)
 
     def record_deaths(self, header: Header, sequences: Iterable[int], deaths: Sequence[Death]) -> None:
         """Record the deaths that a client reports for these messages, which may predate this leader."""
@@ -226,7 +231,7 @@ class Dispatch:
         for sequence in sequences:
             unit = rows.get(sequence)
             if unit is not None and unit.worker is not None and unit.since < before:
-                given.append(Assigned(unit.worker, unit.part([unit.sequences.index(sequence)])))
+                given.append(Assigned(unit.worker, unit.part([unit.messages.sequences.index(sequence)])))
         return given
 
     # -- messages out -------------------------------------------------------------------------------------------------
@@ -313,13 +318,13 @@ class Dispatch:
         """Dequeue up to `most` messages of `head`, the first unit of its flow. An expired unit ends as a whole."""
         backlog.popleft(head.flow, min(most, head.left))
         if head.expires is not None and head.expires <= now:
-            return None, self._end(head, range(len(head.sequences)))
+            return None, self._end(head, range(len(head.messages.sequences)))
         if head.left <= most:
             return head, None
         rows = self._rows[head.header]
         unit, rest = head.part(range(most)), head.part(range(most, head.left))
-        rows.update((sequence, unit) for sequence in unit.sequences)
-        rows.update((sequence, rest) for sequence in rest.sequences)
+        rows.update((sequence, unit) for sequence in unit.messages.sequences)
+        rows.update((sequence, rest) for sequence in rest.messages.sequences)
         backlog.put_back(rest)
         return unit, None
 
@@ -431,7 +436,7 @@ class Dispatch:
         for unit in list(self.workers[worker].units):
             if not unit.header.at_most_once:
                 rows = self._rows[unit.header]
-                self.returned(worker, unit.header, [one for one in unit.sequences if rows.get(one) is unit])
+                self.returned(worker, unit.header, [one for one in unit.messages.sequences if rows.get(one) is unit])
 
     def returned(self, worker: Peer, header: Header, sequences: Sequence[int], before: int = 0) -> None:
         """Requeue the messages of a batch that did not reach the worker.
@@ -444,7 +449,7 @@ class Dispatch:
             unit = rows.get(sequence)
             if unit is not None and unit.worker == worker and (unit.since >= before or header.at_most_once):
                 if unit.wanted:
-                    self._requeue(unit.part([unit.sequences.index(sequence)]))
+                    self._requeue(unit.part([unit.messages.sequences.index(sequence)]))
                 else:
                     self._forget(header, [sequence])
                 unit.left -= 1
@@ -460,14 +465,14 @@ class Dispatch:
         `attempt` identifies a duplicate of the report, if the message must not run twice.
         """
         unit, state = self._rows.get(header, {}).get(sequence), self.workers.get(worker)
-        if unit is None or state is None or unit.worker != worker or (retry and retry.tries <= unit.tries):
+        if unit is None or state is None or unit.worker != worker or (retry and retry.tries <= unit.messages.tries):
             return
-        again = unit.part([unit.sequences.index(sequence)])
+        again = unit.part([unit.messages.sequences.index(sequence)])
         if header.at_most_once:
-            sent = 1 if again.attempts is None else again.attempts[0]
+            sent = 1 if again.messages.attempts is None else again.messages.attempts[0]
             if attempt not in (None, sent):
                 return
-            again.attempts = [sent + 1]
+            again.messages = replace(again.messages, attempts=[sent + 1])
         unit.left -= 1
         state.removed(unit.flow, 1)
         if not unit.left:
@@ -483,7 +488,7 @@ class Dispatch:
         elif retry is None:
             self._requeue(again)
         else:
-            again.tries, again.avoid = retry.tries, worker
+            again.messages, again.avoid = replace(again.messages, tries=retry.tries), worker
             self._rows[header][sequence] = again
             self._delays += 1
             heappush(self._delayed, (now + retry.delay, self._delays, again))
@@ -512,7 +517,7 @@ class Dispatch:
             for unit, theirs in units.items():
                 if not unit.wanted:
                     continue
-                gone = unit.split([unit.sequences.index(item) for item in theirs])
+                gone = unit.split([unit.messages.sequences.index(item) for item in theirs])
                 rows.update((item, gone) for item in theirs)
                 ended.append(AdmissionEnded(gone.ticket, header, theirs))
                 if unit.worker is None:
@@ -525,8 +530,8 @@ class Dispatch:
 
     def _keep_unwanted(self, unit: WorkUnit, gone: WorkUnit) -> None:
         assert unit.worker is not None, "unassigned units are dropped instead"
-        gone.worker, gone.since, gone.wanted = unit.worker, unit.since, False
-        gone.payloads = [b""] * gone.left
+        gone.worker, gone.since = unit.worker, unit.since
+        gone.discard()
         units = self.workers[unit.worker].units
         units[gone] = None
         if not unit.left:
@@ -541,13 +546,12 @@ class Dispatch:
         units = dict.fromkeys(rows[sequence] for sequence in sequences if sequence in rows)
         self._drop(unit for unit in units if unit.worker is None)
         for unit in units:
-            unit.wanted = False
-            unit.payloads = [b""] * len(unit.sequences)
+            unit.discard()
 
     def assigned_elsewhere(self, job: JobId, me: Peer) -> set[int]:
         """Return the job's messages that are wholly or partly assigned to workers other than `me`."""
         units = (unit for peer, worker in self.workers.items() if peer != me for unit in worker.units)
-        return {int(item) for unit in units if unit.header.job == job for item in unit.sequences}
+        return {int(item) for unit in units if unit.header.job == job for item in unit.messages.sequences}
 
     def on_idle(self, worker: Peer, before: int) -> None:
         """Drop the unwanted units, assigned earlier than `before`, of a worker that reports having no messages."""
@@ -578,7 +582,7 @@ class Dispatch:
         ended: list[AdmissionEnded] = []
         for unit in gone:
             rows = self._rows.get(unit.header, {})
-            left = [i for i, sequence in enumerate(unit.sequences) if rows.get(sequence) is unit]
+            left = [i for i, sequence in enumerate(unit.messages.sequences) if rows.get(sequence) is unit]
             if unit.worker is not None:
                 state = self.workers[unit.worker]
                 state.removed(unit.flow, len(left))

@@ -7,9 +7,10 @@ flow can take messages of another. This module does not track workers.
 from __future__ import annotations
 
 from collections import deque
+from dataclasses import replace
 from typing import Collection, Iterator, Sequence
 
-from palm.core.message import Batch, Payload, Peer, TaskKind
+from palm.core.message import Batch, Peer, TaskKind, picked
 from palm.core.scheduling.fair_queue import FairQueue
 
 CONTINUATIONS = (TaskKind.PART, TaskKind.GATHER)
@@ -17,16 +18,15 @@ CONTINUATIONS = (TaskKind.PART, TaskKind.GATHER)
 
 
 class WorkUnit:
-    """Messages of one `Invoke` effect that are queued or assigned together. `worker` is None while they are queued."""
+    """A batch from one `Invoke` effect, or a slice of it, with its scheduling state. `worker` is None while it is
+    queued.
+    """
 
     __slots__ = (
         "ticket",
+        "messages",
         "header",
         "flow",
-        "watermark",
-        "sequences",
-        "payloads",
-        "attempts",
         "expires",
         "worker",
         "left",
@@ -34,18 +34,15 @@ class WorkUnit:
         "wanted",
         "deaths",
         "place",
-        "tries",
         "avoid",
     )
 
     def __init__(self, ticket: int, batch: Batch, expires: int | None) -> None:
         self.ticket = ticket
+        self.messages = batch
+        """The batch may be shared with the server node or another unit, so replace it instead of modifying it."""
         self.header = batch.header
         self.flow = batch.header.flow
-        self.watermark = batch.watermark
-        self.sequences: Sequence[int] = batch.sequences
-        self.payloads: Sequence[Payload] = batch.payloads
-        self.attempts: Sequence[int] | None = batch.attempts
         self.expires = expires
         self.worker: Peer | None = None
         self.left = len(batch)
@@ -58,8 +55,6 @@ class WorkUnit:
         """The highest number of worker deaths recorded for any of its messages."""
         self.place = 0
         """Its position in the backlog. Lower numbers come first."""
-        self.tries = batch.tries
-        """How often the function has raised for its messages."""
         self.avoid: Peer | None = None
         """The worker on which the function last raised an exception. The retry goes to another worker if there is
         one.
@@ -68,35 +63,32 @@ class WorkUnit:
     def split(self, indices: Sequence[int]) -> WorkUnit:
         """Remove the messages at these indices, and return them as a new unit."""
         unit = self.part(indices)
-        kept = sorted(set(range(len(self.sequences))).difference(indices))
-        self.sequences = [self.sequences[i] for i in kept]
-        self.payloads = [self.payloads[i] for i in kept]
-        self.attempts = None if self.attempts is None else [self.attempts[i] for i in kept]
+        self.messages = picked(self.messages, sorted(set(range(len(self.messages))).difference(indices)))
         self.left -= len(indices)
         return unit
 
     def part(self, indices: Sequence[int]) -> WorkUnit:
-        """Return a copy of the messages at these indices as a new, unassigned unit."""
-        unit = WorkUnit.__new__(WorkUnit)
-        unit.ticket, unit.header, unit.flow, unit.watermark = self.ticket, self.header, self.flow, self.watermark
-        unit.sequences = [self.sequences[i] for i in indices]
-        unit.payloads = [self.payloads[i] for i in indices]
-        unit.attempts = None if self.attempts is None else [self.attempts[i] for i in indices]
-        unit.expires, unit.worker, unit.left, unit.since = self.expires, None, len(indices), 0
-        unit.wanted, unit.deaths, unit.place = True, self.deaths, self.place
-        unit.tries, unit.avoid = self.tries, self.avoid
+        """Return the messages at these indices as a new, unassigned unit."""
+        unit = WorkUnit(self.ticket, picked(self.messages, indices), self.expires)
+        unit.deaths, unit.place, unit.avoid = self.deaths, self.place, self.avoid
         return unit
 
+    def discard(self) -> None:
+        """Mark the messages as no longer wanted, and free their payloads."""
+        self.wanted = False
+        self.messages = replace(self.messages, payloads=[b""] * len(self.messages))
+
     def batch(self, now: int) -> Batch:
-        """Return the batch to send to the worker, with the client's header."""
+        """Return a new batch to send to the worker, with the client's header."""
+        messages = self.messages
         return Batch(
             self.header,
-            self.watermark,
-            list(self.sequences),
-            list(self.payloads),
+            messages.watermark,
+            list(messages.sequences),
+            list(messages.payloads),
             None if self.expires is None else max(0, self.expires - now),
-            None if self.attempts is None else list(self.attempts),
-            tries=self.tries,
+            None if messages.attempts is None else list(messages.attempts),
+            tries=messages.tries,
         )
 
 
