@@ -41,8 +41,10 @@ def explain(job: JobState, links: Links, now: int, is_up: Callable[[Peer], bool]
         # For a later stage, the client does not know which instances hold the messages.
         concerned = [link for link in there if link in have_some or not link.answers] or there
         of_server = sorted(concerned, key=lambda link: (link.answers, not link.is_busy))
-        told = [link.describe(now, is_up=is_up(link.instance.peer)) for link in of_server[:MAX_INSTANCES_DESCRIBED]]
-        parts += [f"{server}: {words}" for words in told]
+        described = [
+            link.describe(now, is_up=is_up(link.instance.peer)) for link in of_server[:MAX_INSTANCES_DESCRIBED]
+        ]
+        parts += [f"{server}: {text}" for text in described]
         if len(of_server) > MAX_INSTANCES_DESCRIBED:
             parts.append(f"{server} has {len(of_server) - MAX_INSTANCES_DESCRIBED} more instances")
     return "; ".join(parts)

@@ -101,7 +101,7 @@ class Reduction:
         """The runs that `rounds` must check."""
 
     def fits(self, span: Span) -> bool:
-        """Whether the span lies within one group. It may not if an instance with a different `every` folded it."""
+        """Whether the span lies within one group. Instances with another `every` can produce spans that do not."""
         return not self.every or span // self.every == span.sequences[-1] // self.every
 
     def absorb(self, span: Span, table: bytes) -> None:

@@ -265,7 +265,7 @@ class Dispatch:
         return given, expired
 
     def _next(self, full: Collection[int]) -> WorkUnit | None:
-        """Return the next piece of a flow that is not `full`. No message is scattered while parts are waiting."""
+        """Return the next unit of a flow that is not `full`. No message is scattered while parts are waiting."""
         heads = self._queue.heads()
         begun = {(head.header.target, head.header.urgency) for head in heads if head.header.task in CONTINUATIONS}
         for head in heads:
@@ -303,7 +303,7 @@ class Dispatch:
         expired: list[AdmissionEnded],
         now: int,
     ) -> int:
-        """Give the worker up to `most` messages of the piece, and return how many."""
+        """Give the worker up to `most` messages of the unit, and return how many."""
         unit, over = self._dequeue(backlog, head, most, now)
         if over is not None:
             expired.append(over)
