@@ -27,7 +27,7 @@ from palm.server.servers import RegisteredServer
 DEFAULT_NAME = "server"
 
 Serve = Callable[[Announced], int]
-"""Serves until it is told to stop, and returns the exit code."""
+"""A function that runs a server until shutdown, and returns the exit code."""
 
 
 def program_of(target: str, arguments: tuple[str, ...]) -> Program:

@@ -122,7 +122,7 @@ def run(args: argparse.Namespace) -> int:
         say("simulate", error)
         return HARNESS_FAILED
     except BrokenPipeError:
-        raise  # whoever reads has seen enough
+        raise  # the reader has closed the pipe
     except OSError as error:
         say("simulate", f"{error.filename}: {error.strerror}" if error.filename else error)
         return HARNESS_FAILED

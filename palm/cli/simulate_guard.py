@@ -1,4 +1,4 @@
-"""`palm simulate --guard`: shows what the determinism guard has found, for people or as JSON."""
+"""`palm simulate --guard`: reports the sources of nondeterminism that were detected, as text or JSON."""
 
 from __future__ import annotations
 

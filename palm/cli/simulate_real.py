@@ -1,4 +1,6 @@
-"""`palm simulate --world real` and `--compare`: runs scenarios on real processes, alone or beside the simulator."""
+"""`palm simulate --world real` and `--compare`: runs scenarios on real processes, and optionally compares the results
+with the simulator's.
+"""
 
 from __future__ import annotations
 

@@ -275,7 +275,7 @@ class Death(NamedTuple):
 
 @dataclass(slots=True)
 class Batch:
-    """Messages that share a header, stored as parallel lists. Whoever receives a batch may modify it."""
+    """Messages that share a header, stored as parallel lists. The receiver of a batch may modify it."""
 
     header: Header
     watermark: int

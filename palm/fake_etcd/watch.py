@@ -2,7 +2,7 @@
 
 A watch has no queue. It is either up to date, or behind from some revision, in which case its events are read from the
 store's history when its stream is next read. So replayed and live events take the same path, memory is bounded by the
-history, and a reader that falls behind a compaction is told so, as by etcd.
+history, and a reader that falls behind a compaction is notified, as in etcd.
 """
 
 from __future__ import annotations

@@ -14,7 +14,9 @@ from palm.runtime.client.running_jobs import RunningJob, duration_text
 from palm.runtime.registry.quota import quota_warning
 
 LOST_SERVER_SHOWN_S = 900.0
-"""How long a server that nobody waits for is shown as lost. It may have been stopped on purpose."""
+"""How long a server without instances is shown as lost if no client is waiting for it. The alert expires because the
+server may have been stopped on purpose.
+"""
 
 ERROR_SHOWN_S = 60.0
 MIN_ERRORS_PER_S = 0.5

@@ -15,7 +15,7 @@ _BYTES = {"application/octet-stream": {"schema": {"type": "string", "format": "b
 _TEXT = {"text/plain": {"schema": _STRING}}
 _OBJECT = {"application/json": {"schema": {"type": "object"}}}
 _OBJECTS = {"application/json": {"schema": {"type": "array", "items": {"type": "object"}}}}
-# With a second media type beside the array, openapi-python-client generates a function that cannot be called.
+# With a second media type in addition to the array, openapi-python-client generates a function that cannot be called.
 _MESSAGES = {
     "application/json": {
         "schema": {"type": "array", "items": {}, "description": "With any other media type, each line is a message"}

@@ -37,8 +37,8 @@ _DEEP, _WIDE = 3, 50
 class Inspection:
     """A request for detailed tracing, and its results.
 
-    `event` is the index of the log line whose stack is wanted. `calls` are the numbers of the user code calls to trace
-    line by line.
+    `event` is the index of the log line whose stack should be captured. `calls` are the numbers of the user code calls
+    to trace line by line.
     """
 
     event: int = -1

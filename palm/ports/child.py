@@ -110,7 +110,7 @@ class Child(Protocol):
         ...
 
     def cancel(self) -> None:
-        """Tell the running call that nobody is waiting for it. Children in other languages ignore this."""
+        """Notify the running call that it has been cancelled. Children in other languages ignore this."""
         ...
 
     def kill(self) -> None:

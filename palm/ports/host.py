@@ -37,7 +37,7 @@ class Signal(Protocol):
     """
 
     def set(self) -> None:
-        """Wake the current waiter, or the next one if nobody is waiting. Thread-safe."""
+        """Wake the current waiter, or the next one if there is none. Thread-safe."""
         ...
 
     def wait(self, timeout_s: float | None) -> bool:

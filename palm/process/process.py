@@ -66,7 +66,7 @@ log = logging.getLogger("palm.server")
 
 
 def serve_process(server: Callable[[], object], options: ServerOptions, dev_registry: DevRegistry) -> int:
-    """Serve until told to stop.
+    """Run the server until shutdown is requested.
 
     Returns the exit code: 0 if drained, 1 after a failure, `MISUSED`, or 3 if the drain took too long.
     """
@@ -220,7 +220,7 @@ class _ServerProcess:
         return instance, ip
 
     async def _start(self, instance: ServerInstance) -> str | None:
-        """Return the instance's address, or None if the process was told to stop during a slow `on_start`."""
+        """Return the instance's address, or None if shutdown was requested during a slow `on_start`."""
         starting = asyncio.ensure_future(instance.start())
         either: list[asyncio.Future[Any]] = [starting, self._stop]
         await asyncio.wait(either, return_when=asyncio.FIRST_COMPLETED)

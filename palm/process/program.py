@@ -30,7 +30,7 @@ _MAIN_TESTS = ("__name__ == '__main__'", "'__main__' == __name__")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Program:
-    """The program that Python was told to run."""
+    """The program named on Python's command line."""
 
     file: str = ""
     module: str = ""

@@ -14,7 +14,9 @@ MESSAGES_POLL_S = 0.05
 MEMORY_POLL_S = 1.0
 
 MIN_LIFE_S = 60.0
-"""How long a worker lives if it exceeds `--max-memory` from the start. Its replacement will be no smaller."""
+"""How long a worker keeps running if it exceeds `--max-memory` from the start. Replacing it sooner is pointless,
+because its replacement will use as much memory.
+"""
 
 
 async def wait_for_message_limit(handled: Callable[[], int], max_messages: int) -> str:

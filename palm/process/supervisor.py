@@ -37,7 +37,7 @@ class SupervisorSettings:
     role: str = "worker"
     """The role of the children: "supervisor" if each starts workers of its own."""
     can_overlap: bool = True
-    """Whether a replacement can run beside the old worker. It cannot if both need the same port."""
+    """Whether a replacement can run at the same time as the old worker. It cannot if both need the same port."""
     watched: WatchedFiles | None = None
     """For `--reload`: a change in these files replaces all children."""
 

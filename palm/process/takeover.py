@@ -80,7 +80,7 @@ class Takeover:
         return ""
 
     def stop(self) -> None:
-        """Stop the replacement too, because the whole `palm run` was told to stop."""
+        """Stop the replacement too, because the whole `palm run` is shutting down."""
         self._is_stopping = True
         if self._successor is not None:
             self._successor.send_signal(signal.SIGTERM)

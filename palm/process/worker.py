@@ -137,7 +137,7 @@ class Worker:
 
     def _wait_for_exit(self, wait: Callable[[], int]) -> None:
         code = wait()
-        with suppress(RuntimeError):  # the loop is closed, so nobody is waiting
+        with suppress(RuntimeError):  # the loop is closed, so there is no waiter
             self._loop.call_soon_threadsafe(self._on_exit, code)
 
     def _on_exit(self, code: int) -> None:

@@ -71,7 +71,9 @@ class RunProcess:
         """Called when the process has exited cleanly."""
         self.ready = asyncio.Event()
         self.start_ns: int | None = None
-        """The start time (CLOCK_MONOTONIC) that the process was given, or None if it has not been told to begin."""
+        """The start time (CLOCK_MONOTONIC) that the process was given, or None if it has not received the start
+        command.
+        """
         self.failures = 0
         """The number of its registry calls that have failed."""
         self.views: list[dict[str, list[str]]] = []

@@ -248,7 +248,9 @@ class RealTestbed:
         return self._begin_step(step, self._lives.values())
 
     def _begin_step(self, step: str, lives: Collection[RunProcess]) -> Done:
-        """Tell these processes to begin a step. On undo, everything that is in `lives` by then is told to end it."""
+        """Tell these processes to begin a step. On undo, the step is ended in every process that is in `lives` by
+        then.
+        """
 
         def undo() -> None:
             self._active_steps.pop(step, None)

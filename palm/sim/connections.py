@@ -177,7 +177,7 @@ class Connection:
         self._was_up = False
         self._is_knocking = False
         self._has_said_gone = False
-        """Whether the dialer has been told that the connection was refused. This is reported once per outage."""
+        """Whether the dialer has been notified that the connection was refused. This is reported once per outage."""
         self._began = fabric.kernel.now
         self._attempt: Timer | None = None
         self._silence: Timer | None = None

@@ -81,7 +81,7 @@ class Machine:
         return lanes if self.cores is None else min(self.cores, lanes)
 
     def _plan(self) -> None:
-        """Schedule `through` for the process whose work finishes first."""
+        """Set a timer for the process whose computation finishes first."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
@@ -155,7 +155,9 @@ class Processor:
         self._users.clear()
 
     def through(self) -> None:
-        """Finish the current work. Called by the machine."""
+        """Finish the current computation. `Machine` calls this when the computation has received all the CPU time that
+        it needs.
+        """
         work, self._current = self._current, None
         assert work is not None, "only lanes with work are active"
         self._machine.deactivate(self)

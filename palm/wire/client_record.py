@@ -76,7 +76,7 @@ class ClientRecord(NamedTuple):
     server: str = ""
     """The server whose functions make nested calls through this client, if any."""
     serial: int = 0
-    """Increases with every report, so that the newest copy can be told from older ones."""
+    """Increases with every report, so that the newest copy can be distinguished from older ones."""
     at_ms: int = 0
     """Unix time of the report, by the client's clock."""
     counting_s: int = 0

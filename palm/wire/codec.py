@@ -49,7 +49,7 @@ calls, wake-ups and CPU cache misses.
 """
 
 MAX_SPANS = 128
-"""The most spans of folded messages in a frame. Earlier releases accept no more."""
+"""The maximum number of ranges of reduced messages in one frame. Earlier releases reject frames with more."""
 
 MAX_TABLE_BYTES = 112 * 1024
 """Limit on the total size of the payloads that share a frame. It keeps the frame within the first fragment of a large

@@ -73,7 +73,8 @@ def _to_frame(table: Any) -> Any:
     frame = table.to_pandas(use_threads=False)
     columns = (table.schema.pandas_metadata or {}).get("columns", [])[: len(frame.columns)]
     for index, column in enumerate(columns):
-        if column["numpy_type"] == "object":  # by default, lists become arrays, and integers beside None floats
+        # by default, lists become arrays, and integers mixed with None become floats
+        if column["numpy_type"] == "object":
             values = import_module("pandas").Series(table.column(index).to_pylist(), frame.index, dtype=object)
             frame.isetitem(index, values)
     return frame

@@ -20,8 +20,8 @@ class SuspectPlacement:
     """Applies the rule of `palm.core.delivery.quarantine` to each instance that a client sends to directly.
 
     An isolated suspect must not share its instance with ordinary messages either, since one of those may be a second
-    poison message. So the instance is reserved: it finishes what it has, gets the suspect, and gets nothing else for
-    `CRASH_WINDOW_NS`. Suspects are identified by job number and sequence.
+    poison message. So the instance is reserved: it finishes its current messages, gets the suspect, and gets nothing
+    else for `CRASH_WINDOW_NS`. Suspects are identified by job number and sequence.
     """
 
     def __init__(self) -> None:

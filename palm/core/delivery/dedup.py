@@ -21,7 +21,7 @@ class DedupTable:
     """Records which messages of one job and stage are running here, and caches the outcomes of finished ones.
 
     A duplicate of a running message is ignored, and a duplicate of a finished one is answered from the cache. The table
-    also records where each result was sent, so that the client can be told if that instance dies.
+    also records where each result was sent, so that the client can be notified if that instance dies.
 
     It holds only messages at or above the client's watermark, so the client's window limits its size.
     """
@@ -32,7 +32,7 @@ class DedupTable:
         self.floor = 0
         """The client's watermark. Nothing below it is stored."""
         self.header = header
-        """The header of the latest request. Results go to whoever sent it."""
+        """The header of the latest request. Results go to the sender of that request."""
         self._runs: SequenceRanges[Peer | None] = SequenceRanges()
         """Ranges of messages that share their state, with their results and the instance that those were sent to. A
         range is broken up into the two dicts below when one of its messages is handled alone, so read the dicts through

@@ -1,7 +1,8 @@
-"""Detects clients that have disconnected, so that an instance does not start messages that nobody is waiting for.
+"""Detects clients that have disconnected, so that an instance does not start messages whose results cannot be
+delivered.
 
 A disconnected client may reconnect. So its messages are rejected rather than dropped, and it receives the rejections
-when it is back. Silence alone is not enough, because a client that holds the GIL is silent too.
+when it is back. Missing heartbeats do not prove a disconnect, because a client that holds the GIL sends none either.
 """
 
 from __future__ import annotations

@@ -1,4 +1,5 @@
-"""How many messages of one flow a sender may have at one instance.
+"""Flow control: limits how many unfinished messages a sender may have at one instance. Each flow (a combination of
+route, stage and priority) has its own limit.
 
 The limit is what the instance needs to stay busy, plus what it has recently finished in `TARGET_NS` and one round trip.
 Like BBR (Cardwell et al., 2016), it follows from the measured delivery rate. Senders that share an instance each see
@@ -16,7 +17,7 @@ TARGET_NS = 100_000_000
 """How much work may wait at an instance."""
 
 REFUSAL_PAUSE = Backoff(first_ns=50_000_000, max_ns=3_200_000_000)
-"""How long an instance that has refused messages gets no more, unless it finishes one."""
+"""How long to stop sending to an instance that has rejected messages. The pause ends early if it finishes a message."""
 
 GROWTH_INTERVAL_NS = 500_000_000
 GROWTH_STEP = 16
@@ -47,7 +48,7 @@ class Destination:
     def __init__(self, peer: Peer) -> None:
         self.peer = peer
         self.windows: dict[int, SendWindow] = {}
-        """By flow."""
+        """The send windows, by `Header.flow`."""
         self.out = 0
         """The sum of `out` over `windows`."""
         self.last_turn = 0
@@ -55,7 +56,7 @@ class Destination:
         self.trip = 0
         """The round-trip time (ns); 0 if it is unknown."""
         self.others = 0
-        """Messages of other senders that it had at its last heartbeat."""
+        """The number of other senders' messages that the instance reported in its last heartbeat."""
         self.busy_ns = 0
         """How long it had been busy without finishing anything at its last heartbeat; 0 once it has finished
         something."""
@@ -77,7 +78,7 @@ class Destination:
 
 
 class SendWindow:
-    """The messages of one flow at one instance.
+    """Limits a sender's unfinished messages at one instance, for one route, stage and priority.
 
     `slots` is how many the instance needs to stay busy. With 0, as for coroutines that all run at once, the window is
     limited only by refusals. `is_paced` is false for an instance of a release up to 0.2.0.
@@ -133,7 +134,9 @@ class SendWindow:
         self._burst_count = 0
 
     def room(self, now: int) -> int:
-        """Return how many more messages may be sent. It is 0 while that is a small part, to keep frames large."""
+        """Return how many more messages may be sent. Returns 0 while only a small part of the window is free, so that
+        messages are sent in large batches.
+        """
         if now < self.paused_until:
             return 0
         limit = self.limit

@@ -32,7 +32,7 @@ def advance(fence: Fence | None, writer: str, origin: Origin) -> Fence:
 
 def _takes_over(fence: Fence, writer: str, origin: Origin) -> bool:
     if _is_replaced(fence, writer, origin):
-        # One write may have been in transit. A writer that goes on to a further message has overtaken the owner.
+        # One write may have been in transit. A writer that continues with a further message has overtaken the owner.
         return writer == fence.writer and origin.sequence > fence.sequence
     return writer != fence.owner
 

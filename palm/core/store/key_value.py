@@ -41,7 +41,7 @@ from palm.core.store_data.rows import (
 )
 
 MAX_STORE_BYTES = 1 << 30
-"""Maximum total size of keys and values. Every replica holds them all in memory."""
+"""Maximum total size of keys and values. Every replica keeps the whole store in memory."""
 
 PAGE_KEYS = 1_000
 
@@ -49,7 +49,9 @@ MAX_CALLERS = 16_384
 """Maximum number of jobs whose replies are kept for deduplication. The job that wrote least recently is evicted."""
 
 MAX_INCREMENTS = 100_000
-"""Maximum number of increments by functions that are remembered, at about 500 bytes each. The oldest is evicted."""
+"""Maximum number of increments by server functions that are remembered for deduplication, at about 500 bytes each. The
+oldest is evicted.
+"""
 
 _REPLACING = (Op.SET, Op.COMPARE_AND_SET)
 

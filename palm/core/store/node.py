@@ -305,7 +305,7 @@ class StoreNode:
         )
 
     def _step_down(self) -> list[Effect]:
-        """Stop being the primary. Waiting clients are told to retry, since the next primary knows which writes took
+        """Stop being the primary. Waiting clients are asked to retry, since the next primary knows which writes took
         effect.
         """
         primary, self.primary = self.primary, None

@@ -220,7 +220,7 @@ class Primary:
             self._next_timeout_check = now + HOLD_TIMEOUT_NS // 4
             lost = "the registry has lost data; waiting for instances with a replica to return"
             self.requests.expire(now, self._committed, lost if self._is_too_early(now) else self._recovery.why)
-            self._prepare_to_serve(now)  # keys also expire while nobody asks for them
+            self._prepare_to_serve(now)  # keys also expire while there are no requests
         effects += self.others.links.tick(now)
         if not self._found:
             if not self._is_reading_record:

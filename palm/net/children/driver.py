@@ -1,10 +1,10 @@
-"""Speaks the worker protocol (protos/worker.proto) with one child process, in any language and in both worlds.
+"""Speaks the worker protocol (protos/worker.proto) with one child process, in any language, real or simulated.
 
-Control messages travel over a socket. Beside it are two pipes. The process takes a byte from the first before each
-call, so the instance can withdraw calls that have not begun. It writes each outcome to the second before it starts the
-next call, and notifies the instance only once for many, because that costs more than everything else. The kernel thus
-knows which calls have begun and ended, even if the process is dead or busy. `palm.net.children.shared_memory` replaces
-the pipes for processes that support it.
+Control messages travel over a socket. There are also two pipes. The process reads a byte from the first pipe before
+each call, so the instance can withdraw calls that have not begun. It writes each outcome to the second pipe before it
+starts the next call, and notifies the instance only once for many outcomes, because notifying is the most expensive
+step. The kernel thus knows which calls have begun and ended, even if the process is dead or busy.
+`palm.net.children.shared_memory` replaces the pipes for processes that support it.
 """
 
 from __future__ import annotations

@@ -135,7 +135,7 @@ class _Adopted:
             try:
                 loop.call_soon_threadsafe(ended.set)
             except RuntimeError:
-                pass  # the loop is closed, and nobody waits
+                pass  # the loop is closed, so there is no waiter
 
         threading.Thread(target=wait, name="palm-child", daemon=True).start()
         await ended.wait()

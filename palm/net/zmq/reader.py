@@ -67,8 +67,8 @@ class FrameReader:
         """`max_bytes` limits a whole frame, since libzmq only limits single parts.
 
         `sender` identifies the peer from a message's routing ID and connection metadata; by default the routing ID is
-        the peer ID. `throttle` is told about each connection's first message, and about parts larger than any release
-        of PALM sends.
+        the peer ID. `throttle` is notified of each connection's first message, and of parts larger than any release of
+        PALM sends.
         """
         self._recv: Callable[..., bytes] = socket.recv
         self._recv_id: Callable[..., Any] = socket.recv if sender is None else partial(socket.recv, copy=False)

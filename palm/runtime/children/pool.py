@@ -31,9 +31,7 @@ RECLAIM_AFTER_NS = 100_000_000
 """When a call has run for this long, the child's remaining calls are withdrawn so that other children can run them."""
 
 LONG_CALL_NS = 1_000_000_000
-"""A call that has run for this long is reported as busy, and its child is killed if nobody is waiting for the
-result.
-"""
+"""A call that has run for this long is reported as busy, and its child is killed if the result is no longer needed."""
 
 Marks = Callable[[str, Header | None, int], None]
 
@@ -294,7 +292,7 @@ class _Place:
         self.is_doomed = False
         """Whether it was killed on purpose, so that its further outcomes are ignored."""
         self.cancelled_at: int | None = None
-        """When the child was told that its present work is cancelled."""
+        """When the child was notified that its current call is cancelled."""
         self._preview: Preview | None = None
         """The sink for the streamed results of its current message, if any."""
 

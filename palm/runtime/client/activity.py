@@ -79,7 +79,9 @@ class Activity:
 
 
 class ActivityTotals:
-    """What each function has done on all instances since the first survey. Only `in_flight` ever decreases."""
+    """Per-function statistics, summed over all instances since they were first polled. Only `in_flight` ever
+    decreases.
+    """
 
     def __init__(self) -> None:
         self.of: dict[Function, FunctionCounts] = {}

@@ -31,7 +31,7 @@ class DeadInstances:
         self._known: dict[Peer, Instance] = {}
         """The registered instances."""
         self._dead: dict[Peer, None] = {}
-        """The registered instances whose host refuses connections. The node was told that they are down."""
+        """The registered instances whose host refuses connections. They have been reported to the node as down."""
         driver.on_gone = self._on_connection_refused
 
     def post(self, event: Event) -> None:

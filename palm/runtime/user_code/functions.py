@@ -168,8 +168,8 @@ def _keeps_order(function: Callable[..., object], name: str, server: object) -> 
 def listed_by_default(server: object) -> list[str]:
     """The public methods that a user's class defines itself, in order of definition, base classes first.
 
-    Methods of PALM's own base classes are left out. So are methods that cannot be called with a payload, as other
-    methods use them. If there are only such methods, all are listed, so that the error message can name them.
+    Methods of PALM's own base classes are left out, as are helper methods that cannot be called with a payload. If the
+    class has only such helper methods, all are listed, so that the error message can name them.
     """
     names, skipped = _public_methods(server), skipped_by_default(server)
     return [name for name in names if name not in skipped] or names
@@ -198,7 +198,7 @@ def _public_methods(server: object) -> list[str]:
 
 
 def _check_folds(kind: str, name: str, function: Callable[..., object]) -> None:
-    """Raise BadRequest if the function cannot fold: it may not wait, unless it runs in a child process."""
+    """Raise BadRequest if the function has options or a form that a reduction does not support."""
     options = options_of(function)
     if options.at_most_once or options.batch or not (options.are_plain or options.process):
         raise BadRequest(

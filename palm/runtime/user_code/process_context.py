@@ -98,7 +98,7 @@ def is_served(server: object) -> bool:
 
 
 def inside_of(server: object) -> ProcessContext:
-    """The context of a server object. Raises LookupError if nobody serves the object."""
+    """The context of a server object. Raises LookupError if the object is not running as a server."""
     inside: ProcessContext | None = getattr(server, _NAME, None)
     if inside is None:
         raise LookupError(f"this {type(server).__name__} is not served: run it with `palm run`, or `simulate` it")

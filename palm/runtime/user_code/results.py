@@ -51,8 +51,9 @@ class ResultRouter:
         *,
         preview: Callable[[], Preview] | None = None,
     ) -> None:
-        """`limit` is for one result, `most_bytes` for all results of one message. `preview` is called for each run of
-        a generator; None if nobody wants one."""
+        """`limit` is for one result, `most_bytes` for all results of one message. `preview` is called for each run of a
+        generator, unless it is None.
+        """
         self._targets = targets
         self._forks = bool(branches)
         """Whether the route branches after this stage."""
@@ -172,7 +173,9 @@ class _Gathered:
             self._preview = make_preview()
 
     def add_from_stream(self, each: object) -> Status | None:
-        """Add a yielded result. Returns the message's status instead if nobody is waiting for it any more."""
+        """Add a yielded result. Returns the message's status instead if the message has been cancelled or has
+        expired.
+        """
         if self._work is not None and (status := self._work.status_if_unwanted()) is not None:
             return status
         if self._preview is not None and type(each) is bytes:  # otherwise the message is about to fail

@@ -234,7 +234,7 @@ class Runner:
             raise error
         if self.awaits:
             if self._outcomes.has_gone_on(invocation.effect):
-                return Status.EXPIRED  # probably cancelled for that, and nobody is waiting for its error
+                return Status.EXPIRED  # probably cancelled at its deadline, so its error is not needed
             if index in invocation.timed_out and not isinstance(error, Exception):
                 return Status.CANCELLED  # for its timeout, which is reported instead
         options, attempt = self._options, invocation.attempt(index)

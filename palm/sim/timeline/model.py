@@ -16,7 +16,7 @@ from palm.sim.user_code.origin import Message, SourceLine
 from palm.sim.world import World
 
 MAX_STEPS = 20_000
-"""Recording stops here, so that a run with a million messages is not slowed down by a record that nobody reads."""
+"""The maximum number of recorded steps, so that recording does not slow down a run with a million messages."""
 MAX_SHOWN_CHARACTERS = 60
 
 # The kinds of step that PALM reports itself. Other kinds, such as `sqlite` and `http`, come from the sandbox.

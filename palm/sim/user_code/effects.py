@@ -139,7 +139,7 @@ def current_process() -> Process | None:
 
 @contextmanager
 def effect(kind: str, description: str, *, writes: bool = True, takes_time: bool = False) -> Iterator[Effect | None]:
-    """Report the body of the `with` block as an effect. Yields None if nobody observes it."""
+    """Report the body of the `with` block as an effect. Yields None if there is no observer."""
     started = begin(kind, description, writes=writes, takes_time=takes_time)
     try:
         yield started
@@ -169,7 +169,7 @@ async def async_effect(kind: str, description: str, *, writes: bool = True) -> A
 def begin(kind: str, description: str, *, writes: bool = True, takes_time: bool = False) -> Effect | None:
     """Report that an effect is about to happen, and apply the observers' faults.
 
-    Returns None if nobody observes it. Does not return if the process is dead or gets killed.
+    Returns None if there is no observer. Does not return if the process is dead or gets killed.
 
     With `takes_time`, some simulated time passes first. That spreads the function's service time between its effects,
     so other threads can run there and a crash at a given time can fall there.

@@ -98,7 +98,9 @@ def own(real: Callable[[], Any], read: Callable[[Surroundings], Any]) -> Callabl
 
 
 _running: set[tuple[object, int]] = set()
-"""The world and pid of each running process that has asked for its pid. Nobody can know those of the others."""
+"""The world and pid of each running process that has asked for its pid. User code cannot know the pids of other
+processes.
+"""
 
 
 def getpid(real: Callable[[], int]) -> Callable[[], int]:
