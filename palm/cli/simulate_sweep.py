@@ -29,8 +29,9 @@ def worst(codes: Sequence[int]) -> int:
 
 
 def run_sweep(tasks: list[SweepTask], *, jobs: int, keep_going: bool, in_json: bool, shrink_s: int = 0) -> int:
-    """Run all, or up to the first that is broken or in which the harness failed. Returns the worst exit code. That
-    first run is shrunk, for `shrink_s` at most; 0: it is not."""
+    """Run the tasks until one fails a check or the simulator itself fails. Returns the worst exit code. The failed run
+    is minimized for at most `shrink_s` seconds; 0 disables this.
+    """
     count: Counter[int] = Counter()
     bad: list[SweepOutcome] = []
     coverage, simulated_s, begin = Coverage(), 0.0, time.monotonic()

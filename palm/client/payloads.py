@@ -40,7 +40,7 @@ class Values:
     def __init__(self, returns: Any) -> None:
         """`returns` is a type, or the `Hint` of a method's result."""
         self.given = Form.OTHER
-        """The encoding of the last stage's results, once it has been read from the registry."""
+        """How the last stage encodes string results, once it has been read from the registry."""
         hint = returns if type(returns) is Hint else (returns, None)
         try:
             self._codec, self._form, self.allows_none = _decoding(*hint)
@@ -70,7 +70,7 @@ class Values:
 
 
 def encoded_payload(value: object, limit_bytes: int, what: str, form: Form = Form.OTHER) -> bytes:
-    """Encode a payload for a function that expects the encoding `form`.
+    """Encode a payload for a function. `form` says how that function expects strings to be encoded.
 
     Raises TypeError or PayloadTooLarge if the payload cannot be sent. `what` names the payload in the error message.
     """
@@ -89,7 +89,7 @@ def encoded_payload(value: object, limit_bytes: int, what: str, form: Form = For
 
 
 def form_of_results(directory: Directory, route: Route) -> Form:
-    """Return the encoding of the route's results, or `OTHER` if the route's branches use different encodings."""
+    """Return how the route encodes string results, or `OTHER` if its branches encode them differently."""
     forms = {
         directory.declared(stage).gives
         for index, stage in enumerate(route)

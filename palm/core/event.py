@@ -96,7 +96,9 @@ class Yielded(Struct):
 
 
 class Occupied(Struct):
-    """A function in a child process has been running one call since `since`. An empty name clears the report."""
+    """A function in a child process has been running one call since `since`. An empty function name means that no call
+    is taking long any more.
+    """
 
     function: str
     since: int

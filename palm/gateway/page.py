@@ -10,7 +10,7 @@ from importlib.resources import files
 from aiohttp import web
 
 SCRIPTS = ("page_dom.js", "page_charts.js", "page_views.js", "page.js")
-"""These are concatenated, and share one scope."""
+"""The dashboard's scripts, which are concatenated and share one scope."""
 
 
 async def page(request: web.Request) -> web.Response:

@@ -13,8 +13,9 @@ from palm.runtime.client.cluster_totals import ClusterTotals
 from palm.runtime.client.observer import Observation, Observer
 
 OBSERVE_INTERVAL_S = 5.0
-"""Pause between observations that no request has asked for. What an instance counts after the last observation before
-it exits is lost."""
+"""The interval at which the cluster is polled in the background. If an instance exits, its counts since the last poll
+are lost.
+"""
 
 
 class ClusterWatch:

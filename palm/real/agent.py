@@ -1,4 +1,6 @@
-"""The code shared by the servers and clients of a real run: it follows the director's commands and reports back."""
+"""The code shared by the server and client processes of a scenario: it executes the scenario runner's commands and
+reports back.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +29,7 @@ from palm.sim.history import EntryKind
 
 
 class Agent:
-    """The director's representative inside one process.
+    """Connects one server or client process to the scenario runner.
 
     It builds hosts with fault injection, executes commands, and reports events. The owner adds its registry views to
     `directories`, so that they are reported too.

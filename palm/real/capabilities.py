@@ -18,9 +18,9 @@ from palm.scenario.script import Step, When
 from palm.sim.history import EntryKind
 
 ON_PEERS = Reset
-"""The faults that need a proxy in front of each peer."""
+"""The fault types that are injected through a TCP proxy in front of each peer."""
 ON_REGISTRY = actions.OnConnections | Unsure
-"""The faults that need a proxy in front of each etcd member."""
+"""The fault types that are injected through a TCP proxy in front of each etcd member."""
 SIMULATOR_ONLY_EVENTS = {
     EntryKind.CUT_SHORT.value: "a real disk does not report",
     EntryKind.SUSPENDED.value: "does not happen to real processes",

@@ -8,7 +8,7 @@ import socket
 from typing import Any, AsyncIterator
 
 MAX_LINE_BYTES = 64 * 1024 * 1024
-"""Large enough for one flush of events, or for all results of a job."""
+"""The maximum length of a JSON line. It is large enough for a batch of events, or for all results of a job."""
 
 
 class Channel:

@@ -20,13 +20,13 @@ class Collector:
         self.rules: dict[str, Rule] = {}
         """The network rule of each step, added by the code that installs it. Processes apply rules themselves."""
         self.touched: dict[str, int] = {}
-        """For each step other than a rule, the number of times that it had an effect."""
+        """For each script step other than a network rule, the number of times that it had an effect."""
         self.ended: set[str] = set()
         """The names of the job parts that have finished."""
         self.cancelled: dict[str, int] = {}
         """For each cancelled job, the number of messages that were still incomplete."""
         self.nested: set[str] = set()
-        """Servers whose functions call other servers. The shim does not intercept those calls."""
+        """Servers whose functions call other servers. Network faults do not apply to those calls."""
         self.ledgers: dict[str, Ledger] = {}
         self.received: dict[str, list[Received]] = {}
         self._recorder = recorder

@@ -83,7 +83,9 @@ class EtcdFaults:
         return Done(self._failures_from_now(), (self._take_writes,))
 
     def lose_answers(self, step: str, writes: int, applied: Applied) -> Done:
-        """Hand out tokens. The next process that writes takes one and injects the fault itself."""
+        """Arrange for the replies to the next `writes` registry writes to be lost. Each process injects the fault
+        itself, after taking a token from a shared pipe.
+        """
         doubts = self._doubts[step]
         doubts.give(writes)
         return Done(lambda: doubts.taken, (doubts.take_back,))

@@ -26,7 +26,9 @@ from palm.sim.host import Slowdown
 from palm.sim.user_code.executor import was_run
 
 BUSY_DRAW = 1 << 62
-"""A bit set in an ordinal to get an independent random number, so that slowdowns do not change service times."""
+"""A bit that is set in a random number's index to get an independent number, so that slowdowns do not change service
+times.
+"""
 
 
 class Slowdowns:

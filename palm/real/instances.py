@@ -23,7 +23,7 @@ ANSWER_TIMEOUT_S = 10.0
 
 @dataclass(eq=False, slots=True)
 class InstanceSlot:
-    """One instance slot of a server, which persists across restarts. `server` is empty for a client."""
+    """One instance of a server, across all of its restarts. `server` is empty for a client."""
 
     server: str
     index: int
@@ -53,7 +53,7 @@ class InstanceSlot:
 
 
 class RunProcess:
-    """One process of a slot, configured by `orders`, and the director's channel to it."""
+    """One process that runs an `InstanceSlot`, configured by `orders`, and the scenario runner's connection to it."""
 
     def __init__(self, place: InstanceSlot, orders: Orders, processes: ForkServer, log: Path) -> None:
         self.place = place

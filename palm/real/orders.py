@@ -34,7 +34,9 @@ class Orders:
     folder: str
     """The directory for data that outlives the process."""
     tokens: dict[str, int]
-    """For each step that needs one, the descriptor of the pipe that limits how often it happens."""
+    """For each script step with a limited count, the file descriptor of the pipe that enforces the limit (see
+    `palm.real.tokens`).
+    """
     server: str = ""
     index: int = 0
     life: int = 0
@@ -50,7 +52,9 @@ class Orders:
 
 @dataclass(frozen=True, slots=True)
 class ClientAt:
-    """One client of a host, with its job parts. A client that only uses a store has no parts."""
+    """One client on a host, with the jobs (or shares of jobs) that it runs. A client that only uses a store has no
+    jobs.
+    """
 
     name: str
     start_ns: int

@@ -14,7 +14,9 @@ from palm.sim.network import Rule
 from palm.sim.recorder import Recorder
 
 FLUSH_INTERVAL_S = 0.01
-"""A killed process can lose this much of its log. The checks rely on the entries of clients, which are not killed."""
+"""How often log entries are sent, and so how much of its log a killed process can lose. The checks rely on the entries
+of clients, which are not killed.
+"""
 
 
 class Outbox(Recorder):

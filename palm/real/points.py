@@ -1,4 +1,4 @@
-"""Injects faults at marks in user code: the function raises or pauses, or the process dies.
+"""Injects faults at named points ("marks") in user code: the function raises or pauses, or the process dies.
 
 A pipe of tokens limits how often this happens across all processes.
 """
@@ -15,7 +15,7 @@ from palm.sim.history import Entry, EntryKind
 
 
 class Points:
-    """The faults that are armed at marks.
+    """The faults that are waiting for user code to reach a named point (a mark).
 
     `reached` is called on the thread of the user code that reaches a mark, and its exceptions propagate into that code.
     `die` kills the process. It must run on the event loop's thread, where `submit` schedules it.

@@ -35,7 +35,8 @@ class RealResult:
     """The result of one run.
 
     `impossible` lists the steps that real processes cannot perform; if there are any, nothing ran. `skipped` lists
-    other differences from the file. `refused` lists the instances that did not start, with the reasons.
+    other ways in which the run differed from the scenario file. `refused` lists the instances that did not start, with
+    the reasons.
     """
 
     scenario: str

@@ -47,7 +47,9 @@ T = TypeVar("T")
 TIMEOUT_S = 5.0
 UNUSED_PREFIX = "/nobody/"
 KEEP_ALIVE_PART = 4
-"""As in the real adapter, a renewal times out after a quarter of the lease's TTL. Other calls use `TIMEOUT_S`."""
+"""A lease renewal times out after a quarter of the lease's TTL, as in PALM's etcd client. Other calls use
+`TIMEOUT_S`.
+"""
 
 
 class ShimTransport:

@@ -289,7 +289,7 @@ class RealTestbed:
         return abs(to - before)
 
     def _fork(self, place: InstanceSlot) -> RunProcess:
-        """Fork a process and send its orders. It waits for `go` before it begins."""
+        """Fork a process and send it its configuration. It waits for `go` before it begins."""
         secrets = [new_secret() for _ in ([place] if place.server else clients_at(self._scenario, place.place))]
         peers = [GivenKeys(secret).peer for secret in secrets]
         orders = Orders(

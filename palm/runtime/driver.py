@@ -21,8 +21,8 @@ REDIAL_INTERVAL_NS = 1_000_000_000
 """How long to wait before retrying a connection that failed for lack of file descriptors."""
 
 TURN_BYTES = 4 * 1024 * 1024
-"""The most data sent in one turn of the host's event loop; copying it takes about 10 ms. A message can have 256 MiB of
-results, which must not hold up heartbeats and lease renewals.
+"""The most data sent in one iteration of the host's event loop; copying it takes about 10 ms. A message can have 256
+MiB of results, which must not hold up heartbeats and lease renewals.
 """
 
 
@@ -36,7 +36,9 @@ class Instrument(Protocol):
         ...
 
     def marks(self, name: str, header: Header | None, sequence: int) -> None:
-        """Record that user code has reached a mark, with the current message if any. May be called on any thread."""
+        """Record that user code has reached a named point (a mark), with the current message if any. May be called on
+        any thread.
+        """
         ...
 
 
@@ -64,11 +66,11 @@ class Driver:
         # The outgoing batches for each peer, by header, in order of first use. Control messages are sent before them.
         self._outbox: dict[Peer, dict[Header, Batch]] = {}
         self._later: dict[Peer, deque[Iterator[Frame]]] = {}
-        """Frames deferred to later turns because this one reached `TURN_BYTES`. Later frames for the peer queue behind
-        them.
+        """Frames deferred to later event loop iterations because this one reached `TURN_BYTES`. Later frames for the
+        peer queue behind them.
         """
         self._left = TURN_BYTES
-        """The number of bytes that may still be sent in this turn."""
+        """The number of bytes that may still be sent in this event loop iteration."""
         self._said: tuple[Control | None, Frame] = (None, (b"",))
         """The last control message, and its frame."""
         self._stepping = False
@@ -278,7 +280,7 @@ class Driver:
         self._transmit(peer, self._codec.encode(self._outbox.pop(peer).values()))
 
     def _transmit(self, peer: Peer, frames: Iterable[Frame]) -> None:
-        """Send frames after any already deferred for the peer, and defer what does not fit into this turn."""
+        """Send frames after any already deferred for the peer, and defer those that exceed `TURN_BYTES`."""
         waiting, rest = self._later.get(peer), iter(frames)
         if waiting is not None:
             waiting.append(rest)
@@ -288,7 +290,9 @@ class Driver:
             self._later[peer] = deque([rest])
 
     def _send_all(self, peer: Peer, frames: Iterator[Frame]) -> bool:
-        """Send frames until this turn's limit is reached. Returns whether all of them were sent."""
+        """Send frames until this event loop iteration has reached `TURN_BYTES`. Returns whether all of them were
+        sent.
+        """
         send = self._host.transport.send
         for frame in frames:
             send(peer, frame)
@@ -298,7 +302,9 @@ class Driver:
         return True
 
     def _send_deferred(self) -> None:
-        """Start a new turn, and send deferred frames to the peers that have waited longest."""
+        """Send the frames that exceeded the previous event loop iteration's byte limit, starting with the peers that
+        have waited longest.
+        """
         self._left = TURN_BYTES
         while self._later and self._left > 0:
             peer = next(iter(self._later))

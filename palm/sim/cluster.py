@@ -424,7 +424,9 @@ class Cluster:
     # -- clients ------------------------------------------------------------------------------------------------------
 
     def client_world(self, name: str, within: Host, server: str) -> ClientWorld:
-        """Return the environment for a client inside the process `within`, which belongs to `server`."""
+        """Return the clock, network and registry for a client inside the process `within`, which belongs to
+        `server`.
+        """
         return SimWorld(self, name, within.place, within, server)
 
     def membership(self, host: Host) -> Membership | None:

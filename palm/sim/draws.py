@@ -25,8 +25,8 @@ _Z99 = _quantile(0.99)
 
 
 class DrawKey:
-    """The random numbers for one name. A given (seed, name, ordinal) yields the same number in every process,
-    regardless of the order of calls.
+    """A reproducible sequence of random numbers, identified by a seed and a name, and indexed by an ordinal. A given
+    (seed, name, ordinal) yields the same number in every process, regardless of the order of calls.
     """
 
     __slots__ = ("_four", "_key", "_unit")

@@ -22,7 +22,7 @@ class TransportSettings:
     high_water_frames: int = 2000
     """Maximum unread frames in one direction of a link: the sum of both ends' high-water marks of 1,000."""
     high_water_bytes: int = QUEUED_BYTES
-    """The same limit in bytes. It also applies to frames that wait for a link."""
+    """The maximum number of bytes queued for one peer. It also applies to frames that wait for a link."""
     max_frame_bytes: int = MAX_FRAME_BYTES
     drain: int = 256
 

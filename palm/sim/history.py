@@ -29,12 +29,16 @@ class EntryKind(Enum):
     FAILED = "failed"
     """The message failed. `detail` is the error."""
     EXPIRED = "expired"
-    """`detail` is `OVERLOADED` if the message was rejected because it could not have met its deadline."""
+    """The message's deadline passed. `detail` is `OVERLOADED` if the message was rejected because it could not have met
+    its deadline.
+    """
     DEAD_LETTERED = "dead-lettered"
     ABSORBED = "absorbed"
     """The message was merged into a partial result of a reduction."""
     SETTLED = "settled"
-    """Absorbed messages ended along with their partial result. `detail` is their count and outcome: "12 delivered"."""
+    """Messages that were merged into a reduction's partial result have ended. `detail` is their count and outcome: "12
+    delivered".
+    """
     STALE = "stale"
     """A reply arrived for a message that had already ended, and was dropped."""
     # Events of a message at a server instance
@@ -47,7 +51,7 @@ class EntryKind(Enum):
     BUSY = "busy"
     """The message was rejected because the instance was overloaded."""
     MARK = "mark"
-    """User code has reached the mark `detail`."""
+    """User code has reached the named point (mark) given in `detail`."""
     # Events of an instance. Unless stated otherwise, `detail` is the peer id of its incarnation.
     STARTED = "started"
     CRASHED = "crashed"

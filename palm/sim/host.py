@@ -1,7 +1,7 @@
 """The simulated implementation of the host port: one process with its clock, timers and tasks.
 
 Every deferred action of a process goes through `perform`, which checks whether the process is running, frozen or dead.
-A crash therefore fences the process completely: it has no further effects, and its user code is never resumed, so not
+A crash therefore stops the process completely: it has no further effects, and its user code is never resumed, so not
 even `finally` blocks run.
 """
 

@@ -210,7 +210,9 @@ class Task:
             self._wake()
 
     def kill(self) -> None:
-        """Close the coroutine immediately. Its `finally` blocks run, so the caller must already have fenced them."""
+        """Close the coroutine immediately. Its `finally` blocks run, so the caller must first make sure that they can
+        have no effect on the simulation.
+        """
         if self.done:
             return
         self._finish()

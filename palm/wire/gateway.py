@@ -51,7 +51,9 @@ class Up(NamedTuple):
 
 
 class Several(bytes):
-    """The results of a message that has none or several. Its bytes are their concatenation, so it has their size."""
+    """The results of a message that has zero or several results. As `bytes`, it is their concatenation, so `len` gives
+    their total size.
+    """
 
     results: tuple[bytes, ...]
 

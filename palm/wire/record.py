@@ -69,7 +69,7 @@ def cancel_prefix(cluster: str, client: Peer) -> str:
 
 
 def shown_kind(instance: Instance) -> str:
-    """Return the kind to store in the registry. That of a secure instance gets a prefix, so that releases without
+    """Return the kind to store in the registry. The kind of a secure instance gets a prefix, so that releases without
     security support refuse to serve under the same name, and say why.
     """
     return _SECURE + instance.kind if without_key(instance.address)[1] else instance.kind

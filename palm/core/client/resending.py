@@ -75,7 +75,7 @@ class Resending:
         )
 
     def _lost_flights(self, job: JobState, flights: list[Flight], link: Link, clean: bool) -> list[Effect]:
-        """Requeue the messages of a lost instance, as suspects unless `clean` is true."""
+        """Requeue the messages of a lost instance, treating them as possible poison messages unless `clean` is true."""
         effects: list[Effect] = []
         unknown: list[int] = []
         for flight in flights:
@@ -202,7 +202,7 @@ class Resending:
                 window.finished(0, len(refused), now)
 
     def late(self, job: JobState, flights: list[Flight], now: int) -> list[Effect]:
-        """Handle overdue flights by asking the route's instances which of the messages they hold.
+        """Handle overdue messages by asking the route's instances which of the messages they hold.
 
         Messages that an instance holds are not resent. At-most-once messages are never resent, so they are not queried.
         """
@@ -232,7 +232,7 @@ class Resending:
         return self._balancer.dispatch(job, now)
 
     def overdue(self, job: JobState, flight: Flight, now: int) -> list[Effect]:
-        """Resend or fail the messages of a flight that no instance has confirmed.
+        """Resend or fail overdue messages that no instance reports having.
 
         They do not fail for lack of an answer while an instance on the route still has work.
         """

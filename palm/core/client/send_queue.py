@@ -61,7 +61,9 @@ class SendQueue:
             self.requeue(heappop(self.delayed)[2])
 
     def suspect(self, sequence: int, attempt: int, expires: int | None) -> None:
-        """Queue a suspect to be sent in a frame of its own, in sequence order."""
+        """Queue a message that may have crashed an instance. Such messages are sent one per frame, in sequence
+        order.
+        """
         insort(self.suspects, Waiting([sequence], attempt, expires), key=_first_sequence)
 
     def back_off(self, now: int) -> int:
@@ -75,7 +77,7 @@ class SendQueue:
         self._refusals = 0
 
     def release_cleared(self, is_suspect: Callable[[int], bool], has_deaths: Container[int]) -> None:
-        """Move the messages that are no longer suspects to `waiting`, to be sent together."""
+        """Move the messages that are no longer suspected of a crash to `waiting`, to be sent together."""
         cleared = [group for group in self.suspects if not is_suspect(group.sequences[0])]
         if cleared:
             self.suspects = deque(group for group in self.suspects if is_suspect(group.sequences[0]))

@@ -10,7 +10,9 @@ from palm.core.peers.links import Link
 
 
 class _Reservation(NamedTuple):
-    """An instance that gets no ordinary messages until `until`, because of an isolated suspect."""
+    """An instance that gets no ordinary messages until `until`, so that a suspected poison message can run there
+    alone.
+    """
 
     link: Link
     until: int
@@ -26,7 +28,7 @@ class SuspectPlacement:
 
     def __init__(self) -> None:
         self._running: dict[Peer, dict[tuple[int, int], int]] = {}
-        """The number of deaths of each suspect that an instance holds."""
+        """For each instance, its suspected poison messages and the number of crashes that each was involved in."""
         self.reservations: dict[tuple[int, int], _Reservation] = {}
 
     def __bool__(self) -> bool:
@@ -35,7 +37,7 @@ class SuspectPlacement:
     def place(
         self, suspect: tuple[int, int], deaths: int, links: list[Link], now: int, *, in_order: bool
     ) -> Link | None:
-        """Return the instance that the suspect is to be sent to now, or None if it has to wait.
+        """Return the instance that a suspected poison message should be sent to now, or None if it has to wait.
 
         `in_order` means that the route has an ordered sink. Other messages may be waiting there for this one, so they
         cannot be expected to finish first.
@@ -75,5 +77,5 @@ class SuspectPlacement:
         self._running = {peer: suspects for peer, suspects in self._running.items() if suspects}
 
     def forget(self, peer: Peer) -> None:
-        """Drop the suspects of an instance that is gone."""
+        """Forget the suspected poison messages of an instance that is gone."""
         self._running.pop(peer, None)

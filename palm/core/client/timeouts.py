@@ -14,16 +14,17 @@ RETRY_LEVELS = 3
 """The timeout for an answer doubles with each attempt: 5 s, 10 s, and 20 s from then on."""
 
 RECHECK_DELAY_NS = 1_000_000_000
-"""How soon an overdue flight is checked again. Instances have this long to confirm that they hold its messages before
+"""How soon overdue messages are checked again. Instances have this long to confirm that they have the messages before
 they are resent.
 """
 
 
 class Timeouts:
-    """The answer timeouts of a job's flights, and the deadlines of its messages.
+    """The reply timeouts and the deadlines of a job's messages.
 
-    A job can have thousands of open messages, so there is one timeout per flight. Timeouts have only a few lengths, so
-    each length has a FIFO queue instead of a heap. Entries for finished messages are discarded lazily.
+    A job can have thousands of open messages, so there is one timeout per `Flight` (a group of messages that were sent
+    together). Timeouts have only a few lengths, so each length has a FIFO queue instead of a heap. Entries for finished
+    messages are discarded lazily.
     """
 
     def __init__(self, open_messages: OpenMessages) -> None:
@@ -33,7 +34,7 @@ class Timeouts:
         self._expiries: list[tuple[int, int, Sequence[int]]] = []  # a heap
 
     def start(self, flight: Flight, *, will_query: bool) -> None:
-        """Start the timeout of a flight that was just sent. `will_query` leaves time to send `WhoHas` first."""
+        """Start the timeout of messages that were just sent. `will_query` leaves time to send `WhoHas` first."""
         level = min(flight.attempt, RETRY_LEVELS) - 1
         flight.due = flight.sent_at + RESEND_AFTER.delay_ns(level + 1) - (RECHECK_DELAY_NS if will_query else 0)
         self._levels[level].append(flight)
@@ -57,11 +58,11 @@ class Timeouts:
         return first
 
     def flights(self) -> list[Flight]:
-        """Return all flights that have open messages, grouped by timeout length."""
+        """Return every `Flight` that has unfinished messages, grouped by timeout length."""
         return [flight for level in self._levels for flight in level if flight.left]
 
     def overdue(self, now: int) -> list[Flight]:
-        """Remove the overdue flights from their queues, and return them."""
+        """Remove and return every `Flight` whose reply is overdue."""
         flights = []
         for level in self._levels:
             while level and (not level[0].left or level[0].due <= now):
@@ -71,7 +72,9 @@ class Timeouts:
         return flights
 
     def mark_queried(self, flight: Flight, now: int) -> list[int]:
-        """Mark an overdue flight as queried, schedule a recheck, and return its messages."""
+        """Record that instances are being asked about these overdue messages, schedule a recheck, and return the
+        messages.
+        """
         flight.asked_at = now
         self.postpone(flight, now)
         return self._open.of(flight)
@@ -95,13 +98,13 @@ class Timeouts:
             self._levels[level].append(rest)
 
     def extend_timeout(self, flight: Flight, now: int) -> None:
-        """Restart the timeout of an overdue flight."""
+        """Restart the timeout of a group of overdue messages."""
         level = min(flight.waits, RETRY_LEVELS) - 1
         flight.due = now + RESEND_AFTER.delay_ns(level + 1)
         self._levels[level].append(flight)
 
     def postpone(self, flight: Flight, now: int) -> None:
-        """Schedule an overdue flight to be checked again soon."""
+        """Schedule a group of overdue messages to be checked again soon."""
         flight.due = now + RECHECK_DELAY_NS
         self._levels[-1].append(flight)
 

@@ -1,4 +1,4 @@
-"""Tracks how much of its window a job is using."""
+"""Tracks how much of its window (its limit on messages and bytes in flight) a job is using."""
 
 from __future__ import annotations
 
@@ -7,7 +7,9 @@ from dataclasses import dataclass
 
 @dataclass(slots=True)
 class WindowUsage:
-    """What counts against a job's window besides its open messages: requests, bytes and unconsumed outcomes."""
+    """The counters for a job's flow control: payloads requested from its iterable, bytes in memory, and results that
+    the caller has not read.
+    """
 
     demanded: int = 0
     """The number of payloads requested from the source and not yet received. Meaningless for single calls."""

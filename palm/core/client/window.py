@@ -4,7 +4,7 @@ from __future__ import annotations
 
 
 class Unset(int):
-    """Marks a window size as the default rather than the caller's choice."""
+    """An `int` subclass that marks the default window size, to distinguish it from a size that the caller passed."""
 
 
 WINDOW = Unset(1024)

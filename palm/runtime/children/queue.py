@@ -204,7 +204,7 @@ class ChildQueue:
         self.pump()
 
     def _next(self, count: int) -> list[MessageGroup]:
-        """Take up to `count` messages from the queue. Those that need not run any more end here."""
+        """Take up to `count` messages from the queue. Messages that no longer need to run are reported and skipped."""
         groups: list[MessageGroup] = []
         while count and self._queue:
             # Suspects are kept apart from other messages, and a message from a failed batch is retried alone.

@@ -23,10 +23,9 @@ class Reading(NamedTuple, Generic[Key]):
 
 
 class CounterMerger(Generic[Key]):
-    """Totals since the first round of readings.
+    """Sums the counters of many processes, starting from when they were first polled.
 
-    What a process counted before the first round is left out. Otherwise a new gateway would report weeks of work as a
-    spike.
+    Counts from before the first poll are left out. Otherwise a new gateway would report weeks of work as a spike.
     """
 
     def __init__(self) -> None:

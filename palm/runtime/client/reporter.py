@@ -229,7 +229,7 @@ class Reporter:
 
 
 def _outline(record: ClientRecord) -> Hashable:
-    """What an operator or an autoscaler should learn within seconds."""
+    """Return the parts of the record whose changes an operator or autoscaler needs to see within seconds."""
     return tuple((job.number, job.still_s > 0) for job in record.jobs), tuple(record.backlog), tuple(record.routes)
 
 

@@ -28,7 +28,7 @@ from palm.wire import etcd as wire
 MAX_LISTINGS = 3
 """How often a listing is started, if its revision keeps being compacted between two pages."""
 MAX_KNOWN_LEASES = 1024
-"""The TTLs of older leases are forgotten. Their next renewal has the default timeout."""
+"""The maximum number of leases whose TTL is remembered. The renewal of an older lease uses the default timeout."""
 
 
 class EtcdClient:

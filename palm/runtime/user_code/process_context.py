@@ -21,7 +21,7 @@ POLL_INTERVAL_NS = 5_000_000
 
 
 class SharedResources(Protocol):
-    """Something that functions share, and that is closed with the instance."""
+    """A resource that an instance's functions share, and that is closed when the instance stops."""
 
     def stop(self, stopped: Callable[[], None]) -> None:
         """Close without waiting; `stopped` is called from any thread once it is done."""

@@ -13,7 +13,7 @@ _take: Take | None = None
 
 
 def taker() -> Take | None:
-    """What `run_server` should call instead of serving, or None."""
+    """Return the callback that `run_server` should call instead of starting the server, or None."""
     return _take
 
 

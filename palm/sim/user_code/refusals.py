@@ -74,4 +74,4 @@ REFUSED_IF_LOADED: tuple[tuple[str, str, str], ...] = (
     ("psycopg2", "connect", DATABASE),
     ("MySQLdb", "connect", DATABASE),
 )
-"""The same for packages that the simulator does not import itself."""
+"""The unsupported functions of packages that the simulator does not import itself."""
