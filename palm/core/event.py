@@ -220,7 +220,7 @@ class Taken(Struct):
 
 
 class Cancelled(Struct):
-    """The caller has cancelled the job. Its open messages count as failed."""
+    """The caller has cancelled the job. Its unfinished messages count as failed."""
 
     number: int
     sequences: tuple[int, ...] | None = None

@@ -30,7 +30,7 @@ keeps it busy until the client's next heartbeat.
 """
 
 MAX_IN_FLIGHT = 16_384
-"""The most messages that an instance holds. It rejects further ones with BUSY."""
+"""The maximum number of messages that an instance holds. It rejects further ones with BUSY."""
 
 MAX_PRIORITY = 100
 """The highest `priority` of a job or call. The lowest is its negative."""

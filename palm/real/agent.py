@@ -109,14 +109,16 @@ class Agent:
         return instrument if self._tape is None else Both(instrument, RecordedSteps(self._tape))
 
     def execute_command(self, word: str, what: Any) -> None:
-        """Execute one command from the director."""
+        """Execute one command from the scenario runner."""
         if word == "places":
             self._places.update(what)
         else:
             self.faults.execute_command(word, what)
 
     async def serve(self, execute_command: Callable[[str, Any], None], begin: Coroutine[Any, Any, None]) -> None:
-        """Report readiness, run `begin` on the director's signal, and execute commands until the channel closes."""
+        """Report readiness, run `begin` on the scenario runner's signal, and execute commands until the channel
+        closes.
+        """
         flusher = asyncio.create_task(self._flush())
         if self._tape is not None:
             self._tape.start()

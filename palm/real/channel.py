@@ -1,4 +1,4 @@
-"""The connection between the director of a run and one of its processes: JSON lines over a socket pair."""
+"""The connection between the scenario runner of a run and one of its processes: JSON lines over a socket pair."""
 
 from __future__ import annotations
 

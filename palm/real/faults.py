@@ -1,7 +1,7 @@
 """The faults that a process injects into itself: link rules, broken connections, clock errors and slow user code.
 
-The director names the step to begin or end, and this module counts each step's effects. It is the same for servers and
-clients.
+The scenario runner names the step to begin or end, and this module counts each step's effects. It is the same for
+servers and clients.
 """
 
 from __future__ import annotations

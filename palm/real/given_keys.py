@@ -1,7 +1,7 @@
-"""Key pairs that the director generates for the processes of a real run.
+"""Key pairs that the scenario runner generates for the processes of a real run.
 
-Peer IDs are derived from keys, and the director must know all IDs before the processes start. The keys are sent over
-the control channel and are useless outside the run.
+Peer IDs are derived from keys, and the scenario runner must know all IDs before the processes start. The keys are sent
+over the control channel and are useless outside the run.
 """
 
 from __future__ import annotations

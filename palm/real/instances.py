@@ -1,4 +1,4 @@
-"""The director's view of the instances in a real run, and of the successive processes of each."""
+"""The scenario runner's view of the instances in a real run, and of the successive processes of each."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The configuration that the director sends to each process. Everything else comes from the scenario file."""
+"""The configuration that the scenario runner sends to each process. Everything else comes from the scenario file."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ class Orders:
     place: str
     etcd: list[str]
     folder: str
-    """The directory for data that outlives the process."""
+    """The scenario runnery for data that outlives the process."""
     tokens: dict[str, int]
     """For each script step with a limited count, the file descriptor of the pipe that enforces the limit (see
     `palm.real.tokens`).

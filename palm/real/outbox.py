@@ -1,4 +1,6 @@
-"""The event log of one process in a real run. Entries are batched for a few milliseconds and sent to the director."""
+"""The event log of one process in a real run. Entries are batched for a few milliseconds and sent to the scenario
+runner.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +22,7 @@ of clients, which are not killed.
 
 
 class Outbox(Recorder):
-    """A `Recorder` that sends its entries to the director. Any thread may add entries; `flush` runs on the event
+    """A `Recorder` that sends its entries to the scenario runner. Any thread may add entries; `flush` runs on the event
     loop.
     """
 
@@ -31,7 +33,9 @@ class Outbox(Recorder):
         self._failures = 0
 
     def name_of(self, job: JobId) -> str:
-        """Name a job. Jobs of other processes are named by ID, which the director maps to the scenario's name."""
+        """Name a job. Jobs of other processes are named by ID, which the scenario runner maps to the scenario's
+        name.
+        """
         return self.jobs.get(job) or format_job_id(job)
 
     def flush(self, rules: Mapping[str, Rule], touched: Mapping[str, int], failures: int) -> None:

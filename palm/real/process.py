@@ -2,7 +2,7 @@
 
 `python -m palm.real.process START FD` is the run's fork server. START is a JSON object that identifies the run; the
 fork server reads the scenario file itself. Each child receives its orders over a channel, reports that it is ready, and
-begins on the director's signal.
+begins on the scenario runner's signal.
 """
 
 from __future__ import annotations
@@ -66,7 +66,7 @@ async def _main(scenario: Scenario, seed: int, end: socket.socket, main_thread: 
 async def _orders(channel: Channel) -> Orders:
     async for words in channel:
         return Orders(**words["be"])
-    os._exit(0)  # the director has exited
+    os._exit(0)  # the scenario runner has exited
 
 
 def _loop() -> asyncio.AbstractEventLoop:

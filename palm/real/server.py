@@ -35,7 +35,7 @@ from palm.sim.recorder import ServerInstrument
 
 
 class ServerProcess:
-    """Runs one server instance and executes the director's commands for it."""
+    """Runs one server instance and executes the scenario runner's commands for it."""
 
     _loop: asyncio.AbstractEventLoop
 
@@ -94,7 +94,7 @@ class ServerProcess:
         try:
             await serving.start()
         except RegistryError as error:
-            # The director restarts the process, as a supervisor would.
+            # The scenario runner restarts the process, as a supervisor would.
             await self._end(again=str(error))
         except (NameTaken, StartFailed) as error:
             await self._end(refused=str(error))

@@ -1,7 +1,7 @@
 """A counting semaphore shared by all processes of a run, implemented as a pipe with one byte per token.
 
-A process that reads a byte may inject the fault once. This needs no round trip to the director, so it works in the
-middle of user code or of a write.
+A process that reads a byte may inject the fault once. This needs no round trip to the scenario runner, so it works in
+the middle of user code or of a write.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ import termios
 
 
 class Tokens:
-    """The director's end of the pipe. Child processes inherit `fd`."""
+    """The scenario runner's end of the pipe. Child processes inherit `fd`."""
 
     def __init__(self) -> None:
         self.fd, self._give = os.pipe()

@@ -44,8 +44,8 @@ from palm.wire.palm_pb2 import Single, Table
 from palm.wire.workers import decode_joined, decode_split, encode_joined, encode_split
 
 MAX_ITEMS = 2_048
-"""The most messages in a frame. It is high because a frame costs as much as hundreds of small messages, in system
-calls, wake-ups and CPU cache misses.
+"""The maximum number of messages in a frame. It is high because a frame costs as much as hundreds of small messages, in
+system calls, wake-ups and CPU cache misses.
 """
 
 MAX_SPANS = 128

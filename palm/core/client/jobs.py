@@ -38,7 +38,7 @@ class JobCounts:
 
 
 class JobState:
-    """Everything that a client knows about one job: its open messages, where they are, and when to resend them.
+    """Everything that a client knows about one job: its unfinished messages, where they are, and when to resend them.
 
     Servers store nothing durably, so the client keeps each message until it knows the outcome. A message moves from
     `queue` into a `Flight` when it is sent, and back if it is lost or rejected. This class makes those moves, and keeps

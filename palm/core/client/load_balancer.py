@@ -312,7 +312,7 @@ class LoadBalancer:
         return Send(link.instance.peer, batch)
 
     def take_back(self, link: Link, job: JobState) -> None:
-        """Resend the messages held by a silent leader that has been replaced.
+        """Resend the messages held by an unresponsive leader that has been replaced.
 
         At-most-once messages keep waiting for that leader's answer.
         """

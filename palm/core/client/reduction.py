@@ -105,7 +105,7 @@ class Reduction:
         return not self.every or span // self.every == span.sequences[-1] // self.every
 
     def absorb(self, span: Span, table: bytes) -> None:
-        """Add the table for a span of open messages."""
+        """Add the table for a span of unfinished messages."""
         self.held += 1
         self._add(_Run(int(span), span.sequences.stop, span.count, [Partial(table)]))
 

@@ -121,8 +121,8 @@ class ReductionPipeline:
     def absorb_tables(self, job: JobState, batch: Batch) -> tuple[list[Effect], Batch]:
         """Absorb the tables in a batch of answers, and return the effects and the remaining answers.
 
-        A table is accepted only if all its messages are still open. Otherwise it is dropped and its open messages are
-        resent, because their values cannot be separated from the rest.
+        A table is accepted only if all its messages are still open. Otherwise it is dropped and its unfinished messages
+        are resent, because their values cannot be separated from the rest.
         """
         if batch.statuses is None or Status.FOLDED not in batch.statuses or _is_rounds(job):
             return [], batch

@@ -97,8 +97,9 @@ class Resending:
     def lost_downstream(self, job: JobState, report: LostMessages) -> list[Effect]:
         """Handle a report that an instance of a later stage was lost while it held these messages.
 
-        The open messages are resent from the first stage. Earlier stages answer from their dedup tables, or ignore the
-        duplicate if it is still running. If the report itself is lost, the messages are resent when they time out.
+        The unfinished messages are resent from the first stage. Earlier stages answer from their dedup tables, or
+        ignore the duplicate if it is still running. If the report itself is lost, the messages are resent when they
+        time out.
         """
         if report.kept:
             for sequence in job.open_messages.present(report.sequences):
@@ -117,7 +118,7 @@ class Resending:
         return []
 
     def leader_replaced_downstream(self, job: JobState, leader: Link) -> None:
-        """Resend all open messages after a silent leader of a later stage has been replaced.
+        """Resend all unfinished messages after an unresponsive leader of a later stage has been replaced.
 
         Earlier stages may still be able to reach the old leader, in which case they report no loss.
         """
@@ -167,7 +168,7 @@ class Resending:
         statuses: Sequence[int],
         now: int,
     ) -> None:
-        """Queue the messages of `batch` that `peer` has returned. The columns are those of its open messages.
+        """Queue the messages of `batch` that `peer` has returned. The columns are those of its unfinished messages.
 
         After BUSY the instance gets nothing for a while, and after AWAY nothing at all. Messages that a later stage
         returns are sent again after a pause, and the stages before it answer from their dedup tables.

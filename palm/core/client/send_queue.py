@@ -29,7 +29,7 @@ class Waiting:
 
 
 class SendQueue:
-    """The open messages of a job that are not at any instance. `LoadBalancer` empties these queues."""
+    """The unfinished messages of a job that are not at any instance. `LoadBalancer` empties these queues."""
 
     def __init__(self) -> None:
         self.waiting: deque[Waiting] = deque()

@@ -22,9 +22,9 @@ they are resent.
 class Timeouts:
     """The reply timeouts and the deadlines of a job's messages.
 
-    A job can have thousands of open messages, so there is one timeout per `Flight` (a group of messages that were sent
-    together). Timeouts have only a few lengths, so each length has a FIFO queue instead of a heap. Entries for finished
-    messages are discarded lazily.
+    A job can have thousands of unfinished messages, so there is one timeout per `Flight` (a group of messages that were
+    sent together). Timeouts have only a few lengths, so each length has a FIFO queue instead of a heap. Entries for
+    finished messages are discarded lazily.
     """
 
     def __init__(self, open_messages: OpenMessages) -> None:
@@ -109,7 +109,7 @@ class Timeouts:
         self._levels[-1].append(flight)
 
     def expired(self, now: int) -> list[int]:
-        """Return the open messages whose deadline has passed."""
+        """Return the unfinished messages whose deadline has passed."""
         late: list[int] = []
         while self._expiries and self._expiries[0][0] <= now:
             late += self._open.present(heappop(self._expiries)[2])

@@ -20,7 +20,7 @@ class WindowUsage:
     untaken_ok: int = 0
     """How many of the `untaken` outcomes are successful results."""
     held_bytes: int = 0
-    """The memory used by the payloads and parts of open messages, and by unconsumed results."""
+    """The memory used by the payloads and parts of unfinished messages, and by unconsumed results."""
 
     def add_payloads(self, count: int, size_bytes: int) -> None:
         """Record that requested payloads have arrived from the source."""

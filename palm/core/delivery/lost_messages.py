@@ -15,7 +15,7 @@ MAX_DEATHS = 3
 """A message is dead-lettered once this many instances have died holding it, since it probably crashed them."""
 
 MAX_REPORTED = 4_096
-"""The most messages in one report."""
+"""The maximum number of messages in one report."""
 
 
 def is_poison(deaths: Sequence[object]) -> bool:

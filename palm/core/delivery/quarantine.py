@@ -86,7 +86,7 @@ class Quarantine(Generic[Group]):
         return [self._groups.pop(sequence)[0] for sequence in cleared]
 
     def pauses_job(self, living: Container[int], now: int) -> bool:
-        """Whether the job's other messages must wait for an isolated suspect. `living` has the open messages."""
+        """Whether the job's other messages must wait for an isolated suspect. `living` has the unfinished messages."""
         return now < self._paused_until and self._isolated is not None and self._isolated in living
 
     def next(
@@ -99,7 +99,7 @@ class Quarantine(Generic[Group]):
     ) -> Group | None:
         """Remove and return the next message that may be sent now, if there is one.
 
-        `living` has the job's open messages. `is_clear` says whether an isolated suspect would have the route to
+        `living` has the job's unfinished messages. `is_clear` says whether an isolated suspect would have the route to
         itself. `in_order` means that the route has an ordered sink, where messages wait for all earlier ones. There the
         earliest suspect always goes ahead, and the job is not paused.
         """

@@ -28,7 +28,7 @@ them.
 """
 
 MAX_UNIT_MESSAGES = 512
-"""The most messages in one `WorkUnit`."""
+"""The maximum number of messages in one `WorkUnit`."""
 
 _HOOK_OF_TASK: dict[int, str] = {TaskKind.SCATTER: "scatter", TaskKind.GATHER: "gather"}
 

@@ -67,7 +67,7 @@ class Lead:
     """The state of one term as the leader.
 
     Workers are the instances of the same server that have asked for work. Without any, the leader runs messages itself,
-    as the worker `me`. A silent worker gets no new messages, and its messages are reassigned once it leaves the
+    as the worker `me`. An unresponsive worker gets no new messages, and its messages are reassigned once it leaves the
     registry. Outcomes are returned as `Finished` events for the `ServerNode`.
 
     `scatter` is set if messages are split into parts and gathered again. `ticket` is the first ticket for the leader's

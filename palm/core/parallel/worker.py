@@ -13,7 +13,7 @@ from palm.core.peers.links import HEARTBEAT_INTERVAL_NS, Links
 MS = 1_000_000
 
 MAX_CREDIT = 4_096
-"""The most messages that a worker accepts. Its leader's send windows normally keep it far below that."""
+"""The maximum number of messages that a worker accepts. Its leader's send windows normally keep it far below that."""
 
 LEGACY_CREDIT, LEGACY_CONCURRENT_CREDIT = 32, 256
 """The maximum number of messages to accept from a leader of release 0.2.0 or earlier, which always sends as many as it

@@ -15,7 +15,7 @@ class Worker:
 
     destination: Destination
     credit: int = 0
-    """The most messages that it accepts; 0 if it is draining or cannot run anything."""
+    """The maximum number of messages that it accepts; 0 if it is draining or cannot run anything."""
     is_paced: bool = False
     """Whether it returns messages when they are recalled. Workers of releases up to 0.2.0 do not."""
     paused: bool = False

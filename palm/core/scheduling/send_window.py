@@ -26,7 +26,9 @@ CALM_NS = 3_000_000_000
 """After this long without a refusal, it doubles in each interval."""
 
 FIRST_FLIGHT = 32
-"""The most messages that an instance gets before its first result, for `TARGET_NS`. It may fail all of them."""
+"""The maximum number of messages that an instance gets before its first result, for `TARGET_NS`. It may fail all of
+them.
+"""
 
 
 class Destination:
@@ -81,7 +83,7 @@ class SendWindow:
     """Limits a sender's unfinished messages at one instance, for one route, stage and priority.
 
     `slots` is how many the instance needs to stay busy. With 0, as for coroutines that all run at once, the window is
-    limited only by refusals. `is_paced` is false for an instance of a release up to 0.2.0.
+    limited only by refusals. `is_paced` is false for an instance of release 0.2.0 or earlier.
     """
 
     __slots__ = (

@@ -37,7 +37,7 @@ NOTIFY_INTERVAL_NS = 2_000_000
 """The longest time that the child holds finished outcomes before it notifies the parent."""
 
 MAX_PENDING_BYTES = 32 << 10
-"""The most bytes written between notifications, because the pipe may not hold more."""
+"""The maximum number of bytes written between notifications, because the pipe may not hold more."""
 
 
 After = Callable[[int], None]

@@ -57,7 +57,7 @@ class Reporter:
         self._progress: dict[int, deque[tuple[int, int]]] = {}
         """By listed job: times within `RATE_WINDOW_NS` and the messages that had ended by then."""
         self._last_end: dict[int, tuple[int, int]] = {}
-        """By job with open messages: how many have ended, and when that number was first seen."""
+        """By job with unfinished messages: how many have ended, and when that number was first seen."""
         self._sent: tuple[ClientRecord, Peer, int] | None = None
         """The last report sent over a link, its relay and its time."""
         self._written: tuple[ClientRecord, int] | None = None

@@ -106,7 +106,7 @@ class Election:
         self._campaign_lease: LeaseId | None = None
         """The lease used in the last campaign. A new lease requires a new campaign."""
         self._retired = False
-        """Whether this instance has stopped campaigning for good."""
+        """Whether this instance has stopped campaigning permanently."""
         self._campaign_after = 0
         """The earliest time (ns) at which this instance may campaign."""
 

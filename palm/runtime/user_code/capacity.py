@@ -16,7 +16,7 @@ class Capacity(NamedTuple):
     calls: int
     """How many calls run at once; 0 for no limit."""
     batch: int
-    """The most messages in one call; 0 if the function takes a single message."""
+    """The maximum number of messages in one call; 0 if the function takes a single message."""
     rate: float
     """Calls per second for the whole server; 0 for no limit."""
     is_plain: bool

@@ -17,7 +17,9 @@ class RegistrySettings(ClientSettings):
     """The etcd client's settings in the simulator."""
 
     min_attempts: int = 3
-    """A simulated link loses a request for good where TCP would retransmit it, so even one member gets three tries."""
+    """A simulated link loses a request permanently where TCP would retransmit it, so even one member gets three
+    tries.
+    """
     unavailable_advice: str = "check the faults that affect the registry and its links"
 
 

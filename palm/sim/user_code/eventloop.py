@@ -74,7 +74,7 @@ class SimEventLoop(OwnedByProcess, asyncio.AbstractEventLoop):
         return task
 
     def crash(self) -> None:
-        """Stop for good. The coroutines stay suspended until the world is closed."""
+        """Stop permanently. The coroutines stay suspended until the world is closed."""
         self._closed = True
         silence_finalizers()
         for task in self._tasks:

@@ -82,7 +82,7 @@ class Stacks:
             loop.enter()
 
     def abandon(self) -> NoReturn:
-        """Stop the calling code for good, because its process is dead."""
+        """Stop the calling code permanently, because its process is dead."""
         if self.can_park:
             with outside_user_code():
                 while True:
