@@ -34,7 +34,7 @@ class JobRecord(NamedTuple):
     """A description of what the job is waiting for."""
     ran_s: int = 0
     ended: int = 0
-    """0 <= ended <= sent: messages that have ended, successfully or not."""
+    """How many of the `sent` messages have ended, successfully or not."""
     sent: int = 0
     """Messages read from the source so far."""
     source_ended: bool = False

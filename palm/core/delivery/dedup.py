@@ -11,7 +11,9 @@ from palm.core.message import Header, Payload, Peer, Status
 
 
 class Answer(NamedTuple):
-    """The outcome of a message at this stage. It is cached until the client's watermark passes the message."""
+    """The outcome of a message at this stage. It is cached until the client reports that this message and all earlier
+    ones have ended.
+    """
 
     payload: Payload
     status: int
@@ -23,14 +25,15 @@ class DedupTable:
     A duplicate of a running message is ignored, and a duplicate of a finished one is answered from the cache. The table
     also records where each result was sent, so that the client can be notified if that instance dies.
 
-    It holds only messages at or above the client's watermark, so the client's window limits its size.
+    It holds only messages at or above the client's watermark (its lowest unfinished sequence number), so the client's
+    window limits its size.
     """
 
     __slots__ = ("floor", "header", "_runs", "_row_of", "_went_to", "_were", "_parts", "_asked", "_refused")
 
     def __init__(self, header: Header) -> None:
         self.floor = 0
-        """The client's watermark. Nothing below it is stored."""
+        """The client's lowest unfinished sequence number. Earlier messages are not stored."""
         self.header = header
         """The header of the latest request. Results go to the sender of that request."""
         self._runs: SequenceRanges[Peer | None] = SequenceRanges()
@@ -80,7 +83,7 @@ class DedupTable:
         return len(self._rows)
 
     def advance(self, watermark: int) -> None:
-        """Forget everything below `watermark`."""
+        """Forget all messages with a sequence number below `watermark`."""
         floor = self.floor
         if watermark <= floor:
             return
@@ -104,7 +107,9 @@ class DedupTable:
                 del attempts[sequence]
 
     def mark_running(self, sequence: int) -> bool:
-        """Mark the message as running. Returns False if it is already running, answered or below the watermark."""
+        """Mark the message as running. Returns False if it is already running, has been answered, or has ended at the
+        client.
+        """
         if sequence < self.floor or sequence in self._rows_with((sequence,)):
             return False
         self._row_of[sequence] = None

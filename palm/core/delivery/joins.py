@@ -2,7 +2,7 @@
 
 `Zip` waits for all parts of a message and passes them to one call. `JoinInOrder` releases messages in the order in
 which the client sent them. Neither needs a timeout, because the client resends a missing message. Both hold only
-messages above the watermark, so the client's window limits their size.
+messages that the client still considers unfinished, so the client's window limits their size.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ def sink_instance_for(job: JobId, links: Iterable[Link], function: str) -> Link 
 
 @dataclass(slots=True)
 class Joined:
-    """The result of adding a batch to a joiner."""
+    """The result of adding a batch to a `Zip` or `JoinInOrder`."""
 
     again: list[int] = field(default_factory=list)
     """Duplicates, to be answered from the dedup table."""

@@ -69,7 +69,9 @@ def item_at(sequence: int, path: Path) -> int:
 
 
 def divide(item: int, stage: int, fork: int, count: int, places: Sequence[int] | None = None) -> list[int]:
-    """Return the ids of the `count` parts of `item`, or of those at `places`. A single part keeps the id of `item`."""
+    """Return the ids of the `count` parts of `item`, or only of the parts with the indices in `places`. A single part
+    keeps the id of `item`.
+    """
     if count == 1:
         return [item]
     path = path_of(item)
@@ -77,7 +79,9 @@ def divide(item: int, stage: int, fork: int, count: int, places: Sequence[int] |
 
 
 def fork_of(peer: str, ticket: int) -> int:
-    """Return a 64-bit id for one execution, derived from the process's peer id and the ticket."""
+    """Return a 64-bit id for one execution, derived from the process's peer id and the number of its `Invoke`
+    effect.
+    """
     return int.from_bytes(blake2b(f"{peer}/{ticket}".encode(), digest_size=8).digest())
 
 

@@ -14,25 +14,28 @@ from typing import Callable, Collection, Container, Generic, TypeVar
 from palm.core.delivery.lost_messages import MAX_DEATHS
 
 MAX_SUSPECTS = 16
-"""The most suspects that run together. If one of them crashes the process, each counts another death."""
+"""The maximum number of suspected poison messages that run together. If one of them crashes the process, the crash is
+counted against all of them.
+"""
 
 ISOLATE_AT_DEATHS = MAX_DEATHS - 1
-"""A suspect with this many deaths runs alone, because the next death makes it a dead letter."""
+"""A message that was involved in this many crashes runs alone, because one more crash makes it a dead letter."""
 
 CRASH_WINDOW_NS = 500_000_000
 """A message that crashes its process usually does so within this time. Other messages are kept away for that long."""
 
 MAX_CLEARING_NS = 5_000_000_000
-"""The longest time that an isolated suspect waits for its job's other messages to finish. They may be slow."""
+"""The longest time that a suspected poison message waits for its job's other messages to finish, so that it can run
+alone.
+"""
 
 Group = TypeVar("Group")
 
 
 def suspect_room(deaths: int, running: Collection[int]) -> int:
-    """Return how many suspects with this many deaths may start, given the death count of each one that is running.
+    """Return how many messages that were involved in `deaths` crashes may start, given that count for each running one.
 
-    >>> suspect_room(1, [1, 1]), suspect_room(2, []), suspect_room(2, [1]), suspect_room(1, [2])
-    (14, 1, 0, 0)
+    >>> suspect_room(1, [1, 1]), suspect_room(2, []), suspect_room(2, [1]), suspect_room(1, [2]) (14, 1, 0, 0)
     """
     if max(running, default=0) >= ISOLATE_AT_DEATHS:
         return 0
@@ -54,11 +57,11 @@ class Quarantine(Generic[Group]):
     def __init__(self) -> None:
         self._waiting: list[int] = []  # a heap, because an ordered sink runs messages only in sequence order
         self._groups: dict[int, tuple[Group, int]] = {}
-        """The group and the number of deaths of each waiting message."""
+        """For each waiting message, its group and the number of crashes that it was involved in."""
         self._running: dict[int, int] = {}
-        """The number of deaths of each suspect that has been resent."""
+        """For each message that has been resent, the number of crashes that it was involved in."""
         self._isolated: int | None = None
-        """The suspect for which the job's other messages were last paused."""
+        """The suspected poison message for which the job's other messages were last paused."""
         self._paused_until = 0
 
     def __bool__(self) -> bool:

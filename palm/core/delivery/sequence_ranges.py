@@ -1,6 +1,6 @@
 """Stores consecutive messages that share their state as one range.
 
-A range is kept whole until something happens to one of its messages alone. With an entry per message, a fast server
+A range is kept whole until one of its messages has to be handled separately. With an entry per message, a fast server
 would spend half its CPU time updating tables.
 """
 

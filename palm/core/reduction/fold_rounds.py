@@ -34,7 +34,7 @@ class Lists(Generic[K]):
         return {key: values[0] for key, values in self._lists.items()}
 
     def rows(self) -> list[Row]:
-        """Return the rows to fold in the next round, or an empty list when finished."""
+        """Return the groups of values to fold in the next round, or an empty list when finished."""
         return [row for values in self._lists.values() for row in _rows(values) if len(row) > 1]
 
     def take(self, results: Sequence[object]) -> None:
@@ -60,33 +60,33 @@ class _Piece:
 
     run: Folded
     parts: Sequence[_Piece] = ()
-    """The pieces that were folded to make this one. Empty for a single message."""
+    """The child nodes that were folded to make this one. Empty for a single message."""
     fan: int = FAN_IN
-    """Maximum size of the group that this piece starts. It is halved after each failure, to find the failing
-    message.
-    """
+    """Maximum size of the group that this node starts. It is halved after each failure, to find the failing message."""
     follows: bool = False
-    """Whether this piece may only be folded into the preceding one, which is known to be good, and cannot start a
+    """Whether this node may only be folded into the preceding one, which is known to be good, and cannot start a
     group.
     """
 
 
 class FoldRuns:
-    """Folds messages into as few runs as possible, under the same limits as `palm.core.reduction.folding.Folding`."""
+    """Folds messages into as few partial results as possible, under the same limits as
+    `palm.core.reduction.folding.Folding`.
+    """
 
     def __init__(self, messages: Sequence[tuple[int, Mapping[bytes, bytes]]], *, every: int, limit_bytes: int) -> None:
         """`messages` holds, in sequence order, each message's sequence number and its values by key."""
         self._every = every
         self._limit_bytes = limit_bytes
         self._groups = [[_Piece(_run_of(sequence, dict(values)))] for sequence, values in messages]
-        """The current pieces, grouped by which ones are folded together in this round."""
+        """The current tree nodes, grouped by which ones are folded together in this round."""
 
     @property
     def runs(self) -> list[Folded]:
         return [piece.run for group in self._groups for piece in group]
 
     def rows(self) -> list[Row]:
-        """Return the rows to fold in the next round, or an empty list when finished."""
+        """Return the groups of values to fold in the next round, or an empty list when finished."""
         while self._group():
             rows = [row for group in self._groups for row in _by_key(group).values() if len(row) > 1]
             if rows:
@@ -131,7 +131,7 @@ class FoldRuns:
         return failed
 
     def _group(self) -> bool:
-        """Form the groups for the next round. Return False if no more pieces can be combined."""
+        """Form the groups for the next round. Return False if no further nodes can be combined."""
         groups: list[list[_Piece]] = []
         size = keys = 0
         for [piece] in self._groups:

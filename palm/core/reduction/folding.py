@@ -18,7 +18,9 @@ from palm.core.delivery.parts import Path, path_of
 from palm.core.message import Batch, Failure, Header, Payload, PayloadForm, Status
 
 MAX_SPAN = 4_096
-"""Maximum number of messages in one run. It equals the number that a worker can hold."""
+"""Maximum number of consecutive messages that are folded into one partial result. It equals the number that a worker
+can hold.
+"""
 
 MAX_KEYS = 1_048_576
 """Maximum number of keys in one table, which must fit in a single message."""
@@ -79,7 +81,7 @@ class Blame(Exception):
 
 @dataclass(slots=True)
 class Folded:
-    """A run: consecutive messages that have been folded into one table."""
+    """A range of consecutive messages that have been folded into one partial result (a table of values by key)."""
 
     first: int
     count: int = 0
@@ -96,9 +98,10 @@ class Folded:
 
 
 class Folding:
-    """Folds messages, given in ascending order, into as few runs as possible.
+    """Folds messages, given in ascending order, into as few partial results as possible.
 
-    A run ends at a gap in the sequence numbers, at each multiple of `every`, and when its table exceeds `limit_bytes`.
+    A partial result ends at a gap in the sequence numbers, at each multiple of `every`, and when its table exceeds
+    `limit_bytes`.
     """
 
     def __init__(
@@ -114,7 +117,7 @@ class Folding:
         reduce function would otherwise not see until a second one arrives.
         """
         self.runs: list[Folded] = []
-        """The runs in ascending order. Only the last one can still grow."""
+        """The partial results, in sequence order. Only the last one can still grow."""
         self._function = function
         self._key = key
         self._every = every
@@ -221,13 +224,15 @@ def asked_again(batch: Batch, reduces: bool) -> tuple[Header, Sequence[int]]:
 def outward(
     sequences: Sequence[int], payloads: list[Payload], statuses: Sequence[int]
 ) -> tuple[list[int], list[Payload], list[int]]:
-    """Filter out the messages that are covered by the table of an earlier message."""
+    """Filter out the messages that were folded into the partial result of an earlier message."""
     kept = [i for i, status in enumerate(statuses) if status != Status.WITHIN]
     return [sequences[i] for i in kept], [payloads[i] for i in kept], [statuses[i] for i in kept]
 
 
 def spelled_out(batch: Batch) -> Batch:
-    """Expand a worker's results to one item per message. The first message of each run carries the run's table."""
+    """Expand a worker's results to one item per message. Each partial result is attached to the first message that it
+    covers.
+    """
     if batch.statuses is None or Status.FOLDED not in batch.statuses:
         return batch
     sequences: list[int] = []

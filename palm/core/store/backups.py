@@ -1,7 +1,7 @@
 """The primary's view of the backups: the position of each one, and the command to send it next.
 
-A backup that is slightly behind gets the missing log entries. Any other gets a snapshot, in chunks.
-`palm.core.store.primary` decides which replicas are in sync.
+A backup that is slightly behind gets the missing log entries. A backup that is further behind, or has diverged, gets a
+snapshot, in chunks. `palm.core.store.primary` decides which replicas are in sync.
 """
 
 from __future__ import annotations
@@ -119,7 +119,9 @@ class Backups:
         return said or other.link.suspected or now - other.answered_at >= REPLICA_LOST_AFTER_NS
 
     def old_release(self) -> str:
-        """Name an instance whose replica cannot apply extended requests, or return "" if there is none."""
+        """Name an instance whose replica cannot apply requests that use newer features (`Request.is_extended`), or
+        return "" if there is none.
+        """
         for peer, other in self.by_peer.items():
             if other.state is not None and not other.state.extended:
                 return f"instance {peer} on {other.link.instance.host}"

@@ -36,7 +36,7 @@ class ChangeLog:
         self._entries: deque[_RetainedEntry] = deque()
         """Limited to `MAX_HISTORY_ENTRIES` entries and `MAX_HISTORY_BYTES` bytes."""
         self._bytes = 0
-        """The sum of the entries' weights."""
+        """The memory used by the retained entries, in bytes."""
 
     def begin(self, position: Position) -> None:
         """Start the log after `position`."""

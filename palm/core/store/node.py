@@ -1,8 +1,9 @@
-"""The node of an instance that has a store. It wraps the server's own node and adds one replica of the store.
+"""The state machine of an instance that has a key-value store. It wraps the state machine that runs the server's
+functions, and adds one replica of the store.
 
-Messages for the store's two functions are handled here, and all others are passed to the server's node. The elected
-leader is the store's primary (`palm.core.store.primary`). The other instances become backups when the primary asks them
-to (`palm.core.store.replica`). A store that is never used causes no messages and no connections.
+Store requests and replication commands are handled here, and all other messages are passed to the wrapped state
+machine. The elected leader is the store's primary (`palm.core.store.primary`). The other instances become backups when
+the primary asks them to (`palm.core.store.replica`). A store that is never used causes no messages and no connections.
 """
 
 from __future__ import annotations
@@ -64,7 +65,7 @@ class ReachabilityReports(Protocol):
 
 
 class StoreNode:
-    """Adds a replicated store to a server's node, without that node knowing about it.
+    """Adds a replicated store to a server's state machine (the inner node), without changing its behavior.
 
     It routes each event to the inner node, the local replica or, while this instance is the leader, the `Primary`. The
     two nodes share one set of connections and one subscription to the registry.

@@ -57,13 +57,17 @@ class Primary:
         self.is_serving = False
         """Whether every in-sync replica has all the data from before this term. Once true, it stays true."""
         self.is_unreachable = False
-        """Whether siblings report that they or clients cannot reach this instance, so that it may have to step down."""
+        """Whether other instances of this server report that they or clients cannot reach this instance, so that it may
+        have to step down.
+        """
         self.missed = ""
         """The previous leader, if clients could not reach it. Recovery does not wait for its answer."""
         self.highest_client_term = 0
         """The highest term that any client has reported."""
         self.wall_offset_ns = 0
-        """The Unix time minus the node's time. It arrives with the record, before any request is executed."""
+        """The Unix time minus the node's time. It is set when the store's registry record has been read, before any
+        request is executed.
+        """
         self.record: StoreRecord | None = None
         """The in-sync replica set from the registry, or None if the registry has no record of this store."""
         self._recovery = Recovery(copy, self.others, me=me, key=key, term=term)

@@ -81,7 +81,8 @@ class Children:
     """Starts, reuses and replaces the child processes of an instance, and assigns work to idle ones.
 
     User code in a child can crash, hang or fail to start without taking the instance down. The pool restarts children
-    with a backoff, withdraws calls that are stuck behind a slow one, and kills a child whose work is no longer wanted.
+    with a backoff, withdraws calls that are stuck behind a slow one, and kills a child whose result is no longer
+    needed.
     """
 
     def __init__(
@@ -112,7 +113,7 @@ class Children:
         """Called with the reason when no child can start, and with "" once one has started again."""
         self._is_occupied = self._is_watching = False
         self.marks: Marks = lambda name, header, sequence: None
-        """Called when user code reaches a mark."""
+        """Called when user code reaches a named point (a mark)."""
         self._all: dict[_Place, None] = {}
         """The children that are running or starting."""
         self._idle: list[_Place] = []
@@ -142,7 +143,7 @@ class Children:
 
     @property
     def is_unable(self) -> bool:
-        """Whether nothing can run for now: the last child could not start, and there is no other."""
+        """Whether the pool cannot run anything, because it has no children and the last one failed to start."""
         return self.why_not != "" and not any(place.was_ready for place in self._all)
 
     async def begin(self) -> str:
@@ -313,7 +314,7 @@ class _Place:
             self.work.returned(count)
 
     def kill(self) -> None:
-        """Kill the child because its work has timed out or is no longer wanted."""
+        """Kill the child because its work has timed out or is no longer needed."""
         self.is_doomed = True
         self.child.kill()
 

@@ -2,7 +2,7 @@
 
 Handing over a batch costs as much as a hundred messages, so a child gets about two milliseconds of work at a time.
 Messages stay in columnar form, which keeps the cost per message low. If a child dies, only the message that it was
-running is suspected.
+running is suspected of causing the crash.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ MAX_BATCH_CALLS = 2_048
 
 
 class MessageGroup:
-    """Messages of one invocation with the same number of tries and deaths."""
+    """Messages of one invocation that have had the same number of tries and child process crashes."""
 
     __slots__ = ("invocation", "places", "tries", "deaths")
 
@@ -83,7 +83,7 @@ class ChildQueue:
         self._queue: deque[MessageGroup] = deque()
         """Messages that wait, in the order in which they will begin."""
         self._free = options.concurrency or 1
-        """0 <= _free: how many more children may work on this function."""
+        """How many more child processes may run this function at the same time. Never negative."""
         self._each = TARGET_BATCH_NS
         """How long a recent call took (ns)."""
         self._size = 1
@@ -110,7 +110,8 @@ class ChildQueue:
     def give_back(self, invocation: Invocation) -> None:
         """Report the invocation's waiting messages as cancelled.
 
-        One that a child has died with stays, so that its deaths are counted, unless no child starts any more.
+        A message that was involved in a child's crash stays queued so that its crash count is kept, unless children can
+        no longer be started.
         """
         waiting = [group for group in self._queue if group.invocation is invocation]
         for group in waiting if self._children.is_unable else [one for one in waiting if not one.deaths]:
@@ -122,7 +123,7 @@ class ChildQueue:
         self._queue = deque(group for group in map(self._wanted, self._queue) if group.places)
 
     def again(self, groups: Sequence[MessageGroup]) -> None:
-        """Put messages that have no outcome back to the front of the queue."""
+        """Put unfinished messages back at the front of the queue."""
         self._queue.extendleft(reversed(groups))
 
     def pump(self) -> None:
@@ -156,7 +157,8 @@ class ChildQueue:
     def _may_refuse(self, invocation: Invocation) -> bool:
         """Whether another instance could run these messages.
 
-        In an ordered sink they have already had their turn. A worker's messages are taken back by its leader.
+        That is not the case in an ordered sink, where their position in the order is already fixed. A worker's messages
+        are taken back by its leader.
         """
         effect = invocation.effect
         is_from_leader = effect.batch.header.leg and effect.ticket >= 0
@@ -246,7 +248,7 @@ class ChildBatch:
         self.sizes = None if queue.batch is None else _sizes(sum(len(one.places) for one in groups), queue.batch)
         self._queue = queue
         self._left = deque(groups)
-        """Messages without an outcome, the next one first."""
+        """The unfinished messages, in the order in which they run."""
         self._sizes_left = deque(self.sizes or ())
         self._timer: Timer | None = None
         """Fires when the function has exceeded its timeout."""

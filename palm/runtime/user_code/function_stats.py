@@ -39,7 +39,7 @@ class FunctionStats:
         self.count = 0
         """Messages that have ended here. A message that was cancelled or handed back before it ran does not count."""
         self.failed = 0
-        """0 <= failed <= count: messages that raised, timed out, or killed their child process."""
+        """How many of the `count` messages raised, timed out, or killed their child process."""
         self.in_flight = 0
         """Messages that are running or waiting for the function."""
         self.latency = Quantiles()

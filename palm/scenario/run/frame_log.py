@@ -34,7 +34,9 @@ class LoggedFrame(NamedTuple):
 
 
 class FrameLog:
-    """Observes the network during one run. `finish` adds what else a report needs, before the world is closed."""
+    """Observes the network during one run. Call `finish` before the simulation is closed, to collect the remaining data
+    for the report.
+    """
 
     def __init__(self, *, frames_max: int = FRAMES_MAX, record: Callable[[Cluster], Timeline] | None = None) -> None:
         """`record` starts a timeline of what user code does."""

@@ -1,4 +1,4 @@
-"""Makes modules that were imported before the sandbox see its replacements.
+"""Makes modules that were imported before the sandbox was installed use its simulated clocks, random numbers and locks.
 
 A module that ran `from time import monotonic` holds the real clock. Each module is searched once, and later runs only
 revisit the references that were found.

@@ -1,4 +1,4 @@
-"""Tells the user's own files from libraries, and describes where an exception was raised."""
+"""Distinguishes the user's own files from libraries, and describes where an exception was raised."""
 
 from __future__ import annotations
 

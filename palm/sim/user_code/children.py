@@ -1,6 +1,7 @@
 """Child processes in the simulator. Each is a host that is attached to the host of its instance.
 
-A child is frozen and killed together with its instance. It dies alone if it calls `os._exit` or exceeds its timeout.
+A child is frozen and killed together with its instance. Only the child dies if it calls `os._exit` or exceeds its
+timeout.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Effects of user code, and the points around them at which faults are injected.
+"""Side effects of user code, and the points before and after them at which faults are injected.
 
 An effect is something that user code does to the world outside its own memory: a commit, a file write, a request.
 Observers in `World.observers` are called before and after each effect, and may answer with a fault:
@@ -29,7 +29,7 @@ from palm.sim.user_code.surroundings import around, outside_user_code
 
 
 class Process(Protocol):
-    """The parts of a simulated process (`palm.sim.host.Host`) that effects need."""
+    """The parts of a simulated process (`palm.sim.host.Host`) that this module uses."""
 
     kernel: Kernel
     stacks: Stacks
@@ -55,7 +55,7 @@ class Process(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Kill:
-    """Kills the process, as SIGKILL does. Nothing restarts it."""
+    """A fault that kills the process, as SIGKILL does. The process is not restarted."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,12 +78,12 @@ class Delay:
 
 @dataclass(frozen=True, slots=True)
 class Refuse:
-    """Before a request: the connection is refused, and the service never sees the request."""
+    """A fault for requests: the connection is refused, and the service never sees the request."""
 
 
 @dataclass(frozen=True, slots=True)
 class LoseReply:
-    """Before a request: the service executes it, but the reply is lost.
+    """A fault for requests: the service executes the request, but the reply is lost.
 
     The client runs into its timeout. If it is still waiting after `reset_after_ns`, the connection is reset.
     """
@@ -95,10 +95,12 @@ Fault = Kill | Pause | Delay | Refuse | LoseReply
 Phase = Literal["before", "after"]
 
 MIN_DURATION_NS, MAX_DURATION_NS = 20_000, 200_000
-"""The time before a blocking effect, in addition to its share of the service time."""
+"""The range of simulated time that passes before a blocking side effect, in addition to its share of the function's run
+time.
+"""
 
 REQUEST_KINDS = frozenset({"http", "redis"})
-"""The kinds of effect to which `Refuse` and `LoseReply` apply."""
+"""The kinds of side effect to which `Refuse` and `LoseReply` apply."""
 
 
 @dataclass(eq=False, slots=True)
@@ -127,8 +129,10 @@ class Effect:
 
 
 Observer = Callable[[Effect, Phase], Fault | None]
-"""Runs outside the sandbox, on the stack of the user code. Besides returning a fault, it may crash or freeze the
-process itself. There is no `after` call for an effect during which the process dies."""
+"""A callback that is called before and after each side effect of user code, and may return a fault to inject. It runs
+outside the sandbox, on the stack of the user code. Besides returning a fault, it may crash or freeze the process
+itself. There is no `after` call for an effect during which the process dies.
+"""
 
 
 def current_process() -> Process | None:
@@ -139,7 +143,7 @@ def current_process() -> Process | None:
 
 @contextmanager
 def effect(kind: str, description: str, *, writes: bool = True, takes_time: bool = False) -> Iterator[Effect | None]:
-    """Report the body of the `with` block as an effect. Yields None if there is no observer."""
+    """Report the body of the `with` block as a side effect of user code. Yields None if there is no observer."""
     started = begin(kind, description, writes=writes, takes_time=takes_time)
     try:
         yield started
@@ -167,7 +171,8 @@ async def async_effect(kind: str, description: str, *, writes: bool = True) -> A
 
 
 def begin(kind: str, description: str, *, writes: bool = True, takes_time: bool = False) -> Effect | None:
-    """Report that an effect is about to happen, and apply the observers' faults.
+    """Report that user code is about to perform a side effect, such as a commit, and inject any fault that an
+    `Observer` returns.
 
     Returns None if there is no observer. Does not return if the process is dead or gets killed.
 
@@ -187,7 +192,7 @@ def begin(kind: str, description: str, *, writes: bool = True, takes_time: bool 
 
 
 def end(started: Effect | None, outcome: str = "") -> None:
-    """Report that an effect is over, and apply the observers' faults."""
+    """Report that a side effect of user code has finished, and inject any fault that an `Observer` returns."""
     delay_ns = end_nowait(started, outcome)
     if started is not None and delay_ns:
         started.process.block(delay_ns)

@@ -1,9 +1,10 @@
 """Runs user code in the simulator, inside the sandbox and for its modelled service time.
 
-An executor runs batches one after another, each on its own stack, so a function can sleep or call the cluster while the
-simulation continues. Each item of a batch gets its own service time, and starts when the previous one has ended. A
-crash in between loses the rest of the batch. The outcomes of items that take no time are reported together. Coroutines
-run concurrently. Time that user code spends waiting counts towards its service time, as it does in a measurement.
+An executor runs batches one after another, each on its own stack (a greenlet), so a function can sleep or call the
+cluster while the simulation continues. Each item of a batch gets its own service time, and starts when the previous one
+has ended. A crash in between loses the rest of the batch. The outcomes of items that take no time are reported
+together. Coroutines run concurrently. Time that user code spends waiting counts towards its service time, as it does in
+a measurement.
 """
 
 from __future__ import annotations
@@ -156,7 +157,7 @@ class UserSurroundings:
 
 
 NOT_RUN = (Status.EXPIRED, Status.CANCELLED)
-"""The outcomes of messages that were skipped. They take no service time."""
+"""The statuses of messages that were skipped, which take no simulated time."""
 
 
 def was_run(outcome: Any) -> bool:
@@ -374,7 +375,7 @@ class SimExecutor:
         return began + self._key.sample(self._service, self._ordinal + 1)
 
     def _draw_computed(self) -> int:
-        """Sample the CPU time of the same call."""
+        """Sample the simulated CPU time of the current call."""
         processor = self._host.processor
         if processor is None:
             return 0

@@ -1,6 +1,7 @@
-"""Files in the simulator. They are real files, but each change is an effect, and a kill loses unflushed writes.
+"""Files in the simulator. They are real files, but each change is reported as a side effect at which faults can be
+injected, and a kill loses unflushed writes.
 
-A write is an effect when it leaves Python's buffer, because only then does it survive a kill. When a process dies, its
+A write is reported when it leaves Python's buffer, because only then does it survive a kill. When a process dies, its
 descriptors are redirected to the null device. That discards the buffers and releases the file locks.
 """
 
@@ -47,7 +48,7 @@ class _Descriptor(NamedTuple):
 
 
 _descriptors: dict[int, _Descriptor] = {}
-"""By number. An entry may be stale, so check it with `_is_open`."""
+"""The open files, by descriptor number. An entry may be stale, so check it with `_is_open`."""
 _retired: deque[tuple[int, tuple[int, int]]] = deque()
 
 
@@ -67,7 +68,7 @@ def install(patches: Patches) -> None:
 
 
 def prepare_change(path: Any, *, follows_links: bool = True) -> str:
-    """Save a path for the end of the run, and return its name for descriptions."""
+    """Back up a path so that it can be restored at the end of the run, and return its name for descriptions."""
     name = os.fsdecode(path)
     absolute = os.path.abspath(name)
     if (relative := name_in_run_folder(absolute)) is not None:
@@ -282,7 +283,7 @@ def _is_closed(file: Any) -> bool:
 
 
 def _close_all(process: Process) -> None:
-    """Do what the operating system does when a process ends."""
+    """Close a process's files and release its locks, as the operating system does when a process exits."""
     with outside_user_code():
         for descriptor, known in list(_descriptors.items()):
             if known.process is process:

@@ -21,15 +21,15 @@ Names = dict[str, Any]  # variables by name
 
 
 class Apart:
-    """The swapped variables of one world's modules and their classes."""
+    """The per-process copies of module and class variables in one simulation."""
 
     def __init__(self) -> None:
         self.holders: list[ModuleType | type] = []
         """The modules and classes that have mutable variables. Usually there are none."""
         self._loaded: list[Names] = []
-        """For each holder, its mutable variables as they were after the import."""
+        """For each module or class, its mutable variables as they were after the import."""
         self._kept: dict[object, list[Names]] = {}
-        """The variables of each process, in the order of the holders."""
+        """The variables of each process, in the order of `holders`."""
         self._present: object = None
 
     def watch(self, module: ModuleType, only: Container[str] | None = None) -> None:

@@ -1,4 +1,5 @@
-"""The surroundings of user code that has no process yet: a module being imported, or a server object being inspected.
+"""The clocks and random numbers for user code that runs outside any simulated process: a module being imported, or a
+server object being inspected.
 
 The clocks are frozen, and random numbers follow from the seed and a name. Modules may use the real network and
 subprocesses, because libraries probe their environment when they are imported. Constructors may not.

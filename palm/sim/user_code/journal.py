@@ -36,14 +36,16 @@ def files_restored(lock: Path | None = None) -> Iterator[None]:
 
 
 def before_change(path: str) -> None:
-    """Save a path that user code is about to create, change or remove. `path` is absolute."""
+    """Back up a path that user code is about to create, change or remove. `path` is absolute."""
     if _open and not path.startswith(("/dev/", "/proc/", _CACHES)) and "__pycache__" not in path:
         with outside_user_code():
             _open[-1].save(Path(path))
 
 
 def before_rename(source: str, target: str) -> None:
-    """Remember to move a directory back. Call this after `before_change` for both paths."""
+    """Record a directory rename, so that it is undone at the end of the run. Call this after `before_change` for both
+    paths.
+    """
     if _open and os.path.isdir(source) and not os.path.islink(source):
         _open[-1].save_move(Path(source), Path(target))
 

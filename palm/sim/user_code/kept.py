@@ -18,7 +18,9 @@ MAX_DEPTH = 4
 """How far to follow attributes from a user's module. A `ttl_cache` keeps its clock at this depth."""
 
 Wanted = Callable[[object, bool], bool]
-"""Takes a value, and whether the user's own code holds it and not an object of a library."""
+"""A predicate that selects the values to replace. It takes a value, and whether the user's own code (rather than a
+library object) holds it.
+"""
 
 
 class Reference(NamedTuple):
@@ -27,7 +29,7 @@ class Reference(NamedTuple):
 
 
 def references_in(holder: ModuleType | type, wanted: Wanted, *, in_objects: bool) -> list[Reference]:
-    """Find the wanted values in a module or class, and in the classes and functions that it defines.
+    """Find the values that satisfy `wanted` in a module or class, and in the classes and functions that it defines.
 
     With `in_objects`, also search the objects that these refer to.
     """

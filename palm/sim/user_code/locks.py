@@ -1,7 +1,7 @@
 """Locks for user code. All simulated threads share one real thread, which must never block on a lock.
 
-A stack that waits for one of these locks is parked, and simulated time continues for the holder. Outside the
-simulation they behave as ordinary locks.
+A simulated thread that waits for one of these locks is suspended, and simulated time continues for the holder. Outside
+the simulation they behave as ordinary locks.
 """
 
 from __future__ import annotations
@@ -83,7 +83,7 @@ class Lock:
 
 
 class RLock:
-    """Replaces `threading.RLock`. Its owner is a stack instead of a thread."""
+    """Replaces `threading.RLock`. Its owner is a simulated thread instead of a real one."""
 
     def __init__(self, lock: Any, here: Here) -> None:
         self._lock = Lock(lock, here)

@@ -64,7 +64,9 @@ def _users_line() -> SourceLine | None:
 
 
 def is_importing() -> bool:
-    """Whether this stack is importing a module. That happens only in the first run, and holds a real lock."""
+    """Whether the current code is running inside an import. Imports happen only in the first run, and hold a real
+    lock.
+    """
     frame: FrameType | None = sys._getframe(1)
     while frame is not None:
         if frame.f_code.co_name == "_call_with_frames_removed":
