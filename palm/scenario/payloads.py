@@ -54,8 +54,8 @@ def _made(run: Run, seed: int, job: str) -> Iterator[bytes]:
     count = 0
     while (payload := within(lambda: next(made, None))) is not None:
         if not isinstance(payload, bytes):
-            gave = f"{name} gave {type(payload).__name__} as payload {count}"
-            raise HarnessError(f"payloads of {job}: {gave}, bytes are needed ({run.file})")
+            gave = f"{name} yielded {type(payload).__name__} as payload {count}"
+            raise HarnessError(f"payloads of {job}: {gave}, but it must yield bytes ({run.file})")
         yield payload
         count += 1
     raise HarnessError(f"payloads of {job}: {name} ended after {count}, and the job has more messages ({run.file})")

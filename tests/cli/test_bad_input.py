@@ -107,7 +107,7 @@ RUNNING: dict[str, tuple[bytes, str]] = {
     "a file that ends the process": (changed("clean.py:", "ends.py:"), "ends.py does not load: SystemExit: 3 ("),
     "a file that does not import": (changed("clean.py:", "imports.py:"), "imports.py does not load: ModuleNotFoundError: No module named 'nowhere_to_be_found' ("),
     "payloads that end": (changed("payload: words", 'payload: "sends.py:few"'), "payloads of main: few ended after 1, and the job has more messages ("),
-    "payloads of text": (changed("payload: words", 'payload: "sends.py:text"'), "payloads of main: text gave str as payload 0, bytes are needed ("),
+    "payloads of text": (changed("payload: words", 'payload: "sends.py:text"'), "payloads of main: text yielded str as payload 0, but it must yield bytes ("),
     "payloads that fall over": (changed("payload: words", 'payload: "sends.py:falls"'), "payloads of main: falls raised ZeroDivisionError: division by zero ("),
     "a check that falls over": (changed("check: exactly-once, job: main", 'check: custom, run: "checks.py:falls"'), "check falls raised ZeroDivisionError: division by zero ("),
 }  # fmt: skip
