@@ -42,7 +42,9 @@ MESSAGE_BYTES = 1024 * 1024
 """A reused protobuf message is replaced after this many bytes, because it never frees the memory of earlier content."""
 
 _NO_CALLER = pb.StoreRow.Caller(job=pb.StoreJob(client="this-row-is-an-expiry"), gone=True)
-"""Makes releases up to 0.2.0 skip a row instead of rejecting the snapshot or disk."""
+"""A placeholder that is added to key expiry rows. Releases up to 0.2.0 do not know such rows; with it they skip the
+row, instead of rejecting the whole snapshot or database.
+"""
 
 _Message = TypeVar("_Message", bound=Message)
 

@@ -56,8 +56,8 @@ class WorkerReady(NamedTuple):
 class Ring(NamedTuple):
     """Notifies the instance that there are outcomes to read with `ended`.
 
-    `over` means that the worker has finished its work. `took_ns` is the duration of its calls since the last ring.
-    `more` means that the instance must keep reading until the next ring.
+    `over` means that the worker has finished its work. `took_ns` is the duration of its calls since the last
+    notification. `more` means that the instance must keep reading until the next notification.
     """
 
     over: bool
@@ -129,7 +129,7 @@ class Found(NamedTuple):
 class Logged(NamedTuple):
     """A log record from a function, with the message that it was handling (`job` is empty if there was none).
 
-    If `mark` is not empty, the record reports that the code has reached the mark of that name.
+    If `mark` is not empty, the record reports that the code has reached the fault injection point (mark) of that name.
     """
 
     level: int

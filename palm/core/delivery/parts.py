@@ -88,8 +88,8 @@ def fork_of(peer: str, ticket: int) -> int:
 class Gathering(Generic[Value]):
     """Collects the parts of one message or part.
 
-    The parts form a tree. A node is complete when its own value has arrived, or when all parts from one execution that
-    split it are complete. Parts from different executions are never combined.
+    The parts form a tree. A part is complete when its result has arrived. If it was split further, it is complete when
+    all of its child parts are. Child parts from different executions of the splitting function are never combined.
     """
 
     __slots__ = ("_value", "_forks", "_chosen")

@@ -7,7 +7,7 @@ from typing import Container
 from palm.core.message import PROTOCOL_VERSION, Hello, Peer, Refused, Welcome
 
 FORGET_SILENT_CALLER_NS = 30_000_000_000
-"""A caller is forgotten, with its jobs, after this much silence."""
+"""The state of a caller and its jobs is dropped if the caller sends nothing for this long."""
 
 RECONNECT_GRACE_NS = 1_000_000_000
 """A live caller whose connection broke responds again within this time. ZeroMQ reconnects after 0.1 s, and a heartbeat
@@ -16,11 +16,11 @@ follows.
 
 
 class Callers:
-    """Handles the handshake with callers, and detects when they disconnect or fall silent.
+    """Handles the handshake with callers, and detects when they disconnect or stop responding.
 
     A caller must send `Hello` before anything else, and then sends a heartbeat every half second. Clients whose
-    messages arrive through another instance are tracked too. A silent caller is eventually forgotten, so that the state
-    held for it can be freed.
+    messages arrive through another instance are tracked too. The state of an unresponsive caller is eventually dropped
+    to free memory.
     """
 
     def __init__(self, *, peer: Peer, server: str, cluster: str) -> None:
@@ -28,17 +28,19 @@ class Callers:
         self._server = server
         self._cluster = cluster
         self._heard_at: dict[Peer, int] = {}
-        """When each connected caller was last heard from."""
+        """When each connected caller last sent something."""
         # Clients that have messages here but no connection, and since when. They are eventually forgotten too.
         self._absent: dict[Peer, int] = {}
-        # When each caller whose connection closed was last heard from.
+        # When each disconnected caller last sent something.
         self._lost: dict[Peer, int] = {}
         self._gone: dict[Peer, None] = {}
         """Callers that were in `_lost` and did not reconnect in time."""
         # Connected callers that cannot reach this server's leader, with that leader's id.
         self._unreachable_leaders: dict[Peer, str] = {}
         self._paced: dict[Peer, bool] = {}
-        """The callers that use send windows. The value is False for one that is draining and takes no messages back."""
+        """Maps each caller that uses flow control to whether messages may be returned to it. They may not if the caller
+        is shutting down.
+        """
         self.deadline: int | None = None
         """When `silent` must be called next; None while there are no callers."""
 
@@ -84,7 +86,7 @@ class Callers:
         return True
 
     def is_paced(self, peer: Peer) -> bool:
-        """Whether the caller wants `Done` reports."""
+        """Whether the caller uses flow control, and so needs `Done` reports for its finished messages."""
         return peer in self._paced
 
     def takes_back(self, peer: Peer | None) -> bool:
@@ -96,13 +98,15 @@ class Callers:
             self._paced[peer] = False
 
     def known_by_jobs(self, client: Peer, now: int) -> None:
-        """Record that this instance holds messages of the client. If it is not connected, start its silence timer."""
+        """Record that this instance holds messages of the client. If it is not connected, start its inactivity
+        timeout.
+        """
         if client not in self._heard_at:
             self._absent.setdefault(client, now)
             self._schedule_check(now)
 
     def on_relayed_message(self, client: Peer, now: int) -> None:
-        """Restart the silence timer of a client whose messages still arrive through another instance."""
+        """Restart the inactivity timeout of a client whose messages still arrive through another instance."""
         if client in self._absent:
             self._absent[client] = now
 
@@ -151,7 +155,7 @@ class Callers:
         return peer in self._gone or now - self._absent.get(peer, now) >= RECONNECT_GRACE_NS
 
     def silent(self, now: int) -> list[Peer]:
-        """Forget the callers that have been silent for too long, and return them."""
+        """Forget the callers that have sent nothing for too long, and return them."""
         if self.deadline is None or now < self.deadline:
             return []
         last_word = {**self._absent, **self._heard_at}

@@ -27,18 +27,18 @@ HEARTBEAT_INTERVAL_NS = 500_000_000
 SUSPECT_AFTER_NS = 1_500_000_000
 
 BLOCKED_AFTER_US = 1_000_000
-"""An instance that has finished no message for this long counts as blocked by a long one."""
+"""An instance that has finished no message for this long counts as blocked by a long-running message."""
 
 MAX_UNANSWERED_PINGS = 64
 """How many unanswered pings a link remembers."""
 
 AHEAD_BYTES = 4 << 20
-"""The initial limit on large payloads in transit to one instance. A single payload may exceed it. The rest waits in the
-client, because on a slow link it would hold up the messages of other jobs.
+"""The initial limit on large payloads in transit to one instance. A single payload may exceed it. Further payloads wait
+in the client, because on a slow link they would delay the messages of other jobs.
 """
 
 MAX_AHEAD_BYTES = 16 << 20
-"""The highest that the limit on bytes in transit grows on a fast link."""
+"""The maximum to which the limit on bytes in transit can grow on a fast link."""
 
 FAST_ARRIVAL_NS, SLOW_ARRIVAL_NS = 100_000_000, 250_000_000
 """The limit on bytes in transit doubles if data arrives within `FAST_ARRIVAL_NS`, and resets if it takes longer than
@@ -106,7 +106,7 @@ class Link:
         self.has_spoken = False
         """Whether the peer has ever responded."""
         self.suspected = False
-        """True if the peer has been silent for too long or a message to it bounced."""
+        """True if the peer has not responded for too long, or a message to it could not be sent."""
         self.pong: Pong | None = None
         self.arrived_to = now
         self.sent_bytes = 0
@@ -125,10 +125,12 @@ class Link:
         self.workers = 1
         """For the leader of a parallel server: how many instances run its messages."""
         self._trips: deque[int] = deque(maxlen=4)
-        """The latest round-trip times. The shortest one counts, because the others include queueing."""
+        """The latest round-trip times. Their minimum is used as the estimate, because longer ones include queueing
+        delays.
+        """
 
     def window(self, header: Header) -> SendWindow:
-        """Return the send window for the header's flow."""
+        """Return the send window for messages with this header's route, stage and priority."""
         destination = self.destination
         window = destination.windows.get(header.flow)
         if window is None:
@@ -174,7 +176,9 @@ class Link:
         self.ponged(pong.number)
 
     def _recount(self, ping: _Sent, pong: Pong) -> None:
-        """Correct the reported windows: messages and reports can be lost with a connection."""
+        """Correct the send windows from the counts in the peer's heartbeat, because messages and `Done` reports are
+        lost when a connection breaks.
+        """
         held = dict(pong.held)
         for flow, sent in ping.sent.items():
             window = self.destination.windows.get(flow)
@@ -206,7 +210,7 @@ class Link:
 
     @property
     def is_blocked(self) -> bool:
-        """Whether the peer is blocked by a long message."""
+        """Whether the peer is blocked by a long-running message."""
         return self.pong is not None and self.pong.busy_us >= BLOCKED_AFTER_US
 
     @property
@@ -266,8 +270,9 @@ class Link:
 class Links:
     """Connects to instances, pings them, and suspects those that stop responding.
 
-    All links are pinged together every `beat` ns. A peer that is silent for `suspect` ns is suspected until it responds
-    again. Suspicion only keeps new messages away from a peer; the registry decides whether it is gone.
+    All links are pinged together every `beat` ns. A peer that sends nothing for `suspect` ns is suspected of having
+    failed until it responds again. Suspicion only keeps new messages away from a peer; the registry decides whether it
+    is gone.
     """
 
     def __init__(
@@ -290,7 +295,7 @@ class Links:
         self._number = 0
         """The number of the last ping."""
         self.draining = False
-        """The owner is an instance that is about to exit. Pings say so."""
+        """Whether this process is an instance that is about to exit. Its pings include this flag."""
 
     def __contains__(self, peer: Peer) -> bool:
         return peer in self._links
@@ -308,13 +313,13 @@ class Links:
     def available_for(self, stage: Stage) -> list[Link]:
         """Return the instances that can take messages for the stage now.
 
-        One that reports that it cannot run the function is included only if all do, so that it is asked again.
+        Instances that report that they cannot run the function are left out, unless all of them report that.
         """
         usable = [link for link in self.of(stage.server).values() if link.usable and link.instance.has(stage.function)]
         return [link for link in usable if not link.is_unable(stage.function)] or usable
 
     def silenced_by(self, instance: Instance) -> list[Link]:
-        """Return the silent leaders that `instance` has just replaced.
+        """Return the unresponsive leaders that `instance` has just replaced.
 
         They may be alive, and may have sent rejections that never arrived.
         """
@@ -403,7 +408,7 @@ class Links:
         routes: Iterable[Route] = (),
         waits_for: Callable[[Instance], bool] = lambda leader: False,
     ) -> list[Effect]:
-        """Send the heartbeats if they are due, and suspect the peers that are silent.
+        """Send the heartbeats if they are due, and mark unresponsive peers as suspected.
 
         A client passes the numbers, watermarks and routes of its open jobs, which go into the pings. If the owner
         `waits_for` a suspected leader, the pings report that leader to the other instances of its server.

@@ -34,7 +34,7 @@ class Presence:
             self.deadline = now + CHECK_INTERVAL_NS
 
     def tick(self, now: int, *, can_reject: bool, has_work: bool) -> list[Effect]:
-        """Probe silent clients and abandon the jobs of departed ones, if a check is due.
+        """Probe unresponsive clients and abandon the jobs of disconnected ones, if a check is due.
 
         `has_work` means that messages are still running, so another check is needed.
         """
@@ -45,8 +45,8 @@ class Presence:
         return self.probe(quiet) + self.abandon_departed(now, can_reject=can_reject)
 
     def probe(self, clients: Iterable[Peer] | None = None) -> list[Effect]:
-        """Probe these clients, or all of them, with a `Welcome`. It has no effect, but bounces if the client is
-        gone.
+        """Probe these clients, or all of them, with a `Welcome`. It has no effect, but sending it fails if the client
+        is gone.
         """
         asked = self._jobs_of if clients is None else clients
         return [SendControl(client, Welcome(PROTOCOL_VERSION)) for client in asked if client in self._callers]

@@ -12,8 +12,8 @@ Later terms are the offset plus the revision, which exceeds every term that a li
 earlier releases write no offset. They can follow such a leader, but if one of them is elected, its key is deleted so
 that another instance leads.
 
-One gap remains. A new instance may get the same term as a leader that has not noticed the data loss yet. Both act as
-leaders until an instance that knows about both reads the registry and starts a new election.
+One case is not handled. A new instance may get the same term as a leader that has not noticed the data loss yet. Both
+act as leaders until an instance that knows about both reads the registry and starts a new election.
 """
 
 from __future__ import annotations
@@ -93,8 +93,8 @@ class StepDownPolicy:
 class Outage:
     """Helps a leader that cannot reach the registry tell an outage from its own network failure.
 
-    Each worker reports how long the registry still counts as reachable for it. Silent workers are ignored, since they
-    may be dead. If they are alive, two leaders may distribute work for a while, which only causes duplicate work.
+    Each worker reports how long the registry still counts as reachable for it. Unresponsive workers are ignored, since
+    they may be dead. If they are alive, two leaders may distribute work for a while, which only causes duplicate work.
     """
 
     __slots__ = ("registry_unreachable", "_since", "_until", "_overslept", "_followed")
@@ -106,10 +106,12 @@ class Outage:
         self._overslept = (0, 0)
         """The term that this instance may resume (0 for none), and when it stopped leading."""
         self._followed = False
-        """Whether a worker still follows that term."""
+        """Whether a worker still accepts this instance as the leader for the term in `_overslept`."""
 
     def on_pull(self, term: int, in_touch: int, now: int) -> None:
-        """Record that a worker follows `term` and considers the registry reachable for another `in_touch` ns."""
+        """Record that a worker accepts the leader of election `term`, and considers the registry reachable for another
+        `in_touch` ns.
+        """
         if in_touch <= 0:
             self._followed |= term == self._overslept[0]
         else:
@@ -132,7 +134,8 @@ class Outage:
         """Return the term that this instance may resume after a pause, or 0.
 
         It must have had time to catch up, and the outage must be continuing. Unless it is `alone`, a worker must still
-        follow its term. Silence is not enough, because the others may have elected a new leader while it was cut off.
+        follow its term. Getting no messages is not enough, because the other instances may have elected a new leader
+        while it was cut off.
         """
         term, since = self._overslept
         if not self.registry_unreachable or now < since + WAKE_UP_GRACE_NS or not (alone or self._followed):

@@ -27,11 +27,15 @@ END_S = 10.0
 
 
 HOST = "PALM_PROGRAM_HOST"
-"""The variable that names the socket of a test runner that runs programs in its own process, for its debugger."""
+"""The environment variable with the socket path of a test runner that can run server programs in its own process, so
+that its debugger works.
+"""
 
 
 class Guest:
-    """A program that runs inside the test runner, and ends when this connection closes. See `ProgramHost.java`."""
+    """A server program that runs inside the test runner's process, and ends when this connection closes. See
+    `ProgramHost.java`.
+    """
 
     def __init__(self, words: socket.socket) -> None:
         self._words = words
@@ -62,7 +66,9 @@ class Guest:
 
 
 def started(command: Sequence[str], environment: Mapping[str, str]) -> Process:
-    """Start the program inside the test runner if that accepts it, and otherwise as a process."""
+    """Start the server program. If a test runner such as JUnit offers to run it in its own process, for debugging, use
+    that. Otherwise start a subprocess.
+    """
     if host := environment.get(HOST):
         words = socket.socket(socket.AF_UNIX)
         words.connect(host)
@@ -108,10 +114,10 @@ class _BlockingPoller:
 
 
 class BlockingWorker:
-    """A worker process that runs one call at a time. Raises BadRequest if the program serves nothing.
+    """A worker process that runs one call at a time. Raises BadRequest if the program does not define a server.
 
-    It is its driver's `CallCodec` and `DriverEvents`. Outcomes are left as the process sent them, because the
-    simulator's own code judges them.
+    It implements `CallCodec` and `DriverEvents` for its `WorkerDriver`. Outcomes are returned as the process sent them,
+    because the simulator validates them itself.
     """
 
     def __init__(self, command: Sequence[str], environment: Mapping[str, str]) -> None:

@@ -74,7 +74,9 @@ class ChildPipes(NamedTuple):
     ended: int
     lives: int
     cancelled: int = -1
-    """Readable if the running call is cancelled. An instance of 0.2.0, upgraded in place, does not pass it."""
+    """A pipe that becomes readable when the running call is cancelled. It is -1 if the parent still runs release
+    0.2.0.
+    """
 
 
 class ChildLife:

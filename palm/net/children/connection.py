@@ -1,4 +1,4 @@
-"""The descriptors between an instance and a child process, and the adapter that knows the child's language."""
+"""The sockets and pipes between an instance and a child process, and the interface for the child's language."""
 
 from __future__ import annotations
 
@@ -27,26 +27,30 @@ class Process(Protocol):
 
 @dataclass(slots=True, kw_only=True)
 class ChildConnection:
-    """The descriptors between an instance and one child process, and how the process finds its own ends."""
+    """The sockets and pipes between an instance and one child process, and the settings with which the process finds
+    its ends.
+    """
 
     words: socket.socket | None = None
     """The socket for control messages. None until the process has connected to `listener`."""
     process: Process | None = None
-    """A process that is already running and has sent its offers. None if one must be started."""
+    """A process that is already running and has sent its list of functions. None if one must be started."""
     listener: socket.socket | None = None
     put: int
     take: int
-    """The two ends of the pipe of turns: the instance writes turns to `put`, and withdraws them from `take`."""
+    """The two ends of the pipe that holds one byte for each call that the child may start. The instance adds bytes
+    through `put`, and withdraws calls by reading from `take`.
+    """
     ended: int
     """The pipe from which outcomes are read."""
     cancellation: tuple[int, int] | None = None
     """Both ends of a pipe that holds a byte while the present work is cancelled. Only Python children have it."""
     memory: CallMemory | None = None
-    """Replaces these pipes if the process can use shared memory."""
+    """Shared memory that replaces the pipes, if the process supports it."""
     open: ExitStack
-    """Closes everything."""
+    """Closes all of the connection's resources."""
     theirs: ExitStack
-    """Closes what is only needed until the process is ready."""
+    """Closes the resources that are needed only until the process is ready."""
     arguments: tuple[str, ...] = ()
     environment: Mapping[str, str] = field(default_factory=dict)
     passed: tuple[int, ...] = ()

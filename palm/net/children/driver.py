@@ -25,7 +25,7 @@ from palm.wire import worker
 READ_BYTES = 1 << 20
 
 BEGIN_TIMEOUT_S = 5.0
-"""How long a process may take to begin a call, if it was too slow to begin any of its previous ones."""
+"""How long a process may take to begin a call, if all of its previous calls were withdrawn before it began one."""
 
 
 class Poller(Protocol):
@@ -38,12 +38,12 @@ class Poller(Protocol):
 
 
 class DriverEvents(Protocol):
-    """What a driver reports to its owner."""
+    """The callbacks through which a `WorkerDriver` reports events."""
 
     def on_ready(self) -> None: ...
 
     def on_outcomes(self, outcomes: Sequence[Any], took_ns: int, over: bool) -> None:
-        """Calls have ended. With `over`, the process can take more."""
+        """Called when calls have ended. If `over` is true, the process is ready for more calls."""
         ...
 
     def on_message(self, message: worker.Own) -> None:
@@ -92,11 +92,11 @@ class WorkerDriver:
             self._poller.add_reader(connection.listener.fileno(), self._accept)
         if connection.words is not None:
             self._poller.add_reader(connection.words.fileno(), self._receive)
-        if connection.process is not None:  # its offers were read already
+        if connection.process is not None:  # its list of functions has already been read
             self.send(self._codec.init_message())
 
     def finish(self) -> None:
-        """Report everything that the process has left behind at its exit, and stop listening."""
+        """Report the remaining outcomes and messages of a process that has exited, and stop listening."""
         self._close_listener()
         if (words := self._connection.words) is not None:
             self._receive()

@@ -127,7 +127,8 @@ def _first_words(listener: socket.socket, process: Process, name: str) -> tuple[
 def connect(there: StartedWorker | None) -> ChildConnection:
     """Create the connection to a started process, or to one that is about to start.
 
-    The process finds it by names in a directory, because it may run under a wrapper that passes on no descriptors.
+    The process opens the socket and FIFOs by path, because it may run under a wrapper that does not pass on file
+    descriptors.
     """
     with ExitStack() as opened, ExitStack() as theirs:
         if there is None:

@@ -29,7 +29,7 @@ class ChildProcess:
         self._adapter = adapter
         self._parent = parent
         self._why = ""
-        """Why the process ended, if its exit code does not tell."""
+        """Why the process ended, if its exit code does not show the reason."""
         self._killed = False
         self._process: asyncio.subprocess.Process | _Adopted | None = None
         self._life = self._loop.create_task(self._live(command, environment))

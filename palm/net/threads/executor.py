@@ -24,7 +24,7 @@ from palm.net.system import forks
 from palm.net.threads.main_thread import MainThread
 
 FLUSH_INTERVAL_NS = 1_000_000
-"""How long finished outcomes are held so that they can be sent with those of the next quick items."""
+"""How long finished outcomes are held so that they can be sent with those of the next fast calls."""
 
 POLL_INTERVAL_S = 0.02
 """How often the event loop polls for finished outcomes, in case the next item runs for a long time."""
@@ -38,19 +38,21 @@ INLINE_STRIKES of the last few thousand took more than INLINE_SLOW ns.
 """
 
 INLINE_BUDGET_NS = 1_000_000
-"""How long inline work runs before it yields to the event loop. This bounds the delay of heartbeats."""
+"""How long fast functions may run directly on the event loop (inline) before they yield to it. This bounds the delay of
+heartbeats.
+"""
 
 INLINE_TOGETHER = 64
-"""The number of inline items run between two clock reads."""
+"""How many fast function calls run directly on the event loop between two checks of the time budget."""
 
 INLINE_NEVER_NS = 20_000_000
-"""INLINE_STRIKES inline runs of this length disable inlining for their label. One is not enough, because it could be a
-garbage collection.
+"""A function stops running directly on the event loop once it has blocked the loop for this long INLINE_STRIKES times.
+Once is not enough, because the cause could be a garbage collection.
 """
 
 
 class _Pace:
-    """Timing statistics for one label of work."""
+    """Timing statistics for the work with one label, usually a function name."""
 
     __slots__ = ("items", "spent", "strikes", "long", "never")
 

@@ -34,11 +34,11 @@ class MainThread:
         self._is_free = threading.Event()
 
     def begin(self, work: Callable[[], None]) -> None:
-        """Run this on the main thread, after everything given before. May be called from any thread."""
+        """Run `work` on the main thread, after all work that was submitted earlier. May be called from any thread."""
         self._given.put(work)
 
     async def call(self, function: Callable[[], T]) -> T:
-        """Run this on the main thread, and await its result or exception."""
+        """Run `function` on the main thread, and await its result or exception."""
         called: Future[T] = Future()
 
         def call() -> None:

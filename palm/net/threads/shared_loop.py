@@ -1,8 +1,8 @@
 """An event loop that is run in turns by its own thread and by a caller that is waiting for a single reply.
 
 A handoff between threads costs as much as all the rest of a call. The caller therefore runs the loop itself while it
-waits. Afterwards, the loop's thread stays away briefly so that the next call finds the loop free. Work submitted by any
-other thread wakes the loop's thread immediately.
+waits. Afterwards, the loop's own thread waits briefly before it resumes, so that the next call finds the loop free.
+Work submitted by any other thread wakes the loop's thread immediately.
 """
 
 from __future__ import annotations
