@@ -1,4 +1,5 @@
-"""Mutation testing for scenarios: plants each bug and runs the scenarios that are expected to detect it.
+"""Mutation testing for scenarios: inserts each of a set of known bugs into PALM's code, and runs the scenarios that are
+expected to detect it.
 
 Each run has its own process, because a planted bug changes the process's code. A run that hangs or exhausts its memory
 is killed, which also counts as detecting the bug.

@@ -1,4 +1,6 @@
-"""Collects the reasons why an instance cannot do its work, for its node, its registry record and its probes."""
+"""Collects the reasons why an instance cannot do its work, for its state machine, its registry record and its liveness
+and readiness probes.
+"""
 
 from __future__ import annotations
 
@@ -10,14 +12,14 @@ from palm.core.text.printable import one_line
 MAX_REASON_LENGTH = 300
 
 CHILDREN = "children"
-"""The cause for child processes that fail to start."""
+"""The name under which child processes that fail to start are reported as a health problem."""
 
 
 class InstanceHealth:
     """The health of one instance.
 
     Each cause, such as a health check or a function that has timed out, makes some functions unavailable. The instance
-    takes no messages for those, and is not ready. `post` tells its node.
+    takes no messages for those, and is not ready. Changes are sent to the instance's state machine through `post`.
     """
 
     def __init__(self, post: Callable[[Unable], None]) -> None:
@@ -43,7 +45,9 @@ class InstanceHealth:
         return _join([*(one.why for cause, one in self._causes.items() if cause != CHILDREN), *self._hangs.values()])
 
     def report(self, cause: str, functions: Iterable[str], reason: str) -> None:
-        """Set the state of one cause. An empty `reason` clears it."""
+        """Record that `functions` are unavailable because of `cause`, such as a failing health check. An empty `reason`
+        makes them available again.
+        """
         before = self._causes.get(cause)
         if reason:
             self._causes[cause] = Unable(frozenset(functions), reason)

@@ -29,7 +29,9 @@ KEEP_REPORT_NS = 120_000_000_000
 """How long a client's last report is kept, so that observers still get the final counts of a client that has exited."""
 
 MAX_KEPT_BYTES = 8 * 1024 * 1024
-"""Limit for all kept reports, which must fit into one frame. The oldest are dropped first."""
+"""The limit on the total size of the stored client reports, which must fit into one frame. The oldest are dropped
+first.
+"""
 
 RETRY_GRACE_NS = 2_000_000_000
 BUSY_RETRY_GRACE_NS = 30_000_000_000

@@ -98,7 +98,7 @@ class ServingSettings:
 
 
 class ServerInstance:
-    """A running server instance: a node and everything that it needs to act on the world.
+    """A running server instance: a state machine (node), and the components that perform its I/O.
 
     Nodes only make decisions. This class performs their effects: it runs the user's functions, keeps the instance's
     registry record and lease, takes part in elections, watches other servers and persists the store. It reaches the

@@ -1,7 +1,7 @@
 """Keeps a draining instance alive until its replica of the store is no longer needed.
 
 During a rolling restart every instance leaves within a short time. Copying the store to a new instance takes time, so
-an old instance stays until a replica that counts is on an instance that is not draining.
+an old instance stays until an in-sync replica is on an instance that is not draining.
 """
 
 from __future__ import annotations

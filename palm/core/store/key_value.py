@@ -125,7 +125,7 @@ class StoreCopy:
         return len(self.items)
 
     def rows(self) -> Iterator[Row]:
-        """Yield all rows."""
+        """Yield the store's whole state as rows: keys, values and metadata."""
         yield PositionRow(self.epoch, self.position)
         yield from (KeyRow(key, item) for key, item in self.items)
         yield from self._expiries.rows()
@@ -134,7 +134,9 @@ class StoreCopy:
             yield from (ReplyRow(job, sequence, reply) for sequence, reply in replies.items())
 
     def snapshot(self) -> tuple[StoreItems, list[Row]]:
-        """Return an immutable copy of the keys, and all other rows with the position row last."""
+        """Return an immutable copy of the keys and values, and a list of the store's metadata rows, of which the log
+        position is the last.
+        """
         rest: list[Row] = [*self._expiries.rows(), *self._callers.values()]
         rest += [
             ReplyRow(job, sequence, reply) for job, said in self._replies.items() for sequence, reply in said.items()
@@ -206,7 +208,7 @@ class StoreCopy:
         return self._watched(request)
 
     def _watched(self, request: Request) -> Reply:
-        """Return the reply to a watch. With `epoch` 0, it only reports the current version."""
+        """Return the reply to a `watch` request. With `epoch` 0, it only reports the current version."""
         if not request.epoch:
             return Reply(version=self.version, epoch=self.epoch)
         if request.epoch != self.epoch:

@@ -57,7 +57,9 @@ class ReplyRow(NamedTuple):
 
 
 class Fence(NamedTuple):
-    """Which process of an ordered sink has a job. Processes are named by the peer ID of their store client."""
+    """Records which process of an ordered sink currently handles a job, so that late writes from an earlier process can
+    be rejected. Processes are named by the peer ID of their store client.
+    """
 
     owner: str
     """The process that took over the job last. It did so with `token`, at message `first`."""
@@ -66,7 +68,7 @@ class Fence(NamedTuple):
     writer: str
     """The process that wrote last."""
     sequence: int
-    """The highest message that has written since the takeover."""
+    """The highest sequence number of any message that has written to the store since the job was taken over."""
 
 
 class CallerRow(NamedTuple):

@@ -35,7 +35,7 @@ HARNESS = "harness"
 
 
 class Target(NamedTuple):
-    """The check that must break: its name, and its job, server or function."""
+    """The check that a smaller scenario must still fail: its name, and its job, server or function."""
 
     check: str
     of: str
@@ -95,7 +95,9 @@ def targets(seen: Result | RunFailed) -> list[Target]:
 
 
 def look(candidate: Candidate, file: str, seed: int, target: Target) -> Sight:
-    """Run a candidate. If it cannot run, or the run fails with another error, it does not count as broken."""
+    """Run a candidate. If it cannot run, or the run fails with another error, it does not count as reproducing the
+    failure.
+    """
     sight = _look_at(candidate.text, file, seed, target)
     if sight.breaks and candidate.idle is not None and not sight.idle <= candidate.idle:
         return replace(
@@ -189,7 +191,7 @@ class Trials:
         self.target = target
         self.count = 0
         self.passed: str | None = None
-        """The last candidate that ran and did not break."""
+        """The last candidate scenario that ran and passed the check."""
         self._file = file
         self._seed = seed
         self._jobs = jobs
@@ -217,7 +219,9 @@ class Trials:
         return self.count >= self._most or time.monotonic() >= self._ends_at
 
     def first(self, candidates: Iterable[Candidate]) -> tuple[int, Sight] | None:
-        """Return the index and outcome of the first candidate that breaks. The result does not depend on `jobs`."""
+        """Return the index and outcome of the first candidate scenario that fails the check. The result does not depend
+        on `jobs`.
+        """
         for number, (candidate, sight) in enumerate(self._looks(candidates)):
             if sight.breaks:
                 return number, sight

@@ -31,7 +31,9 @@ class Nearest:
 
 
 def nearest(text: str, neighbours: Iterable[tuple[str, str]], file: str, seed: int, target: Target) -> Nearest | None:
-    """Return the passing neighbour that shares the most initial events, or None if all of them break `target`."""
+    """Of the similar scenarios in `neighbours`, return the passing one that shares the most initial events with the
+    failing run. Return None if all of them fail the check `target`.
+    """
     failing = _run(text, file, seed)
     found: list[Nearest] = []
     for what, neighbour in neighbours:

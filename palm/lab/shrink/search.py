@@ -1,8 +1,9 @@
 """The shrinking strategy, which decides the order in which reductions are tried.
 
-Faults are removed first, because that makes every later run cheaper. Messages, triggers, processes and times follow,
-and the cycle repeats until nothing shrinks. `candidates` defines what counts as the same failure, and `smaller` and
-`script` generate the reductions.
+Faults are removed first, because that makes every later run cheaper. The search then reduces the number of messages,
+simplifies triggers, removes processes and shortens times. It repeats these passes until the scenario stops shrinking.
+The module `candidates` defines what counts as the same failure, and the modules `smaller` and `script` generate smaller
+scenarios.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from palm.scenario.document import Tree, flow, read, write
 CUSTOM = "custom"
 """Durations are not shortened for a custom check, because it may depend on a fault's full length."""
 NEAR = 3
-"""The number of kinds of event, among the latest before a step, that are tried as its trigger."""
+"""How many of the latest kinds of event before a step are tried as its trigger, in place of a fixed time."""
 _FEWER_AT_FIRST = 3
 """How many times the message count is halved first, to make all later runs cheaper."""
 
@@ -71,7 +72,8 @@ class Shrunk:
 def shrink(text: str, file: str, runs: Trials, say: Callable[[str], None] = lambda line: None) -> Shrunk | None:
     """Shrink the scenario, or return None if the failure cannot be reproduced. `say` receives progress lines.
 
-    The text must list its faults as steps instead of a `chaos` block (see `palm.scenario.run.chaos.as_plain_script`).
+    The scenario text must list its faults as steps instead of a `chaos` block (see
+    `palm.scenario.run.chaos.as_plain_script`).
     """
     begin = time.perf_counter()
     tree = read(text, file)
@@ -163,7 +165,7 @@ class _Search:
         return self._take_first(trees) is not None
 
     def _take_first(self, trees: Iterable[Tree]) -> int | None:
-        """Adopt the first tree that still fails, and return its index or None."""
+        """Continue from the first candidate scenario that still fails, and return its index or None."""
         tried: list[Tree] = []
 
         def candidates() -> Iterator[Candidate]:

@@ -44,7 +44,7 @@ def _number(word: object) -> int:
 
 
 def _lower(tree: Tree, *path: str | int) -> Iterator[Tree]:
-    """Yield trees with smaller numbers at `path`, if it holds a number."""
+    """Yield scenarios with smaller numbers at `path`, if it holds a number."""
     value: Any = tree
     for key in path:
         if isinstance(value, dict) and key not in value:
@@ -55,7 +55,7 @@ def _lower(tree: Tree, *path: str | int) -> Iterator[Tree]:
 
 
 def _each_out(tree: Tree, *path: str | int, at_least: int = 0) -> Iterator[Tree]:
-    """Yield trees with one item removed from the list or mapping at `path`, last first. Keeps `at_least` items."""
+    """Yield scenarios with one item removed from the list or mapping at `path`, last first. Keeps `at_least` items."""
     value: Any = tree
     for key in path:
         value = value.get(key, ()) if isinstance(value, dict) else value[key]
@@ -65,7 +65,7 @@ def _each_out(tree: Tree, *path: str | int, at_least: int = 0) -> Iterator[Tree]
 
 
 def fewer_messages(tree: Tree) -> Iterator[Tree]:
-    """Fewer jobs, clients, messages, and operations on stores."""
+    """Yield scenarios with fewer jobs, clients, messages or store operations."""
     yield from _each_out(tree, "load", at_least=1)
     yield from _each_out(tree, "stores")
     for index in range(len(tree.get("stores", []))):
@@ -87,7 +87,7 @@ def half_the_messages(tree: Tree) -> Tree:
 
 
 def fewer_nodes(tree: Tree) -> Iterator[Tree]:
-    """Shorter routes, fewer servers, instances and hosts."""
+    """Yield scenarios with shorter routes, or with fewer servers, instances or hosts."""
     for index in range(len(tree["load"])):
         yield from _each_out(tree, "load", index, "route", at_least=1)
     yield from _each_out(tree, "world", "servers", at_least=1)
@@ -102,8 +102,8 @@ def fewer_nodes(tree: Tree) -> Iterator[Tree]:
 
 
 def _fewer_instances(tree: Tree, server: str) -> Iterator[Tree]:
-    """Yield trees that keep only the server's first instances. Steps for removed instances target the last remaining
-    one.
+    """Yield scenarios that keep only the server's first instances. Steps for removed instances target the last
+    remaining one.
     """
     block = tree["world"]["servers"][server]
     hosts = block.get("hosts", [])
@@ -122,7 +122,7 @@ def _fewer_instances(tree: Tree, server: str) -> Iterator[Tree]:
 
 
 def plainer(tree: Tree) -> Iterator[Tree]:
-    """Yield trees without settings that only add realism."""
+    """Yield scenarios without settings that only add realism."""
     if "links" in tree:
         yield changed(tree, ("links",), None)
         yield from _each_out(tree, "links")
@@ -140,14 +140,14 @@ def plainer(tree: Tree) -> Iterator[Tree]:
 
 
 def earlier_events(tree: Tree) -> Iterator[Tree]:
-    """Yield trees whose `when` triggers have a smaller `nth`."""
+    """Yield scenarios whose `when` triggers have a smaller `nth`."""
     for index, step in enumerate(steps_of(tree)):
         if isinstance(step.get("when"), dict):
             yield from _lower(tree, "script", index, "when", "nth")
 
 
 def rounder(tree: Tree) -> Iterator[Tree]:
-    """Yield trees with rounder times: first all times at once, then one at a time."""
+    """Yield scenarios with rounder times: first all times at once, then one at a time."""
     steps = steps_of(tree)
     times: dict[Path, int] = {
         (index, *path): _time(step, path) for index, step in enumerate(steps) for path in _times(step)
@@ -164,7 +164,7 @@ def rounder(tree: Tree) -> Iterator[Tree]:
 
 
 def shorter(tree: Tree) -> Iterator[Tree]:
-    """Shorter faults, and shorter waits for another step."""
+    """Yield scenarios with shorter faults, or with shorter delays between steps."""
     for index, step in enumerate(steps_of(tree)):
         for path in _times(step):
             for value in () if path == ("at",) else _shorter(_time(step, path)):

@@ -1,4 +1,4 @@
-"""Totals and rates of each function, from repeated surveys of the cluster."""
+"""Totals and rates of each function, from repeatedly polling the cluster's instances."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ class FunctionRate(NamedTuple):
     in_flight: int
     rate: float | None
     errors: float | None
-    """Per second."""
+    """The number of errors per second."""
     queue_ms: float | None
     """The average time that messages waited for the function."""
     p50_ms: float | None
@@ -56,7 +56,7 @@ def last_errors(statuses: Iterable[InstanceStatus]) -> list[LastError]:
 
 
 class Activity:
-    """Computes rates from the surveys that it is given."""
+    """Computes rates from successive polls of the instances' statistics."""
 
     def __init__(self) -> None:
         self.totals = ActivityTotals()

@@ -14,7 +14,9 @@ from palm.wire.monitoring import CancelJob, encode_monitoring
 from palm.wire.record import cancel_prefix
 
 CANCEL_TIMEOUT_NS = 15_000_000_000
-"""Long enough for a client that can only be reached through the registry, which takes a few seconds."""
+"""How long to wait for the job to be cancelled. This is long enough for a client that can only be reached through the
+registry, which takes a few seconds.
+"""
 
 RETRY_DELAY_NS = 300_000_000
 

@@ -12,7 +12,9 @@ from palm.runtime.client.observer import Observation
 from palm.wire.client_record import OTHER_ROUTES, RouteCounts
 
 MAX_ROUTES = 1_000
-"""Routes that are counted separately. Callers choose routes freely, and each one becomes several time series."""
+"""The maximum number of routes that are counted separately. Callers choose routes freely, and each one becomes several
+time series.
+"""
 
 RECENT_S = 300.0
 SAMPLE_INTERVAL_S = 5.0
@@ -65,7 +67,7 @@ class ClusterTotals:
         return sum(self._retries.totals.get(function, ()))
 
     def routes(self) -> dict[str, RouteCounts]:
-        """By route: the outcomes that callers have seen."""
+        """The counts of message outcomes that clients have reported, by route."""
         totals: dict[str, RouteCounts] = {}
         for route, counts in self._routes.totals.items():
             label = route if route in self._route_labels else OTHER_ROUTES

@@ -8,10 +8,12 @@ from typing import Generic, Hashable, Iterable, Mapping, NamedTuple, Sequence, T
 Key = TypeVar("Key", bound=Hashable)
 
 MAX_ABSENT_SOURCES = 5_000
-"""How many processes are remembered while they are absent. One that was frozen or cut off may come back."""
+"""How many processes are remembered while they are absent. A process that was frozen or disconnected may come back."""
 
 STARTUP_SLACK_S = 2.0
-"""A process may take this long to become visible, so it can be missing from the first round although it is older."""
+"""A process may take this long to become visible, so it can be missing from the first poll even though it had already
+started.
+"""
 
 
 class Reading(NamedTuple, Generic[Key]):
@@ -32,7 +34,8 @@ class CounterMerger(Generic[Key]):
         self.totals: dict[Key, tuple[int, ...]] = {}
         self._highest: dict[str, tuple[float, dict[Key, tuple[int, ...]] | None]] = {}
         """By process, least recently seen first: when it was seen, and the highest value of each of its counters. None
-        stands for a process of the first round that has not answered yet."""
+        stands for a process that was found in the first poll and has not answered yet.
+        """
         self._complete_since_s: float | None = None
         """A process that started counting after this time, and is not remembered, has never been counted."""
 

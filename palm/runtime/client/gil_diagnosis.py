@@ -1,4 +1,5 @@
-"""Tells instances that died from instances whose function held the GIL, so that a dead letter names the real cause.
+"""Distinguishes instances that died from instances whose function held the GIL, so that a dead letter names the real
+cause.
 
 Both stop sending heartbeats and lose their lease, and the protocol treats them alike. But ZeroMQ's own thread does not
 need the GIL, so it keeps the connection of a blocked instance alive. A dead, stopped or partitioned one loses it.
@@ -18,7 +19,7 @@ MAX_REMEMBERED = 1_024
 
 
 class GilDiagnosis:
-    """Remembers the instances that left the registry while they were silent but still connected."""
+    """Remembers the instances that left the registry while they were unresponsive but still connected."""
 
     def __init__(
         self, link_state: Callable[[Peer], LinkState], links: Callable[[], list[Link]], post: Callable[[Event], None]
@@ -38,7 +39,7 @@ class GilDiagnosis:
         self._post(event)
 
     def explain(self, payload: Payload) -> Payload:
-        """Return the payload, with corrected evidence if it is a dead letter that blames blocked instances."""
+        """Return the payload, with a corrected explanation if it is a dead letter that blames blocked instances."""
         if not self._blocked or not isinstance(payload, DeadLetterPayload):
             return payload
         # The evidence may come from a leader, of any release. It lists the instances only in its text.

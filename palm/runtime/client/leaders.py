@@ -9,9 +9,9 @@ from palm.runtime.client.survey import InstanceStatus
 
 
 def leaderless(statuses: Iterable[InstanceStatus]) -> Iterator[tuple[str, str]]:
-    """Yield what lacks a leader (a parallel server, or the store of any other server), and why.
+    """Yield each parallel server or store that has no working leader, with the reason.
 
-    A server whose instances are all silent is left out, because the fault may lie with the observer's machine.
+    A server whose instances are all unresponsive is left out, because the fault may lie with the observer's machine.
     """
     by_server: dict[str, list[InstanceStatus]] = {}
     for status in statuses:

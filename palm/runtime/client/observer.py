@@ -37,7 +37,9 @@ class ClientView(NamedTuple):
 
     @property
     def is_current(self) -> bool:
-        """Whether its jobs and backlog still hold. A record in the registry disappears with its client's lease."""
+        """Whether the reported jobs and backlog are still up to date. A record in the registry disappears with its
+        client's lease.
+        """
         return self.relay is None or self.age_s * 1000 <= CURRENT_MS
 
 
@@ -142,7 +144,7 @@ class Observer:
 
 
 async def registry_usage(engine: ClientEngine) -> StorageUsage | None:
-    """Return the registry's size and quota, or None if it does not tell."""
+    """Return the registry's size and quota, or None if the registry does not report them."""
     with suppress(RegistryError):
         return await engine.host.registry.usage()
     return None

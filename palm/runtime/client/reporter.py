@@ -104,7 +104,9 @@ class Reporter:
             self._written, self._engine.registration.value = None, self._plain_record
 
     def _choose_relay(self) -> Peer | None:
-        """Choose the same instance as long as it is healthy. Different clients choose different ones."""
+        """Choose the instance to which this client sends its reports. It stays the same while it is healthy, and
+        different clients choose different instances.
+        """
         links = [
             link
             for link in self._engine.node.instances()
@@ -184,7 +186,7 @@ class Reporter:
 
     def _stalled_s(self, number: int, now: int) -> int:
         """Return for how long a job has made no progress, or 0 if that is less than `LIST_AFTER_NS`."""
-        # For the node, a message that comes back for a retry is a sign of life too.
+        # For the node, a message that is returned for a retry also counts as progress.
         since = min(self._engine.node.jobs[number].progress_at, self._last_end.get(number, (0, now))[1])
         return (now - since) // SECOND_NS if now - since >= LIST_AFTER_NS else 0
 

@@ -1,4 +1,6 @@
-"""Asks every instance in the cluster for its state. An instance that is registered but silent is reported as such."""
+"""Asks every instance in the cluster for its state. An instance that is registered but unresponsive is reported as
+such.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +13,7 @@ from palm.wire.control import encode_control
 from palm.wire.monitoring import InstanceReport, LogEntry, StatusQuery, encode_monitoring
 
 ANSWER_TIMEOUT_NS = 2_200_000_000
-"""How long to wait for instances that do not answer. The others need two heartbeats of 0.5 s."""
+"""How long to wait for instances that do not answer. A healthy instance needs two heartbeats of 0.5 s."""
 
 POLL_INTERVAL_NS = 20_000_000
 

@@ -1,4 +1,4 @@
-"""Adds up a client's ledgers by route, and counts the messages that wait in the client for each server."""
+"""Adds up a client's message counts by route, and counts the messages that wait in the client for each server."""
 
 from __future__ import annotations
 

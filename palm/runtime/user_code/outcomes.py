@@ -157,7 +157,9 @@ class Outcomes:
         return f" ({code.co_filename}, line {code.co_firstlineno})"
 
     def has_gone_on(self, effect: Invoke) -> bool:
-        """Return whether this is a part whose deadline has passed, so that the leader would ignore even its error."""
+        """Return whether this is a part of a scattered message whose deadline has passed, so that the leader would
+        ignore even its error.
+        """
         return effect.batch.header.task == TaskKind.PART and self.has_passed(effect.expires)
 
     def overdue(self, name: str, timeout_ns: int, attempt: int) -> Failure:

@@ -22,7 +22,8 @@ CANCELLATION_NS = 1_000_000_000
 class OverdueCalls:
     """The overdue calls of one function.
 
-    Once `slots` calls are overdue, the functions in `blocked` cannot run. A call counts `delay_ns` after its timeout.
+    Once `slots` calls are overdue, the functions in `blocked` cannot run. A call counts as overdue `delay_ns` after its
+    timeout.
     """
 
     def __init__(

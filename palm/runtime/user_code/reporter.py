@@ -19,7 +19,9 @@ _STATUS_OF = {bytes: Status.OK, Failure: Status.FAILED, Split: Status.MANY, Retr
 
 
 class Reporter:
-    """Every message that a queue has taken ends here, exactly once. `post` gets the events for the node."""
+    """Reports the outcome of every message that a function's queue has accepted, exactly once. `post` gets the events
+    for the node.
+    """
 
     def __init__(self, host: Host, names: Iterable[str], post: Callable[..., None]) -> None:
         self.stats_of = {name: FunctionStats() for name in names}
@@ -54,7 +56,7 @@ class Reporter:
         statuses: list[int],
         merge_failures: Iterable[Failure],
     ) -> None:
-        """Report all messages of a fold, which has its own columns."""
+        """Report the outcomes of all messages that were folded together in a reduction."""
         stats = self.stats_of[called(invocation.effect.batch.header)]
         stats.ran += (self._host.now() - invocation.began) * len(sequences)  # its messages are not timed separately
         for failure in merge_failures:

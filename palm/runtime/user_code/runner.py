@@ -1,7 +1,7 @@
 """The only place where a server's functions are called for messages, in an instance and in its Python children.
 
-Whatever a function returns or raises becomes an outcome. Queues and timers are not known here. Each
-call of a plain function gets a copy of its thread's context, as a task does, so context variables end with the message.
+Whatever a function returns or raises becomes an outcome. This module does not deal with queues or timers. Each call of
+a plain function gets a copy of its thread's context, as a task does, so context variables end with the message.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ Begins = Callable[[Header, int, int], None]
 
 
 class RunningMessage:
-    """One message of an invocation. `tries` counts the present try."""
+    """One message of an invocation. `tries` includes the current try."""
 
     __slots__ = ("invocation", "index", "tries")
 

@@ -15,7 +15,9 @@ from typing import Any, NamedTuple
 from palm.sim.user_code.blame import has_users_class, is_palms, is_users
 
 MAX_DEPTH = 4
-"""How far to follow attributes from a user's module. A `ttl_cache` keeps its clock at this depth."""
+"""How many levels of attributes to search for references to the real clock, starting from a user's module. This is
+enough to find the timer inside `cachetools.func.ttl_cache`.
+"""
 
 Wanted = Callable[[object, bool], bool]
 """A predicate that selects the values to replace. It takes a value, and whether the user's own code (rather than a
