@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
 _SCENARIO = re.compile(r"^palm:\s*scenario/", re.MULTILINE)
 _LOOKED_AT = 4096
-"""A scenario file declares itself within this many characters."""
+"""How many characters at the start of a YAML file are searched to decide whether it is a scenario."""
 
 SHRINK_S = 60
 FOUND = "found"
@@ -216,7 +216,7 @@ def pytest_collect_file(file_path: Path, parent: pytest.Collector) -> ScenarioFi
 
 
 class ScenarioFile(pytest.File):
-    """One scenario; its seeds are its tests."""
+    """One scenario file, which is collected as one test for each of its seeds."""
 
     def collect(self) -> Iterator[ScenarioItem]:
         from palm.errors import ScenarioError
@@ -237,11 +237,11 @@ class NotHeld(Exception):
         super().__init__(result.verdict.value)
         self.result = result
         self.found = found
-        """The outcome of shrinking it."""
+        """The result of minimizing the failed run."""
 
 
 class ScenarioItem(pytest.Item):
-    """One run. Fails unless everything that the scenario expects holds; an inconclusive run fails too."""
+    """One run of a scenario. It fails unless all of the scenario's checks pass; an inconclusive run fails too."""
 
     def __init__(self, *, scenario: Scenario, seed: int, **rest: Any) -> None:
         super().__init__(**rest)

@@ -20,7 +20,7 @@ server may have been stopped on purpose.
 
 ERROR_SHOWN_S = 60.0
 MIN_ERRORS_PER_S = 0.5
-"""Below this rate there are too few errors for a percentage."""
+"""The minimum error rate for an alert. Below it, there are too few errors for a meaningful percentage."""
 
 STALLED_AFTER_S = 60
 """A job with no known cause is a problem only after this long, because some functions are simply slow."""
@@ -162,7 +162,9 @@ def _dead_letters(totals: ClusterTotals, letters: int) -> Iterator[Alert]:
 
 
 def _stalled_jobs(jobs: Sequence[RunningJob]) -> Iterator[Alert]:
-    """Jobs that wait for a missing server or a retrying function are part of that problem."""
+    """Yield alerts for stalled jobs, except those waiting for a missing server or a retrying function, which have their
+    own alerts.
+    """
     by_route: dict[str, list[RunningJob]] = {}
     for one in jobs:
         if one.job.needs_servers and one.job.still_s >= STALLED_AFTER_S and not one.blocked_by:

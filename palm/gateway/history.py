@@ -28,7 +28,7 @@ class History:
     def __init__(self, path: Path) -> None:
         self._path = path
         self._minutes = _read(path)
-        """By Unix time in minutes."""
+        """The counts for each minute, keyed by Unix time in minutes."""
         self._last: tuple[float, dict[Function, FunctionCounts]] | None = None
         self._was_saved = True
 

@@ -94,7 +94,7 @@ def snapshot(observation: Observation, totals: ClusterTotals, letters: Sequence[
 
 
 def _instance(status: InstanceStatus) -> dict[str, Any]:
-    """A short form, because an event may have a thousand instances."""
+    """Return a compact description of an instance, because one event may have a thousand instances."""
     instance, pong, report = status.instance, status.pong, status.report
     return {
         "server": instance.server,

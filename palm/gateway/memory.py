@@ -127,7 +127,7 @@ class Reservation:
             await self._budget._wait_to_grow(self, size_bytes)
 
     def reserve_nowait(self, payload_bytes: int) -> None:
-        """Cover a payload that is in memory already, so that waiting would save nothing."""
+        """Reserve memory without waiting, for a payload that is already in memory."""
         if not self._budget._try_grow(self, self._fixed_bytes + payload_bytes):
             raise self._budget._overloaded()
 

@@ -15,7 +15,9 @@ from palm.wire.client_record import RouteCounts
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 
 BUCKET_BITS = range(17, 37)
-"""The bucket bounds are these powers of two in nanoseconds (131 µs to 69 s), because instances count that way."""
+"""The bucket bounds are these powers of two in nanoseconds (131 µs to 69 s), because instances record latencies in such
+buckets.
+"""
 
 ROUTE_METRICS = {
     "succeeded": ("palm_messages_delivered_total", "Messages whose result reached their caller"),

@@ -29,10 +29,10 @@ from palm.wire.gateway import Begin, Several, encode_demand, encode_outcomes
 
 BATCH_OUTCOMES = 2_048
 BATCH_BYTES = 1 << 18
-"""Outcomes are added to a WebSocket message until it reaches either limit."""
+"""Outcomes are added to a WebSocket message until it reaches this size or the limit on their number."""
 
 MAX_RESENT_MESSAGES = 1 << 16
-"""How many messages of a resumed job may have been in flight at the lost gateway. This is several windows."""
+"""The maximum number of unfinished messages that a client may resend when it resumes a job after losing its gateway."""
 
 
 class RemoteClient(AsyncClient):
@@ -117,7 +117,7 @@ class RemoteJob(JobRunner):
         self._demanded = self._offered = self._popped = 0
         self._reduces = self._client_has_finished = False
         self._is_paused = False
-        """`run` is waiting for the remote client, without a timeout."""
+        """Whether `run` is waiting for the remote client, without a timeout."""
         self._unacknowledged: deque[tuple[int, int, int]] = deque()
         """The result buffer's counts for each batch of outcomes that the client has not acknowledged yet."""
 

@@ -77,7 +77,9 @@ def _bottleneck(
 def _follow_calls(
     stage: Stage, calls: list[tuple[Stage, Stage]], rates: Mapping[Stage, FunctionRate], backlog: Mapping[str, int]
 ) -> Stage:
-    """If a function spends most of its time waiting for a nested call, the function that it calls is to blame."""
+    """Find the real bottleneck: if a function spends most of its time waiting for a nested call, it is the function
+    that it calls.
+    """
     for _ in calls:  # bounded, because calls may form a cycle
         pending = {
             callee: _queued(rates.get(callee)) + _running(rates.get(callee)) + backlog.get(callee.server, 0)
@@ -93,14 +95,18 @@ def _follow_calls(
 
 
 def _backlog_of(stage: Stage, stages: list[Stage], jobs: Sequence[RunningJob], backlog: Mapping[str, int]) -> int:
-    """Clients report their backlog by server. If several of its functions are in use, their jobs tell them apart."""
+    """Return the number of messages waiting for one function. Clients report their backlog by server, so if several of
+    a server's functions are in use, the backlog is taken from their jobs.
+    """
     if sum(other.server == stage.server for other in stages) == 1:
         return backlog.get(stage.server, 0)
     return sum(one.job.backlog for one in jobs if stage in stages_in(one.job.route))
 
 
 def _queued(rate: FunctionRate | None) -> float:
-    """The average queue length, by Little's law. If nothing has ended lately, all messages but one count as queued."""
+    """Estimate the function's average queue length by Little's law. If no message has finished recently, assume that
+    one message is running and all the others are queued.
+    """
     if rate is None:
         return 0.0
     return rate.rate * (rate.queue_ms or 0) / 1e3 if rate.rate else max(0, rate.in_flight - 1)

@@ -23,7 +23,9 @@ MAX_MESSAGE_BYTES = 2 * MAX_PAYLOAD_BYTES
 """The limit for one WebSocket message, which can hold the largest payload and others with it."""
 
 HEARTBEAT_S = 20.0
-"""The ping interval. A client must answer within half of it; clients give up on a gateway after two silent ones."""
+"""The ping interval. A client must answer within half of it. Clients give up on a gateway that sends nothing for two
+intervals.
+"""
 
 _MAX_CLOSE_REASON_BYTES = 120
 

@@ -42,12 +42,14 @@ class Spooling(Enum):
 
     NONE = auto()
     WHILE_IT_FLOWS = auto()
-    """Until the body ends or pauses, or the spool is full. The peer may be able to read while it sends."""
+    """Read until the body ends or pauses, or the spool is full. The peer may be able to read while it sends."""
     ALL = auto()
 
 
 def spooling_for(request: web.Request) -> Spooling:
-    """Decide by `?duplex`, or else by what the request reveals about its sender."""
+    """Decide how much of the body to read before the job starts: by `?duplex`, or else by what the request reveals
+    about its sender.
+    """
     if "duplex" in request.query:
         return Spooling.NONE if request_params.flag(request, "duplex") else Spooling.ALL
     if request.version < HttpVersion11 or any(name in request.headers for name in _PROXY_HEADERS):
@@ -87,7 +89,7 @@ class Upload:
         """Chunks that follow the content of the file."""
         self._line_bytes = 0
         self._error: PalmError | None = None
-        """Raised after the chunks that came before it."""
+        """An error in the body. It is raised after the chunks that preceded it have been read."""
         self._unsplit_bytes = 0
         self._reader: asyncio.Task[bytes] | None = None
         self._is_closed = False

@@ -19,7 +19,9 @@ are lost.
 
 
 class ClusterWatch:
-    """`client` must run on the gateway's own event loop."""
+    """Polls the cluster's state for the dashboard and the metrics. `client` must run on the gateway's own event
+    loop.
+    """
 
     def __init__(self, client: AsyncClient, history: History) -> None:
         self.history = history

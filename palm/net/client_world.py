@@ -33,7 +33,9 @@ Ready = Callable[[ClientEngine | None, PalmError | None], None]
 CLOSE_S = 5.0
 
 POLL_INTERVAL_S = 0.0005
-"""While a source yields quickly, its payloads are polled at this interval instead of waking the loop for each one."""
+"""While a job's iterable yields quickly, its payloads are polled at this interval instead of waking the loop for each
+one.
+"""
 
 
 class NetWorld:
@@ -278,11 +280,13 @@ async def _unless(stopping: asyncio.Event, start: Coroutine[Any, Any, None]) -> 
 
 
 class ThreadFeed:
-    """Iterates over a job's source on its own thread, so that a slow source does not block the loop or delay results.
+    """Reads a job's payload iterable on its own thread, so that a slow iterable does not block the loop or delay
+    results.
 
-    Payloads collect in a list. The event loop is woken by the first payload after a pause and by the last one that was
-    demanded. In between, it polls every `POLL_INTERVAL_S` until it finds the list empty. So a fast source costs one
-    wake-up per demand, and a slow source adds no latency.
+    The client requests payloads in batches, and the thread appends them to a list. The thread wakes the event loop for
+    the first payload after a pause, and when the requested batch is complete. In between, the loop polls every
+    `POLL_INTERVAL_S` until it finds the list empty. So a fast iterable wakes the loop only once per batch, and the
+    payloads of a slow one are sent without delay.
     """
 
     def __init__(

@@ -190,7 +190,7 @@ class InstanceFaults(Protocol[A_contra]):
         ...
 
     def cancel(self, job: str) -> Done:
-        """Cancel the job. Each of its unfinished messages counts as an effect."""
+        """Cancel the job. The result counts the job's unfinished messages as affected."""
         ...
 
     def revoke(self, step: str, job: str) -> Done:
@@ -208,11 +208,11 @@ class RegistryFaults(Protocol):
 
     @property
     def members(self) -> int:
-        """The number of members."""
+        """The number of etcd members."""
         ...
 
     def stop(self) -> Done:
-        """Stop all members, keeping their data."""
+        """Stop all etcd members, keeping their data."""
         ...
 
     def save(self) -> Done:
@@ -220,7 +220,9 @@ class RegistryFaults(Protocol):
         ...
 
     def lose(self) -> Done:
-        """Stop all members. They restart from the last backup, or empty."""
+        """Stop all etcd members and discard their data. They restart from the last backup, or empty if there is
+        none.
+        """
         ...
 
     def crash(self, step: str, who: Target) -> Done: ...
@@ -234,7 +236,7 @@ class RegistryFaults(Protocol):
         ...
 
     def compact(self) -> Done:
-        """Compact the whole history."""
+        """Compact etcd's whole revision history."""
         ...
 
     def fill(self) -> Done:

@@ -23,8 +23,8 @@ from palm.core.scheduling.balancer import Balancer
 from palm.core.scheduling.send_window import Destination, SendWindow
 
 MAX_ISOLATION_NS = 20_000_000_000
-"""The longest time for which an isolated suspect keeps other suspects off its worker. It may be waiting for one of
-them.
+"""The longest time for which a suspected poison message runs without other suspected messages on its worker. This is
+limited because it may be waiting for one of them.
 """
 
 MAX_UNIT_MESSAGES = 512
@@ -34,7 +34,7 @@ _HOOK_OF_TASK: dict[int, str] = {TaskKind.SCATTER: "scatter", TaskKind.GATHER: "
 
 
 class AdmissionEnded(NamedTuple):
-    """Messages of one ticket that workers no longer need to run."""
+    """Messages of one `Invoke` effect that workers no longer need to run."""
 
     ticket: int
     header: Header
@@ -84,7 +84,7 @@ class Dispatch:
         self._expects_next_task: Peer | None = None
         """The worker that has just scattered a call or run a part of one. It stays free for the call's next task."""
         self._queue = Backlog()
-        """Waiting messages that are not suspects."""
+        """Waiting messages that are not suspected of crashing a worker."""
         # Waiting suspects, one message per unit: those with one death, and those that must be isolated.
         self._suspects_to_group = Backlog()
         self._suspects_to_isolate = Backlog()
@@ -99,7 +99,7 @@ class Dispatch:
 
     @property
     def queued(self) -> int:
-        """The number of messages waiting for a worker, not counting suspects."""
+        """The number of messages waiting for a worker, not counting those suspected of crashing a worker."""
         return self._queue.count
 
     @property
@@ -135,7 +135,9 @@ class Dispatch:
         return state
 
     def lost(self, worker: Peer, *, died: bool) -> LostWork:
-        """Remove a worker and requeue its messages. If it `died` rather than drained, they become suspects."""
+        """Remove a worker and requeue its messages. If it `died` rather than drained, they are suspected of causing the
+        crash.
+        """
         gone = self.workers.pop(worker, None)
         lost = LostWork([], [], [])
         for unit in [] if gone is None else list(gone.units):
@@ -211,7 +213,9 @@ class Dispatch:
             self.record_deaths(batch.header, unit.messages.sequences, batch.deaths)
 
     def record_deaths(self, header: Header, sequences: Iterable[int], deaths: Sequence[Death]) -> None:
-        """Record the deaths that a client reports for these messages, which may predate this leader."""
+        """Record the worker crashes that a client reports for these messages. They may have happened under an earlier
+        leader.
+        """
         rows = self._rows.get(header, {})
         instances = _of_workers(header, deaths)
         for sequence in filter(rows.__contains__, sequences) if instances else ():
@@ -538,7 +542,7 @@ class Dispatch:
             del units[unit]
 
     def withdraw(self, header: Header, sequences: Iterable[int]) -> None:
-        """Mark the units that contain these messages as no longer wanted.
+        """Mark the units that contain these messages as cancelled.
 
         Assigned units still count against their worker's window, or a hung worker would keep getting more.
         """
@@ -554,7 +558,9 @@ class Dispatch:
         return {int(item) for unit in units if unit.header.job == job for item in unit.messages.sequences}
 
     def on_idle(self, worker: Peer, before: int) -> None:
-        """Drop the unwanted units, assigned earlier than `before`, of a worker that reports having no messages."""
+        """Drop the cancelled work units, assigned earlier than `before`, of a worker that reports having no
+        messages.
+        """
         units = self.workers[worker].units
         self._drop([unit for unit in units if not unit.wanted and unit.since < before])
 
@@ -620,10 +626,12 @@ def _has(one: tuple[Peer, Worker]) -> int:
 
 
 def _deaths_since(tried: list[WorkUnit], since: int) -> list[int]:
-    """Return the number of deaths of each message that was assigned after `since`."""
+    """For each message that was assigned after `since`, return how many worker crashes it was involved in."""
     return [unit.deaths for unit in tried if unit.since > since for _ in range(unit.left)]
 
 
 def _any(tried: list[WorkUnit], deaths: int, since: int) -> bool:
-    """Whether any of the units has at least that many deaths and was assigned after `since`."""
+    """Whether any work unit in `tried` was assigned after `since` and has been involved in at least `deaths` worker
+    crashes.
+    """
     return any(unit.deaths >= deaths and unit.since > since for unit in tried)

@@ -14,7 +14,7 @@ from palm.core.message import Peer
 from palm.core.scheduling.outliers import Health
 
 TARGET_NS = 100_000_000
-"""How much work may wait at an instance."""
+"""How much work may be queued at an instance, measured as the time needed to finish it."""
 
 REFUSAL_PAUSE = Backoff(first_ns=50_000_000, max_ns=3_200_000_000)
 """How long to stop sending to an instance that has rejected messages. The pause ends early if it finishes a message."""
@@ -23,16 +23,16 @@ GROWTH_INTERVAL_NS = 500_000_000
 GROWTH_STEP = 16
 """After a refusal, a window without `slots` grows by at least this much in each `GROWTH_INTERVAL_NS`."""
 CALM_NS = 3_000_000_000
-"""After this long without a refusal, it doubles in each interval."""
+"""After this long without a rejection, a window without `slots` doubles in each `GROWTH_INTERVAL_NS`."""
 
 FIRST_FLIGHT = 32
-"""The maximum number of messages that an instance gets before its first result, for `TARGET_NS`. It may fail all of
-them.
+"""The maximum number of messages that an instance gets until it returns its first result or `TARGET_NS` has passed.
+This limits the damage if the instance fails every message.
 """
 
 
 class Destination:
-    """What a sender knows about one instance, across all flows."""
+    """A sender's state for one instance, including all of its send windows."""
 
     __slots__ = (
         "peer",
@@ -54,7 +54,7 @@ class Destination:
         self.out = 0
         """The sum of `out` over `windows`."""
         self.last_turn = 0
-        """Higher than that of every instance that was chosen before this one."""
+        """A counter value that records when this instance was last chosen. A higher value means more recently."""
         self.trip = 0
         """The round-trip time (ns); 0 if it is unknown."""
         self.others = 0
@@ -114,7 +114,9 @@ class SendWindow:
         self.slots = slots
         self.is_paced = is_paced
         self.is_reported = False
-        """The sender does not see the results, so it counts by the instance's `Done` reports and heartbeats."""
+        """True if the sender does not see the results, and so counts finished messages from the instance's `Done`
+        reports and heartbeats.
+        """
         self.out = 0
         """Messages that were sent and have not left the instance. Resent messages may take it above `limit`."""
         self.limit = slots + 1 if slots else MAX_IN_FLIGHT
@@ -166,7 +168,9 @@ class SendWindow:
         self.add(count)
 
     def add(self, count: int) -> None:
-        """Change `out`: by a negative number for messages that have left the instance in any way."""
+        """Add `count` to the number of messages at the instance. Pass a negative number for messages that have left
+        it.
+        """
         count = max(count, -self.out)
         self.out += count
         self.destination.out += count
@@ -174,7 +178,7 @@ class SendWindow:
     def finished(self, succeeded: int, failed: int, now: int) -> None:
         """Record that the function has run for some messages, after `add` has removed them.
 
-        Failures do not enlarge the window: an instance that fails at once must not attract work.
+        Failures do not enlarge the window: an instance that fails at once must not be sent more work.
         """
         self.health.record(succeeded, failed)
         self.finished_total += succeeded + failed
@@ -195,7 +199,7 @@ class SendWindow:
             self.limit = min(self.slots + extra, MAX_IN_FLIGHT)
 
     def shrink(self, now: int) -> None:
-        """Set the limit by the rate in the current period, if that has lasted long enough."""
+        """Recompute the limit from the current measuring period's throughput, if the period has lasted long enough."""
         horizon, elapsed = TARGET_NS + self.destination.trip, now - self._period_at
         if self.slots and elapsed >= horizon:
             self.limit = min(self.slots + max(1, round(self._period_count * horizon / elapsed)), MAX_IN_FLIGHT)

@@ -64,7 +64,7 @@ def explain(timeline: Timeline, reference: Timeline | None = None) -> Explanatio
         _failures(executions),
     ):
         facts += islice(found, 1)
-    # Messages overtake each other in most runs. Tell it only if one overwrote the other, or if nothing else happened.
+    # Messages overtake each other in most runs. Report it only if one overwrote the other, or if nothing else happened.
     overtaken = _overtaken(executions[:MAX_COMPARED_EXECUTIONS])
     facts += islice((fact for fact in overtaken if not facts or _overwrites(*fact[1])), 1)
     told = [f"{step.description[0].upper()}{step.description[1:]}." for step in faults[:MAX_FAULTS_TOLD]]
@@ -89,7 +89,7 @@ def _code_at(source: SourceLine) -> str:
 
 
 def describe(step: Step) -> str:
-    """Return what a step did and what came of it."""
+    """Return a description of a step and its outcome."""
     if step.kind == EVENT:
         return step.description
     if step.kind == AWAIT and step.source is not None:

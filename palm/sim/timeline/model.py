@@ -100,7 +100,7 @@ Injector = Callable[[Step, Phase, Effect], Fault | None]
 
 
 class Timeline:
-    """The steps and executions of one world."""
+    """The function calls of one simulation, and the steps that they performed."""
 
     def __init__(self, world: World) -> None:
         self.steps: list[Step] = []

@@ -252,7 +252,9 @@ class SimExecutor:
         self._host.stacks.start(body)
 
     def waits(self, label: str) -> None:
-        """Do nothing, because every batch has its own stack."""
+        """Do nothing. A real executor needs to know which functions may block, but in the simulator any function can
+        block safely.
+        """
 
     def state(self) -> dict[str, int]:
         return {"batches": self._open, "beside": len(self._beside)}

@@ -1,4 +1,6 @@
-"""Records each refusal and its source line, because a run would look correct if user code swallowed the error."""
+"""Records each call that the simulator does not support, with its source line, because a run would look correct if user
+code swallowed the error.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +25,7 @@ class RefusedCall(NamedTuple):
 
 
 _noted: WeakKeyDictionary[object, dict[RefusedCall, None]] = WeakKeyDictionary()
-"""The refusals of each world."""
+"""The unsupported calls that were made in each simulation."""
 
 
 def refusal(reason: str, world: object) -> HarnessError:
@@ -37,7 +39,7 @@ def refusal(reason: str, world: object) -> HarnessError:
 
 
 def refused_in(world: object) -> tuple[RefusedCall, ...]:
-    """Return the distinct refusals of a world, in the order of their first occurrence."""
+    """Return the distinct unsupported calls that were made in a simulation, in the order of their first occurrence."""
     return tuple(_noted.get(world, ()))
 
 

@@ -179,7 +179,7 @@ def _install() -> None:
 
 
 def _on_collection(phase: str, info: dict[str, int]) -> None:
-    """Finalizers run outside the simulation, because the collector's timing is not a function of the seed."""
+    """Run finalizers outside the simulation, because the collector's timing is not a function of the seed."""
     if phase == "start":
         _before_collection.append(running.thread.current)
         running.thread.current = None

@@ -1,4 +1,5 @@
-"""SQLite in the simulator. The databases are real, but statements and commits are effects.
+"""SQLite in the simulator. The databases are real, but faults can be injected before and after each statement and
+commit.
 
 A locked database blocks in simulated time, and a kill rolls back the open transactions of the process. This works for
 everything that calls `sqlite3.connect` in user code, including SQLAlchemy and aiosqlite.
@@ -87,15 +88,17 @@ def _simulated(mixin: type, factory: Any) -> Any:
 
 
 class _State:
-    """What the simulator knows about one connection."""
+    """The simulator's state for one SQLite connection."""
 
     def __init__(self) -> None:
         self.timeout_ns = 0
         self.is_temporary = False
         self.has_read = False
-        """The open transaction has read and not yet written."""
+        """Whether the open transaction has read but not yet written."""
         self.user: Process | None = None
-        """The process that used the connection last. A module-level pool lends it to several."""
+        """The process that used the connection last. Several simulated processes may share a connection through a
+        module-level pool.
+        """
         self.cursors: weakref.WeakSet[sqlite3.Cursor] = weakref.WeakSet()
 
 
@@ -181,7 +184,9 @@ def _run(connection: Any, sql: str, parameters: Any, run: Callable[[], T], verb:
 
 
 def _check_unused(connection: _Connection, process: Process) -> None:
-    """Real processes would each have their own module-level connection, so they must not share a transaction."""
+    """Check that no other simulated process has a transaction open on this connection. Real processes would each have
+    their own connection.
+    """
     if connection.in_transaction and connection._palm.user not in (None, process):
         error = sqlite3.OperationalError("database is locked")
         error.sqlite_errorcode = sqlite3.SQLITE_BUSY

@@ -30,7 +30,7 @@ class RunningLoop(Protocol):
 
 
 class Stacks:
-    """The stacks of one world. All belong to one thread."""
+    """The greenlets on which one simulation runs user code. All belong to one thread."""
 
     def __init__(self) -> None:
         self._idle: list[greenlet] = []
@@ -41,7 +41,9 @@ class Stacks:
         self._exits_left = MAX_EXITS
 
     def start(self, body: Callable[[], None], *, is_loop: bool = False) -> greenlet:
-        """Run `body` on its own stack until it parks or ends. Its exceptions are raised here, or by `resume`."""
+        """Run `body` in its own greenlet until it is suspended or ends. Its exceptions are raised here, or by
+        `resume`.
+        """
         stack = self._idle.pop() if self._idle else greenlet(self._live)
         stack.gr_context = None  # context variables of the previous body must not leak
         self._busy[stack] = is_loop
@@ -50,12 +52,12 @@ class Stacks:
 
     @property
     def inside(self) -> bool:
-        """Whether the caller is on a stack that stands for a thread, where blocking is normal."""
+        """Whether the caller is running in a greenlet that simulates a thread, where blocking is normal."""
         return self._busy.get(getcurrent()) is False
 
     @property
     def can_park(self) -> bool:
-        """Whether the caller is on any of these stacks, including that of an event loop."""
+        """Whether the caller is running in any of these greenlets, including one that runs an event loop."""
         return getcurrent() in self._busy
 
     def current(self) -> greenlet:
@@ -65,7 +67,7 @@ class Stacks:
         return stack
 
     def park(self) -> None:
-        """Leave the current stack until it is resumed."""
+        """Suspend the current greenlet until `resume` is called for it."""
         if self._is_closing and self._exits_left > 0:
             self._exits_left -= 1
             raise GreenletExit
@@ -90,7 +92,7 @@ class Stacks:
         raise GreenletExit
 
     def resume(self, stack: greenlet) -> None:
-        """Continue a parked stack until it parks again or ends."""
+        """Run a suspended greenlet until it is suspended again or ends."""
         self._switch(stack, None)
 
     def at_close(self, finalize: Callable[[], object]) -> None:

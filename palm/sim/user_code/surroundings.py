@@ -1,4 +1,6 @@
-"""The surroundings of the running code: a simulated process, or the real world."""
+"""Tracks whether the running code belongs to a simulated process, and gives it that process's clocks, random numbers
+and threads.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +12,7 @@ from typing import NoReturn, Protocol
 
 
 class Surroundings(Protocol):
-    """The simulation as one piece of running user code sees it."""
+    """The simulated clocks, random numbers and threads that running user code sees."""
 
     @property
     def random(self) -> Random: ...

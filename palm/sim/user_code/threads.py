@@ -1,7 +1,7 @@
 """Deterministic threads: `Thread`, `ThreadPoolExecutor` and libraries built on them, such as aiosqlite.
 
-A thread that user code starts becomes a stack of its simulated process. It runs until it sleeps, waits or performs an
-effect, and is never preempted in between.
+A thread that user code starts becomes a greenlet of its simulated process. It runs until it sleeps, waits or performs
+I/O, and is never preempted in between.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ def install(patches: Patches) -> None:
 
 
 class _SimThread:
-    """The simulated life of one `Thread` object."""
+    """The simulator's state for one `Thread` object."""
 
     def __init__(self, thread: threading.Thread, process: Process | None) -> None:
         self._thread = thread
@@ -147,7 +147,7 @@ def _get_ident(real: Callable[[], int]) -> Callable[[], int]:
 
 
 def _wait(real: Callable[..., bool]) -> Callable[..., bool]:
-    """Events, semaphores, barriers and queues all wait on a `Condition`."""
+    """Wrap `Condition.wait` to wait in simulated time. This also covers events, semaphores, barriers and queues."""
 
     def wait(self: threading.Condition, timeout: float | None = None) -> bool:
         here, process = around(), current_process()
