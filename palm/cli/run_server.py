@@ -36,7 +36,7 @@ def run_server(server: type[object], name: str | None = None, functions: Sequenc
 def _directory() -> str:
     try:
         return os.getcwd()
-    except OSError:  # the scenario runnery was deleted
+    except OSError:  # the directory was deleted
         return ""
 
 

@@ -69,7 +69,7 @@ class Client(ClientConnection):
         ca: Path of the CA certificate for TLS connections to etcd.
         cert: Path of the client certificate for etcd.
         key: Path of that certificate's private key.
-        dead_letters: The scenario runnery that dead letters are saved in, or `""` to not save them. Defaults to the
+        dead_letters: The directory that dead letters are saved in, or `""` to not save them. Defaults to the
             `PALM_DLQ` environment variable, then `~/.local/state/palm`.
         record: A file to append timings to, for `palm calibrate`. Defaults to the `PALM_RECORD` environment
             variable; `""` turns recording off.

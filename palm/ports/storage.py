@@ -34,7 +34,7 @@ class Storage(Protocol):
     def load(self) -> AsyncIterator[list[tuple[bytes, bytes]]]:
         """Yield all records in ascending key order, in chunks of about 1 MiB. Call this once, before any other method.
 
-        Raises StorageError if the scenario runnery is missing, read-only, in use or damaged.
+        Raises StorageError if the directory is missing, read-only, in use or damaged.
         """
         ...
 
@@ -48,5 +48,5 @@ class Storage(Protocol):
         ...
 
     async def aclose(self) -> None:
-        """Finish pending commits and release the scenario runnery. No `done` callback is called afterwards."""
+        """Finish pending commits and release the directory. No `done` callback is called afterwards."""
         ...

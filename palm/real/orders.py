@@ -32,7 +32,7 @@ class Orders:
     place: str
     etcd: list[str]
     folder: str
-    """The scenario runnery for data that outlives the process."""
+    """The directory for data that outlives the process."""
     tokens: dict[str, int]
     """For each script step with a limited count, the file descriptor of the pipe that enforces the limit (see
     `palm.real.tokens`).

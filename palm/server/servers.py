@@ -64,7 +64,7 @@ class RegisteredServer:
     functions run concurrently. If you run several instances, clients balance the load across them.
 
     Attributes:
-        db: The scenario runnery given to `palm run --db`. It is not set without that option, and it never replaces a
+        db: The directory given to `palm run --db`. It is not set without that option, and it never replaces a
             `db` attribute that your `__init__` sets.
         max_payload_bytes: Set this class attribute to allow results over 32 MiB, up to 63 MiB.
 

@@ -52,7 +52,7 @@ def _working_directory() -> str:
 def own_folder() -> Iterator[str]:
     """Create a temporary directory and yield its path, which leaves room for a socket name of 10 characters.
 
-    The scenario runnery is locked while it is in use. The kernel releases the lock if the process dies.
+    The directory is locked while it is in use. The kernel releases the lock if the process dies.
     """
     parent = folder_for_sockets(f"{PREFIX}12345678/1234567890")
     _remove_left(parent)

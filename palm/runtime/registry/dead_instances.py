@@ -1,8 +1,8 @@
 """Hides instances that are dead but still registered.
 
 A killed process keeps its record until its lease expires, but its host refuses connections at once. This filter sits
-between the scenario runnery and the node and reports the instance as down immediately. If the record outlives two
-leases, the refusal had another cause, such as a firewall, and the instance is reported as up again.
+between the directory and the node and reports the instance as down immediately. If the record outlives two leases, the
+refusal had another cause, such as a firewall, and the instance is reported as up again.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ PRESUMED_DEAD_NS = 10_000_000_000
 
 
 class DeadInstances:
-    """Filters the scenario runnery's events, given to `post`, before they reach the node of `driver`."""
+    """Filters the directory's events, given to `post`, before they reach the node of `driver`."""
 
     def __init__(self, host: Host, cluster: str, driver: Driver) -> None:
         self._host = host

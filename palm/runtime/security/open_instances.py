@@ -1,6 +1,6 @@
 """Hides unencrypted instances from the members of a secure cluster, because messages to them could be intercepted.
 
-Such instances run a release without encryption. This filter sits between the scenario runnery and the node.
+Such instances run a release without encryption. This filter sits between the directory and the node.
 """
 
 from __future__ import annotations

@@ -149,9 +149,7 @@ _open: list[Directory] = []
 
 
 def directory_of(world: object) -> Directory | None:
-    """Return the scenario runnery of a world. Code that runs before its process exists has no world, and gets the
-    latest.
-    """
+    """Return the directory of a world. Code that runs before its process exists has no world, and gets the latest."""
     return next((one for one in reversed(_open) if world is None or one.kernel is world), None)
 
 

@@ -108,5 +108,5 @@ class PytestSession(Session):
 
 
 def node_argument(item: pytest.Item) -> str:
-    """Return the argument that selects the test, from the scenario runnery in which pytest was started."""
+    """Return the argument that selects the test, from the directory in which pytest was started."""
     return f"{os.path.relpath(item.path, item.config.invocation_params.dir)}::{item.nodeid.partition('::')[2]}"
