@@ -1,7 +1,8 @@
 """Replaces a `palm run` that has no supervisor, without giving up its process id.
 
-The shell, systemd or the container runtime is waiting for this process, so it must not exit. It starts its replacement
-as a child, drains, and then turns into that child's supervisor with `exec`, which frees the memory of the old code.
+The shell, systemd or the container runtime is waiting for this process, so it must not exit. Instead, the process
+starts its replacement as a child, drains, and then turns into that child's supervisor with `exec`, which frees the
+memory of the old code.
 """
 
 from __future__ import annotations

@@ -79,8 +79,9 @@ class Pipe(Generic[T]):
     """One direction of one connection. It carries items in order, each with its encoded bytes.
 
     `deliver` is called with the items that arrive at the same time. `in_flight` and `in_flight_bytes` count items that
-    were sent and have been neither lost nor `taken` by the receiver. The sender compares them with its high-water
-    marks. `moved_at` is when the receiver last read an item, or when the first unread item was sent.
+    were sent and have been neither lost nor `taken` by the receiver. The sender compares these two counts with its
+    queue limits (ZeroMQ's high-water marks). `moved_at` is when the receiver last read an item, or when the first
+    unread item was sent.
     """
 
     __slots__ = (
@@ -346,7 +347,7 @@ class Network:
         return self.lay(Ends(src, dst, both), Cut(), name)
 
     def heal(self) -> None:
-        """Lift every rule."""
+        """Remove all fault rules."""
         for rule in list(self._rules.values()):
             self.lift(rule)
 
@@ -360,7 +361,7 @@ class Network:
         return not self.path(src, dst).cuts and not self.path(dst, src).cuts
 
     def blame(self, src: str, dst: str) -> None:
-        """Count an effect for every cut between two hosts, because it broke or prevented a connection."""
+        """Record that each `Cut` rule between two hosts has had an effect, by breaking or preventing a connection."""
         for path in (self.path(src, dst), self.path(dst, src)):
             for rule in path.cuts:
                 rule.bitten += 1

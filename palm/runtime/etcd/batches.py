@@ -14,7 +14,7 @@ from palm.wire import etcd as wire
 
 
 class Batches:
-    """`after` is the last revision that the reader already has."""
+    """Groups watch events into complete revisions. `after` is the last revision that the reader already has."""
 
     def __init__(self, after: int) -> None:
         self._delivered = after
@@ -27,7 +27,7 @@ class Batches:
         return self._delivered + 1
 
     def drop_incomplete(self) -> None:
-        """Forget the revision that is held back. The next stream sends all of it again."""
+        """Discard the events of a partly received etcd revision. The next watch stream sends all of them again."""
         self._held, self._held_revision = {}, 0
 
     def feed(self, events: Sequence[wire.Event], *, more: bool) -> tuple[WatchEvent, ...]:

@@ -21,9 +21,11 @@ RETRY_BACKOFF = Backoff(first_ns=100_000_000, max_ns=1_000_000_000, jitter=0.5)
 """The pause after all endpoints have failed, and before a watch is reopened."""
 MIN_ATTEMPT_NS = 500_000_000
 MIN_ROUNDS = 5
-"""No pause is longer than a call's time divided by this, so that a lease renewal does not sleep past its chance."""
+"""No pause is longer than a call's time divided by this, so that a lease renewal is retried several times before its
+deadline.
+"""
 MAX_AUTHENTICATIONS = 3
-"""Per call. If that is not enough, tokens do not work with this etcd."""
+"""The maximum number of authentications per call. If that is not enough, this etcd does not accept its own tokens."""
 
 
 class _Response(Protocol):
@@ -45,7 +47,7 @@ class Calls:
         self.endpoints = Endpoints(endpoints, dial, scheduler, self.probe_ns)
         self.tokens = TokenCache(scheduler, self._authenticate if settings.user else None)
         self.cluster_id = 0
-        """From the last response; 0 if unknown."""
+        """The etcd cluster id from the last response; 0 if unknown."""
         self._settings = settings
         self._timeout_ns = round(settings.timeout_s * 1e9)
 
@@ -98,7 +100,7 @@ class Calls:
         return min(share_ns, total_ns // 2) if len(self.endpoints) > 1 else share_ns
 
     async def _connect(self, endpoint: Endpoint, until: int) -> Failure | None:
-        """Connect before sending, so that a failure to connect leaves no doubt about the request."""
+        """Connect before sending, so that a failure to connect proves that the request was not applied."""
         sent_at = self.scheduler.now()
         failure = await self.endpoints.ping(endpoint, until - sent_at)
         if failure is TIMED_OUT and endpoint.is_silent_since(sent_at):

@@ -26,7 +26,7 @@ from palm.runtime.etcd.watch import EtcdWatch
 from palm.wire import etcd as wire
 
 MAX_LISTINGS = 3
-"""How often a listing is started, if its revision keeps being compacted between two pages."""
+"""The maximum number of attempts at a paged listing whose revision is compacted between two pages."""
 MAX_KNOWN_LEASES = 1024
 """The maximum number of leases whose TTL is remembered. The renewal of an older lease uses the default timeout."""
 

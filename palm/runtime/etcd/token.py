@@ -17,7 +17,9 @@ REJECTION_CACHE_NS = 30_000_000_000
 
 
 class TokenCache:
-    """`authenticate(timeout_ns)` returns a new token. It is None if the client has no credentials."""
+    """A cache for the etcd token. `authenticate(timeout_ns)` returns a new token; pass None for `authenticate` if the
+    client has no credentials.
+    """
 
     def __init__(self, scheduler: Scheduler, authenticate: Callable[[int], Awaitable[str]] | None) -> None:
         self._scheduler = scheduler

@@ -36,11 +36,11 @@ class Directory:
         self._log = log
         self._mirrors: dict[str, Mirror] = {}
         self._instances: dict[str, dict[str, Instance]] = {}
-        """By server and registry key."""
+        """The live instances, by server and registry key."""
         self._listed: set[str] = set()
         """The servers whose first listing is complete."""
         self._declared: dict[str, dict[str, Declared]] = {}
-        """By server and function."""
+        """The declared payload and result types, by server and function."""
 
     def follow(self, server: str) -> None:
         """Post `InstanceUp` and `InstanceDown` for a server from now on, and `Listed` after the first listing.
@@ -104,7 +104,9 @@ class Directory:
             self._post(InstanceUp(instance))
 
     def _declare(self, instance: Instance, record: bytes) -> None:
-        """During a rolling upgrade, instances can disagree. The one that started last has the code that will stay."""
+        """Record an instance's function declarations. If instances disagree, as during a rolling upgrade, the one that
+        started last wins, because it runs the new code.
+        """
         others = self._instances[instance.server].values()
         if all(other.started_ms <= instance.started_ms for other in others):
             self._declared[instance.server] = decode_declared(instance, record)

@@ -7,7 +7,7 @@ from typing import Callable
 from palm.ports.host import Host
 
 WARN_AFTER_NS = 3_000_000_000
-"""An election normally takes milliseconds."""
+"""How long a server may be without a leader before a warning is logged. An election normally takes milliseconds."""
 
 
 class MissingLeader:

@@ -14,7 +14,7 @@ from palm.core.message import Instance, Peer
 from palm.ports.host import Host
 
 WARN_AFTER_NS = 3_000_000_000
-"""How long the first connection, or a replacement instance, may take."""
+"""How long to wait before warning that a server is unreachable, or that its last instance has not been replaced."""
 
 
 class UnreachableServers:

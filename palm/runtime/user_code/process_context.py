@@ -15,7 +15,7 @@ from palm.runtime.user_code.envelope import CURRENT
 
 _NAME = "_palm_inside"
 MEMORY_STORE = "_palm_memory_store"
-"""The attribute that holds the store of a server object that is not served."""
+"""The attribute that holds the store of a server object that is not running as a server."""
 CLOSE_NS = 2_000_000_000
 POLL_INTERVAL_NS = 5_000_000
 
@@ -32,7 +32,7 @@ K = TypeVar("K", bound=SharedResources)
 
 
 def _nowhere(name: str) -> None:
-    """Ignore a mark. Used until the instance starts serving."""
+    """Ignore a call to `self.mark`. Used until the instance starts serving."""
 
 
 def at_hand(marks: Callable[[str, Header | None, int], None]) -> Callable[[str], None]:
@@ -55,7 +55,7 @@ class ProcessContext:
         """Create the context. `world(name)` creates the environment for a client in this process."""
         self.world = world
         self.marks: Callable[[str], None] = _nowhere
-        """Called when user code reaches a mark."""
+        """Called when user code calls `self.mark`."""
         self.server = ""
         """The name under which the object is served."""
         self._kept: dict[type, SharedResources] = {}
@@ -82,7 +82,7 @@ class ProcessContext:
 
 
 def bind(server: object, inside: ProcessContext) -> None:
-    """Run the object's code in this context from now on. An object whose class has `__slots__` cannot have one."""
+    """Attach the process context to a server object. This has no effect if the object's class uses `__slots__`."""
     if MEMORY_STORE in getattr(server, "__dict__", ()):  # what it wrote there would be lost without notice
         raise BadRequest(
             f"{type(server).__name__} used its store before it was served: move that from __init__ to on_term"

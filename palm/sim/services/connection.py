@@ -1,4 +1,4 @@
-"""A connection from user code to a simulated service. Each request on it is an effect, and may meet a fault."""
+"""A connection from user code to a simulated service. A fault can be injected into each request."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from palm.sim.user_code import effects
 from palm.sim.user_code.effects import Delay, Effect, LoseReply, Refuse, current_process
 
 LATENCY = Uniform(100_000, 1_000_000)
-"""One way, in nanoseconds."""
+"""The one-way latency, in nanoseconds."""
 
 
 class Connection:
@@ -114,7 +114,9 @@ class Connection:
     # -- the service's end --------------------------------------------------------------------------------------------
 
     def reply(self, data: bytes, outcome: str | None = None) -> None:
-        """Send data to the client. An `outcome` marks the answer to the oldest unanswered request."""
+        """Send data to the client. If the data completes the reply to the oldest pending request, pass a short summary
+        of that reply as `outcome`.
+        """
         self._to_client(partial(self._deliver, data, outcome))
 
     def hang_up(self) -> None:

@@ -35,7 +35,9 @@ class Client(Protocol):
     """The client of a connection, as the service sees it."""
 
     def reply(self, data: bytes, outcome: str | None = None) -> None:
-        """Send data to the client. An `outcome` marks the answer to the oldest unanswered request."""
+        """Send data to the client. If the data completes the reply to the oldest pending request, pass a short summary
+        of that reply as `outcome`.
+        """
         ...
 
     def hang_up(self) -> None: ...
@@ -101,7 +103,7 @@ class Service:
 
 
 class Directory:
-    """The addresses of one world's services. It stands in for DNS."""
+    """The addresses of one simulation's services. It stands in for DNS."""
 
     def __init__(self, kernel: Kernel) -> None:
         self.kernel = kernel
