@@ -64,7 +64,7 @@ class Job(Generic[Result]):
     def wait(self, timeout: float | None = None) -> Ledger:
         """Wait until every message of the job has finished.
 
-        If nobody has started iterating over the results, they are discarded and failures are logged. A thread that is
+        If iteration over the results has not started, they are discarded and failures are logged. A thread that is
         already iterating still receives its results. An exception from the payload iterator is re-raised here.
 
         Args:

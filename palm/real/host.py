@@ -1,4 +1,4 @@
-"""A real host whose user code takes as long as the scenario specifies.
+"""Runs user code in a real process, and pads each call to the duration that the scenario specifies.
 
 Each message has a service time that includes the function's own run time, as in `palm.sim.user_code.executor`. A script
 can change the host's clock and speed.

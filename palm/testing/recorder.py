@@ -200,10 +200,10 @@ def _bytes_of(payload: Any) -> list[bytes]:
 
 
 def write_recorded(told: Recorded, name: str, about: str, folder: Path, test: Sequence[str] = ()) -> Path:
-    """Write the scenario to `name`.yaml, and its messages to a Python file beside it.
+    """Write the scenario to `name`.yaml, and its messages to a Python file in the same directory.
 
-    `test` holds the arguments with which pytest runs the test again. The scenario then has a check that does so.
-    Raises ValueError or ScenarioError, and leaves no file, if a scenario cannot express what the test did.
+    `test` holds the arguments with which pytest runs the test again. The scenario then has a check that does so. Raises
+    ValueError or ScenarioError, and leaves no file, if a scenario cannot express what the test did.
     """
     file, messages = folder / f"{name}.yaml", folder / f"messages_of_{name.replace('-', '_')}.py"
     jobs = [one for one in told.jobs if one.payloads]

@@ -2,8 +2,8 @@
 
 Reducers keep no state. The client owns the partial results, just as it owns its messages. A partial result is a *table*
 of values by key, and covers a span of consecutive messages. The client accepts a table only if all of those messages
-are still open, and they then count as *absorbed*. Otherwise it drops the whole table. This one rule handles duplicate
-parts, restarted reducers and stale leaders.
+are still unfinished, and they then count as *absorbed*. Otherwise it drops the whole table. This one rule handles
+duplicate parts, restarted reducers and stale leaders.
 
 Tables are opaque bytes here. A *round* concatenates adjacent tables and sends them to a reducer as an ordinary message.
 """
@@ -17,8 +17,8 @@ from palm.core.message import Failure, Payload, Status
 from palm.core.reduction.folding import Span
 
 FAN_IN = 16
-"""The number of tables of one level that a round folds. The levels form a merge tree (O'Neil et al. 1996), so large
-tables are rarely folded again.
+"""The number of partial results that are merged in one step. The levels form a merge tree (O'Neil et al. 1996), so
+large tables are rarely folded again.
 """
 
 MAX_TABLES_PER_ROUND = 64
@@ -94,11 +94,11 @@ class Reduction:
         self._next = 0
         """The first message of the next group. All earlier groups have been returned."""
         self._starts: dict[int, _Run] = {}
-        """The runs by first message. Adjacent runs of one group are merged."""
+        """The ranges of finished messages, by their first message. Adjacent ranges of one group are merged."""
         self._stops: dict[int, _Run] = {}
-        """The same runs by `stop`."""
+        """The ranges in `_starts`, by their `stop`."""
         self._changed: dict[_Run, None] = {}
-        """The runs that `rounds` must check."""
+        """The ranges that have changed since `rounds` last checked them."""
 
     def fits(self, span: Span) -> bool:
         """Whether the span lies within one group. Instances with another `every` can produce spans that do not."""
@@ -110,7 +110,7 @@ class Reduction:
         self._add(_Run(int(span), span.sequences.stop, span.count, [Partial(table)]))
 
     def gap(self, sequence: int) -> None:
-        """Record that a message ended without being folded, so that the runs on either side can merge."""
+        """Record that a message ended without being folded, so that the ranges on either side can merge."""
         self._add(_Run(sequence, sequence + 1, 0, []))
 
     def source_ended(self, sent: int) -> None:
@@ -147,7 +147,7 @@ class Reduction:
         self._changed.update(dict.fromkeys(self._starts.values()))
 
     def fold_failed(self, partial: Partial, end: End) -> None:
-        """Record that a round failed, which fails its whole group."""
+        """Record that merging partial results failed, which fails all messages of their group."""
         partial.end = end
 
     # -- groups -------------------------------------------------------------------------------------------------------
@@ -180,7 +180,7 @@ class Reduction:
     # -- runs ---------------------------------------------------------------------------------------------------------
 
     def _add(self, run: _Run) -> None:
-        """Add a run, merging it with adjacent runs of the same group."""
+        """Add a range of finished messages, merging it with adjacent ranges of the same group."""
         before, behind = self._stops.get(run.first), self._starts.get(run.stop)
         if before is not None and not self._parts(run.first):
             run = self._joined(before, run)
@@ -190,7 +190,7 @@ class Reduction:
         self._changed[run] = None
 
     def _joined(self, left: _Run, right: _Run) -> _Run:
-        """Merge two runs. The shorter list of partial results is copied into the longer one."""
+        """Merge two adjacent ranges. The shorter list of partial results is copied into the longer one."""
         self._remove(left)
         self._remove(right)
         if len(left.partials) >= len(right.partials):

@@ -30,7 +30,7 @@ from palm.core.text.names import BUILT_IN
 from palm.errors import BadRequest
 
 Unfold = Callable[[bytes], list[FoldEntry]]
-"""A function that decodes a table into its entries."""
+"""A function that decodes a partial result into its entries."""
 
 Columns = tuple[list[int], list[Payload], list[int]]
 
@@ -102,7 +102,7 @@ class ReductionPipeline:
         )
 
     def _hidden(self, parent: JobState, route: Route, window: Window | None = None) -> JobState:
-        """Open a job that servers see and the caller does not."""
+        """Open an internal job, which is not visible to the caller."""
         number = self._new_number()
         identity = JobId(parent.id.client, parent.id.incarnation, number)
         window = window or Window(parent.window.limit, parent.window.limit_bytes)
@@ -119,10 +119,10 @@ class ReductionPipeline:
     # -- tables in ----------------------------------------------------------------------------------------------------
 
     def absorb_tables(self, job: JobState, batch: Batch) -> tuple[list[Effect], Batch]:
-        """Absorb the tables in a batch of answers, and return the effects and the remaining answers.
+        """Store the partial results (tables) in a batch of answers, and return the effects and the remaining answers.
 
-        A table is accepted only if all its messages are still open. Otherwise it is dropped and its unfinished messages
-        are resent, because their values cannot be separated from the rest.
+        A table is accepted only if all its messages are still unfinished. Otherwise it is dropped and its unfinished
+        messages are resent, because their values cannot be separated from the rest.
         """
         if batch.statuses is None or Status.FOLDED not in batch.statuses or _is_rounds(job):
             return [], batch
@@ -224,7 +224,9 @@ class ReductionPipeline:
     # -- settled ------------------------------------------------------------------------------------------------------
 
     def _settle(self, job: JobState, sequences: Sequence[int], ends: Sequence[int]) -> list[Effect]:
-        """Settle the groups of this phase that produced these finished messages of the next phase."""
+        """Record that these messages of the next phase have finished, and finish the reduced messages that they came
+        from.
+        """
         assert job.phase is not None, "a job with a next phase has a phase"
         effects: list[Effect] = []
         for sequence, status in zip(sequences, ends, strict=True):
@@ -234,7 +236,8 @@ class ReductionPipeline:
         return effects
 
     def _close(self, job: JobState, account: Account) -> list[Effect]:
-        """Count the messages of a group whose results have all ended.
+        """Record the final outcomes of messages that were reduced together, once their results have passed through the
+        rest of the route.
 
         Each failed result makes one message count as failed in the same way. The others count as delivered.
         """
@@ -258,7 +261,7 @@ class ReductionPipeline:
     # --------------------------------------------------------------------------------------------------------
 
     def advance(self, job: JobState, now: int) -> list[Effect]:
-        """Start the rounds that are due, and emit the results of complete groups."""
+        """Start merging the partial results that are ready, and emit the results of complete groups."""
         phase = job.phase
         if phase is None or job.ended:
             return []
@@ -361,7 +364,7 @@ class ReductionPipeline:
         return [each for one in own if one is not None for each in (one, *self.hidden_jobs(one))]
 
     def cancel(self, job: JobState) -> list[Effect]:
-        """Cancel the messages that have been absorbed into partial results."""
+        """Cancel the messages that have been folded into partial results."""
         phase = job.phase
         if phase is None or not phase.absorbed:
             return []

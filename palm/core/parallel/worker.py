@@ -98,7 +98,9 @@ class LeaderLink:
         return self._pull(now)
 
     def set_able(self, able: bool, now: int) -> list[Effect]:
-        """Tell the leader whether this worker can run anything. If it cannot, its messages are reassigned."""
+        """Tell the leader whether this worker can run functions. The leader reassigns the messages of a worker that
+        cannot.
+        """
         self._able = able
         return self._pull(now)
 

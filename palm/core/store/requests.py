@@ -133,7 +133,8 @@ class Requests:
         text = f"the store of {self._server!r} cannot serve now: {reason}"
         while self._waiting and now - self._waiting[0].since >= HOLD_TIMEOUT_NS:
             pending = self._waiting.popleft()
-            # A duplicate of this write may still be in transit, so the client must not be told that it had no effect.
+            # A duplicate of this write may still be in transit, so the reply must not claim that the write had no
+            # effect.
             writes = pending.request.op in WRITES
             reply = None if writes else Reply(Code.WAITING, text)
             self.responses.append(Response(pending, reply, Status.BUSY if writes else Status.OK))

@@ -27,7 +27,7 @@ class LoggedFrame(NamedTuple):
     src: str
     dst: str
     fate: str
-    """`sent`, or why it was not sent: `held`, `cut`, `lost`."""
+    """What happened to the frame: `sent`, or `held`, `cut` or `lost` if a network fault stopped it."""
     arrival: int
     pipe: str
     parts: Frame
