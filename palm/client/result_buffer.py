@@ -26,7 +26,8 @@ class PartialResults(tuple[bytes, ...]):
 
 
 class ResultBuffer:
-    """A queue of one job's outcomes that counts what the caller has consumed, so that the window can be freed.
+    """A queue of one job's outcomes that counts what the caller has consumed, so that the job can send further
+    messages.
 
     `put` and `untouched` are called on the I/O thread, and all other methods on the caller's thread.
     """
@@ -39,7 +40,9 @@ class ResultBuffer:
         self.next_sequence = 0
         """In an ordered job, the sequence number of the next message to deliver."""
         self.ready: deque[bytes] = deque()
-        """Plain results that the caller can read directly. It must empty this queue before calling `pop` again."""
+        """Successful results of an unordered job, which the caller can read without calling `pop`. The caller must
+        empty this queue before calling `pop` again.
+        """
         self._route = route
         self._ordered = ordered
         self._chunks: deque[Chunk] = deque()
@@ -91,13 +94,16 @@ class ResultBuffer:
         return self._sequences[at], self._values[at]  # type: ignore[return-value]  # tuples occur only in ordered jobs
 
     def prefetch(self) -> None:
-        """Move the available part of the current chunk to `ready`, if it is plain."""
+        """Move the available part of the current chunk to `ready`, if the job is unordered and the chunk has only
+        successful results.
+        """
         if self._is_plain:
             self.ready.extend(self._values[self._at : self._stop])  # type: ignore[arg-type]  # bytes only
             self._at = self._stop
 
     def pop_results(self, most: int, until_bytes: int) -> tuple[Sequence[int], Sequence[bytes], int]:
-        """Pop up to `most` results, of about `until_bytes` in total, if the current chunk is plain.
+        """Pop up to `most` results, of about `until_bytes` in total, if the job is unordered and the current chunk has
+        only successful results.
 
         Returns their sequence numbers, their payloads and their total size.
         """

@@ -28,7 +28,9 @@ MIN_WINDOW_BYTES = 64 * KIB
 MAX_WAIT_S = 10.0
 
 MAX_WAITERS = 128
-"""The number of requests that may wait for memory. Each one holds a connection's read buffer."""
+"""The maximum number of requests that may wait for memory. It is limited because each waiting request holds its
+connection's read buffer.
+"""
 
 
 class ResultDropped(PalmError):

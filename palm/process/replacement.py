@@ -1,7 +1,7 @@
-"""A serving process's side of a restart: it asks for its replacement, and drains once that serves.
+"""The old server process's side of a restart: it asks for a replacement, and drains once the replacement is serving.
 
-The reasons are `palm restart`, a recycling limit, a function that hangs, and `palm drain` of the last instance. The
-request goes to the supervisor, or to `palm.process.takeover` if there is none.
+A restart is triggered by `palm restart`, a recycling limit, a function that hangs, or `palm drain` of the last
+instance. The request goes to the supervisor, or to `palm.process.takeover` if there is none.
 """
 
 from __future__ import annotations
@@ -136,7 +136,9 @@ class Replacement:
             self._request(Replace("`palm restart` asked for it", timeout_s, is_strict=True))
 
     def _request(self, request: Replace) -> asyncio.Future[str]:
-        """Ask for a replacement, unless one is already on its way. The future has "" or an error."""
+        """Ask for a replacement, unless one is already on its way. Returns a future that resolves to "" on success, or
+        to an error message.
+        """
         if self._pending is None:
             self._pending = self._loop.create_future()
             if self._supervisor is not None:

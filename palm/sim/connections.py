@@ -66,7 +66,9 @@ class Fabric:
         self._connections: dict[Connection, None] = {}
         self._dialing: dict[Address, dict[Connection, None]] = {}
         self.orders_peers = False
-        """Whether peer ids sort in the order in which their processes started. Senders break ties in that order."""
+        """Whether peer ids sort in the order in which their processes started. This matters because load balancing
+        breaks ties between instances by peer id.
+        """
         self._peers = 0
         network.on_change(self, self.changed)
 

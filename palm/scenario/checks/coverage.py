@@ -1,7 +1,7 @@
 """Measures the coverage of a seed sweep, as pairs of an event at a server and a fault that was active at the time.
 
-A pair that never occurred is a situation that was never checked. The number of such pairs is estimated the way
-ecologists estimate unseen species: from the pairs that occurred in only one or two runs (Chao 1987; Good 1953).
+If an event never occurred during some fault, that combination is untested. The number of untested pairs is estimated
+the way ecologists estimate unseen species: from the pairs that occurred in only one or two runs (Chao 1987; Good 1953).
 """
 
 from __future__ import annotations
