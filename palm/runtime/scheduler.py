@@ -172,6 +172,8 @@ class Scheduler:
                 self._start(lane, room, now)
         finally:
             self._pumping.discard(lane)
+        if not lane.waiting:
+            lane.queue = FairQueue()  # drop the emptied slices
 
     def _first(self, lane: Lane) -> Slice | None:
         """Return the slice whose turn it is, after dropping those that can no longer meet their deadline."""
