@@ -20,7 +20,7 @@ def _while_all_jobs_run(history: History) -> Counter:
 
 def clients_get_equal_shares(history: History) -> None:
     counts = _while_all_jobs_run(history)
-    assert 0.4 < counts["single"] / counts.total() < 0.6, counts
+    assert 0.4 * counts.total() < counts["single"] < 0.6 * counts.total(), counts
 
 
 def background_gets_one_turn_in_ten(history: History) -> None:

@@ -173,8 +173,9 @@ def test_drain_does_not_wait_for_a_vanished_client(kind: type) -> None:
 
 
 def test_drain_keeps_at_most_once_results_until_the_client_lease_expires() -> None:
+    """The running message takes 3 s, so the connection is known to be down when its result is ready."""
     with Simulation(seed=3) as simulation:
-        simulation.serve(Slow, name="slow")
+        simulation.serve(Slow, name="slow", service_s=2)
         client = simulation.client()
         next(client.submit(client.job([b"x"] * 100, "slow.work", at_most_once=True)))
         simulation.cut("client <-> *")

@@ -152,7 +152,7 @@ async def test_cancelled_messages_that_have_not_started_are_not_run(served: Serv
             await until(has_that_count, 24)
 
         job = client.job(messages())
-        await wait_for_in_flight(6)
+        await wait_for_in_flight(2)  # the others wait in the gateway
         job.cancel()
         await wait_for_in_flight(0)
         calls = [client.call(message(b"6", "letters.nap"), timeout=2) for _ in range(6)]

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import socket
-import time
 
 import pytest
 
@@ -30,9 +29,9 @@ def test_slow_caller_gets_every_result_once(monkeypatch: pytest.MonkeyPatch) -> 
     monkeypatch.setattr(zmq_unsent, "STANDING_NS", 10_000_000)
     ran: list[bytes] = []
 
-    def large(message: bytes) -> bytes:
+    async def large(message: bytes) -> bytes:
         ran.append(message)
-        time.sleep(0.02)  # otherwise all results are produced before any can be returned
+        await asyncio.sleep(0.02 * int(message))  # otherwise all results are produced before any can be returned
         return RESULT
 
     def call(etcd: str) -> list[bytes]:

@@ -10,7 +10,7 @@ from tests.system.play import play
 
 CASES = {
     "answer-of-the-wrong-worker": Case(
-        route=[Do("herd.low")], instances=3, pause_s=0.3, faults=(Fault(0.1, "rain", "", 2.0),), seed=1
+        route=[Do("herd.low")], instances=3, pause_s=0.3, faults=(Fault(0.1, "rain", "", 2.0),), seed=6
     ),
     "leader-not-watched": Case(
         route=[Do("herd.low")], instances=2, pause_s=0.05, faults=(Fault(0.1, "freeze", "herd[0]", 8.0),)

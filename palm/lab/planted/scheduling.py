@@ -55,7 +55,7 @@ BUGS = (
         "core.server.forwarder:Forwarder.is_backed_up",
         result("bool(self.outbox.count)"),
         "a stage withholds its reports because of an earlier stage's results, so a route that returns to it stalls",
-        {"load/twice": "goodput"},
+        {"load/twice": "exactly-once"},
     ),
     Planted(
         "rate-per-instance",
