@@ -312,9 +312,7 @@ class Scheduler:
         one.indices = rest
         self._count_waiting(admission, -count)
         if not admission.lane.waiting:
-            admission.lane.queue = (
-                FairQueue()
-            )  # otherwise its emptied slices would stay until the next message has to wait
+            admission.lane.queue = FairQueue()  # drop the emptied slices
         if status == Status.EXPIRED:
             stats, now = self.invoker.stats_of[admission.function], self._host.now()
             stats.in_flight += count

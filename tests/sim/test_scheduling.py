@@ -225,7 +225,7 @@ def test_call_is_fast_beside_ten_jobs_on_every_kind_of_server(kind):
             results.job.cancel()
 
 
-@everywhere
+@everywhere_if_long
 def test_call_goes_ahead_when_a_fast_job_turns_slow(layout):
     with cluster(layout, workers=1) as work:
         job, _ = work.start_job(work.sim.client(), [b"0"] * 3000 + [b"0.05"] * 3000)
@@ -286,7 +286,7 @@ def test_bad_priority_is_refused(priority):
 # -- spreading --------------------------------------------------------------------------------------------------------
 
 
-@everywhere
+@everywhere_if_long
 @pytest.mark.parametrize("seconds", [0.1, 20])
 def test_new_workers_take_their_share_of_a_running_job(layout, seconds):
     with cluster(layout, workers=1) as work:
@@ -300,7 +300,7 @@ def test_new_workers_take_their_share_of_a_running_job(layout, seconds):
         assert work.sim.now - begin < max(1.1 * (3 + (count * seconds - 3) / 4), 5 * seconds + 1)
 
 
-@everywhere
+@everywhere_if_long
 @pytest.mark.parametrize("function", ["nap", "once"])
 @pytest.mark.parametrize("before", [0, 2000], ids=["cold", "after fast messages"])
 def test_short_messages_do_not_wait_behind_a_long_one(layout, function, before):
@@ -345,7 +345,7 @@ def test_batches_are_full(layout):
         assert work.batches.count(256) >= 10 and len(work.batches) <= 14
 
 
-@everywhere
+@everywhere_if_long
 @pytest.mark.parametrize(("function", "count"), [("wait", 5000), ("threaded", 8)])
 def test_concurrent_messages_all_run_at_once(layout, function, count):
     with cluster(layout, workers=2 if layout == "parallel" and count > 8 else 1) as work:
@@ -354,7 +354,7 @@ def test_concurrent_messages_all_run_at_once(layout, function, count):
         assert work.sim.now - begin < 1.7
 
 
-@everywhere
+@everywhere_if_long
 def test_link_with_50_ms_of_latency_stays_full(layout):
     with cluster(layout, workers=1) as work:
         work.sim.link("* <-> *", Link(delay=Fixed(50_000_000)))
@@ -500,7 +500,7 @@ def test_broken_worker_fails_few_messages(layout, function, payload, count, most
         assert len(work.runs) == count if most else len(work.runs) > count
 
 
-@everywhere
+@everywhere_if_long
 def test_repaired_worker_gets_its_share_again(layout):
     with cluster(layout, workers=3) as work:
         work.broken.add(1)
@@ -512,7 +512,7 @@ def test_repaired_worker_gets_its_share_again(layout):
         job.cancel()
 
 
-@everywhere
+@everywhere_if_long
 def test_input_that_fails_everywhere_ejects_nobody(layout):
     with cluster(layout, workers=3) as work:
         client = work.sim.client()
@@ -544,7 +544,7 @@ def test_messages_in_backoff_do_not_hold_up_others(layout):
 # -- paused clients ---------------------------------------------------------------------------------------------------
 
 
-@everywhere
+@everywhere_if_long
 @pytest.mark.parametrize("timeout", [None, 10])
 def test_client_that_was_paused_for_minutes_continues_its_job(layout, timeout):
     with cluster(layout, workers=1) as work:
