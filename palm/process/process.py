@@ -179,6 +179,8 @@ class _ServerProcess:
         _make_db_folder(options.db)
         equip(server, options.db)
         functions = self._functions = functions_of(server, options.functions or listed_by_default(server))
+        # Open it first, so that a bad path is reported without waiting for the registry.
+        tape = self._tape = Tape(options.record, server=options.name) if options.record else None
         self._dev_registry.stand_by()
         settings = options.etcd_settings()
         ip = options.ip.strip("[]") or await ip_for_others(settings)
@@ -188,7 +190,6 @@ class _ServerProcess:
         identify(options.name, transport.peer)
         inside = process_context(options)
         storage = _storage(options)
-        tape = self._tape = Tape(options.record, server=options.name) if options.record else None
         host = self._host = NetHost(socket.gethostname(), transport, EtcdRegistry(settings), tape, self._main)
         instance = ServerInstance(
             host,
