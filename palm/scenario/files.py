@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import threading
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Iterator, Mapping
@@ -13,6 +14,9 @@ from palm.errors import BadRequest, did_you_mean
 from palm.scenario.yaml_strict import Node, Text
 
 FILE_BYTES_MAX = 256 << 20
+
+_PARSE_LOCK = threading.Lock()
+"""Serializes `ast.parse`, which raises SystemError in Python 3.11 if a garbage collection lets another thread parse."""
 
 
 def find(name: str, scenario: str) -> Path:
@@ -78,7 +82,9 @@ def read_source(node: Text, path: Path) -> Source:
     ScenarioError if it is not valid Python.
     """
     try:
-        tree = ast.parse(readable(path.read_bytes(), path.name), filename=path.name)
+        source = readable(path.read_bytes(), path.name)
+        with _PARSE_LOCK:
+            tree = ast.parse(source, filename=path.name)
     except (SyntaxError, ValueError, OSError, RecursionError) as error:
         node.refuse("a Python file", f" ({error})")
     served: dict[str, tuple[str, ...]] = {}
