@@ -1,6 +1,7 @@
 """Tests the server with a fake model, because the real one is slow to load: `pytest examples/chat`."""
 
 import time
+from functools import partial
 
 from examples.chat.ask import main
 from examples.chat.chat import Chat
@@ -24,8 +25,11 @@ class Small(Chat):
 
 
 def test_answer_is_printed_once_when_an_instance_dies_midway(capsys):
-    with simulate(Small, name="chat", instances=2, seed=1) as sim:
-        sim.at(1, lambda: sim.crash("chat[0]"))
-        assert main(sim.client(), "What is the capital of France?") == ANSWER
-        assert sim.now > 2, "the crash must interrupt the answer"
-    assert capsys.readouterr().out == f"{ANSWER}\n"
+    redelivered = 0
+    for instance in ("chat[0]", "chat[1]"):  # the seed decides which of them gets the question
+        with simulate(Small, name="chat", instances=2, seed=1) as sim:
+            sim.at(1, partial(sim.crash, instance))
+            assert main(sim.client(), "What is the capital of France?") == ANSWER
+            redelivered += sim.count("redelivered")
+        assert capsys.readouterr().out == f"{ANSWER}\n"
+    assert redelivered == 1, "one of the crashes must interrupt the answer"

@@ -104,5 +104,5 @@ def test_poison_message_is_dead_lettered() -> None:
     """The caller is told after three crashes. A supervisor restarts the instances."""
     with cluster() as made:
         made.start("run", LETTERS, "--workers", "3").wait_for("serves at", times=3)
-        with Client(made.endpoint, timeout=120) as client, pytest.raises(DeadLettered, match="used up"):
+        with Client(made.endpoint, timeout=120) as client, pytest.raises(DeadLettered, match="no attempts"):
             client.call("letters.die", b"x")

@@ -142,7 +142,7 @@ def function_can_be_at_most_once(client: Client) -> None:
 def server_class_can_raise_the_payload_limit(client: Client) -> None:
     """Results can then exceed the default of 32 MiB. The error for a larger result says how to raise the limit."""
     assert client.call("fitted.zeros", b"%d" % (33 << 20)) == bytes(33 << 20)
-    with pytest.raises(HandlerFailed, match="over the limit of 41943040 .*class max_payload_bytes = ..., up to 6606"):
+    with pytest.raises(HandlerFailed, match="over the limit of 41943040 .*s max_payload_bytes = ..., up to 6606"):
         client.call("fitted.zeros", b"%d" % (41 << 20))
 
 

@@ -110,5 +110,5 @@ def test_check_that_never_ends_fails_the_run() -> None:
     async def wait_for_nothing() -> None:
         await Future[None]()
 
-    with pytest.raises(Exception, match="nothing is left to happen"):
+    with pytest.raises(Exception, match="still waiting, but no events"):
         world.world.kernel.complete(wait_for_nothing())

@@ -55,5 +55,5 @@ def test_closing_client_does_not_wait_for_a_silent_address(monkeypatch: pytest.M
         asyncio.run(_add_record(running, f"tcp://127.0.0.1:{silent.getsockname()[1]}"))
         monkeypatch.setattr("palm.net.zmq.transport.TransportSettings", patient)
         monkeypatch.setattr(ClientEngine.aclose, "__defaults__", (3600.0,))
-        monkeypatch.setattr("palm.client.aclient.CLOSED_S", 3600.0)
+        monkeypatch.setattr("palm.client.aclient.CLOSE_TIMEOUT_S", 3600.0)
         assert asyncio.run(call(running.etcd)) == b"here"

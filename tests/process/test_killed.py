@@ -39,7 +39,7 @@ def test_work_of_a_killed_process_is_redelivered_at_once(
     """The lease and the resend timeout are both ten minutes here, so neither is the trigger. `tests/sim/test_killed.py`
     measures the delay.
     """
-    monkeypatch.setattr("palm.core.client.jobs.RESEND_AFTER", Backoff(600 * 10**9, 600 * 10**9))
+    monkeypatch.setattr("palm.core.client.timeouts.RESEND_AFTER", Backoff(600 * 10**9, 600 * 10**9))
     script, ran = tmp_path / "killed.py", tmp_path / "ran"
     script.write_text(SERVER.format(kind=kind))
     ran.touch()

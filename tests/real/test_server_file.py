@@ -54,7 +54,7 @@ def test_object_from_init_is_usable_in_functions_in_both_worlds(tmp_path: Path) 
 
 
 @pytest.mark.parametrize(
-    ("name", "two"), [("my-server.v2.py", "two = 2"), ("shop/server.py", "from .numbers import two")]
+    ("name", "two"), [("my-server.v2.py", "two = 2"), ("spawned_shop/server.py", "from .numbers import two")]
 )
 def test_spawned_processes_can_import_the_server_file(
     name: str, two: str, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
@@ -63,9 +63,9 @@ def test_spawned_processes_can_import_the_server_file(
     for main in ("__main__", "__mp_main__"):
         monkeypatch.setitem(sys.modules, main, sys.modules["__main__"])
     monkeypatch.setattr(sys, "path", list(sys.path))
-    (tmp_path / "shop").mkdir()
-    (tmp_path / "shop" / "__init__.py").touch()
-    (tmp_path / "shop" / "numbers.py").write_text("two = 2")
+    (tmp_path / "spawned_shop").mkdir()
+    (tmp_path / "spawned_shop" / "__init__.py").touch()
+    (tmp_path / "spawned_shop" / "numbers.py").write_text("two = 2")
     path = tmp_path / name
     path.write_text(
         f"from palm import RegisteredServer, run_server\n{two}\ndef double(number): return two * number\n"

@@ -10,6 +10,7 @@ from palm.core.effect import Deliver
 from palm.core.limits import MAX_IN_FLIGHT
 from palm.core.route import parse_route
 from palm.runtime.client.tally import Tally
+from palm.wire.declared import UNDECLARED
 
 FAR = 60_000_000_000
 
@@ -22,6 +23,7 @@ class Engine:
         self.given_up: list[int] = []
         self.soon: list[Callable[[], None]] = []
         self.host = SimpleNamespace(now=lambda: 0, call_soon=self.soon.append)
+        self.directory = SimpleNamespace(declared=lambda stage: UNDECLARED)
         self.tally = Tally({}, lambda number: None)
 
     def new_number(self) -> int:

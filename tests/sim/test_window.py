@@ -60,7 +60,7 @@ def test_first_large_payloads_respect_the_byte_window() -> None:
             yield large
 
     with simulate(Work, name="work") as sim:
-        for taken, _ in enumerate(sim.client().map(source(), "work.who")):
+        for taken, _ in enumerate(sim.client().map(source(), "work.back")):
             most = max(most, (read - taken) * len(large))
     assert read == 8 and most < (64 << 20) + len(large)
 
