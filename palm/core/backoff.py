@@ -21,7 +21,9 @@ class Backoff:
     first_ns: int
     max_ns: int
     jitter: float = 0.0
-    """The largest fraction by which a delay is shortened, so that callers that failed together retry apart."""
+    """The largest fraction by which a delay is randomly shortened, so that callers that failed together do not all
+    retry at the same time.
+    """
 
     def delay_ns(self, failures: int, sample: float = 1.0) -> int:
         """Return the delay after `failures` consecutive failures. Zero failures count as one.

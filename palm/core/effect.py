@@ -1,4 +1,4 @@
-"""Effects: the actions that a node asks its driver to perform. See `palm.runtime.driver`."""
+"""Effects: the I/O actions that a client or server state machine asks `palm.runtime.driver` to perform."""
 
 from __future__ import annotations
 
@@ -48,22 +48,25 @@ class Follow(Struct):
 
 
 class Invoke(Struct):
-    """Run the function on each message of the batch, and report the outcomes as `Finished` events with this ticket."""
+    """Run the user's function on each message of the batch.
+
+    The outcomes are reported as `Finished` events. `ticket` is an id that matches those events to this request.
+    """
 
     ticket: int
     batch: Batch
     expires: int | None
-    """Messages that have not started by this time, on the node's clock, must not run."""
+    """The deadline, on the state machine's clock. Messages that have not started by then must not run."""
     returnable: bool = False
     """Whether the sender schedules retries. If so, a message that needs a retry is reported as BUSY with a `Retry`
     payload.
     """
     queued: int = 0
-    """How long the items have waited in this instance so far (ns)."""
+    """How long the messages have waited in this instance so far (ns)."""
 
 
 class Withdraw(Struct):
-    """Do not run the messages of this `Invoke` that have not started. They get a `Finished` event with BUSY."""
+    """Withdraw the unstarted messages of the `Invoke` whose id is `ticket`. They get a `Finished` event with BUSY."""
 
     ticket: int
     keep: int = 0
@@ -89,7 +92,7 @@ class SeekClient(Struct):
 
 
 class Drained(Struct):
-    """The instance is draining, and every message that it accepted has ended."""
+    """Report that the instance has finished draining: every message that it accepted has ended."""
 
 
 class Retire(Struct):
@@ -100,7 +103,7 @@ class Retire(Struct):
 
 
 class ActivityReport(Struct):
-    """Add per-function statistics to this status, and send it to the peer that asked."""
+    """Add per-function statistics to `pong`, and send it to the peer that asked for them."""
 
     peer: Peer
     pong: Pong
@@ -163,13 +166,13 @@ class LogWarning(Struct):
 
 
 class Ready(Struct):
-    """Every server on the job's route has a live instance."""
+    """Report that the job can start, because every server on its route has a live instance."""
 
     number: int
 
 
 class Demand(Struct):
-    """Request up to `count` more payloads from the job's source."""
+    """Request up to `count` more payloads from the job's input."""
 
     number: int
     count: int
@@ -178,13 +181,13 @@ class Demand(Struct):
 
 
 class Deliver(Struct):
-    """Outcomes for the caller, in the order of arrival."""
+    """Pass the outcomes of messages to the caller, in the order of arrival."""
 
     number: int
     sequences: Sequence[int]
     payloads: list[Payload]
     statuses: list[int] | None
-    """None if every message succeeded."""
+    """The status of each message, or None if all succeeded."""
     emitted: bool = False
     """True if these are the results or failures of a reduction, rather than outcomes of the source's messages."""
     in_order: bool = True
@@ -216,7 +219,9 @@ class Settled(Struct):
 
 
 class Ended(Struct):
-    """The job's source and all its messages have ended. `error` is set if the whole job was rejected."""
+    """Report that the job's input is exhausted and all its messages have ended. `error` is set if the job was
+    rejected.
+    """
 
     number: int
     error: PalmError | None = None

@@ -1,4 +1,7 @@
-"""Events: the inputs of a node. They carry decoded values, so a node never touches frames, sockets or clocks."""
+"""Events: the inputs of the client and server state machines.
+
+Events carry decoded values, so a state machine never touches frames, sockets or clocks.
+"""
 
 from __future__ import annotations
 
@@ -69,18 +72,21 @@ class InstanceDown(Struct):
     server: str
     peer: Peer
     died: bool = False
-    """True if its host reports that the process exited. Otherwise the instance may be alive without a lease."""
+    """True if the process is known to have exited. Otherwise the instance may be alive and have only lost its lease."""
 
 
 class Tick(Struct):
-    """The node's deadline has passed."""
+    """A timer event: the time given by the state machine's `deadline` has been reached."""
 
 
 # -- for servers ------------------------------------------------------------------------------------------------------
 
 
 class Finished(Struct):
-    """User code has finished some messages of an `Invoke`. The three lists are parallel; no statuses means all OK."""
+    """User code has finished some messages of the `Invoke` effect whose id is `ticket`.
+
+    The three lists are parallel. `statuses` is None if all messages succeeded.
+    """
 
     ticket: int
     sequences: Sequence[int]
@@ -114,14 +120,16 @@ class Unable(Struct):
 
 
 class DrainAsked(Struct):
-    """The instance is to drain: accept no new messages, return the unstarted ones, and finish the rest."""
+    """A request to drain the instance: accept no new messages, return the unstarted ones, and finish the rest."""
 
 
 # -- for instances that elect a leader ---------------------------------------------------------------------------------
 
 
 class Elected(Struct):
-    """This instance is the leader, and its lease lasts at least until `until`. Repeated at each renewal."""
+    """This instance is the leader, and its lease lasts at least until `until`. The event recurs at each lease
+    renewal.
+    """
 
     term: int
     until: int
@@ -144,7 +152,8 @@ class StoreFound(Struct):
     """The reply to `LookUp`. `record` is None if the server has no store record.
 
     `is_old` means that the registry has lost data since the record was written. `is_young` means that the registry has
-    only just started. Adding `wall_offset_ns` to the node's time gives the Unix time, by which keys expire.
+    only just started. Adding `wall_offset_ns` to the state machine's clock gives the Unix time, which is used to expire
+    keys.
     """
 
     term: int
@@ -164,7 +173,7 @@ class Enlisted(Struct):
 
 
 class Persisted(Struct):
-    """The commit with this ticket is on disk, or failed with `error`."""
+    """The write requested by the `Persist` effect whose id is `ticket` is on disk, or has failed with `error`."""
 
     ticket: int
     error: str
@@ -181,20 +190,20 @@ class Opened(Struct, kw_only=True):
     window: int
     window_bytes: int
     deadline: int | None
-    """The time limit for each message (ns), counted from when it leaves the source."""
+    """The time limit for each message (ns), counted from when its payload is read from the job's input."""
     at_most_once: bool
     trace: bytes = b""
     session: str = ""
     """The store session for the job's functions, or "" for none."""
     endless: bool = False
-    """True for a job that carries single calls, whose source never ends."""
+    """True for the internal job that carries `call()` requests, which never runs out of messages."""
     early: bool = False
     """True if the caller wants results while the last stage's function is still running."""
     priority: int = 0
 
 
 class Offered(Struct):
-    """The job's source has produced payloads, no more than were requested."""
+    """The job's input has produced payloads in response to a `Demand` effect."""
 
     number: int
     payloads: list[bytes]
@@ -224,7 +233,7 @@ class Cancelled(Struct):
 
     number: int
     sequences: tuple[int, ...] | None = None
-    """Cancel only these messages."""
+    """The messages to cancel, or None for the whole job."""
 
 
 Event = (

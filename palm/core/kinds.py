@@ -47,7 +47,7 @@ class Traits(NamedTuple):
     key: Callable[[Any], object] | None = None
     """The user's function that returns a payload's key, or None if all payloads share one key."""
     max_payload_bytes: int = MAX_PAYLOAD_BYTES
-    """The limit for each result."""
+    """The size limit for each result."""
 
 
 # -- the attributes of server classes ----------------------------------------------------------------------------------
@@ -131,15 +131,17 @@ class Kind:
     """The name of the class in `palm.server.servers`, as published in the registry."""
     _: KW_ONLY
     parallel: bool = False
-    """Whether the leader receives all messages and distributes them. Otherwise it is only the store's primary."""
+    """Whether the elected leader receives all messages and distributes them to workers. If not, the election only
+    chooses the store's primary.
+    """
     splits: bool = False
     """Whether a route may branch after this server."""
     names_branches: bool = False
-    """Whether its functions may choose the branch for a result."""
+    """Whether the server's functions may choose the branch for a result."""
     meets: bool = False
     """Whether all messages of a job go to one instance, which lets branches join there."""
     folds: bool = False
-    """Whether its functions reduce two payloads to one. Branches may join at such a server."""
+    """Whether the server's functions reduce two payloads to one. Branches may join at such a server."""
     hooks: tuple[str, ...] = ()
     """Methods that PALM calls and clients cannot. Other kinds may use these names for ordinary functions."""
     read: Callable[[Kind, object], Traits] = _plain

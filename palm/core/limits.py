@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 MAX_PAYLOAD_BYTES = 32 * 1024 * 1024
-"""The default limit for a message, and for each result. Half of a frame, so that there is room for the header."""
+"""The default size limit for a message or result. It is half of the frame limit, which leaves room for the header."""
 
 MAX_FRAME_BYTES = 64 * 1024 * 1024
 """The largest frame sent between two processes. ZeroMQ allocates the size that a peer announces, so this also limits

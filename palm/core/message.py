@@ -1,4 +1,4 @@
-"""The values that nodes exchange: ids, headers, batches and control messages.
+"""The values that clients and servers exchange: ids, headers, batches and control messages.
 
 On the hot path there is no object per message. Messages that share a header travel as one `Batch` of parallel lists,
 which spreads the cost of each step over all of them.
@@ -58,7 +58,9 @@ class Status(IntEnum):
     """A reduction's partial result for several messages. The id is a `Span`, and the payload is a table."""
     CANCELLED = 17
     WITHIN = 18
-    """In a reducer, the message was folded into an earlier message's table and has no answer of its own."""
+    """In a reduce server, the message was folded into an earlier message's partial result and has no answer of its
+    own.
+    """
 
 
 class Leg(IntEnum):
@@ -108,7 +110,7 @@ class Header:
     term: int = 0
     """The term of the leader that assigned the messages, or 0 if `leg` is NONE."""
     task: int = TaskKind.RUN
-    """Always RUN, except between a leader and its workers."""
+    """The `TaskKind` to perform. It is always RUN, except between a leader and its workers."""
     form: int = PayloadForm.PLAIN
     session: str = ""
     """The store session for the job's functions, or "" for none."""
@@ -377,7 +379,7 @@ class Ping(NamedTuple):
     open_jobs: tuple[int, ...] = ()
     next_job: int = 0
     counts: bool = False
-    """Requests per-function statistics. Such a ping has number 0 and does not count as a heartbeat."""
+    """Whether to reply with per-function statistics. Such a ping has number 0 and does not count as a heartbeat."""
     watermark: tuple[int, ...] = ()
     """The lowest unfinished sequence number of each open job. Empty unless a job uses an ordered sink."""
     unheard: str = ""
@@ -385,7 +387,7 @@ class Ping(NamedTuple):
     onward: tuple[str, ...] = ()
     """The servers that follow the receiver on the routes of the client's open jobs."""
     draining: bool = False
-    """The sender is an instance that is about to exit, so messages must not be returned to it."""
+    """True if the sender is an instance that is about to exit, so that messages must not be returned to it."""
 
 
 class FunctionCounts(NamedTuple):
@@ -422,15 +424,15 @@ class Pong(NamedTuple):
     bad_frames: int = 0
     uptime_us: int = 0
     functions: tuple[FunctionCounts, ...] = ()
-    """Set if the ping requested statistics."""
+    """The statistics of each function, if the ping requested them."""
     unable: tuple[str, ...] = ()
     """The functions that currently cannot run on the instance. It rejects messages for them."""
     held: tuple[tuple[int, int], ...] = ()
-    """For each `Header.flow` of the peer that sent the ping, the number of its messages that no `Done` has reported
-    yet.
+    """Pairs of a send window's id (`Header.flow`) and the number of the pinging peer's messages in that window that
+    have not yet been reported as `Done`.
     """
     worker_trip_us: int = 0
-    """From a leader: the longest round-trip time to one of its workers."""
+    """The longest round-trip time to one of the instance's workers, if the instance is a leader."""
 
 
 class Done(NamedTuple):
@@ -466,7 +468,9 @@ class Over(NamedTuple):
 
 
 class Cancel(NamedTuple):
-    """Cancels messages of a job. The client sends it, and instances pass it on to wherever they forwarded them."""
+    """Cancels messages of a job. The client sends it, and each instance relays it to those it forwarded the messages
+    to.
+    """
 
     job: JobId
     sequences: tuple[int, ...]
@@ -500,7 +504,10 @@ class GiveBack(NamedTuple):
 
 
 class Pull(NamedTuple):
-    """Tells the leader of `term` that a worker accepts up to `credit` messages at a time, and now holds `has`."""
+    """A worker's request for work from the leader of election term `term`.
+
+    The worker accepts up to `credit` messages at a time, and currently holds `has` messages.
+    """
 
     term: int
     credit: int
@@ -516,8 +523,9 @@ class Pull(NamedTuple):
 class Leave(NamedTuple):
     """Asks an instance to drain and exit.
 
-    If `restart` is not 0, the instance first starts a replacement, and drains only if that serves within
-    `start_timeout_ms`. It reports on the request, by this number, in its `RestartStatus`.
+    If `restart` is not 0, it is the id of a restart request. The instance then starts a replacement first, and drains
+    only if the replacement is serving within `start_timeout_ms`. The instance publishes the request's progress in its
+    `RestartStatus`.
     """
 
     restart: int = 0
@@ -554,18 +562,18 @@ class LostMessages(NamedTuple):
 
 
 class Early(NamedTuple):
-    """Results from a function that is still running. Losing this is harmless, as the final answer has all results."""
+    """Results from a function that is still running. They are sent best-effort, as the final answer has all results."""
 
     incarnation: int
     number: int
     sequence: int
     first: int
-    """The index of the first of these among all results of the message."""
+    """The index of `results[0]` among all results of the message."""
     results: tuple[bytes, ...]
 
 
 class Monitoring(NamedTuple):
-    """A message of `palm.wire.monitoring`, still encoded. The driver passes it to its owner; nodes never see it."""
+    """An encoded message of `palm.wire.monitoring`. The driver passes it to its owner, bypassing the state machine."""
 
     body: bytes
 
@@ -615,7 +623,7 @@ class Instance:
     protocol: int = PROTOCOL_VERSION
     role: Role = ""
     term: int = 0
-    """Its term if it is the leader, or else 0."""
+    """The election term if the instance is the leader, or else 0."""
     silent_leader: str = ""
     """The peer id of this worker's leader if the leader has stopped responding, or else ""."""
     leader_unreachable_by_client: str = ""
@@ -623,7 +631,7 @@ class Instance:
     else "".
     """
     once: tuple[str, ...] = ()
-    """The names of its at-most-once functions."""
+    """The names of the instance's at-most-once functions."""
     join: str = ""
     """The join mode of a sink, or "" for other servers."""
     outputs: tuple[tuple[str, tuple[str, ...]], ...] = ()
@@ -631,11 +639,11 @@ class Instance:
     every: int = 0
     """The number of messages per result of a reduction, or 0 for a single result at the end of the job."""
     moving: bool = False
-    """True if it has a new address and some connections to the previous one are still open."""
+    """True if the instance has a new address and some connections to the previous one are still open."""
     restart: RestartStatus | None = None
     """The status for `palm restart`. None if the instance does not support that command, and would only drain."""
     monitoring: bool = False
-    """Whether it understands `Monitoring` messages. Releases up to 0.2.0 do not."""
+    """Whether the instance understands `Monitoring` messages. Releases up to 0.2.0 do not."""
     slots: tuple[int, ...] | None = None
     """For each of `functions`, how many messages the instance needs to stay busy; 0 for no limit. None in releases up
     to 0.2.0, which send no `Done` and ignore `Recall`."""

@@ -9,20 +9,23 @@ from palm.core.event import Event
 
 
 class Node(Protocol):
-    """A state machine that reads no clock, does no I/O and never sees wire formats.
+    """The state machine of a client or server. It reads no clock, does no I/O and never sees wire formats.
 
-    The current time is passed in as `now`, and actions are returned as effects for a driver to perform. The same node
-    therefore runs unchanged in production and in the simulator, and a run is fully described by its events.
+    The current time is passed in as `now`, and I/O actions ("effects") are returned for a driver to perform. The same
+    state machine therefore runs unchanged in production and in the simulator, and its behaviour depends only on the
+    events that it receives.
     """
 
     @property
     def deadline(self) -> int | None:
-        """When the node needs a `Tick`, in ns on the host's clock, or None. Any event may change it."""
+        """The time of the next `Tick` event that is needed, in ns on the clock of `now`, or None. Any event may change
+        it.
+        """
         ...
 
     def handle(self, event: Event, now: int) -> list[Effect]:
-        """Handle one event, and return the effects to perform in order.
+        """Handle one event, and return the I/O actions to perform, in order.
 
-        It never raises because of input from a socket, a user's function or the registry.
+        This method never raises because of input from a socket, a user's function or the registry.
         """
         ...

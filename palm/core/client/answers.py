@@ -33,9 +33,10 @@ def new_outcomes(job: JobState, batch: Batch) -> tuple[Sequence[int], list[Paylo
 def of_this_attempt(
     job: JobState, batch: Batch, sequences: Sequence[int], payloads: list[Payload], statuses: list[int]
 ) -> tuple[Sequence[int], list[Payload], list[int]]:
-    """Filter out rejections of earlier attempts. Those messages have been resent since, and may be running.
+    """Filter out rejections that refer to an earlier attempt, because those messages have since been resent and may be
+    running.
 
-    A rejection can name a later attempt than the client's, because stages and leaders also resend returned messages.
+    A rejection can have a higher attempt number than the client's, because servers also resend rejected messages.
     """
     attempts = dict(zip(batch.sequences, batch.attempts or [1] * len(batch), strict=True))
     kept = [
@@ -47,7 +48,7 @@ def of_this_attempt(
 
 
 def gathered(job: JobState, batch: Batch) -> tuple[list[int], list[Payload], list[int] | None]:
-    """Collect parts, and return the messages that are now complete or had a part rejected.
+    """Buffer the parts of split messages, and return the messages that are now complete or had a part rejected.
 
     If a part is rejected, the whole message is resent.
     """

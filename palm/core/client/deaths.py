@@ -10,7 +10,7 @@ from palm.core.message import Death, Peer
 class Deaths:
     """Records which instances died while processing each message of a job, to detect messages that crash servers.
 
-    Deaths are counted per server, because a failing host may take down an instance of every stage.
+    Deaths are counted per server, because a failing machine may take down an instance of every stage.
     """
 
     def __init__(self) -> None:

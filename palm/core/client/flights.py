@@ -20,9 +20,9 @@ MIN_RANGE_MESSAGES = 4
 
 
 class Flight:
-    """Messages sent to one peer at the same time, as one attempt.
+    """A group of messages that were sent to one peer at the same time, with the same attempt number.
 
-    `due` is when the answer becomes overdue, and `expires` is the messages' deadline.
+    `due` is the time at which their reply becomes overdue, and `expires` is their deadline.
     """
 
     __slots__ = ("link", "window", "sequences", "attempt", "sent_at", "due", "expires", "left", "waits", "asked_at")
@@ -129,7 +129,7 @@ class OpenMessages(Mapping[int, Flight]):
             self._payload_of.update(zip(sequences, payloads, strict=True))
 
     def move(self, sequences: Sequence[int], flight: Flight) -> None:
-        """Assign the messages to `flight`."""
+        """Record that these messages now belong to `flight`, the group in which they were last sent."""
         runs = self._runs.find(sequences)
         for run in runs:
             run.where = flight

@@ -34,7 +34,7 @@ class JobCounts:
     retries: int = 0
     """The number of times that a message was resent."""
     emitted: int = 0
-    """The number of results that reductions have produced, over all phases."""
+    """The number of results that the reduce servers on the job's route have produced."""
 
 
 class JobState:
@@ -64,7 +64,7 @@ class JobState:
         self.whole_route = route
         """The route that the caller asked for. `route` is the part of it that this job covers."""
         self.phase: Phase | None = None
-        """Set if `route` ends in a reduction."""
+        """The state of the reduction if `route` ends at a reduce server, or else None."""
         self.parent: JobState | None = None
         """The job that started this internal job as a step of a reduction. None if the caller started this job."""
         self.endless = False
@@ -81,7 +81,7 @@ class JobState:
         self.source_ended = False
         """True once the job's payload iterable is exhausted, so that `sent` is final."""
         self.sent = 0
-        """The number of payloads read from the source, which is also the next sequence number."""
+        """The number of payloads read from the job's input, which is also the next sequence number."""
         self.floor = 0
         """All messages below this sequence number have ended. Reading `watermark` updates it."""
         self.usage = WindowUsage()
@@ -95,9 +95,9 @@ class JobState:
         self.deaths = Deaths()
         self.parts = PartBuffer()
         self.grows_at: int | None = None
-        """When slow start next enlarges the window, if no result has arrived by then."""
+        """The time at which the job's limit on messages in flight next grows, if no result has arrived by then."""
         self.accepted_at = now
-        """When payloads last arrived from the source."""
+        """The time at which the job's input last produced payloads."""
         self.tries: dict[int, int] = {}
         """For each message, how many times the first stage's function has raised."""
 
@@ -132,7 +132,7 @@ class JobState:
         return self.floor
 
     def accept(self, payloads: list[bytes], now: int, deadline: int | None = None) -> None:
-        """Add new messages from the source. `deadline` overrides the job's deadline."""
+        """Queue new messages from the job's input. `deadline` overrides the job's deadline."""
         if not self.open_messages:
             self.progress_at = now  # the time spent idle is not a stall
         self.window.passed(self.sent - len(self.open_messages) - self.usage.untaken, now)
@@ -178,9 +178,7 @@ class JobState:
         return self.parts.outcome(int(part))
 
     def recall(self, flight: Flight) -> list[int]:
-        """Remove the unfinished messages from `flight` and return them. They belong to no instance until they are
-        resent.
-        """
+        """Take the unfinished messages of a sent group back from their instance, and return them for resending."""
         left = self.open_messages.of(flight)
         if left:
             self.open_messages.move(left, Flight(None, left, flight.attempt, 0, 0, flight.expires))
@@ -205,9 +203,9 @@ class JobState:
         return list(groups.values())
 
     def waits(self, sequence: int) -> bool:
-        """Whether a message in `waiting` or `suspects` still has to be sent from there.
+        """Whether a queued message still has to be sent from the `waiting` or `suspects` queue.
 
-        It may have ended since, or been lost at a later stage and moved to `quarantine`.
+        The message may have ended since it was queued, or been lost at a later stage and moved to `quarantine`.
         """
         flight = self.open_messages.get(sequence)
         return flight is not None and flight.link is None and sequence not in self.queue.quarantine

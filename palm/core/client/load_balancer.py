@@ -1,8 +1,8 @@
-"""Sends a client's waiting messages to the instances of their first stage, as far as the send windows allow.
+"""Sends a client's waiting messages to instances of the first server on their route, subject to flow control.
 
-`palm.core.scheduling.balancer` chooses the instance. This module adds what only a client needs: jobs take turns, calls
-that cannot meet their deadline are rejected, and each instance gets only a few of the messages that may have killed
-another one (see `palm.core.delivery.quarantine`).
+`palm.core.scheduling.balancer` chooses the instance. This module adds what only a client needs: jobs are served
+round-robin, calls that cannot meet their deadline are rejected, and each instance gets only a few of the messages that
+may have crashed another one (see `palm.core.delivery.quarantine`).
 """
 
 from __future__ import annotations
@@ -30,19 +30,19 @@ from palm.core.store_data.protocol import FUNCTION as STORE
 Outcomes = Callable[[JobState, Sequence[int], list[Payload], Sequence[int]], list[Effect]]
 
 TURNS_PER_WINDOW = 8
-"""Waiting jobs split the free room into at most this many shares, so that frames do not get too small."""
+"""The free capacity is split among waiting jobs into at most this many shares, so that frames do not get too small."""
 
 _ALL = 1 << 62
 
 
 class _Line:
-    """The jobs of one flow that are waiting for room, in the order of their turns."""
+    """A round-robin queue of jobs that are waiting for capacity in the same send windows."""
 
     def __init__(self, finished: int, now: int) -> None:
         self.jobs: OrderedDict[int, JobState] = OrderedDict()
         self.throughput = Throughput(now)
         self.finished = finished
-        """The sum of `finished_total` over the flow's windows when `throughput` was last updated."""
+        """The total number of messages that had finished in these send windows when `throughput` was last updated."""
 
 
 class LoadBalancer:
@@ -56,7 +56,7 @@ class LoadBalancer:
         self._held_back: dict[int, JobState] = {}
         """Jobs that are blocked until a peer acknowledges the data in transit, by job number."""
         self.lines: dict[tuple[int, Link | None], _Line] = {}
-        """The waiting jobs by flow and, for a sink, by the instance that they must go to."""
+        """The queues of waiting jobs, by `Header.flow` and, for a sink server, by the instance that they must go to."""
 
     def arrived(self, now: int) -> list[Effect]:
         """Send the messages that were blocked until a peer acknowledged the data in transit."""
@@ -67,7 +67,9 @@ class LoadBalancer:
         return [SendControl(peer, recall) for peer, recall in self.policy.review(now)]
 
     def dispatch(self, job: JobState, now: int) -> list[Effect]:
-        """Send the job's waiting messages, or put it in line behind other jobs. Call `serve_lines` afterwards."""
+        """Send the job's waiting messages, or queue the job behind other waiting jobs. Call `serve_lines`
+        afterwards.
+        """
         job.queue.wake(now)
         if not job.queue.waiting and not job.queue.suspects and not job.queue.quarantine:
             return []
@@ -96,7 +98,7 @@ class LoadBalancer:
         return effects
 
     def serve_lines(self, now: int) -> list[Effect]:
-        """Let the waiting jobs take turns at whatever room there is."""
+        """Send messages of the waiting jobs, round-robin, until the send windows are full."""
         effects: list[Effect] = []
         for key, line in list(self.lines.items()):
             while line.jobs and self._serve_first(line, key[1], now, effects):
@@ -106,7 +108,7 @@ class LoadBalancer:
         return effects
 
     def _serve_first(self, line: _Line, sink: Link | None, now: int, effects: list[Effect]) -> bool:
-        """Give the first job of the line its turn. Returns False if there is no room for it."""
+        """Send messages of the first job in the queue. Returns False if no instance has capacity for them."""
         number, job = next(iter(line.jobs.items()))
         links, sink_now = self._destinations_of(job.header)
         if not links or sink_now is not sink or job.queue.quarantine.pauses_job(job.open_messages, now):
@@ -125,7 +127,7 @@ class LoadBalancer:
         return bool(sent)
 
     def _shed(self, job: JobState, line: _Line, now: int) -> list[Effect]:
-        """Reject the newest calls for as long as they cannot be answered by their deadlines."""
+        """Shed load by rejecting the newest queued calls, until the remaining ones can meet their deadlines."""
         effects: list[Effect] = []
         newest = job.queue.waiting[-1] if job.accepted_at == now else None
         while job.queue.waiting:
@@ -156,7 +158,10 @@ class LoadBalancer:
         return job.route[0].server
 
     def _send_waiting(self, job: JobState, links: list[Link], most: int, now: int, effects: list[Effect]) -> int:
-        """Send up to `most` waiting messages, and return how many. Repeats for the same instance need no room."""
+        """Send up to `most` waiting messages, and return how many were sent.
+
+        Messages that are resent to the same instance do not need free capacity in its send window.
+        """
         sent = 0
         while job.queue.waiting:
             group = job.queue.waiting[0]
@@ -182,7 +187,7 @@ class LoadBalancer:
         return sent
 
     def _without_suspects(self, job: JobState, group: Waiting, sequences: Sequence[int]) -> list[int]:
-        """Move the suspects among these messages to their own queue, and return the others."""
+        """Move messages that may have crashed an instance to a separate queue, and return the other messages."""
         suspects = list(filter(job.is_suspect, sequences))
         self._release(job, suspects)
         for sequence in suspects:
@@ -254,7 +259,7 @@ class LoadBalancer:
     def _destinations(self, stage: Stage) -> list[Link]:
         """Return the instances that can accept messages for the stage now.
 
-        For a store that is only its primary, even while it drains.
+        Store requests go only to the store's primary, even while it drains.
         """
         if stage.function != STORE:
             return self._links.available_for(stage)
@@ -281,7 +286,7 @@ class LoadBalancer:
         return job.deaths.count(job.queue.suspects[0].sequences[0], job.route[0].server)
 
     def _dispatch_quarantined(self, job: JobState, links: list[Link], now: int) -> list[Effect]:
-        """Resend the suspects of later stages that may go now."""
+        """Resend messages that may have crashed an instance of a later stage, as far as the quarantine allows."""
         effects: list[Effect] = []
         in_order, is_clear = self._links.has_ordered_sink(job.route), partial(self._is_route_clear, job)
         while lost := job.queue.quarantine.next(job.open_messages, now, in_order=in_order, is_clear=is_clear):
@@ -322,20 +327,20 @@ class LoadBalancer:
             job.queue.requeue(Waiting(left, flight.attempt + 1, flight.expires))
 
     def free_instances(self, job: JobState) -> None:
-        """Release the quarantine slots of the job's suspects that have ended."""
+        """Free the instances that were set aside for the job's suspected poison messages, if those have ended."""
         if self._suspects:
             self._suspects.release(job.id.number, lambda sequence: not job.is_suspect(sequence))
 
     def give_way(self, job: JobState, late: Sequence[int]) -> None:
-        """Release the quarantine slots of the overdue suspects in `late` if an earlier suspect is waiting for one.
+        """Free the instances used by the overdue suspected poison messages in `late`, if an earlier one is waiting.
 
-        Otherwise an ordered sink could deadlock: it holds the late messages until the earlier one arrives.
+        Otherwise an ordered sink could deadlock, because it holds the overdue messages until the earlier one arrives.
         """
         if late and job.queue.suspects and job.queue.suspects[0].sequences[0] < late[0]:
             self._release(job, late)
 
     def _release(self, job: JobState, sequences: Sequence[int]) -> None:
-        """Release the quarantine slots of these messages."""
+        """Free the instances that were set aside for these suspected poison messages."""
         self._suspects.release(job.id.number, set(sequences).__contains__)
 
     def forget(self, peer: Peer) -> None:
@@ -344,7 +349,9 @@ class LoadBalancer:
 
 
 def _is_link_bound(window: SendWindow, is_large: bool, now: int) -> bool:
-    """Whether the window is full because of the link and not the instance, so that waiting for it would not help."""
+    """Whether the send window is full because of the network rather than the instance, so that waiting would not
+    help.
+    """
     destination = window.destination
     return now >= window.paused_until and (destination.is_slow if is_large else destination.is_congested(now))
 
@@ -356,8 +363,9 @@ def _share(sequences: Sequence[int], links: list[Link]) -> int:
 def _ready_links(links: list[Link]) -> list[Link]:
     """Return the instances that may be sent messages now.
 
-    A dead instance stays in the registry for several seconds. So a new client sends an instance its share only after
-    the instance responds. From the first heartbeat on, it divides all messages among those that have responded.
+    A dead instance stays in the registry for several seconds, so a new client holds back an instance's share of the
+    messages until that instance responds. After the first heartbeat, the client divides all messages among the
+    instances that have responded.
     """
     return list(filter(_has_spoken, links)) or ([] if _are_all_new(links) else links)
 

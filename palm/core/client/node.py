@@ -89,7 +89,9 @@ class ClientNode:
         self._resending = Resending(self._links, self._balancer, self._outcomes, self._end)
         self._next_job = 1
         self._due: int | None = None
-        """When a job next needs a `Tick`. This may be too early, but never too late."""
+        """The earliest time at which any job needs a `Tick` event. The estimate may be too early, but never too
+        late.
+        """
         self._catching_up_until = 0
         """After the process was paused, timeouts are not checked until this time, so that queued answers are read
         first.
@@ -210,7 +212,7 @@ class ClientNode:
     def progress_at(self, number: int, now: int) -> int | None:
         """Return when the job last made progress or an instance on its route last had work; None for an unknown job.
 
-        A job with nothing in flight is only waiting for its own source, which counts as progress.
+        A job with nothing in flight is only waiting for its own input, which counts as progress.
         """
         job = self.jobs.get(number)
         if job is None:
@@ -372,7 +374,8 @@ class ClientNode:
     def _continue_job(self, number: int, job: JobState, now: int) -> list[Effect]:
         """Continue a job after some of its messages have ended or been lost.
 
-        The source is read last, because results that are waiting for the next phase count against the window.
+        New input is requested last, because reduction results that are waiting to be sent on also count against the
+        job's limit on messages in flight.
         """
         effects = self._balancer.dispatch(job, now) + self._maybe_over(number, job, now)
         return effects + self._demand(number, job, now)
@@ -402,7 +405,6 @@ class ClientNode:
         return self._outcomes(job, [*sequences], [b""] * len(sequences), [status] * len(sequences))
 
     # -- links and lost messages --------------------------------------------------------------------------------------
-    # ------------------------------------------------------------------------------------------
 
     def _on_control(self, event: ControlReceived, now: int) -> list[Effect]:
         woken = self._links.on_message(event.peer, now)
@@ -525,7 +527,6 @@ class ClientNode:
         return any(stage.function == STORE or leader.role != "keeper" for stage in stages)
 
     # -- diagnostics --------------------------------------------------------------------------------------------------
-    # ------------------------------------------------------------------------------------------------------
 
     def describe(
         self, number: int, now: int, is_up: Callable[[Peer], bool] = lambda peer: False, *, counts: bool = True

@@ -12,7 +12,7 @@ from palm.core.peers.links import Links
 
 
 class Opening:
-    """Holds new jobs until they can start. `demand` requests the first payloads from a job's source."""
+    """Holds new jobs until they can start. `demand` is called to request a job's first payloads."""
 
     def __init__(
         self,
@@ -53,7 +53,7 @@ class Opening:
         return [effect for number, job in list(self._unready.items()) for effect in self._begin(number, job, now)]
 
     def _begin(self, number: int, job: JobState, now: int) -> list[Effect]:
-        """Start or reject the job, unless it has to keep waiting."""
+        """Start the job if all its servers are available, or reject it if its route is invalid."""
         if job.ended:
             del self._unready[number]
             return []

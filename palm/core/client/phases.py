@@ -1,9 +1,9 @@
-"""The client's state for the phases of a route with reductions.
+"""The client's state for a job whose route has reduce servers.
 
-Each phase ends in a reduction or at the caller, and the results of a reduction are the messages of the next phase. The
-caller sees one job. Servers see a separate job for each phase, with its own number, sequences, window and watermark,
-and another for the rounds that fold its partial results. This module holds the results that are between two phases, and
-remembers which group of messages each came from.
+Such a route is cut into *phases*, each of which ends at a reduce server or at the caller. The results of one phase are
+the messages of the next. The caller sees one job, but servers see a separate job for each phase, and another for
+merging that phase's partial results. This module holds the results that are between two phases, and remembers which
+group of messages each came from.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ class Emission(NamedTuple):
 
 
 class Phase:
-    """One phase of a job, which ends in a reduction."""
+    """The state of a section of a job's route that ends at a reduce server."""
 
     def __init__(self, every: int) -> None:
         self.reduction = Reduction(every)
@@ -53,7 +53,7 @@ class Phase:
         self.has_ended = False
         """True once the reduction has been notified that the job has no more messages."""
         self.rounds_job: int | None = None
-        """The job that folds partial results. None before the first round."""
+        """The internal job that sends partial results to be merged. None until the first merge."""
         self.next_job: int | None = None
         """The job for the rest of the route. None if the results go to the caller."""
         self.rounds: dict[int, Partial] = {}
@@ -73,7 +73,9 @@ class Phase:
         return self.reduction.is_over and not self.backlog
 
     def send_on(self, first: int, count: int) -> list[bytes]:
-        """Remove up to `count` results from the backlog, to be sent with sequence numbers starting at `first`."""
+        """Remove and return up to `count` reduction results, to be sent on with sequence numbers starting at
+        `first`.
+        """
         payloads: list[bytes] = []
         while self.backlog and len(payloads) < count:
             payload, account, key = self.backlog.popleft()

@@ -26,10 +26,10 @@ MAX_PARTIALS = 256
 """Above this many partial results, adjacent tables are folded even if there are fewer than `FAN_IN`."""
 
 ROUND_BYTES = MAX_PAYLOAD_BYTES
-"""Limit on the total size of a round's tables, which are sent as one message."""
+"""The size limit for the partial results that are merged in one step, because they are sent as one message."""
 
 End = tuple[Payload, int]
-"""The payload and status of a failed round."""
+"""The payload and status of a failed merge of partial results."""
 
 
 class Partial:
@@ -48,16 +48,17 @@ class Partial:
 
 
 class Round(NamedTuple):
-    """Concatenated tables to be folded into the table of `partial`."""
+    """A request to merge partial results. `tables` is their concatenation, and the output is stored in `partial`."""
 
     partial: Partial
     tables: bytes
 
 
 class Group(NamedTuple):
-    """The messages in `range(first, stop)`, all of which have ended or been folded.
+    """The messages in `range(first, stop)`, which are reduced together and have all ended or been folded.
 
-    `table` is the result of the `absorbed` messages. If there is no result, `end` has the reason.
+    `absorbed` is the number of folded messages, and `table` is their result. If there is no result, `end` has the
+    reason.
     """
 
     first: int
@@ -68,7 +69,9 @@ class Group(NamedTuple):
 
 
 class _Run:
-    """The messages in `range(first, stop)`, all absorbed or ended, with their tables in order."""
+    """The messages in `range(first, stop)`, which have all ended or been folded, with their partial results in
+    order.
+    """
 
     __slots__ = ("first", "stop", "absorbed", "partials")
 
@@ -101,11 +104,14 @@ class Reduction:
         """The ranges that have changed since `rounds` last checked them."""
 
     def fits(self, span: Span) -> bool:
-        """Whether the span lies within one group. Instances with another `every` can produce spans that do not."""
+        """Whether the messages of `span` are all in the same group of `every` messages.
+
+        An instance that is configured with a different `every` can produce spans that are not.
+        """
         return not self.every or span // self.every == span.sequences[-1] // self.every
 
     def absorb(self, span: Span, table: bytes) -> None:
-        """Add the table for a span of unfinished messages."""
+        """Store the partial result `table`, which covers the consecutive messages in `span`."""
         self.held += 1
         self._add(_Run(int(span), span.sequences.stop, span.count, [Partial(table)]))
 
@@ -119,13 +125,15 @@ class Reduction:
 
     @property
     def is_over(self) -> bool:
-        """Whether every group has been returned."""
+        """Whether `finished` has returned the results for all of the job's messages."""
         return self._end is not None and self._next >= self._end
 
     # -- rounds -------------------------------------------------------------------------------------------------------
 
     def rounds(self) -> list[Round]:
-        """Return the rounds to start now. Call `folded` or `fold_failed` with the outcome of each."""
+        """Return the merges of partial results to start now. Call `folded` or `fold_failed` with the outcome of
+        each.
+        """
         rounds: list[Round] = []
         hurry = self.held > MAX_PARTIALS
         for run in list(self._starts.values()) if hurry else list(self._changed):
@@ -143,7 +151,7 @@ class Reduction:
 
     def folded(self, partial: Partial, table: bytes) -> None:
         partial.table = table
-        # Runs are few and rounds are rare, so it is cheaper to recheck all runs than to track the right one.
+        # There are few ranges and merges are rare, so it is cheaper to recheck all ranges than to track the right one.
         self._changed.update(dict.fromkeys(self._starts.values()))
 
     def fold_failed(self, partial: Partial, end: End) -> None:
@@ -210,7 +218,7 @@ class Reduction:
 
 
 def _neighbours(partials: list[Partial], all_of_them: bool) -> Iterator[tuple[int, int]]:
-    """Yield the ranges of adjacent partial results to fold, in order, each small enough for one round."""
+    """Yield ranges of adjacent partial results to merge, in order, each small enough for one message."""
     if len(partials) < (2 if all_of_them else FAN_IN) or any(one.end is not None for one in partials):
         return
     levels = sorted({one.level for one in partials})
@@ -239,7 +247,7 @@ def _stretches(partials: list[Partial], level: int) -> Iterator[tuple[int, int]]
 
 
 def _cut(partials: list[Partial], start: int, stop: int) -> Iterator[tuple[int, int]]:
-    """Split a range into ranges of at least two tables that each fit into one message."""
+    """Split a range of partial results into ranges of at least two that each fit into one message."""
     first, size = start, 0
     for place in range(start, stop + 1):
         more = len(partials[place].table or b"") if place < stop else 0

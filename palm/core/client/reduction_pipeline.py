@@ -35,17 +35,18 @@ Unfold = Callable[[bytes], list[FoldEntry]]
 Columns = tuple[list[int], list[Payload], list[int]]
 
 ROUNDS = 1 << 20
-"""The window of the job that folds partial results. It is effectively unlimited, because `MAX_PARTIALS` applies
-first.
+"""The limit on messages in flight for the internal job that merges partial results. It is effectively unlimited,
+because `MAX_PARTIALS` applies first.
 """
 
 
 class ReductionPipeline:
-    """Splits a route into phases, collects partial results, has them folded, and feeds the next phase.
+    """Runs a job whose route has reduce servers: collects partial results, has them merged, and sends the results on.
 
-    Phases and fold rounds are hidden jobs, which `ClientNode` sends and retries like any other. This class translates
-    their outcomes into outcomes of the caller's job. It calls `dispatch` to send a job's waiting messages, and
-    `maybe_over` to end a job that has nothing left to do.
+    The route is split after each reduce server into *phases*. Later phases and the merging of partial results run as
+    internal jobs, which `ClientNode` sends and retries like any other. This class translates their outcomes into
+    outcomes of the caller's job. It calls `dispatch` to send a job's waiting messages, and `maybe_over` to end a job
+    that has nothing left to do.
     """
 
     def __init__(
@@ -80,7 +81,9 @@ class ReductionPipeline:
         return None
 
     def divide(self, job: JobState) -> None:
-        """Split the route after each reduction. The job keeps the first phase, and hidden jobs get the others."""
+        """Split the route after each reduce server. The job keeps the first section, and internal jobs get the
+        others.
+        """
         stage = next((at for at in range(len(job.route)) if self._reduces(job.route, at)), None)
         if stage is None:
             return
@@ -152,7 +155,7 @@ class ReductionPipeline:
     def outcomes(
         self, job: JobState, sequences: Sequence[int], payloads: list[Payload], statuses: Sequence[int] | None
     ) -> list[Effect]:
-        """Update a phase with the outcomes of its messages or rounds, and deliver those that the caller should see."""
+        """Record the outcomes of a reduction's messages or merges, and deliver those that the caller should see."""
         ends = [int(Status.OK)] * len(sequences) if statuses is None else list(statuses)
         if _is_rounds(job):
             self._rounds_ended(job, sequences, payloads, ends)
@@ -258,7 +261,6 @@ class ReductionPipeline:
         return effects
 
     # -- advancing ----------------------------------------------------------------------------------------------------
-    # --------------------------------------------------------------------------------------------------------
 
     def advance(self, job: JobState, now: int) -> list[Effect]:
         """Start merging the partial results that are ready, and emit the results of complete groups."""
@@ -287,7 +289,7 @@ class ReductionPipeline:
         return self._dispatch(folding, now)
 
     def _emit(self, job: JobState, phase: Phase, group: Group) -> list[Effect]:
-        """Pass the results of a group to the caller or to the next phase."""
+        """Pass the results of a group of reduced messages to the caller, or queue them for the rest of the route."""
         assert self._unfold is not None, "a client that runs reductions can decode tables"
         entries = [] if group.table is None else list(in_order(self._unfold(group.table)))
         account = Account(group, 0)
@@ -324,7 +326,7 @@ class ReductionPipeline:
         return effects if account.pending else effects + self._close(job, account)
 
     def feed(self, job: JobState, now: int) -> list[Effect]:
-        """Send the next phase as many of the waiting results as its window has room for."""
+        """Send waiting reduction results to the rest of the route, as far as flow control allows."""
         phase = job.phase
         behind = None if phase is None or phase.next_job is None else self._jobs.get(phase.next_job)
         if phase is None or behind is None or behind.source_ended:
@@ -353,10 +355,9 @@ class ReductionPipeline:
         return count
 
     # -- ending -------------------------------------------------------------------------------------------------------
-    # -----------------------------------------------------------------------------------------------------------
 
     def hidden_jobs(self, job: JobState) -> list[JobState]:
-        """Return the hidden jobs of this job's phases and rounds, recursively."""
+        """Return all internal jobs that were started for this job's reductions, recursively."""
         phase = job.phase
         if phase is None:
             return []

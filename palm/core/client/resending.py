@@ -53,11 +53,11 @@ class Resending:
     def instance_gone(self, job: JobState, link: Link, *, died: bool) -> list[Effect]:
         """Resend the messages of an instance that has left the registry.
 
-        `died` means that its host reported that the process exited. Otherwise an instance that was still responding is
+        `died` means that the process is known to have exited. Otherwise an instance that was still responding is
         assumed to be alive and to have only lost its lease.
         """
         instance = link.instance
-        # A leader with workers runs no user code, and neither does a store, so their messages are not suspects.
+        # A leader with workers runs no user code, and neither does a store, so their messages cannot have crashed them.
         clean = (
             instance.role == "leader"
             or not (link.suspected or died)
@@ -168,10 +168,11 @@ class Resending:
         statuses: Sequence[int],
         now: int,
     ) -> None:
-        """Queue the messages of `batch` that `peer` has returned. The columns are those of its unfinished messages.
+        """Requeue the messages of `batch` that `peer` has rejected.
 
-        After BUSY the instance gets nothing for a while, and after AWAY nothing at all. Messages that a later stage
-        returns are sent again after a pause, and the stages before it answer from their dedup tables.
+        `sequences`, `payloads` and `statuses` list those that are still unfinished. An instance that answered BUSY gets
+        no messages for a while, and one that answered AWAY gets no more at all. Messages that a later stage rejected
+        are resent after a backoff, and the earlier stages answer them from their deduplication tables.
         """
         refused = [index for index, status in enumerate(statuses) if status in REJECTED]
         if batch.tries:
@@ -225,8 +226,8 @@ class Resending:
     def on_confirmed(self, job: JobState, sequences: Sequence[int], now: int) -> list[Effect]:
         """Extend the timeout of messages that an instance says it holds.
 
-        A suspect among them may be waiting for an earlier suspect that has not been sent yet, so make room for that
-        one.
+        If one of them is a suspected poison message, it may be waiting for an earlier one that has not been sent yet,
+        so that earlier message is allowed to go.
         """
         job.timeouts.confirm_held(sequences, now)
         self._balancer.give_way(job, job.open_messages.present(sequences))
@@ -235,7 +236,7 @@ class Resending:
     def overdue(self, job: JobState, flight: Flight, now: int) -> list[Effect]:
         """Resend or fail overdue messages that no instance reports having.
 
-        They do not fail for lack of an answer while an instance on the route still has work.
+        A message does not fail for lack of an answer while any instance on the route still has work.
         """
         working = self._route_works(job)
         if job.at_most_once:

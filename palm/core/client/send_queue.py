@@ -16,16 +16,18 @@ from palm.core.scheduling.send_window import REFUSAL_PAUSE
 
 @dataclass(slots=True)
 class Waiting:
-    """Messages waiting to be sent. If they were sent to `before` earlier, they go there again while it is alive."""
+    """Messages waiting to be sent. `before` is the instance that had them last, which gets them again if it is
+    alive.
+    """
 
     sequences: Sequence[int]
     attempt: int = 1
     expires: int | None = None
     before: Link | None = None
     pinned: bool = False
-    """True if they may go only to `before`, because they are at-most-once and have already run there."""
+    """True if the messages may go only to `before`, because they are at-most-once and have already run there."""
     avoid: Peer | None = None
-    """The instance on which their function raised. The retry goes to another one if there is any."""
+    """The instance on which the function raised for these messages. The retry goes to another one if possible."""
 
 
 class SendQueue:
@@ -46,12 +48,12 @@ class SendQueue:
         self._refused_until = 0
 
     def requeue(self, group: Waiting) -> None:
-        """Queue messages to be sent again, ahead of the younger ones that are waiting."""
+        """Queue messages to be sent again, ahead of newer messages that are waiting."""
         if group.sequences:
             insort(self.waiting, group, key=_first_sequence)
 
     def delay(self, group: Waiting, until: int) -> None:
-        """Queue messages to be sent again at that time."""
+        """Queue messages to be sent again at the time `until`."""
         self._delays += 1
         heappush(self.delayed, (until, self._delays, group))
 

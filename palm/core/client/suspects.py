@@ -19,11 +19,12 @@ class _Reservation(NamedTuple):
 
 
 class SuspectPlacement:
-    """Applies the rule of `palm.core.delivery.quarantine` to each instance that a client sends to directly.
+    """Chooses instances for *suspects*: messages that an instance held when it died, and that may have crashed it.
 
-    An isolated suspect must not share its instance with ordinary messages either, since one of those may be a second
-    poison message. So the instance is reserved: it finishes its current messages, gets the suspect, and gets nothing
-    else for `CRASH_WINDOW_NS`. Suspects are identified by job number and sequence.
+    The limits in `palm.core.delivery.quarantine` apply to each instance separately. A suspect that must run alone
+    cannot share its instance with ordinary messages either, since one of those may be a second poison message. So the
+    instance is reserved: it finishes its current messages, gets the suspect, and gets nothing else for
+    `CRASH_WINDOW_NS`. Suspects are identified by job number and sequence number.
     """
 
     def __init__(self) -> None:
@@ -68,7 +69,9 @@ class SuspectPlacement:
         return [link for link in links if link not in reserved]
 
     def release(self, number: int, is_over: Callable[[int], bool]) -> None:
-        """Free the instances that are used or reserved by the job's suspects for which `is_over` is true."""
+        """Free the instances used or reserved by those of the job's suspected poison messages for which `is_over` is
+        true.
+        """
         for suspect in [one for one in self.reservations if one[0] == number and is_over(one[1])]:
             del self.reservations[suspect]
         for suspects in self._running.values():

@@ -30,11 +30,16 @@ class Timeouts:
     def __init__(self, open_messages: OpenMessages) -> None:
         self._open = open_messages
         self._levels: list[deque[Flight]] = [deque() for _ in range(RETRY_LEVELS + 1)]
-        """Flights in order of `due`, with one queue for each timeout length. The last queue is for quick rechecks."""
+        """Groups of sent messages in timeout order, with one queue for each timeout length and a last one for
+        rechecks.
+        """
         self._expiries: list[tuple[int, int, Sequence[int]]] = []  # a heap
 
     def start(self, flight: Flight, *, will_query: bool) -> None:
-        """Start the timeout of messages that were just sent. `will_query` leaves time to send `WhoHas` first."""
+        """Start the timeout of messages that were just sent.
+
+        If `will_query` is true, the timeout fires early enough to ask the instances whether they hold the messages.
+        """
         level = min(flight.attempt, RETRY_LEVELS) - 1
         flight.due = flight.sent_at + RESEND_AFTER.delay_ns(level + 1) - (RECHECK_DELAY_NS if will_query else 0)
         self._levels[level].append(flight)
@@ -58,11 +63,11 @@ class Timeouts:
         return first
 
     def flights(self) -> list[Flight]:
-        """Return every `Flight` that has unfinished messages, grouped by timeout length."""
+        """Return every group of sent messages that has unfinished ones, ordered by timeout length."""
         return [flight for level in self._levels for flight in level if flight.left]
 
     def overdue(self, now: int) -> list[Flight]:
-        """Remove and return every `Flight` whose reply is overdue."""
+        """Remove and return every group of sent messages whose reply is overdue."""
         flights = []
         for level in self._levels:
             while level and (not level[0].left or level[0].due <= now):

@@ -13,7 +13,7 @@ WINDOW = Unset(1024)
 MIN_WINDOW = 16
 
 MAX_WINDOW = 8_192
-"""The largest size of the default window. It is half of an instance's limit, so that two such jobs fit."""
+"""The largest size of the default window. It is half of an instance's limit on messages, so that two jobs fit."""
 
 SLOW_START_INTERVAL_NS = 50_000_000
 
@@ -22,7 +22,7 @@ FAST_WINDOW_NS = 25_000_000
 
 
 class Window:
-    """Limits a job's memory by applying backpressure to its source.
+    """A job's limit on messages and bytes in flight, which bounds its memory by applying backpressure to its input.
 
     A message counts from the time its payload is requested until the caller consumes its result. The default window
     adapts to the job. It doubles while full windows finish quickly, so that fast messages share frames and wake-ups,
@@ -53,7 +53,7 @@ class Window:
         self.result_bytes: int | None = None
         """The recent mean size of results; None before the first."""
         self._begun_at: int | None = None
-        """When the first payloads arrived."""
+        """The time at which the job's first payloads arrived."""
         self._through = 0
         """The number of messages that had finished when `size` was last reviewed."""
         self._since = 0

@@ -144,7 +144,8 @@ class DedupTable:
     def cancel(self, sequences: Iterable[int]) -> dict[Peer, list[int]]:
         """Mark the messages as cancelled, and return those that were forwarded, by destination.
 
-        Each is returned only once, or a route that visits a server twice would pass the cancellation around forever.
+        Each message is returned only once. Otherwise a route that visits a server twice would pass the cancellation
+        around forever.
         """
         forwarded: dict[Peer, dict[int, None]] = {}
         for sequence in sequences:
@@ -250,7 +251,7 @@ class DedupTable:
             self._parts.setdefault(int(part), []).append(part)
 
     def note_parts_sent(self, parts: Sequence[int], peer: Peer) -> None:
-        """Like `note_sent`, but for parts, including ones that this stage created."""
+        """Record that these parts of split messages were sent to `peer`, including parts that this stage created."""
         for part in parts:
             if part >= self.floor:
                 if part not in self._went:
@@ -271,7 +272,7 @@ class DedupTable:
         self._were.setdefault(peer, set()).update(map(int, items))
 
     def note_unsent(self, items: Sequence[int], peer: Peer) -> None:
-        """Record that these results never started at `peer`, so that its death does not count against them."""
+        """Record that `peer` never started on these results, so that they are not blamed if it crashes."""
         for item in items:
             if self._went.get(item) == peer:
                 del self._went[item]

@@ -40,7 +40,7 @@ class Joined:
     """Duplicates, to be answered from the dedup table."""
     stale: int = 0
     ready: list[Batch] = field(default_factory=list)
-    """Messages to run now, in this order. They are already marked as running in the dedup table."""
+    """The messages to run now, in order. They are already marked as running in the deduplication table."""
 
     def add(
         self, header: Header, item: int, payload: Payload, status: int, watermark: int, remaining: int | None
@@ -201,8 +201,9 @@ def _mark_running(table: DedupTable, item: int) -> None:
 def _base(header: Header, item: int) -> tuple[int, Path]:
     """Return the message or part that `item` joins into, and the path from there to `item`.
 
-    At the end of branches, that is whatever was split into them. Inside a branch, it is whatever entered the branch.
-    Otherwise it is the whole message. Stage indices increase along a path.
+    At a stage where branches meet, `item` joins into the message or part that was split into those branches. Inside a
+    branch, it joins into the part that entered the branch. Anywhere else it joins into the whole message. Stage indices
+    increase along a path.
     """
     path, route = path_of(item), header.route
     cut = 0

@@ -19,7 +19,7 @@ MAX_REPORTED = 4_096
 
 
 def is_poison(deaths: Sequence[object]) -> bool:
-    """Whether too many instances died with the message for it to run again."""
+    """Whether so many instances died while holding the message that it must not run again."""
     return len(deaths) >= MAX_DEATHS
 
 

@@ -18,7 +18,7 @@ Value = TypeVar("Value")
 
 
 class FanOut(NamedTuple):
-    """One step of a part's path: index `place` among the `parts` results of one execution of `stage`."""
+    """One split in the history of a part: it was result number `place` of the `parts` results that `stage` produced."""
 
     stage: int
     fork: int
@@ -96,7 +96,7 @@ class Gathering(Generic[Value]):
 
     def __init__(self) -> None:
         self._value: Value | None = None
-        """This node's own value, if it was not split."""
+        """The value of this part, if it was not split further."""
         # For each (execution, part count): the number of complete parts, and the nodes by part index.
         self._forks: dict[tuple[int, int], tuple[list[int], dict[int, Gathering[Value]]]] = {}
         self._chosen: dict[int, Gathering[Value]] | None = None

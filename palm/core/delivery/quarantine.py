@@ -33,9 +33,12 @@ Group = TypeVar("Group")
 
 
 def suspect_room(deaths: int, running: Collection[int]) -> int:
-    """Return how many messages that were involved in `deaths` crashes may start, given that count for each running one.
+    """Return how many more suspected poison messages may start, if each was involved in `deaths` crashes.
 
-    >>> suspect_room(1, [1, 1]), suspect_room(2, []), suspect_room(2, [1]), suspect_room(1, [2]) (14, 1, 0, 0)
+    `running` has the crash count of each suspected message that is already running.
+
+    >>> suspect_room(1, [1, 1]), suspect_room(2, []), suspect_room(2, [1]), suspect_room(1, [2])
+    (14, 1, 0, 0)
     """
     if max(running, default=0) >= ISOLATE_AT_DEATHS:
         return 0
@@ -45,13 +48,13 @@ def suspect_room(deaths: int, running: Collection[int]) -> int:
 
 
 class Quarantine(Generic[Group]):
-    """Queues the suspects of one job whose instance at a later stage died, and decides when each may be resent.
+    """Queues a job's messages that may have crashed an instance of a later stage, and decides when each may be resent.
 
-    A client cannot choose the instance of a later stage, so the limits apply to all instances together. An isolated
-    suspect could also meet a second poison message that has not crashed anything yet, and be blamed for its crash. To
-    prevent that, the job's other messages are paused around it.
+    A client cannot choose the instance of a later stage, so the limits apply to all instances together. A suspected
+    message that has to run alone could also meet a second poison message that has not crashed anything yet, and be
+    blamed for its crash. To prevent that, the job's other messages are paused while it runs.
 
-    Each message is stored with a group: whatever the owner needs to send it.
+    Each message is stored with a `Group`, which is any data that the owner needs in order to send it.
     """
 
     def __init__(self) -> None:
@@ -80,7 +83,9 @@ class Quarantine(Generic[Group]):
         self._groups[sequence] = (group, deaths)
 
     def release(self, but: Container[int]) -> list[Group]:
-        """Remove and return all waiting messages except those in `but`, which are still suspects."""
+        """Remove and return all waiting messages except those in `but`, which are still suspected of causing a
+        crash.
+        """
         cleared = [sequence for sequence in sorted(self._groups) if sequence not in but]
         if cleared:
             self._waiting = sorted(self._groups.keys() - set(cleared))  # a sorted list is a heap
@@ -89,7 +94,10 @@ class Quarantine(Generic[Group]):
         return [self._groups.pop(sequence)[0] for sequence in cleared]
 
     def pauses_job(self, living: Container[int], now: int) -> bool:
-        """Whether the job's other messages must wait for an isolated suspect. `living` has the unfinished messages."""
+        """Whether the job's other messages must wait while a suspected poison message runs alone.
+
+        `living` contains the job's unfinished messages.
+        """
         return now < self._paused_until and self._isolated is not None and self._isolated in living
 
     def next(
@@ -102,9 +110,9 @@ class Quarantine(Generic[Group]):
     ) -> Group | None:
         """Remove and return the next message that may be sent now, if there is one.
 
-        `living` has the job's unfinished messages. `is_clear` says whether an isolated suspect would have the route to
-        itself. `in_order` means that the route has an ordered sink, where messages wait for all earlier ones. There the
-        earliest suspect always goes ahead, and the job is not paused.
+        `living` contains the job's unfinished messages. `is_clear` returns whether a message sent now would be alone on
+        the route. `in_order` means that the route has an ordered sink, where messages wait for all earlier ones. In
+        that case the earliest queued message is always sent, and the job is not paused.
         """
         for sequence in [sequence for sequence in self._running if sequence not in living]:
             del self._running[sequence]

@@ -51,11 +51,11 @@ class ButterflyNode:
     """Acts as the leader or as a worker of a parallel server, and switches roles after each election.
 
     Clients send every message to the leader, which distributes the messages among the other instances. Any instance can
-    be elected, so one `ServerNode` serves both roles and keeps its dedup tables. A worker that becomes the leader
-    therefore does not rerun messages that it has already answered.
+    be elected, so one `ServerNode` serves both roles and keeps its deduplication tables. A worker that becomes the
+    leader therefore does not rerun messages that it has already answered.
 
-    This class redirects that node's effects: to `Lead` while it is the leader, and to `LeaderLink` while it is a
-    worker. `Leadership` decides whether it may still act as the leader.
+    This class redirects the actions that the `ServerNode` requests: to `Lead` while the instance is the leader, and to
+    `LeaderLink` while it is a worker. `Leadership` decides whether the instance may still act as the leader.
 
     `concurrent` means that functions run several messages at once. `scatter` is set if messages are split into parts
     and gathered again. The owner must watch this server's instances in the registry.
@@ -93,7 +93,7 @@ class ButterflyNode:
         self.outage = Outage()
         self._step_down_policy = StepDownPolicy()
         self.lead: Lead | None = None
-        """Set while this instance leads."""
+        """The leader's state, or None while this instance is not the leader."""
         self.leader_link = LeaderLink(cluster=cluster, server=server, concurrent=concurrent)
         self.peer = peer
         self._name = server
@@ -105,16 +105,16 @@ class ButterflyNode:
         """Whether the inner `ServerNode` also watches this server in the registry, as it does if the server is a later
         stage of a route.
         """
-        # The leader's own invocations get negative tickets, which are never reused, even across terms. That keeps the
-        # parts of two executions apart (see `fork_of`), and identifies calls left over from an earlier term.
+        # The leader's own `Invoke` effects get negative ids (tickets), which are never reused, even across terms. That
+        # keeps the parts of two executions apart (see `fork_of`), and identifies calls left over from an earlier term.
         self._next_ticket = -1
         self._running = 0
-        """The number of messages in user code here, whichever leader sent them."""
+        """The number of messages that user code is processing on this instance, whichever leader sent them."""
         self._built_in_tickets: set[int] = set()
         """The ids (tickets) of running calls to built-in functions, which are not counted as load."""
         self._published_role = PublishRole("worker", 0)
         self._server_has_drained = False
-        """Whether the server node has drained. This node has drained once `_running` is also 0."""
+        """Whether the inner `ServerNode` has drained. The instance has drained once `_running` is also 0."""
         self._has_drained = False
         """Whether `Drained` has been emitted. It is emitted only once."""
 
@@ -203,7 +203,9 @@ class ButterflyNode:
         return self.lead is not None and self.lead.dispatch.has_at_most_once
 
     def backlog(self) -> Mapping[str, int]:
-        """Return how many messages are waiting here for each server, including those for this one's workers."""
+        """Return how many messages are waiting here for each server, including those waiting for this server's
+        workers.
+        """
         backlog = Counter(self.server.backlog())
         backlog[self._name] += 0 if self.lead is None else self.lead.dispatch.queued
         return +backlog
@@ -224,7 +226,7 @@ class ButterflyNode:
         return self._redirect(self.server.handle(event, now), now)
 
     def _redirect(self, effects: list[Effect], now: int) -> list[Effect]:
-        """Redirect the server node's effects that concern the workers or the leader, and return the rest."""
+        """Pass the inner `ServerNode`'s actions to the leader or worker role where they apply, and return the rest."""
         out: list[Effect] = []
         for effect in effects:
             match effect:
@@ -276,7 +278,7 @@ class ButterflyNode:
         return [effect for event in ended for effect in self._serve(event, now)]
 
     def _show_siblings(self, now: int) -> list[Effect]:
-        """Report this server's instances to the server node, now and whenever they change."""
+        """Report this server's instances to the inner `ServerNode`, now and whenever they change."""
         self._server_follows_own = True
         return [effect for sibling in list(self._siblings.values()) for effect in self._serve(InstanceUp(sibling), now)]
 
@@ -371,7 +373,7 @@ class ButterflyNode:
         self.server.worker_trip = max((worker.destination.trip for worker in workers), default=0)
 
     def _of_leader_link(self, effects: list[Effect]) -> list[Effect]:
-        """Filter out `HangUp` effects for connections that the server node also uses."""
+        """Filter out `HangUp` requests for connections that the inner `ServerNode` also uses."""
         server = self.server
         return [effect for effect in effects if not (isinstance(effect, HangUp) and server.has_dialed(effect.peer))]
 

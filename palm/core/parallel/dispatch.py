@@ -1,11 +1,12 @@
 """A leader's queue: assigns messages to workers, and reassigns them when a worker is lost.
 
-`palm.core.scheduling.balancer` chooses among the workers, each of which has a send window for each flow. The queue is
-divided equally, so that the workers finish at about the same time.
+`palm.core.scheduling.balancer` chooses among the workers. Each worker has a send window for each *flow* (messages with
+the same route, stage, priority and task). The queue is divided equally, so that the workers finish at about the same
+time.
 
-Messages that a worker held when it died are suspects, and are retried under the rule in
-`palm.core.delivery.quarantine`. A suspect may run for minutes or wait for another message, so here its isolation has a
-time limit. This module knows nothing about connections or terms.
+Messages that a worker held when it died are *suspects*, because they may have crashed it. They are retried under the
+rule in `palm.core.delivery.quarantine`. A suspect may run for minutes or wait for another message, so here it runs
+alone only for a limited time. This module knows nothing about connections or elections.
 """
 
 from __future__ import annotations
@@ -40,7 +41,9 @@ class AdmissionEnded(NamedTuple):
     header: Header
     sequences: list[int]
     attempts: list[int] | None = None
-    """The latest attempts of at-most-once messages. Each return from a worker has added one."""
+    """The latest attempt number of each at-most-once message. It increases each time that a worker returns the
+    message.
+    """
 
 
 class Assigned(NamedTuple):
@@ -65,9 +68,9 @@ class LostWork(NamedTuple):
 class Dispatch:
     """A leader's queue and its workers.
 
-    `slots` says how many messages of each function or hook a worker needs to stay busy; a missing one has no limit.
-    `beside` means that functions run concurrently and may wait for one another, so each may use a worker's whole
-    credit.
+    `slots` says how many messages of each function or hook a worker needs to stay busy. Functions that are not listed
+    have no limit. `beside` means that functions run concurrently and may wait for one another, so each function may use
+    a worker's whole capacity.
     """
 
     def __init__(self, slots: Mapping[str, int] | None = None, *, beside: bool = False) -> None:
@@ -82,7 +85,7 @@ class Dispatch:
         """Every worker that has asked for work, including the leader itself."""
         self._beside = beside
         self._expects_next_task: Peer | None = None
-        """The worker that has just scattered a call or run a part of one. It stays free for the call's next task."""
+        """The worker that has just split a call or run one of its parts. It is kept free for the call's next task."""
         self._queue = Backlog()
         """Waiting messages that are not suspected of crashing a worker."""
         # Waiting suspects, one message per unit: those with one death, and those that must be isolated.
@@ -91,7 +94,9 @@ class Dispatch:
         # The worker that runs the suspects, so that the others can run everything else.
         self._quarantine_worker: Peer | None = None
         self._owes_a_turn = False
-        """Whether the only worker was last given a suspect, in which case an ordinary message goes next."""
+        """Whether the only worker was last given a suspected poison message, in which case an ordinary one goes
+        next.
+        """
         self._deaths: dict[tuple[Header, int], list[Peer]] = {}
         """The workers that died holding each message."""
         self._rows: dict[Header, dict[int, WorkUnit]] = {}
@@ -269,7 +274,9 @@ class Dispatch:
         return given, expired
 
     def _next(self, full: Collection[int]) -> WorkUnit | None:
-        """Return the next unit of a flow that is not `full`. No message is scattered while parts are waiting."""
+        """Return the next work unit whose `Header.flow` is not in `full`. No new message is split while parts are
+        waiting.
+        """
         heads = self._queue.heads()
         begun = {(head.header.target, head.header.urgency) for head in heads if head.header.task in CONTINUATIONS}
         for head in heads:
@@ -288,7 +295,7 @@ class Dispatch:
         expired: list[AdmissionEnded],
         now: int,
     ) -> None:
-        """Give the worker up to `most` messages of the backlog, as far as its windows have room."""
+        """Assign up to `most` messages of the backlog to the worker, as far as its send windows have room."""
         full: set[int] = set()
         while most > 0 and (head := backlog.head(full)) is not None:
             room = self._window(worker, head.header).room(now)
@@ -319,7 +326,9 @@ class Dispatch:
     def _dequeue(
         self, backlog: Backlog, head: WorkUnit, most: int, now: int
     ) -> tuple[WorkUnit | None, AdmissionEnded | None]:
-        """Dequeue up to `most` messages of `head`, the first unit of its flow. An expired unit ends as a whole."""
+        """Dequeue up to `most` messages of `head`, the first work unit of its queue. An expired unit is removed
+        whole.
+        """
         backlog.popleft(head.flow, min(most, head.left))
         if head.expires is not None and head.expires <= now:
             return None, self._end(head, range(len(head.messages.sequences)))
@@ -343,9 +352,10 @@ class Dispatch:
     def _try_suspects(
         self, workers: dict[Peer, Worker], given: list[Assigned], expired: list[AdmissionEnded], now: int
     ) -> set[Peer]:
-        """Assign the suspects that may run now, and return the workers that must not get other messages yet.
+        """Assign the suspected poison messages that may run now, and return the workers that must not get other
+        messages yet.
 
-        One worker is set aside for suspects. The others run them only when the queue is empty.
+        One worker is set aside for suspected messages. The other workers run them only when the queue is empty.
         """
         on = {peer: [unit for unit in worker.units if unit.deaths] for peer, worker in workers.items()}
         closed = {peer for peer, tried in on.items() if _any(tried, ISOLATE_AT_DEATHS, now - CRASH_WINDOW_NS)}
@@ -381,7 +391,6 @@ class Dispatch:
         return closed
 
     # -- finished messages --------------------------------------------------------------------------------------------
-    # ------------------------------------------------------------------------------------------------
 
     def answered(
         self,
@@ -391,7 +400,7 @@ class Dispatch:
         statuses: Sequence[int] | None = None,
         now: int = 0,
     ) -> list[tuple[int, list[int]]]:
-        """Record a worker's answers, and return their indices grouped by ticket.
+        """Record a worker's answers, and return their indices, grouped by the id of the `Invoke` that they belong to.
 
         Messages that were reassigned or cancelled are left out.
         """
@@ -464,9 +473,9 @@ class Dispatch:
     def refused(
         self, worker: Peer, header: Header, sequence: int, attempt: int | None, retry: Retry | None, now: int
     ) -> None:
-        """Queue a message that the worker has returned without starting it, or for a retry.
+        """Requeue a message that the worker has returned, either unstarted or to be retried.
 
-        `attempt` identifies a duplicate of the report, if the message must not run twice.
+        For an at-most-once message, `attempt` is used to detect duplicates of the worker's report.
         """
         unit, state = self._rows.get(header, {}).get(sequence), self.workers.get(worker)
         if unit is None or state is None or unit.worker != worker or (retry and retry.tries <= unit.messages.tries):
@@ -502,7 +511,7 @@ class Dispatch:
         return self._drop(unit for unit in self._units() if job is None or unit.header.job == job)
 
     def drop_queued(self, job: JobId | None = None, ticket: int | None = None) -> list[AdmissionEnded]:
-        """Drop unassigned messages: all of them, or those of one job or ticket."""
+        """Drop unassigned messages: all of them, those of one job, or those of the `Invoke` whose id is `ticket`."""
         queued = (unit for unit in self._units() if unit.worker is None)
         units = (unit for unit in queued if job in (None, unit.header.job) and ticket in (None, unit.ticket))
         return self._drop(unit for unit in units if unit.header.task not in CONTINUATIONS)
@@ -567,8 +576,8 @@ class Dispatch:
     def lost_in_transit(self, worker: Peer, before: int) -> list[AdmissionEnded]:
         """End the at-most-once messages that an idle worker was given earlier than `before`.
 
-        They, or their answers, were lost with a connection. They are never sent again, so they would otherwise stay in
-        the worker's send window forever.
+        These messages or their answers were lost when a connection broke. They are never sent again, so they would
+        otherwise stay in the worker's send window forever.
         """
         units = self.workers[worker].units
         return self._drop([unit for unit in units if unit.header.at_most_once and unit.since < before])
@@ -616,7 +625,7 @@ class Dispatch:
 def _of_workers(header: Header, deaths: Sequence[Death]) -> list[Peer]:
     """Return the dead instances that belong to the header's server.
 
-    Deaths at other stages do not count, because a failing host may take down an instance of every stage.
+    Deaths at other stages do not count, because a failing machine may take down an instance of every stage.
     """
     return [death.instance for death in deaths if death.server == header.target.server]
 

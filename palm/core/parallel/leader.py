@@ -64,15 +64,15 @@ class UnitOutcome(NamedTuple):
 
 
 class Lead:
-    """The state of one term as the leader.
+    """The state of an instance during one election term as the leader.
 
     Workers are the instances of the same server that have asked for work. Without any, the leader runs messages itself,
     as the worker `me`. An unresponsive worker gets no new messages, and its messages are reassigned once it leaves the
     registry. Outcomes are returned as `Finished` events for the `ServerNode`.
 
-    `scatter` is set if messages are split into parts and gathered again. `ticket` is the first ticket for the leader's
-    own invocations; these count down. `expects` means that a worker is registered and should connect soon. `beside` and
-    `slots` are passed to `Dispatch`.
+    `scatter` is set if messages are split into parts and gathered again. `ticket` is the id of the first `Invoke` that
+    the leader runs itself, and later ids count down from it. `expects` means that a worker is registered and should
+    connect soon. `beside` and `slots` are passed to `Dispatch`.
     """
 
     def __init__(
@@ -168,8 +168,8 @@ class Lead:
         heard_at = self._heard_at.pop(peer, 0)
         if peer not in self.dispatch.workers:
             return [], []
-        # A worker that responded recently has only lost its lease, so its messages are not suspects, unless its host
-        # reports that it exited.
+        # A worker that responded recently has only lost its lease, so its messages are not blamed for a crash, unless
+        # its process is known to have exited.
         lost = self.dispatch.lost(peer, died=died and (proven or now - heard_at > 2 * HEARTBEAT_INTERVAL_NS))
         if not self._heard_at:
             self._lonely_at = now + SUSPECT_WORKER_WAIT_NS
@@ -269,7 +269,9 @@ class Lead:
         return self._effects(given, now, again=True)
 
     def without_assigned(self, client: Peer, has: Has) -> Has:
-        """Remove from a `Has` reply the messages that are at workers, since only a worker knows if it holds one."""
+        """Remove from a `Has` reply the messages that were assigned to workers, because only the worker knows whether
+        it holds them.
+        """
         away = self.dispatch.assigned_elsewhere(JobId(client, has.incarnation, has.number), self._me)
         return has._replace(sequences=tuple(sequence for sequence in has.sequences if sequence not in away))
 
@@ -302,7 +304,7 @@ class Lead:
             self.dispatch.returned(worker, batch.header.on(Leg.NONE, 0), batch.sequences, now - REPEAT_AFTER_NS)
 
     def answered(self, worker: Peer, batch: Batch, now: int) -> list[Finished]:
-        """Convert a worker's answers into events for the server node."""
+        """Convert a worker's answers into `Finished` events for the leader's `ServerNode`."""
         header = batch.header.on(Leg.NONE, 0)
         payloads = batch.payloads
         if batch.delay:
@@ -312,9 +314,9 @@ class Lead:
         )
 
     def on_own_finished(self, event: Finished, now: int) -> list[Finished]:
-        """Convert the outcomes of the leader's own invocations into events for the server node.
+        """Convert the outcomes of messages that the leader ran itself into `Finished` events for its `ServerNode`.
 
-        Invocations from an earlier term are ignored.
+        Messages that were started in an earlier election term are ignored.
         """
         known = self._local.pop(event.ticket, None)
         if known is None:
@@ -365,7 +367,9 @@ class Lead:
         return [one for outcome in outcomes for one in self._ended(outcome.header, outcome.event(), now)]
 
     def _ended(self, header: Header, event: Finished, now: int) -> list[Finished]:
-        """Return the events for the server node that follow from these finished tasks."""
+        """Advance the messages that these finished tasks belong to, and return `Finished` events for those that
+        ended.
+        """
         if self.scatter is None:
             return [event]
         return self._follow(self.scatter.over(header, event.sequences, event.payloads, event.statuses, now))
@@ -394,7 +398,9 @@ class Lead:
         return over, [worker for worker in workers if worker != self._me]
 
     def give_back(self, job: JobId | None = None, ticket: int | None = None) -> list[AdmissionEnded]:
-        """Remove and return unassigned messages: all of them, or those of one job or ticket."""
+        """Remove and return unassigned messages: all of them, those of one job, or those of the `Invoke` with id
+        `ticket`.
+        """
         ended = self.dispatch.drop_queued(job, ticket) if self.dispatch.waiting else []
         if self.scatter is not None:
             for one in ended:

@@ -51,7 +51,7 @@ class Turn:
         self.late = 0
         """The number of answers that arrived too late to be used."""
         self._ended: dict[int, tuple[list[int], list[Payload], list[int]]] = {}
-        """The ids, payloads and statuses of the messages that ended, by ticket."""
+        """The ids, payloads and statuses of the messages that ended, grouped by the id of their `Invoke`."""
 
     @property
     def ended(self) -> list[Finished]:
@@ -97,19 +97,19 @@ class OpenMessage:
         self.deaths = batch.deaths
         self.task = TaskKind.SCATTER
         self.fork = 0
-        """Identifies this execution, so that parts of another one are not mixed with its own."""
+        """The id of this execution of `scatter`, which keeps its parts separate from those of other attempts."""
         self.count = 0
-        """The number of its parts."""
+        """The number of parts that the message was split into."""
         self.payloads: Sequence[tuple[int, bytes]] = ()
         """The stage and payload of every part. Cleared once the last part has been queued."""
         self.parts: list[int] = []
         """The ids of the parts queued so far, in order."""
         self.due: int | None = None
-        """The deadline for its parts, if that is earlier than the message's own deadline."""
+        """The deadline for the parts, if that is earlier than the message's own deadline."""
         self.came: dict[int, bytes | None | PartFailed] = {}
         """The results received so far, by part index. None stands for a part without a result."""
         self.size = 0
-        """The total size of those results."""
+        """The total size of the part results received so far."""
         self.failure: tuple[Failure, int] | None = None
         """The failure and status of the first part that failed."""
 
@@ -122,7 +122,7 @@ class OpenMessage:
         return Todo(self.ticket, batch, expires)
 
     def waiting(self) -> tuple[Header, list[int]]:
-        """Return the header and ids of its queued tasks that have not finished."""
+        """Return the header and ids of the message's queued tasks that have not finished."""
         if self.task != TaskKind.PART:
             return self.header.doing(self.task, self.item), [self.item]
         items = [part for place, part in enumerate(self.parts) if place not in self.came]
@@ -310,7 +310,6 @@ class Scatter:
             self._due = deque(one for one in self._due if one[1].task == TaskKind.PART)
 
     # -- lost, returned and cancelled messages ------------------------------------------------------------------------
-    # ----------------------------------------------------------------------------
 
     def record_deaths(
         self, header: Header, sequences: Sequence[int], deaths: tuple[Death, ...]

@@ -46,15 +46,15 @@ class WorkUnit:
         self.expires = expires
         self.worker: Peer | None = None
         self.left = len(batch)
-        """The number of its messages that have not ended."""
+        """The number of messages in this unit that have not ended."""
         self.since = 0
-        """When it was assigned to the worker."""
+        """The time at which this unit was assigned to its worker."""
         self.wanted = True
         """False once the messages are cancelled. They still count against their worker's send window."""
         self.deaths = 0
-        """The highest number of worker deaths recorded for any of its messages."""
+        """The highest number of worker crashes that any message in this unit was involved in."""
         self.place = 0
-        """Its position in the backlog. Lower numbers come first."""
+        """The unit's position in the backlog. Lower numbers come first."""
         self.avoid: Peer | None = None
         """The worker on which the function last raised an exception. The retry goes to another worker if there is
         one.
@@ -103,7 +103,7 @@ class Backlog:
         self.count = 0
         """The number of messages in all queues."""
         self.counts: dict[int, int] = {}
-        """The number of messages in each flow that has any."""
+        """The number of messages in each non-empty queue, by `Header.flow`."""
         self._queues: dict[int, FairQueue[WorkUnit]] = {}
         self._first = self._last = 0
         """The lowest and highest positions used so far."""

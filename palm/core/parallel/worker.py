@@ -59,7 +59,7 @@ class LeaderLink:
 
     @property
     def silent_leader(self) -> str:
-        """The leader if it has stopped responding, or else ""."""
+        """The leader's peer id if the leader has stopped responding, or else ""."""
         link = None if self.leader is None else self._links.get(self.leader.peer)
         return link.instance.peer if link is not None and link.suspected else ""
 

@@ -15,21 +15,19 @@ class Worker:
 
     destination: Destination
     credit: int = 0
-    """The maximum number of messages that it accepts; 0 if it is draining or cannot run anything."""
+    """The maximum number of messages that the worker accepts; 0 if it is draining or cannot run anything."""
     is_paced: bool = False
-    """Whether it returns messages when they are recalled. Workers of releases up to 0.2.0 do not."""
+    """Whether the worker returns unstarted messages on request (`Recall`). Workers of releases up to 0.2.0 do not."""
     paused: bool = False
     takes_suspects: bool = True
-    """Whether it may run messages that are suspected of crashing workers. False for a leader that is still waiting for
-    workers.
-    """
+    """Whether the worker may run suspected poison messages. False for the leader itself while it waits for workers."""
     given_at: int = 0
-    """When it last got messages."""
+    """The time at which the worker was last assigned messages."""
     units: dict[WorkUnit, None] = field(default_factory=dict)
 
     @property
     def has(self) -> int:
-        """The number of its messages: the sum of `left` over `units`."""
+        """The number of unfinished messages that are assigned to the worker."""
         return self.destination.out
 
     def window(self, header: Header, slots: int, *, beside: bool) -> SendWindow:
@@ -44,7 +42,7 @@ class Worker:
         return window
 
     def is_calm(self, since: int) -> bool:
-        """Whether it has no messages, or got none after `since`."""
+        """Whether the worker has no messages, or was assigned none after the time `since`."""
         return not self.has or self.given_at <= since
 
     def record_assigned(self, unit: WorkUnit, window: SendWindow, now: int) -> None:

@@ -42,7 +42,7 @@ class Callers:
         is shutting down.
         """
         self.deadline: int | None = None
-        """When `silent` must be called next; None while there are no callers."""
+        """The time at which `silent` must be called next; None while there are no callers."""
 
     def __contains__(self, peer: Peer) -> bool:
         return peer in self._heard_at
